@@ -105,7 +105,7 @@ class AsyncConsumer(_Threaded, Generic[T]):
         """Return an error instead of raising it, since the caller may have been cancelled."""
         try:
             return self._consumer.receive(POLL_S * 1000)
-        except Exception as error:  # noqa: BLE001
+        except Exception as error:  # noqa: BLE001 `receive` raises it
             return error
 
     async def __aiter__(self) -> AsyncIterator[Message[T]]:
@@ -141,7 +141,7 @@ class AsyncPubSub(_Threaded):
         self,
         topic: str | Topic,
         schema: type[T],
-        **options: Any,  # noqa: ANN401
+        **options: Any,
     ) -> AsyncProducer[T]:
         """Return a producer. See `PubSub.create_producer`."""
         create = functools.partial(self._pubsub.create_producer, topic, schema, **options)
@@ -154,7 +154,7 @@ class AsyncPubSub(_Threaded):
         schema: type[T],
         initial_position: Position = "latest",
         consumer_type: ConsumerType = "shared",
-        **options: Any,  # noqa: ANN401
+        **options: Any,
     ) -> AsyncConsumer[T]:
         """Return a consumer that is ready. See `PubSub.create_consumer`."""
 

@@ -82,10 +82,10 @@ class Sender(ABC):
             ValueError: the broker can never accept the message, for example because of its size.
         """
 
-    def flush(self) -> None:  # noqa: B027
+    def flush(self) -> None:  # noqa: B027 optional
         """Wait until buffered q0 messages have been sent."""
 
-    def close(self) -> None:  # noqa: B027
+    def close(self) -> None:  # noqa: B027 optional
         """Release the sender's resources."""
 
 
@@ -104,7 +104,7 @@ class Receiver(ABC):
     def nack(self, delivery: Delivery) -> None:
         """Have a message delivered again, to this subscription only."""
 
-    def reject(self, delivery: Delivery, reason: str) -> bool:  # noqa: ARG002
+    def reject(self, delivery: Delivery, reason: str) -> bool:  # noqa: ARG002 optional
         """Let the broker move a message to `Subscription.dead_letters`.
 
         Returns:
@@ -161,5 +161,5 @@ class Backend(ABC):
     def topic_exists(self, topic: Topic) -> bool:
         """Return whether a topic exists."""
 
-    def close(self) -> None:  # noqa: B027
+    def close(self) -> None:  # noqa: B027 optional
         """Disconnect. All senders and receivers have been closed before."""

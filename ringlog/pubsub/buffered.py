@@ -61,7 +61,7 @@ class Publisher(_Pump[T]):
         max_size: int = 10,
         *,
         drain_timeout: float = 5.0,
-        **options: Any,  # noqa: ANN401
+        **options: Any,
     ) -> None:
         super().__init__(backend, topic, schema, max_size, drain_timeout)
         self._codec = Codec(schema)
@@ -80,7 +80,7 @@ class Publisher(_Pump[T]):
             self._producer: AsyncProducer[bytes] = producer
             self._task = asyncio.create_task(self._send_buffered())
 
-    async def send(self, id: str | None, item: T) -> None:  # noqa: A002
+    async def send(self, id: str | None, item: T) -> None:  # noqa: A002 as in TrustGraph
         """Buffer a message with the property `id`, waiting while the buffer is full.
 
         Raises:
@@ -162,7 +162,7 @@ class Subscriber(_Pump[T]):
         *,
         backpressure_strategy: Backpressure = "block",
         drain_timeout: float = 5.0,
-        **options: Any,  # noqa: ANN401
+        **options: Any,
     ) -> None:
         super().__init__(backend, topic, schema, max_size, drain_timeout)
         if backpressure_strategy not in get_args(Backpressure):
@@ -185,20 +185,20 @@ class Subscriber(_Pump[T]):
             )
             self._task = asyncio.create_task(self._distribute())
 
-    async def subscribe(self, id: str) -> asyncio.Queue[T]:  # noqa: A002
+    async def subscribe(self, id: str) -> asyncio.Queue[T]:  # noqa: A002 as in TrustGraph
         """Return a queue for the values of the messages whose `id` property is `id`."""
         return self._by_id.setdefault(id, _Recipient(self._max_size, self._changed))
 
-    async def subscribe_all(self, id: str) -> asyncio.Queue[T]:  # noqa: A002
+    async def subscribe_all(self, id: str) -> asyncio.Queue[T]:  # noqa: A002 as in TrustGraph
         """Return a queue for the values of all messages. `id` names the recipient."""
         return self._for_all.setdefault(id, _Recipient(self._max_size, self._changed))
 
-    async def unsubscribe(self, id: str) -> None:  # noqa: A002
+    async def unsubscribe(self, id: str) -> None:  # noqa: A002 as in TrustGraph
         """Undo `subscribe`."""
         self._by_id.pop(id, None)
         self._changed.set()
 
-    async def unsubscribe_all(self, id: str) -> None:  # noqa: A002
+    async def unsubscribe_all(self, id: str) -> None:  # noqa: A002 as in TrustGraph
         """Undo `subscribe_all`."""
         self._for_all.pop(id, None)
         self._changed.set()

@@ -53,7 +53,7 @@ class Codec(Generic[T]):
             raise SchemaError(f"Cannot read the message as {self._name}: {error}") from error
 
 
-def _to_builtins(value: Any, path: str = "$") -> Any:  # noqa: ANN401
+def _to_builtins(value: Any, path: str = "$") -> Any:
     """Convert a value to JSON's types and bytes. `path` is its place in the message, for errors."""
     if isinstance(value, float) and not math.isfinite(value):
         raise TypeError(f"JSON cannot represent {value} - at `{path}`")
@@ -89,7 +89,7 @@ def _is_union(hint: object) -> bool:
     return typing.get_origin(hint) in (typing.Union, types.UnionType)
 
 
-def _restore_none(data: Any, hint: Any) -> Any:  # noqa: ANN401
+def _restore_none(data: Any, hint: Any) -> Any:
     """Prepare data for msgspec, which distinguishes a null field from an omitted one.
 
     A null field is treated as omitted, and an omitted `T | None` field without a default is None.

@@ -12,7 +12,7 @@ from ringlog.pubsub.backends import BACKENDS
 log = logging.getLogger(__name__)
 
 
-def _setting(default: str | int | None, text: str, *, secret: bool = False) -> Any:  # noqa: ANN401
+def _setting(default: str | int | None, text: str, *, secret: bool = False) -> Any:
     return dataclasses.field(default=default, repr=not secret, metadata={"help": text})
 
 
@@ -65,7 +65,7 @@ class Config:
         return cls(**values)
 
 
-def _default(field: dataclasses.Field[Any]) -> Any:  # noqa: ANN401
+def _default(field: dataclasses.Field[Any]) -> Any:
     return os.environ.get(field.name.upper()) or field.default
 
 

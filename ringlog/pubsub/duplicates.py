@@ -44,14 +44,14 @@ class DuplicateFilter:
     def contains(self, topic: str, subscription: str, message_id: str) -> bool:
         """Return whether the subscription has acknowledged a message with this id."""
         query = "SELECT 1 FROM acked WHERE (topic, subscription, id) = (?, ?, ?) AND acked_at > ?"
-        oldest = time.time() - RETENTION_S  # noqa: TID251
+        oldest = time.time() - RETENTION_S
         with self._lock:
             rows = self.open().execute(query, (topic, subscription, message_id, oldest))
             return bool(rows.fetchall())
 
     def add(self, topic: str, subscription: str, message_id: str) -> None:
         """Record an id durably, and remove expired ones."""
-        now = time.time()  # noqa: TID251
+        now = time.time()
         with self._lock, self.open() as database:
             database.execute("DELETE FROM acked WHERE acked_at <= ?", (now - RETENTION_S,))
             row = (topic, subscription, message_id, now)

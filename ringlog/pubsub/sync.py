@@ -8,7 +8,7 @@ import threading
 import uuid
 from collections import deque
 from collections.abc import Iterator, Mapping
-from time import monotonic  # noqa: TID251
+from time import monotonic
 from typing import Any, Generic, Self, TypeVar, get_args
 
 from ringlog.pubsub.backend import (

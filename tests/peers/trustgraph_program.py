@@ -5,8 +5,6 @@ would. For each line of standard input, it sends the words as concurrent request
 TrustGraph's own client, and prints the responses.
 """
 
-# ruff: noqa: T201
-
 import asyncio
 import collections
 import dataclasses
@@ -65,7 +63,7 @@ class EchoProcessor(base.FlowProcessor):
 
 
 def report(value):
-    print(json.dumps(value), flush=True)
+    print(json.dumps(value), flush=True)  # noqa: T201 the test reads it
 
 
 async def read_line():

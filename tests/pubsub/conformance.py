@@ -363,6 +363,11 @@ class Conformance:
 
     @needs("restart")
     def test_send_and_receive_continue_after_a_broker_restart(self, pubsub, topic, outage):
+        def assert_both_arrive(receiver, first):
+            numbers = {first.value().number} if first else set()
+            while numbers != {1, 2}:  # Pulsar's client waits up to a minute before it reconnects
+                numbers.add(receiver.receive(3 * WAIT_TIMEOUT_S * 1000).value().number)
+
         consumer = pubsub.create_consumer(topic, "workers", Job)
         producer = pubsub.create_producer(topic, Job)
         listener = pubsub.create_consumer(topic, "listener", Job, temporary=True)
@@ -372,10 +377,6 @@ class Conformance:
             message = poll(consumer, 300)
             heard = poll(listener, 300)
         sending.result()
-        numbers = {message.value().number} if message else set()
-        if message:
-            consumer.acknowledge(message)
-        while numbers != {1, 2}:
-            numbers.update(take(consumer))
+        assert_both_arrive(consumer, message)
         if "resume" not in self.lacks:
-            assert (heard or receive(listener)).value().number + take(listener)[0] == 1 + 2
+            assert_both_arrive(listener, heard)

@@ -15,17 +15,18 @@ import threading
 import warnings
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
-from time import monotonic, time_ns  # noqa: TID251
+from time import monotonic, time_ns
 from typing import Any
 
 from ringlog.pubsub.backend import Backend, Delivery, Receiver, Sender, Subscription
 from ringlog.pubsub.errors import SubscriptionBusy
 from ringlog.pubsub.names import Topic
 
+# kafka-python uses deprecated parts of importlib.resources.
 with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
-    import kafka  # type: ignore[import-untyped]  # uses deprecated parts of importlib.resources
+    import kafka
     from kafka import errors
-    from kafka.coordinator.assignors import range as range_assignor  # type: ignore[import-untyped]
+    from kafka.coordinator.assignors import range as range_assignor
 
 _PARTITIONS = 8
 _TIMEOUT_MS = 15_000
@@ -48,7 +49,7 @@ def _translated_errors() -> Iterator[None]:
         raise ConnectionError(str(error)) from error
 
 
-class _OldestMemberAssignor(range_assignor.RangePartitionAssignor):  # type: ignore[misc]
+class _OldestMemberAssignor(range_assignor.RangePartitionAssignor):  # type: ignore[misc]  # untyped base
     """Gives all partitions to one member. Member ids start with the time of joining."""
 
     name = "ringlog-oldest-member"
@@ -60,7 +61,7 @@ class _OldestMemberAssignor(range_assignor.RangePartitionAssignor):  # type: ign
         return {member.member_id: nothing for member in members} | assignments
 
 
-class _JoinListener(kafka.ConsumerRebalanceListener):  # type: ignore[misc]
+class _JoinListener(kafka.ConsumerRebalanceListener):  # type: ignore[misc]  # untyped base
     def __init__(self) -> None:
         self.joined = threading.Event()
 
@@ -248,16 +249,16 @@ class KafkaBackend(Backend):
             yield admin
 
     @_translated_errors()
-    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:  # noqa: ARG002, D102
+    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:
         self.create_topic(topic)
         return _Sender(self.settings, topic)
 
     @_translated_errors()
-    def open_receiver(self, subscription: Subscription) -> Receiver:  # noqa: D102
+    def open_receiver(self, subscription: Subscription) -> Receiver:
         self.create_topic(subscription.topic)
         return _Receiver(self, subscription)
 
-    def create_topic(self, topic: Topic) -> None:  # noqa: D102
+    def create_topic(self, topic: Topic) -> None:
         configs = {
             "retention.ms": str(_RETENTION_MS[topic.durable]),
             "max.message.bytes": str(_MAX_MESSAGE_BYTES),
@@ -267,13 +268,13 @@ class KafkaBackend(Backend):
                 wanted = {topic.flat: {"num_partitions": _PARTITIONS, "configs": configs}}
                 admin.create_topics(wanted, wait_for_metadata=True)
 
-    def delete_topic(self, topic: Topic) -> None:  # noqa: D102
+    def delete_topic(self, topic: Topic) -> None:
         with self.admin() as admin, contextlib.suppress(errors.UnknownTopicOrPartitionError):
             admin.delete_topics([topic.flat])  # Kafka also deletes the groups' offsets
             deadline = monotonic() + _TIMEOUT_MS / 1000
             while topic.flat in admin.list_topics() and monotonic() < deadline:
                 threading.Event().wait(0.02)
 
-    def topic_exists(self, topic: Topic) -> bool:  # noqa: D102
+    def topic_exists(self, topic: Topic) -> bool:
         with self.admin() as admin:
             return topic.flat in admin.list_topics()

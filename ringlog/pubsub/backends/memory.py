@@ -42,7 +42,7 @@ class _Sender(Sender):
     def __init__(self, topic: Topic) -> None:
         self._topic = topic
 
-    def send(self, body: bytes, properties: Mapping[str, str], timeout: float) -> None:  # noqa: ARG002
+    def send(self, body: bytes, properties: Mapping[str, str], timeout: float) -> None:
         delivery = Delivery(body, properties)
         with _changed:
             topic = _ensure(self._topic)
@@ -65,7 +65,7 @@ class _Receiver(Receiver):
         backlog = deque(self._topic.history if from_start else ())
         self._queue = self._topic.queues.setdefault(wanted.name, _Queue(backlog))
         for other in self._queue.receivers:
-            used_as = other._subscription.consumer_type  # noqa: SLF001
+            used_as = other._subscription.consumer_type  # noqa: SLF001 same class
             if used_as == "exclusive" or used_as != wanted.consumer_type:
                 raise SubscriptionBusy(
                     f"Subscription {wanted.name!r} already has a consumer of type {used_as}. "
@@ -114,20 +114,20 @@ class _Receiver(Receiver):
 class MemoryBackend(Backend):
     """Keeps topics in this process's memory."""
 
-    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:  # noqa: ARG002, D102
+    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:
         _ensure(topic)
         return _Sender(topic)
 
-    def open_receiver(self, subscription: Subscription) -> Receiver:  # noqa: D102
+    def open_receiver(self, subscription: Subscription) -> Receiver:
         return _Receiver(subscription)
 
-    def create_topic(self, topic: Topic) -> None:  # noqa: D102
+    def create_topic(self, topic: Topic) -> None:
         _ensure(topic)
 
-    def delete_topic(self, topic: Topic) -> None:  # noqa: D102
+    def delete_topic(self, topic: Topic) -> None:
         with _changed:
             for queue in _topics.pop(topic, _Topic()).queues.values():
                 queue.backlog.clear()
 
-    def topic_exists(self, topic: Topic) -> bool:  # noqa: D102
+    def topic_exists(self, topic: Topic) -> bool:
         return topic in _topics

@@ -38,7 +38,7 @@ _ATTEMPT = "ringlog.attempt"
 
 
 def _properties(packet: int, **values: object) -> Properties:
-    properties = Properties(packet)  # type: ignore[no-untyped-call]
+    properties = Properties(packet)  # type: ignore[no-untyped-call]  # paho omits the types
     for name, value in values.items():
         setattr(properties, name, value)
     return properties
@@ -69,6 +69,7 @@ class _Connection:
         client.on_message = lambda _client, _data, message: self.inbox.put(message)
         client.on_connect = client.on_subscribe = client.on_publish = self._on_reply
         client.on_unsubscribe = client.on_disconnect = self._on_reply
+        # The socket is a real one, which paho's narrower type does not show.
         client.on_socket_open = lambda _client, _data, sock: sock.setsockopt(  # type: ignore[attr-defined]
             socket.IPPROTO_TCP, socket.TCP_NODELAY, 1
         )
@@ -242,15 +243,15 @@ class MqttBackend(Backend):
 
     transient_errors = (OSError,)
 
-    def map_topic(self, topic: Topic) -> tuple[str, int]:  # noqa: D102
+    def map_topic(self, topic: Topic) -> tuple[str, int]:
         return _path(topic), topic.qos
 
-    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:  # noqa: ARG002, D102
+    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:
         if topic.kind == "dlq":  # without a subscription, the broker would drop the dead letters
             self.open_receiver(Subscription(topic, "all")).close(unsubscribe=False)
         return _Sender(self.config, topic)
 
-    def open_receiver(self, subscription: Subscription) -> Receiver:  # noqa: D102
+    def open_receiver(self, subscription: Subscription) -> Receiver:
         if subscription.topic.kind == "dlq" and not subscription.temporary:
             subscription = dataclasses.replace(subscription, name="all", consumer_type="failover")
         return _Receiver(self.config, subscription)
@@ -258,10 +259,10 @@ class MqttBackend(Backend):
     def create_topic(self, topic: Topic) -> None:
         """Do nothing, because every MQTT topic always exists."""
 
-    def delete_topic(self, topic: Topic) -> None:  # noqa: D102
+    def delete_topic(self, topic: Topic) -> None:
         raise NotImplementedError(
             f"MQTT cannot delete the topic {_path(topic)}. Unsubscribe its consumers instead."
         )
 
-    def topic_exists(self, topic: Topic) -> bool:  # noqa: ARG002, D102
+    def topic_exists(self, topic: Topic) -> bool:
         return True

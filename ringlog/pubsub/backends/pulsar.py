@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
-import pulsar  # type: ignore[import-untyped]
+import pulsar
 
 from ringlog.pubsub.backend import Backend, Delivery, Receiver, Sender, Subscription
 from ringlog.pubsub.config import Config
@@ -125,6 +125,10 @@ class _Receiver(Receiver):
         try:
             if unsubscribe and not self._temporary:
                 self._source.unsubscribe()
+        except pulsar.BrokerMetadataError as error:  # how the client reports a refusal
+            raise SubscriptionBusy(
+                f"Pulsar did not delete the subscription. Close its other consumers. {error}"
+            ) from error
         finally:
             with contextlib.suppress(pulsar.AlreadyClosed):
                 self._source.close()
@@ -147,13 +151,13 @@ class PulsarBackend(Backend):
             logger=pulsar.ConsoleLogger(pulsar.LoggerLevel.Error),
         )
 
-    def map_topic(self, topic: Topic) -> str:  # noqa: D102
+    def map_topic(self, topic: Topic) -> str:
         return _url(topic)
 
-    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:  # noqa: ARG002, D102
+    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:
         return self._open(topic, lambda: _Sender(self._client, topic))
 
-    def open_receiver(self, subscription: Subscription) -> Receiver:  # noqa: D102
+    def open_receiver(self, subscription: Subscription) -> Receiver:
         return self._open(subscription.topic, lambda: _Receiver(self._client, subscription))
 
     def _open(self, topic: Topic, connect: Callable[[], T]) -> T:
@@ -163,7 +167,7 @@ class PulsarBackend(Backend):
             self.create_topic(topic)
             return connect()
 
-    def create_topic(self, topic: Topic) -> None:  # noqa: D102
+    def create_topic(self, topic: Topic) -> None:
         namespace = _namespace(topic)
         if self._admin("GET", f"namespaces/{namespace}", allow=_NOT_FOUND) is None:
             tenant = {"allowedClusters": self._admin("GET", "clusters")}
@@ -177,15 +181,15 @@ class PulsarBackend(Backend):
             self._admin("PUT", f"namespaces/{namespace}", policies, allow=_CONFLICT)
         self._admin("PUT", _url(topic).replace("://", "/"), allow=_CONFLICT)
 
-    def delete_topic(self, topic: Topic) -> None:  # noqa: D102
+    def delete_topic(self, topic: Topic) -> None:
         self._admin("DELETE", _url(topic).replace("://", "/") + "?force=true", allow=_NOT_FOUND)
 
-    def topic_exists(self, topic: Topic) -> bool:  # noqa: D102
+    def topic_exists(self, topic: Topic) -> bool:
         scheme = _url(topic).partition(":")[0]
         topics = self._admin("GET", f"{scheme}/{_namespace(topic)}", allow=_NOT_FOUND)
         return _url(topic) in (topics or ())
 
-    def _admin(self, method: str, path: str, body: object = None, allow: int = 0) -> Any:  # noqa: ANN401
+    def _admin(self, method: str, path: str, body: object = None, allow: int = 0) -> Any:
         """Call the admin API and return its reply, or None if its status is `allow`."""
         url = f"{self.config.pulsar_admin_url.rstrip('/')}/admin/v2/{path}"
         if not url.startswith(("http://", "https://")):
@@ -194,7 +198,7 @@ class PulsarBackend(Backend):
         headers = {"Content-Type": "application/json"}
         if self.config.pulsar_api_key:
             headers["Authorization"] = f"Bearer {self.config.pulsar_api_key}"
-        request = urllib.request.Request(url, data, headers, method=method)  # noqa: S310
+        request = urllib.request.Request(url, data, headers, method=method)  # noqa: S310 HTTP only
         try:
             with _OPENER.open(request, timeout=_TIMEOUT_S) as reply:
                 return json.loads(reply.read() or "{}")
@@ -204,7 +208,7 @@ class PulsarBackend(Backend):
                     return None
                 raise ConnectionError(f"{method} {url}: {error}: {error.read(300)!r}") from error
 
-    def close(self) -> None:  # noqa: D102
+    def close(self) -> None:
         with contextlib.suppress(pulsar.PulsarException):
             self._client.close()
 
@@ -212,7 +216,8 @@ class PulsarBackend(Backend):
 class _Redirects(urllib.request.HTTPRedirectHandler):
     """Follows a broker's redirect to the owner of a topic. By default, urllib refuses for PUT."""
 
-    def redirect_request(self, req: urllib.request.Request, *reply: Any) -> urllib.request.Request:  # noqa: ANN401
+    def redirect_request(self, req: urllib.request.Request, *reply: Any) -> urllib.request.Request:
+        # The caller has checked the new URL's scheme.
         return urllib.request.Request(reply[-1], req.data, req.headers, method=req.method)  # noqa: S310
 
 

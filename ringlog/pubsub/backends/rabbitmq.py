@@ -143,7 +143,7 @@ class _Connection:
         self._connection.abort()
         self._close_loop()
 
-    def _on_closed(self, connection: Any, _reason: object) -> None:  # noqa: ANN401
+    def _on_closed(self, connection: Any, _reason: object) -> None:
         self._stopped_loops.append((threading.current_thread(), connection.ioloop))
 
     def _close_loop(self) -> None:
@@ -187,7 +187,7 @@ class _Receiver(Receiver):
                 self._queue, self._on_message, exclusive=exclusive, consumer_tag=subscription.flat
             )
 
-    def _on_message(self, _channel: object, method: Any, header: Any, body: bytes) -> None:  # noqa: ANN401
+    def _on_message(self, _channel: object, method: Any, header: Any, body: bytes) -> None:
         properties = {str(name): str(value) for name, value in (header.headers or {}).items()}
         attempt = properties.pop(_ATTEMPT, "")
         number = int(attempt) if attempt.isdecimal() else 1
@@ -228,16 +228,16 @@ class RabbitMQBackend(Backend):
 
     transient_errors = (OSError, exceptions.AMQPError, AMQPConnectorException)
 
-    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:  # noqa: ARG002, D102
+    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:
         return _Sender(self.config, topic)
 
-    def open_receiver(self, subscription: Subscription) -> Receiver:  # noqa: D102
+    def open_receiver(self, subscription: Subscription) -> Receiver:
         return _Receiver(self.config, subscription)
 
-    def create_topic(self, topic: Topic) -> None:  # noqa: D102
+    def create_topic(self, topic: Topic) -> None:
         _Sender(self.config, topic).close()
 
-    def delete_topic(self, topic: Topic) -> None:  # noqa: D102
+    def delete_topic(self, topic: Topic) -> None:
         with contextlib.closing(_Connection(self.config)) as connection:
             channel: Any = connection.channel  # pika declares that basic_get always returns None
             channel.exchange_delete(topic.flat)
@@ -246,6 +246,6 @@ class RabbitMQBackend(Backend):
                 channel.queue_delete(name.decode())
             channel.queue_delete(_index(topic))
 
-    def topic_exists(self, topic: Topic) -> bool:  # noqa: D102
+    def topic_exists(self, topic: Topic) -> bool:
         with contextlib.closing(_Connection(self.config)) as connection:
             return connection.exists(lambda ch: ch.exchange_declare(topic.flat, passive=True))

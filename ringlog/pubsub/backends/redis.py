@@ -64,13 +64,13 @@ def _delivery(entry_id: bytes, fields: Mapping[bytes, bytes], attempt: int = 1) 
 
 
 class _Sender(Sender):
-    def __init__(self, client: Any, topic: Topic) -> None:  # noqa: ANN401
+    def __init__(self, client: Any, topic: Topic) -> None:
         self._client = client
         self._topic = topic
         self._server_ms = client.time()[0] * 1000
 
     @_translated_errors()
-    def send(self, body: bytes, properties: Mapping[str, str], timeout: float) -> None:  # noqa: ARG002
+    def send(self, body: bytes, properties: Mapping[str, str], timeout: float) -> None:
         fields = {"body": body, **{f".{name}": value for name, value in properties.items()}}
         oldest = self._server_ms - _RETENTION_MS[self._topic.durable]
         entry_id = self._client.xadd(self._topic.flat, fields, minid=oldest)
@@ -80,7 +80,7 @@ class _Sender(Sender):
 class _Reader(Receiver):
     """A temporary subscription. It has no group, so it leaves nothing on the server."""
 
-    def __init__(self, client: Any, subscription: Subscription) -> None:  # noqa: ANN401
+    def __init__(self, client: Any, subscription: Subscription) -> None:
         self._client = client
         self._stream = subscription.topic.flat
         self._position = subscription.state
@@ -109,7 +109,7 @@ class _Reader(Receiver):
 
 
 class _Member(Receiver):
-    def __init__(self, client: Any, subscription: Subscription) -> None:  # noqa: ANN401
+    def __init__(self, client: Any, subscription: Subscription) -> None:
         self._client = client
         self._type = subscription.consumer_type
         self._stream, self._group = subscription.topic.flat, subscription.name
@@ -192,17 +192,17 @@ class RedisBackend(Backend):
         )
 
     @_translated_errors()
-    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:  # noqa: ARG002, D102
+    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:
         self.create_topic(topic)
         return _Sender(self._client, topic)
 
     @_translated_errors()
-    def open_receiver(self, subscription: Subscription) -> Receiver:  # noqa: D102
+    def open_receiver(self, subscription: Subscription) -> Receiver:
         self.create_topic(subscription.topic)
         return (_Reader if subscription.temporary else _Member)(self._client, subscription)
 
     @_translated_errors()
-    def create_topic(self, topic: Topic) -> None:  # noqa: D102
+    def create_topic(self, topic: Topic) -> None:
         if not self.topic_exists(topic):  # only creating a group creates an empty stream
             group = uuid.uuid4().hex
             transaction = self._client.pipeline()
@@ -211,12 +211,12 @@ class RedisBackend(Backend):
             transaction.execute()
 
     @_translated_errors()
-    def delete_topic(self, topic: Topic) -> None:  # noqa: D102
+    def delete_topic(self, topic: Topic) -> None:
         self._client.unlink(topic.flat)
 
     @_translated_errors()
-    def topic_exists(self, topic: Topic) -> bool:  # noqa: D102
+    def topic_exists(self, topic: Topic) -> bool:
         return bool(self._client.exists(topic.flat))
 
-    def close(self) -> None:  # noqa: D102
+    def close(self) -> None:
         self._client.close()

@@ -7,7 +7,7 @@ import contextlib
 import threading
 from collections import deque
 from collections.abc import Iterator, Mapping
-from time import monotonic  # noqa: TID251
+from time import monotonic
 from typing import Any
 
 from ringlog import client
@@ -180,13 +180,13 @@ class RinglogBackend(Backend):
         self._created: set[Topic] = set()
         """Topics known to exist. Senders for them can be opened while the broker is down."""
 
-    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:  # noqa: ARG002, D102
+    def open_sender(self, topic: Topic, options: Mapping[str, Any]) -> Sender:
         if topic not in self._created:
             self.create_topic(topic)
         return _Sender(self._producer, topic, self._created)
 
     @_translated_errors()
-    def open_receiver(self, subscription: Subscription) -> Receiver:  # noqa: D102
+    def open_receiver(self, subscription: Subscription) -> Receiver:
         topic = subscription.topic
         if topic.kind == "dlq":  # the broker only writes to dead-letter topics that it created
             return _Receiver(self, subscription, topic_exists=self.topic_exists(topic))
@@ -194,13 +194,13 @@ class RinglogBackend(Backend):
         return _Receiver(self, subscription, topic_exists=True)
 
     @_translated_errors()
-    def create_topic(self, topic: Topic) -> None:  # noqa: D102
+    def create_topic(self, topic: Topic) -> None:
         with contextlib.suppress(client.TopicExists):
             self.admin.create_topic(topic.flat, config=None if topic.durable else _SHORT_RETENTION)
         self._created.add(topic)
 
     @_translated_errors()
-    def delete_topic(self, topic: Topic) -> None:  # noqa: D102
+    def delete_topic(self, topic: Topic) -> None:
         self._created.discard(topic)
         with contextlib.suppress(client.UnknownTopic):
             self.admin.delete_topic(topic.flat)
@@ -211,9 +211,9 @@ class RinglogBackend(Backend):
                     self.admin.delete_group(group.group_id)
 
     @_translated_errors()
-    def topic_exists(self, topic: Topic) -> bool:  # noqa: D102
+    def topic_exists(self, topic: Topic) -> bool:
         return topic.flat in self.admin.list_topics()
 
-    def close(self) -> None:  # noqa: D102
+    def close(self) -> None:
         with contextlib.closing(self.admin), contextlib.suppress(client.DeadlineExceeded):
             self._producer.close(timeout=0)  # the senders have been flushed
