@@ -180,7 +180,13 @@ FORBIDDEN_CALLS = {
     *("eval", "exec", "compile", "__import__"),
     *("yaml.load", "importlib.import_module"),
 }
-IMPORTS_BY_NAME = ("tools/cli/__init__.py", "client/__init__.py", "ringlog/_moved.py")
+IMPORTS_BY_NAME = (
+    "tools/cli/__init__.py",
+    "client/__init__.py",
+    "ringlog/_moved.py",
+    "ringlog/pubsub/backends/__init__.py",
+    "ringlog/pubsub/trustgraph.py",
+)
 """Files that may call `importlib.import_module`, because their module names come from a table."""
 
 
