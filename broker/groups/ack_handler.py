@@ -29,7 +29,6 @@ from ringlog.broker.groups.state.lease_policy import (
     start_isolation_batch,
 )
 from ringlog.broker.groups.state.ledger import Ledger
-from ringlog.broker.groups.state.poison_isolation import IsolationBatchSizer
 from ringlog.broker.groups.truncation import TruncationHandler
 from ringlog.broker.runtime.interface import Reply, Timer
 from ringlog.client.errors import BrokerError, Busy, FencedMember, InvalidRequest
@@ -82,8 +81,8 @@ class AckHandler:
         self.group_id = heartbeats.group_id
         self.group = heartbeats.group
         self._pending: list[_PendingAck] = []
-        self._batch_sizer = IsolationBatchSizer()
-        self._leases = LeaseHandler(context, heartbeats, self._batch_sizer)
+        self._batch_sizer = heartbeats.batch_sizer
+        self._leases = LeaseHandler(context, heartbeats)
         self.on_topics_changed()
 
     # -- acknowledgements ------------------------------------------------------------------
@@ -184,12 +183,12 @@ class AckHandler:
                     self._change(abandon_isolation(each, member_id, is_shared=self._is_shared))
         elif offset != NO_OFFSET:
             now_ms = self._context.runtime.monotonic_ms()
-            most = self._batch_sizer.size(key, now_ms, request.handlers)
+            most = self._batch_sizer.size(member_id, now_ms, request.handlers)
             hold = start_isolation_batch(
                 ledger, member_id, offset, high_watermark=high_watermark, most=most
             )
             if hold:
-                self._batch_sizer.note_delivered(key, now_ms, member_id)
+                self._batch_sizer.note_delivered(member_id, now_ms)
                 self._change(hold)
 
     def _result(self, ledger: Ledger, member_id: str, row: SettlePartition) -> SettleResult:

@@ -38,7 +38,11 @@ from ringlog.broker.groups.state.commands import (
 )
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.membership import by_topic, keys_of, reported
-from ringlog.broker.groups.state.poison_isolation import HeldPartition, handle_crash
+from ringlog.broker.groups.state.poison_isolation import (
+    HeldPartition,
+    IsolationBatchSizer,
+    handle_crash,
+)
 from ringlog.broker.groups.state.settings import Settings, check_same_settings
 from ringlog.broker.runtime.interface import Reply, Timer
 from ringlog.client.errors import BrokerError, InvalidRequest, LimitExceeded, UnknownMember
@@ -167,6 +171,7 @@ class HeartbeatHandler:
         self.group_id = group_id
         self.group = group
         self.reconciler = Reconciler(group.membership)
+        self.batch_sizer = IsolationBatchSizer()
         self.delivered_ends: dict[tuple[str, PartitionKey], int] = {}
         """Exclusive end of the delivered offsets that members report, by (member, partition)."""
         self._context = context
@@ -397,6 +402,7 @@ class HeartbeatHandler:
                 )  # other members may be waiting
         self._sessions.forget(member_id)
         self.reconciler.forget(member_id)
+        self.batch_sizer.forget(member_id)
         self.delivered_ends = {
             key: end for key, end in self.delivered_ends.items() if key[0] != member_id
         }

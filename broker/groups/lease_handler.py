@@ -33,7 +33,6 @@ from ringlog.broker.groups.state.lease_policy import (
     unreported_leases,
 )
 from ringlog.broker.groups.state.ledger import Ledger
-from ringlog.broker.groups.state.poison_isolation import IsolationBatchSizer
 from ringlog.broker.runtime.interface import Reply, Timer
 from ringlog.client.errors import BrokerError, InvalidRequest
 from ringlog.client.group.offset_ranges import RangeSet
@@ -220,15 +219,10 @@ class _WaitingAcquire(msgspec.Struct):
 class LeaseHandler:
     """Serves the Acquire requests of one shared-mode group."""
 
-    def __init__(
-        self,
-        context: CoordinatorContext,
-        heartbeats: HeartbeatHandler,
-        batch_sizer: IsolationBatchSizer,
-    ) -> None:
+    def __init__(self, context: CoordinatorContext, heartbeats: HeartbeatHandler) -> None:
         self._context = context
         self._group_id, self._group = heartbeats.group_id, heartbeats.group
-        self._batch_sizer, self._scheduler = batch_sizer, LeaseScheduler()
+        self._batch_sizer, self._scheduler = heartbeats.batch_sizer, LeaseScheduler()
         self._waiting: dict[str, _WaitingAcquire] = {}
         self._gaps: dict[tuple[str, int], RangeSet] = {}
         """Retention gaps that have not been reported yet, by topic and partition."""
@@ -336,7 +330,7 @@ class LeaseHandler:
         found: list[Acquired] = []
 
         def give(key: PartitionKey, count: int) -> int:
-            batch_size = self._batch_sizer.size(key, now_ms, request.handlers)
+            batch_size = self._batch_sizer.size(member_id, now_ms, request.handlers)
             leased = acquire(
                 group.ledger(key),
                 member_id,
@@ -352,7 +346,7 @@ class LeaseHandler:
             found.extend(Acquired(name, *key, row.start, row.end, row.attempt) for row in leased)
             if not any(row.is_alone for row in leased):
                 return sum(row.end - row.start for row in leased)
-            self._batch_sizer.note_delivered(key, now_ms, member_id)
+            self._batch_sizer.note_delivered(member_id, now_ms)
             self.serve_waiting_soon()  # other members no longer have to wait
             return most  # an isolation batch uses the whole quota
 

@@ -8,7 +8,7 @@ Terms used throughout this package:
 - Grant: the assignment of one partition to this member, at a given member epoch.
 - Ledger: the coordinator's record of the group's progress in one partition, consisting of the
   committed offset and the finished, retrying and dead-lettering ranges above it.
-- Suspect record: a record that a crashed member may have been processing. Suspects are redelivered
+- Suspect record: a record that was in flight when members crashed twice. Suspects are redelivered
   in isolation batches, with nothing else in flight, to find a poison record.
 - Flat ranges: a list `[start, end, start, end, ...]` of half-open offset ranges.
 """

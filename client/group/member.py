@@ -319,8 +319,8 @@ class GroupCore:
             self.member.next_deadline_ms(now_ms),
             self.coordinator.not_before_ms,
             self.backlog.due_ms,
+            self._isolation.break_until_ms,
         ]
-        waits += self._isolation.slices.break_until_ms, self._isolation.slices.rest_until_ms
         for assigned in self.partitions.values():
             if assigned.retries:
                 waits.append(assigned.next_due_ms(now_ms))

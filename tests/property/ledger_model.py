@@ -50,6 +50,7 @@ class LedgerModel:
         self.leases: dict[int, ModelLease] = {}
         self.sweep, self.owed = range(0), 0
         self.harmless: set[int] = set()
+        self.crashed: set[int] = set()
 
     def attempt(self, offset: int) -> int:
         return self.retries[offset].attempt if offset in self.retries else 1
@@ -145,7 +146,7 @@ class LedgerModel:
         alone = sorted(at for at, lease in lent.items() if lease.is_alone)
         if handed_end is None:
             hands = sorted(lent)
-            firsts = [at for at in hands if self.lease_begins_at(at) and at >= self.careful_until]
+            firsts = [at for at in hands if self.lease_begins_at(at)]
             until = hands[-1] + 1 if hands else 0
         else:
             hands = [
@@ -155,9 +156,14 @@ class LedgerModel:
             ]
             firsts = hands[:1]
             until = handed_end if hands else 0
+        until = until if self.crashed.intersection(firsts) else 0
         firsts = [
-            at for at in firsts if at not in self.retries or self.retries[at].reason != reason
+            at
+            for at in firsts
+            if at >= self.careful_until and (at not in self.crashed or self.attempt(at) == 1)
         ]
+        if hands and not alone:
+            self.crashed.update(hands if handed_end is None else range(hands[0], handed_end))
         if alone:
             firsts = alone
             until = alone[-1] + 1
@@ -288,6 +294,7 @@ class LedgerModel:
     def commit(self, offset: int, leader_epoch: int, metadata: str) -> None:
         self.committed, self.leader_epoch, self.metadata = offset, leader_epoch, metadata
         self.careful_until = 0
+        self.crashed.clear()
         self.settled.clear()
         self.retries.clear()
         self.leases.clear()

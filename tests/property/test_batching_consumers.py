@@ -203,4 +203,4 @@ def test_consumer_that_acks_on_an_empty_poll_dead_letters_only_the_poison_record
     assert [
         one.parked for one in sorted(group.checker.ledgers(), key=lambda one: one.partition)
     ] == [0, 1, 0]
-    assert group.deaths <= 6
+    assert group.deaths <= 7

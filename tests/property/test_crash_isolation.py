@@ -228,7 +228,7 @@ def test_exactly_the_poison_records_are_dead_lettered(
         # The count can be off by one either way, because a crash can be attributed to the wrong
         # record. Finding the batch and then the record takes two more crashes, which count as
         # attempts. A record that was nacked first may be considered harmless, which costs one more
-        # crash.
+        # crash, and so does the first crash, which starts no isolation.
         failures = plan.nacks.get(poison_record, 0)
         least, most = max(1, max_attempts - 1 - failures), max(max_attempts + 1 - failures, 3)
-        assert least <= world.kills[poison_record] <= most + bool(failures)
+        assert least <= world.kills[poison_record] <= most + 1 + bool(failures)

@@ -194,8 +194,10 @@ class LetGo(LedgerCommand, frozen=True, gc=False, array_like=True, tag=29):
     member_id: str
     careful_until: int
     """Records below this offset become suspected poison records, to be delivered in isolation. 0 if
-    the member did not crash.
+    there are none.
     """
+    crashed: tuple[int, ...] = ()
+    """Flat ranges that were in flight at a crash. Another crash on them starts isolation."""
 
 
 class CareEnded(LedgerCommand, frozen=True, gc=False, array_like=True, tag=31):

@@ -196,6 +196,7 @@ class Ledger:
         "careful_until",
         "committed",
         "copies",
+        "crashed",
         "due",
         "fresh_owed",
         "harmless",
@@ -226,6 +227,8 @@ class Ledger:
         """
         self.careful_until = 0
         """Exclusive end of the suspect records, which are delivered in isolation. 0 if none."""
+        self.crashed = RangeSet()
+        """Records that were in flight at a crash. Another crash on them starts isolation."""
         self.parked = 0
         """Total number of records that were dead-lettered."""
         self.lost = 0
@@ -355,6 +358,7 @@ class Ledger:
                 Leased(*key, start, end, lease.member_id, lease.attempt, lease.is_alone)
                 for start, end, lease in self.leases
             ),
+            *([LetGo(*key, "", 0, tuple(self.crashed.flat()))] if self.crashed else ()),
         ]
 
     # -- Deciding --------------------------------------------------------------------------
@@ -491,6 +495,7 @@ class Ledger:
             return
         self.committed = self.search_from = command.offset
         self.careful_until = 0
+        self.crashed.clear()
         self.settled.clear()
         self.retries.clear()
         self.leases.clear()
@@ -505,6 +510,7 @@ class Ledger:
         self.copies = {at: numbers for at, numbers in self.copies.items() if at < cut}
         self.committed = self.search_from = min(self.committed, cut)
         self.careful_until = min(self.careful_until, cut)
+        self.crashed.subtract(cut, _MAX_OFFSET)
 
     def _retried(self, command: Retried) -> None:
         waiting = RetryState(command.attempt, command.not_before_ms, command.reason)
@@ -556,6 +562,8 @@ class Ledger:
             self.due.put(start, end)
             self.search_from = min(self.search_from, start)
         self.careful_until = max(self.careful_until, command.careful_until)
+        for start, end in pairs(command.crashed):
+            self.crashed.add(start, end)
         if command.careful_until:
             self.harmless.clear()
 
@@ -586,6 +594,8 @@ class Ledger:
         if self.settled:
             self.committed = self.settled.first_gap(self.committed)
             self.settled.drop_below(self.committed)
+        if self.crashed:
+            self.crashed.drop_below(self.committed)
         if self.careful_until and self.careful_until <= self.committed:
             self.careful_until = 0
 

@@ -8,18 +8,20 @@ depends on what the member had in flight, across all of its partitions:
 - An isolation batch. Each of its unfinished records is charged an attempt and is then redelivered
   alone, so that the next crash identifies the cause.
 - Anything else. The first record of each partition (of each lease in shared mode) is charged an
-  attempt. All records that may have been in flight become suspects (`careful_until`), and are
-  delivered in isolation batches from then on.
+  attempt. Most crashes have nothing to do with a record, so the records are redelivered at full
+  speed, and the ledger only remembers them (`crashed`). If a member crashes again before the group
+  has got past them, all that it had in flight in that partition become suspects (`careful_until`),
+  and are delivered in isolation batches.
 
 Retries that are not yet due cannot have been in flight and are not charged. Neither are suspects
 outside the current batch.
 
 A batch of several records contains only first attempts. Between explicit commits, a record is
 therefore charged at most once for a crash that another record caused. If isolation was abandoned,
-it can be charged once more, but only after a failure of its own.
+it can be charged once more.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -29,9 +31,19 @@ from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import AnyLedgerCommand, LetGo
 from ringlog.broker.groups.state.lease_policy import isolation_batch
 from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.client.group.offset_ranges import merged
+
+MAX_BATCH_RECORDS = 500
+"""Maximum records in an isolation batch. Finishing this many after a crash counts as progress.
+
+Finishing fewer does not, or a consumer that acks a little before it meets the poison record would
+crash once for each record on the way.
+"""
+
+FAST_BATCH_MS = 2_000
+MAX_WAIVERS = 3
 
 CRASH_REASON = "its consumer was lost while it had this record"
-"""The failure reason for a crash. Do not reword it: it is compared with reasons in stored logs."""
 
 
 class HeldPartition(msgspec.Struct, frozen=True):
@@ -58,15 +70,14 @@ def handle_crash(
     for each, batch in zip(held, batches, strict=True):
         ledger = each.ledger
         if batch:
-            charged, until = batch, batch[-1][1]
-        elif alone:
+            charged = batch
+            let_go = LetGo(ledger.topic_uuid, ledger.partition, member_id, batch[-1][1])
+        elif alone or not (ranges := _in_flight(each, member_id, ack_context.now_ms)):
             commands += ledger.release_leases(member_id)
             continue
         else:
-            firsts, until = _suspects(each, member_id, ack_context.now_ms)
-            charged = [
-                (first, first + 1) for first in firsts if not _is_charged_for_crash(ledger, first)
-            ]
+            charged = [(first, first + 1) for first, _ in ranges if _may_charge(ledger, first)]
+            let_go = _remember_crash(ledger, member_id, ranges)
         # Retention may have deleted the poison record and left one healthy record of its batch.
         is_identified = alone == 1 and (batch[0][0] in ledger.retries or not ledger.lost)
         commands += (
@@ -81,101 +92,81 @@ def handle_crash(
             )
             for start, end in charged
         )
-        if until:
-            commands.append(LetGo(ledger.topic_uuid, ledger.partition, member_id, until))
+        commands.append(let_go)
     return commands
 
 
-def _is_charged_for_crash(ledger: Ledger, offset: int) -> bool:
-    """Return True if the record's latest attempt was charged for a crash."""
-    waiting = ledger.retries.get(offset)
-    return waiting is not None and waiting.reason == CRASH_REASON
+def _remember_crash(ledger: Ledger, member_id: str, ranges: list[tuple[int, int]]) -> LetGo:
+    """Return the command that notes a crash on `ranges`, and isolates them if it is the second."""
+    is_repeated = any(start in ledger.crashed for start, _ in ranges)
+    heads = [at for start, end in ranges for at in (start, min(end, start + MAX_BATCH_RECORDS))]
+    until = ranges[-1][1] if is_repeated else 0
+    return LetGo(ledger.topic_uuid, ledger.partition, member_id, until, tuple(merged(heads)))
 
 
-def _suspects(each: HeldPartition, member_id: str, now_ms: int) -> tuple[list[int], int]:
-    """Return the offsets to charge, and the exclusive end of all possibly in-flight records."""
+def _may_charge(ledger: Ledger, offset: int) -> bool:
+    """Return False for a suspect, and for a record that may have been charged for a crash."""
+    is_charged = offset in ledger.crashed and ledger.attempt_of(offset) > 1
+    return offset >= ledger.careful_until and not is_charged
+
+
+def _in_flight(each: HeldPartition, member_id: str, now_ms: int) -> list[tuple[int, int]]:
+    """Return the member's leases, or one range from an owner's first record in flight."""
     ledger = each.ledger
-    if each.handed_end is not None:
-        first = next(_in_flight_starts(ledger, each.handed_end, now_ms), None)
-        return ([], 0) if first is None else ([first], each.handed_end)
-    leased = [(start, end) for start, end, lease in ledger.leases if lease.member_id == member_id]
-    firsts = [start for start, _ in leased if start >= ledger.careful_until]
-    return firsts, max((end for _, end in leased), default=0)
-
-
-def _in_flight_starts(ledger: Ledger, handed_end: int, now_ms: int) -> Iterator[int]:
-    """Yield the first offset of each range that the partition's owner may have had in flight."""
-    lowest = max(ledger.committed, ledger.careful_until)
-    for first, last in ledger.unsettled(lowest, handed_end):
+    if each.handed_end is None:
+        return [(start, end) for start, end, one in ledger.leases if one.member_id == member_id]
+    for first, last in ledger.unsettled(ledger.careful_until, each.handed_end):
         at = first
         for start, end, waiting in ledger.retries.within(first, last):
             if at < start or waiting.not_before_ms <= now_ms:
                 break
             at = end
         if at < last:
-            yield at
-
-
-MAX_BATCH_RECORDS = 500
-"""Maximum records in an isolation batch. After a crash they are delivered one by one."""
-
-FAST_BATCH_MS = 2_000
-MAX_WAIVERS = 3
+            return [(at, each.handed_end)]
+    return []
 
 
 class _Batch(NamedTuple):
     size: int
-    member_id: str
     at_ms: int
     grow_within_ms: int
-    """The next batch is larger if this one finishes within this time."""
-    finished_ms: int | None = None
-    """The time at which the member started its next batch."""
-
-    def took_ms(self, now_ms: int) -> int:
-        return (now_ms if self.finished_ms is None else self.finished_ms) - self.at_ms
+    """The next batch is larger if it starts within this time."""
 
 
 class IsolationBatchSizer:
-    """Sizes the isolation batches of each partition. Times are monotonic milliseconds.
+    """Sizes each member's isolation batches. Times are monotonic ms, and nothing is persisted.
 
-    Most crashes are unrelated to any record, and delivering thousands of suspects one by one would
-    take minutes. Using batches costs one extra crash if there really is a poison record.
-
-    The first batch has one record. The size doubles while a batch takes at most `FAST_BATCH_MS`, or
-    not much longer than the previous one, as with a bulk write. Otherwise it halves, because the
-    member can do nothing else during a batch. Time spent on other partitions is not counted, and a
-    batch is always large enough to keep all of the member's handlers busy.
+    Delivering thousands of suspects one by one would take minutes, and batches cost only one more
+    crash. A member's first batch has one record. The size doubles while a batch takes at most
+    `FAST_BATCH_MS`, or not much longer than the previous one, as with a bulk write. Otherwise it
+    halves, because the member can do nothing else during a batch.
 
     A member that needs more records before it acknowledges may abandon isolation `MAX_WAIVERS`
-    times per committed offset. The limit stops a real poison record from crashing consumers
-    forever.
-
-    The state is not persisted, so a new coordinator starts again with one record.
+    times per committed offset. The limit stops a poison record from crashing consumers forever.
     """
 
     def __init__(self) -> None:
-        self._last: dict[PartitionKey, _Batch] = {}
+        self._last: dict[str, _Batch] = {}
         self._waivers: dict[PartitionKey, tuple[int, int]] = {}
         """Per partition, a committed offset and how often isolation was abandoned at it."""
 
-    def size(self, key: PartitionKey, now_ms: int, handlers: int = 1) -> int:
-        """Return the size of a partition's next batch, for a member with `handlers` handlers."""
-        last = self._last.get(key)
+    def size(self, member_id: str, now_ms: int, handlers: int = 1) -> int:
+        """Return the size of the next batch of a member that has `handlers` handlers."""
         grown = 1
-        if last is not None:
-            grown = 2 * last.size if last.took_ms(now_ms) <= last.grow_within_ms else last.size // 2
+        if (last := self._last.get(member_id)) is not None:
+            grown = 2 * last.size if now_ms - last.at_ms <= last.grow_within_ms else last.size // 2
         # Allow almost two records per handler, since some wait for their key or finish early.
         return min(max(1, grown, 2 * handlers - 1), MAX_BATCH_RECORDS)
 
-    def note_delivered(self, key: PartitionKey, now_ms: int, member_id: str) -> None:
-        """Record that a batch was delivered, which also ends the member's previous batch."""
-        for other, batch in self._last.items():
-            if batch.finished_ms is None and batch.member_id == member_id:
-                self._last[other] = batch._replace(finished_ms=now_ms)
-        last = self._last.get(key)
-        grow_within_ms = max(FAST_BATCH_MS, 0 if last is None else last.took_ms(now_ms) * 3 // 2)
-        self._last[key] = _Batch(self.size(key, now_ms), member_id, now_ms, grow_within_ms)
+    def note_delivered(self, member_id: str, now_ms: int) -> None:
+        """Record that a member got a batch."""
+        took_ms = now_ms - self._last[member_id].at_ms if member_id in self._last else 0
+        grow_within_ms = max(FAST_BATCH_MS, took_ms * 3 // 2)
+        self._last[member_id] = _Batch(self.size(member_id, now_ms), now_ms, grow_within_ms)
+
+    def forget(self, member_id: str) -> None:
+        """Forget a member that has left."""
+        self._last.pop(member_id, None)
 
     def waive(self, key: PartitionKey, committed: int) -> bool:
         """Count a request to abandon isolation, and return True if it is within the limit."""

@@ -101,6 +101,7 @@ def test_crash_charges_the_isolated_record_and_not_the_previous_one() -> None:
     assert [(row.start, row.end, row.attempt) for row in grant.ledger.retries] == [(2, 4, 2)]
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_isolation_batches_grow_and_redeclaring_one_keeps_its_size() -> None:
     bench, _, topic_uuid = group_broker(1)
     fill(bench, 20)
@@ -170,6 +171,7 @@ def test_unreported_retention_gap_is_seen_by_the_next_owner() -> None:
 
 
 @pytest.mark.parametrize(("alone", "offset"), [(g.NO_OFFSET, 1), (g.END_ISOLATION_BATCH, 0)])
+@pytest.mark.usefixtures("crashed_before")
 def test_released_isolation_batch_is_not_dead_lettered_by_the_next_crash(
     alone: int, offset: int
 ) -> None:
@@ -185,6 +187,7 @@ def test_released_isolation_batch_is_not_dead_lettered_by_the_next_crash(
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
+@pytest.mark.usefixtures("crashed_before")
 def test_leases_and_isolation_batches_can_be_acked_without_a_leader(
     mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

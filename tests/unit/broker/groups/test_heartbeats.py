@@ -115,6 +115,7 @@ def test_exclusive_group_accepts_one_member() -> None:
         ScriptedMember(bench, "b").join()
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_expiry_charges_the_first_record_and_makes_the_rest_suspects() -> None:
     bench, _, topic_uuid = group_broker(1)
     fill(bench, 10)
@@ -135,6 +136,7 @@ def test_expiry_charges_the_first_record_and_makes_the_rest_suspects() -> None:
     assert second.settle(topic_uuid, [2, 3], handed_end=3).committed == 3
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_leaving_with_a_failure_is_treated_as_a_crash() -> None:
     bench, _, topic_uuid = group_broker(1)
     fill(bench, 10)
@@ -183,6 +185,7 @@ def test_broker_stall_expires_no_members() -> None:
         user.heartbeat()
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_member_without_a_reported_position_does_not_extend_the_suspect_range() -> None:
     bench, _, topic_uuid = group_broker(1)
     fill(bench, 10)
@@ -201,6 +204,7 @@ def test_member_without_a_reported_position_does_not_extend_the_suspect_range() 
 
 
 @pytest.mark.parametrize("handed_end", [0, 10_000])
+@pytest.mark.usefixtures("crashed_before")
 def test_in_flight_estimate_is_limited_to_the_high_watermark(handed_end: int) -> None:
     bench, _, topic_uuid = group_broker(1)
     fill(bench, 10)

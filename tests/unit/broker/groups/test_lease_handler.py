@@ -69,6 +69,7 @@ def test_only_one_acquire_per_member_waits() -> None:
     assert not newer.done
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_records_of_an_expired_member_are_leased_in_isolation_batches() -> None:
     bench, _, topic_uuid = group_broker(1)
     fill(bench, 20)
@@ -90,6 +91,7 @@ def test_records_of_an_expired_member_are_leased_in_isolation_batches() -> None:
     assert batches == [(0, 1), (1, 3), (3, 7), (7, 8), (8, 20)]
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_busy_members_get_nothing_until_an_isolation_batch_is_taken() -> None:
     bench, _, topic_uuid = group_broker(2)
     fill(bench, 4)
@@ -203,6 +205,7 @@ def test_unserved_request_does_not_block_requests_for_other_partitions() -> None
     assert [leased(one) for one in replies] == [[], [], [(TOPIC, 0)]]
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_waiting_busy_member_does_not_keep_an_isolation_batch_from_an_idle_one() -> None:
     bench, _, _ = group_broker(1)
     fill(bench, 2)

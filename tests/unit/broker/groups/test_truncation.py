@@ -427,6 +427,7 @@ def test_query_waits_only_briefly_for_an_unresponsive_leader(*, stops: bool) -> 
         assert reply.result(ga.DescribeGroupResponse).partitions[0].committed == 0
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_truncation_clears_state_from_its_offset_and_snapshots_agree() -> None:
     steps = ledger_driver.LedgerDriver()
     rejected = [ledger_driver.failure(at, None, g.REJECT) for at in (3, 13)]

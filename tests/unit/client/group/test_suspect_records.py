@@ -4,8 +4,7 @@ import pytest
 
 from ringlog.client.group.poison_isolation import BREAK_MS
 from ringlog.client.protocol.groups import AcquireRequest
-from ringlog.client.record import Record
-from tests.unit.client.group.group_world import ZERO, Client, GroupWorld
+from tests.unit.client.group.group_world import Client, GroupWorld
 
 
 def test_each_suspect_is_announced_and_delivered_alone() -> None:
@@ -137,31 +136,6 @@ def test_slow_isolation_shares_time_equally_with_other_partitions() -> None:
     assert [partition for partition, _ in seen[:22]] == [0] * 3 + [1] * 12 + [0] * 7
 
 
-def test_isolation_waiting_for_a_long_job_does_not_block_other_records() -> None:
-    world, client = with_suspects(partitions=2)
-    client.core.paused.add(ZERO)
-    slow, *others = client.take()
-    client.ack(*others)
-    client.core.paused.clear()
-    world.run(100)
-    got: list[Record] = []
-    for offset in (12, 13):
-        world.append(1, 1)
-        assert client.later(1_500) == []
-        while not (got := client.take()):
-            world.run(50)
-            assert world.now_ms < 7_000
-        assert [(one.partition, one.offset) for one in got] == [(1, offset)]
-        if offset == 12:
-            client.ack(*got)
-            world.run(300)
-    world.run(300)
-    world.append(1, 1)
-    assert not any(client.later(100) for _ in range(50)), "13 started in the break and is slow"
-    client.ack(slow, *got)
-    assert client.later(100) == [(offset, 1) for offset in range(4)]
-
-
 def test_partitions_with_suspects_take_turns() -> None:
     world = GroupWorld(2)
     for partition in (0, 1):
@@ -248,38 +222,6 @@ def test_retries_after_the_suspects_are_not_isolated_and_never_overlap_a_batch()
     world.run(3_000)
     assert client.offsets() == [0]
     assert client.offsets() == []
-
-
-def test_slow_failing_record_rests_for_as_long_as_it_ran() -> None:
-    world, client = failing_after_a_crash({0: 2, 1: 5, 2: 6}, 3)
-    client.ack(*client.take())  # a new owner always starts with this record
-    (record,) = client.take()
-    world.run(4_000)
-    client.fail(record, delay_ms=60_000)
-    world.run(3_800)
-    others = client.take()
-    assert [one.offset for one in others] == list(range(3, 20))
-    client.ack(*others)
-    world.run(400)
-    assert client.offsets() == [2]
-
-
-def test_time_waiting_for_other_records_counts_towards_the_rest() -> None:
-    world, client = failing_after_a_crash({0: 2, 1: 5, 2: 6, 3: 7}, 4)
-    client.ack(*client.take())
-    (record,) = client.take()
-    world.run(2_000)
-    client.fail(record, delay_ms=60_000)
-    world.run(100)
-    (job,) = client.take(1)
-    assert client.take(0) == []
-    world.run(2_000 + 1_800)
-    client.ack(job)
-    (record,) = client.take()
-    world.run(400)
-    client.fail(record, delay_ms=60_000)
-    world.run(100)
-    assert (record.offset, client.offsets(1)) == (2, [5])
 
 
 @pytest.mark.parametrize("retry_order", ["continue", "key", "block"])

@@ -1,4 +1,4 @@
-"""The size of a partition's next isolation batch."""
+"""The size of a member's next isolation batch."""
 
 import pytest
 
@@ -21,8 +21,8 @@ def test_isolation_can_be_abandoned_three_times_per_committed_offset() -> None:
 def test_batch_size_doubles_when_fast_and_halves_when_slow() -> None:
     batches, now_ms, sizes = IsolationBatchSizer(), 5, []
     for took_ms in (*[FAST_BATCH_MS] * 11, 2 * FAST_BATCH_MS, 1):
-        sizes.append(batches.size(ZERO, now_ms))
-        batches.note_delivered(ZERO, now_ms, "m")
+        sizes.append(batches.size("m", now_ms))
+        batches.note_delivered("m", now_ms)
         now_ms += took_ms
     assert sizes == [
         1,
@@ -39,14 +39,14 @@ def test_batch_size_doubles_when_fast_and_halves_when_slow() -> None:
         MAX_BATCH_RECORDS,
         MAX_BATCH_RECORDS // 2,
     ]
-    assert batches.size(ZERO, now_ms) == MAX_BATCH_RECORDS
-    assert batches.size(ONE, now_ms) == 1
+    assert batches.size("m", now_ms) == MAX_BATCH_RECORDS
+    assert batches.size("n", now_ms) == 1
 
 
 def test_querying_the_size_changes_nothing() -> None:
     batches = IsolationBatchSizer()
-    batches.note_delivered(ZERO, 0, "m")
-    assert [batches.size(ZERO, 1) for _ in range(3)] == [2, 2, 2]
+    batches.note_delivered("m", 0)
+    assert [batches.size("m", 1) for _ in range(3)] == [2, 2, 2]
 
 
 @pytest.mark.parametrize(
@@ -57,14 +57,7 @@ def test_slow_batches_grow_if_their_duration_does_not(
 ) -> None:
     batches, now_ms, sizes = IsolationBatchSizer(), 0, []
     for _ in range(12):
-        sizes.append(batches.size(ZERO, now_ms))
-        batches.note_delivered(ZERO, now_ms, "m")
+        sizes.append(batches.size("m", now_ms))
+        batches.note_delivered("m", now_ms)
         now_ms += batch_ms + sizes[-1] * record_ms
     assert max(sizes) == most
-
-
-def test_time_spent_on_other_partitions_is_not_counted() -> None:
-    batches = IsolationBatchSizer()
-    batches.note_delivered(ZERO, 0, "m")
-    batches.note_delivered(ONE, 10, "m")
-    assert [batches.size(key, 5 * FAST_BATCH_MS) for key in (ZERO, ONE)] == [2, 1]

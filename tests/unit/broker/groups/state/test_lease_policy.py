@@ -84,6 +84,7 @@ def test_full_ledger_leases_no_fresh_records() -> None:
     assert steps.acquire(1, "o") == [(3, 4, 1, False)]
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_suspects_are_leased_in_isolation_to_idle_members() -> None:
     steps = LedgerDriver()
     steps.acquire(4, "lost")
@@ -101,6 +102,7 @@ def test_suspects_are_leased_in_isolation_to_idle_members() -> None:
     assert steps.acquire(3, "busy") == [(6, 9, 1, False)], "no suspect is available"
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_suspects_in_backoff_block_nothing() -> None:
     steps = LedgerDriver()
     steps.acquire(1, "lost")
@@ -141,6 +143,7 @@ def test_owner_declares_its_isolated_record() -> None:
 
 
 @pytest.mark.parametrize("is_shared", [True, False])
+@pytest.mark.usefixtures("crashed_before")
 def test_isolation_batch_has_consecutive_fresh_records_or_one_retry(*, is_shared: bool) -> None:
     steps = LedgerDriver()
     steps.max_isolated = 4
@@ -183,6 +186,7 @@ def test_search_hint_does_not_affect_leases() -> None:
 @pytest.mark.parametrize("most", [1, 3, 21])
 @pytest.mark.parametrize("crashed", [0, 10, 20, 30])
 @pytest.mark.parametrize("settings", [Settings(dead_letter_topic=""), Settings(max_attempts=1_000)])
+@pytest.mark.usefixtures("crashed_before")
 def test_records_that_keep_failing_do_not_starve_others(
     most: int, crashed: int, settings: Settings
 ) -> None:
@@ -234,11 +238,15 @@ def test_sweep_ends_even_if_later_records_keep_failing() -> None:
 
 
 def failed_often(count: int) -> LedgerDriver:
-    """Return a ledger whose records failed four times and were then in flight during a crash."""
+    """Return a ledger whose records failed four times and were then in flight at two crashes."""
     steps = LedgerDriver(Settings(max_attempts=20))
     steps.settle([], nack(0, count, attempt=4, delay_ms=0))
     assert steps.acquire(count, "lost") == [(0, count, 5, False)]
-    steps.crash(None, "lost")
+    for _ in range(2):
+        steps.ledger.fresh_owed = 0
+        if not steps.leases:
+            steps.acquire(count, "lost")
+        steps.crash(None, "lost")
     steps.ledger.fresh_owed = 0
     return steps
 
@@ -281,6 +289,7 @@ def test_harmless_records_are_not_leased_with_suspects_and_do_not_delay_them() -
     assert steps.acquire(9) == [(2, 3, 5, True)]
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_declared_isolation_batch_skips_processed_records() -> None:
     steps = LedgerDriver()
     steps.settle([2, 3, 4, 6, 7, 8, 10, 11], nack(0, delay_ms=0), nack(9))

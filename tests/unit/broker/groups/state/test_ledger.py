@@ -144,6 +144,7 @@ def test_dead_letter_uses_the_last_logged_sequence() -> None:
     assert steps.ledger.copies == {}
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_view_has_the_state_that_a_new_owner_needs() -> None:
     steps = LedgerDriver()
     steps.settle([4, 6], nack(1, 3, delay_ms=700), failure(8, None, REJECT))
@@ -198,6 +199,7 @@ def test_releasing_leases_charges_no_attempt() -> None:
     assert steps.acquire(5, "o") == [(0, 5, 1, False)]
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_isolation_ends_when_all_suspects_are_finished() -> None:
     steps = LedgerDriver()
     steps.crash(4)

@@ -11,6 +11,7 @@ from ringlog.broker.groups.state.settings import Settings
 from tests.unit.broker.groups.ledger_driver import UUID, LedgerDriver, nack
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_first_unfinished_record_is_charged_and_the_rest_become_suspects() -> None:
     steps = LedgerDriver()
     steps.settle([0, 3, 5, 6])
@@ -20,6 +21,37 @@ def test_first_unfinished_record_is_charged_and_the_rest_become_suspects() -> No
     waiting = steps.ledger.retries.get(3)
     assert waiting is not None
     assert waiting.reason == CRASH_REASON
+
+
+@pytest.mark.parametrize(("acked", "careful_until"), [(0, 900), (499, 900), (500, 0)])
+def test_isolation_starts_at_a_second_crash_without_progress(acked, careful_until) -> None:
+    steps = LedgerDriver()
+    steps.crash(900)
+    assert (steps.retries, steps.ledger.careful_until) == ([(0, 1, 2, IMMEDIATELY_MS)], 0)
+    snapshot, steps.ledger = steps.ledger.snapshot(), Ledger(UUID, 0)
+    steps.run(snapshot)
+    steps.settle([0, acked] if acked else [])
+    steps.crash(900)
+    assert steps.ledger.careful_until == careful_until
+
+
+def test_crash_after_the_records_of_the_last_one_are_finished_starts_no_isolation() -> None:
+    steps = LedgerDriver()
+    steps.crash(3)
+    steps.settle([0, 3])
+    steps.crash(6)
+    assert steps.ledger.careful_until == 0
+
+
+def test_members_that_crash_together_on_different_leases_start_no_isolation() -> None:
+    steps = LedgerDriver()
+    for member_id in "mnm":
+        steps.acquire(3, member_id)
+    for member_id in "mn":
+        steps.crash(None, member_id)
+    assert not any(is_alone for *_, is_alone in steps.acquire(9))
+    steps.crash(None)
+    assert steps.ledger.careful_until == 9
 
 
 def test_retry_in_backoff_is_not_charged() -> None:
@@ -43,6 +75,7 @@ def test_crash_with_nothing_in_flight_changes_nothing() -> None:
     assert steps.crash(0) == []
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_crash_with_several_records_in_flight_dead_letters_none() -> None:
     steps = LedgerDriver(Settings(max_attempts=1))
     steps.crash(4)
@@ -59,6 +92,7 @@ def test_crash_on_an_isolated_record_dead_letters_it() -> None:
     assert let_go == LetGo(UUID, 0, "m", 3)
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_suspect_outside_the_isolation_batch_is_not_charged() -> None:
     steps = LedgerDriver()
     steps.crash(4)
@@ -69,6 +103,7 @@ def test_suspect_outside_the_isolation_batch_is_not_charged() -> None:
     assert steps.ledger.careful_until == 6
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_poison_record_is_dead_lettered_without_its_neighbours() -> None:
     steps = LedgerDriver()
     steps.crash(9)  # caused by record 4, which the coordinator cannot know yet
@@ -82,6 +117,7 @@ def test_poison_record_is_dead_lettered_without_its_neighbours() -> None:
     assert steps.leases == []
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_crash_in_a_batch_charges_its_unfinished_records_and_dead_letters_none() -> None:
     steps = LedgerDriver(Settings(max_attempts=2))
     steps.crash(9)
@@ -139,6 +175,7 @@ def test_crash_on_an_isolated_record_does_not_charge_other_partitions(is_first: 
     assert [type(each) for each in commands if each.partition == 0] == [Retried, LetGo]
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_one_record_in_each_of_two_partitions_is_not_isolated() -> None:
     ledgers = [Ledger(UUID, 0), Ledger(UUID, 1)]
     ack_context = LedgerDriver(Settings(max_attempts=1)).ack_context
@@ -149,6 +186,7 @@ def test_one_record_in_each_of_two_partitions_is_not_isolated() -> None:
     assert [each.careful_until for each in commands if isinstance(each, LetGo)] == [1, 1]
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_each_lease_of_a_crashed_member_is_charged_once() -> None:
     steps = LedgerDriver()
     steps.acquire(3)
@@ -161,6 +199,7 @@ def test_each_lease_of_a_crashed_member_is_charged_once() -> None:
     assert steps.crash(None) == []
 
 
+@pytest.mark.usefixtures("crashed_before")
 def test_isolated_lease_identifies_the_poison_record() -> None:
     steps = LedgerDriver(Settings(max_attempts=1))
     steps.acquire(1)
@@ -181,7 +220,8 @@ def test_without_dead_letters_a_poison_record_is_retried_forever() -> None:
     assert steps.retries == [(0, 1, 12, steps.now_ms + 27_000)]  # 90 % of the maximum backoff
 
 
-def test_after_abandoned_isolation_a_record_is_charged_again_only_if_it_failed() -> None:
+@pytest.mark.usefixtures("crashed_before")
+def test_after_abandoned_isolation_a_record_is_not_charged_again() -> None:
     steps = LedgerDriver(Settings(max_attempts=9))
     for attempt in (2, 2):
         steps.crash(9)
@@ -190,4 +230,4 @@ def test_after_abandoned_isolation_a_record_is_charged_again_only_if_it_failed()
         steps.run(abandon_isolation(steps.ledger, "m", is_shared=False))
     steps.settle([], nack(0, attempt=2, delay_ms=0))
     steps.crash(9)
-    assert steps.ledger.attempt_of(0) == 4
+    assert steps.ledger.attempt_of(0) == 3
