@@ -77,6 +77,7 @@ if TYPE_CHECKING:
         UnsupportedVersion,
     )
     from ringlog.client.health import Health
+    from ringlog.client.metrics import ConsumerMetrics, ProducerMetrics
     from ringlog.client.producer.delivery import Delivery, RecordMetadata
     from ringlog.client.producer.sync import BatchProducer
     from ringlog.client.record import Record
@@ -98,6 +99,7 @@ __all__ = [
     "ClientError",
     "ClientForked",
     "Consumer",
+    "ConsumerMetrics",
     "CoordinatorNotReady",
     "CorruptBatch",
     "CorruptRecord",
@@ -135,6 +137,7 @@ __all__ = [
     "OutcomeUnknown",
     "PartitionDamaged",
     "ProducerFenced",
+    "ProducerMetrics",
     "Record",
     "RecordMetadata",
     "RecordTooLarge",
@@ -164,8 +167,10 @@ _MODULES = {
     "AsyncDelivery": "aio.delivery",
     "BatchProducer": "producer.sync",
     "Consumer": "consumer.sync",
+    "ConsumerMetrics": "metrics",
     "Delivery": "producer.delivery",
     "Health": "health",
+    "ProducerMetrics": "metrics",
     "Record": "record",
     "RecordMetadata": "producer.delivery",
 }

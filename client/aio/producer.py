@@ -34,6 +34,7 @@ from ringlog.client.aio.waiting import (
 )
 from ringlog.client.errors import ClientForked, DeadlineExceeded
 from ringlog.client.health import Health
+from ringlog.client.metrics import ProducerMetrics
 from ringlog.client.network import shutdown
 from ringlog.client.network.engine import forked_error, monotonic_ms, new_rng, wall_ms
 from ringlog.client.producer.accumulator import Record, Topic
@@ -327,6 +328,10 @@ class AsyncBatchProducer(NotCopyable):
         a broker that is down, so also alert on the age of `since_ms`.
         """
         return self._send_path.state.health()
+
+    def metrics(self) -> ProducerMetrics:
+        """Return the producer's totals and the use of its buffer. This method never blocks."""
+        return self._agent.metrics()
 
     # -- flushing and closing -----------------------------------------------------------------
 

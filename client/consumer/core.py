@@ -13,6 +13,7 @@ decoding in `record_decoder`, and everything specific to groups in `group_operat
 
 import logging
 import random
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -54,6 +55,7 @@ from ringlog.client.group.rebalance_listener import Callbacks
 from ringlog.client.group.watchdog import DeserializerWatchdog
 from ringlog.client.group_info import for_group
 from ringlog.client.health import Health, dated
+from ringlog.client.metrics import ConsumerMetrics
 from ringlog.client.network.engine import Driver, forked_error, monotonic_ms, new_rng, wall_ms
 from ringlog.client.network.operations import (
     Operation,
@@ -117,6 +119,7 @@ class ConsumerCore(NotCopyable):
         # Used only for jitter and member ids, so it need not be cryptographically secure.
         rng = self._rng = new_rng()
         self._fetcher = config.fetcher(io_config, rng)
+        self._fetchers = [self._fetcher]
         self._agent = FetchAgent(
             client, self._fetcher, max_wait_ms=config.fetch_max_wait_ms, changed=changed
         )
@@ -171,6 +174,7 @@ class ConsumerCore(NotCopyable):
             self._prefetched.key_of = core.in_flight.stored_key
         self._in_flight, core.backlog.prefetched = core.in_flight, self._prefetched
         self._agent.finders.append(ranges)
+        self._fetchers.append(ranges)
         group = self._group = Group(
             client,
             self._agent,
@@ -453,6 +457,23 @@ class ConsumerCore(NotCopyable):
             if failure is None:
                 health = self._poller.deserializing.health(health, now_ms, timeout_ms)
             return dated(health, now_ms, wall_ms())
+
+    def metrics(self) -> ConsumerMetrics:
+        """Return the consumer's totals and its lag as of the last fetch.
+
+        Unlike `lag`, the call does not wait for the brokers.
+        """
+        with self._changed:
+            core = None if self._group is None else self._group.core
+            counts = sum((one.counts for one in self._fetchers), Counter[str]())
+            counts.update(core.coordinator.ack_counts if core else {})
+            counts["buffer_used_bytes"] = sum(one.buffered_bytes for one in self._fetchers)
+            lag = {
+                one: max(0, state.high_watermark - self._position(state))
+                for one, state in ({} if core and core.is_shared else self._fetcher.states).items()
+                if NO_OFFSET not in {state.position, state.high_watermark}
+            }
+            return ConsumerMetrics(lag, **counts)
 
     # -- Acknowledgements --------------------------------------------------------------------
 

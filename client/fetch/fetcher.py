@@ -23,6 +23,7 @@ partition never delays a busy one.
 """
 
 import random
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
@@ -290,6 +291,8 @@ class Fetcher:
         self.stale_topics = self._leaders.stale_topics
         """Topics whose metadata should be refreshed."""
         self.buffered_bytes = 0
+        self.counts: Counter[str] = Counter()
+        """The fetch totals of `ConsumerMetrics`, by field name."""
         self.rewind_cache = RewindCache()
         self.finished = 0
         """Total number of chunks that have been fully consumed."""
@@ -584,6 +587,8 @@ class Fetcher:
             return
         self.buffered_bytes += len(data)
         self._batch_bytes = state.batch_bytes
+        self.counts["records_fetched"] += state.fetch_from - state.chunks[-1].offset
+        self.counts["bytes_fetched"] += len(data)
 
     def _on_offsets(self, state: FetchState, rows: list[ListOffsetsResult], now_ms: int) -> None:
         end, found = rows
@@ -618,6 +623,7 @@ class Fetcher:
         state.clear_backoff()
 
     def _on_error(self, state: FetchState, error: RinglogError, now_ms: int) -> None:
+        self.counts["fetch_errors"] += 1
         self._leaders.on_error(state, error)
         if state.is_group_assigned and isinstance(error, BrokerError):
             state.report_once(error)

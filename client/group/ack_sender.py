@@ -24,8 +24,11 @@ from ringlog.client.group.coordinator_client import CoordinatorClient, Coordinat
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.groups import (
+    ACK_TIMEOUT,
     END_ISOLATION,
+    NACK,
     NO_OFFSET,
+    REJECT,
     SettlePartition,
     SettleRequest,
     SettleResponse,
@@ -33,6 +36,8 @@ from ringlog.client.protocol.groups import (
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
+
+_COUNTED = {NACK: "records_nacked", ACK_TIMEOUT: "records_nacked", REJECT: "records_rejected"}
 
 
 class OnIsolationResponse(Protocol):
@@ -121,12 +126,20 @@ class AckSender:
             if assigned.refusal is not None:
                 self._on_refused(assigned, assigned.refusal, now_ms)
             elif part is not None and partitions.get(assigned.partition) is assigned:
+                self._count(part)
                 assigned.on_stored(result, now_ms)
                 if part.alone == END_ISOLATION:
                     self._on_isolation_response(is_kept=result.keeps_care)
                 is_named = part.alone != NO_OFFSET
                 end = max(part.alone + 1, result.alone_end) if is_named else part.alone
                 self._on_stored(assigned, range(part.alone, end))
+
+    def _count(self, part: SettlePartition) -> None:
+        counts = self._coordinator.ack_counts
+        counts["records_acked"] += sum(part.acked[1::2]) - sum(part.acked[::2])
+        for failure in part.failed:
+            if failure.kind in _COUNTED:
+                counts[_COUNTED[failure.kind]] += failure.end - failure.start
 
     def _on_refused(self, assigned: AssignedPartition, error: RinglogError, now_ms: int) -> None:
         if error.retriable:

@@ -50,6 +50,8 @@ class CoordinatorClient:
 
     def __init__(self, member: Member, timeout_ms: int) -> None:
         self.member = member
+        self.ack_counts: Counter[str] = Counter()
+        """The totals of stored acknowledgements, by field name of `ConsumerMetrics`."""
         self.not_before_ms = 0
         """The end of the current backoff."""
         self.last_error: RinglogError | None = None

@@ -13,11 +13,13 @@
 
 import contextlib
 import random
+from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
 from ringlog.client.errors import ClientClosed, DeadlineExceeded, RinglogError
 from ringlog.client.health import Health
+from ringlog.client.metrics import ProducerMetrics
 from ringlog.client.network.engine import Host
 from ringlog.client.network.metadata import NO_LEADER, TopicView
 from ringlog.client.network.request_timeouts import slow_connection_error
@@ -39,7 +41,11 @@ from ringlog.client.producer.failures import FailureLog
 from ringlog.client.producer.health import health_after_failure, producer_health, state_of
 from ringlog.client.producer.outage import Outage
 from ringlog.client.producer.sender import Sender
-from ringlog.client.protocol.messages import InitProducerIdRequest, InitProducerIdResponse
+from ringlog.client.protocol.messages import (
+    InitProducerIdRequest,
+    InitProducerIdResponse,
+    ProduceResponse,
+)
 from ringlog.client.runtime.backoff import Backoff
 
 
@@ -85,6 +91,8 @@ class ProducerAgent:
         self._wall_ms = wall_ms
         self._metadata_seen = 0
         self._failures = FailureLog()
+        self._counts: Counter[str] = Counter()
+        """The totals of `ProducerMetrics`, by field name."""
         self._now_ms = self._iteration_wall_ms = 0
         """Monotonic and wall-clock time of the last event-loop iteration."""
         self._new_sender = partial(
@@ -98,6 +106,15 @@ class ProducerAgent:
         self._sender = self._new_sender()
 
     # -- Called from any thread --
+
+    def metrics(self) -> ProducerMetrics:
+        """Return the result of `BatchProducer.metrics`."""
+        accumulator = self._accumulator()
+        return ProducerMetrics(
+            **self._counts,
+            records_pending=sum(one.claimed() for one in list(accumulator.live) if not one.done),
+            buffer_used_bytes=accumulator.pool.used_bytes,
+        )
 
     def on_opened(self, batch: Batch) -> None:
         """Notify the sender of a new batch."""
@@ -237,7 +254,10 @@ class ProducerAgent:
             default=self._config.delivery_timeout_ms,
         )
 
+        sent_ms = now_ms
+
         def on_done(response: Response, now_ms: int) -> None:
+            self._count_request(response, now_ms - sent_ms)
             is_late = isinstance(response.error, DeadlineExceeded) and response.sent
             # The request's own flag is not enough: the kernel counts data that is buffered in a
             # proxy as sent.
@@ -260,6 +280,13 @@ class ProducerAgent:
         for batch in produce.batches:
             batch.request = request
         self._client.network.submit(request, now_ms)
+
+    def _count_request(self, response: Response, took_ms: int) -> None:
+        body, counts = response.body, self._counts
+        counts["requests"] += 1
+        counts["request_time_ms"] += took_ms
+        if not isinstance(body, ProduceResponse) or any(row.error for row in body.results):
+            counts["request_errors"] += 1
 
     def _shed(self, broker_id: int, error: RinglogError, now_ms: int) -> None:
         """Fail the batches for a congested broker that have used half their delivery timeout."""
@@ -291,6 +318,10 @@ class ProducerAgent:
         self._client.network.submit(request, now_ms)
 
     def _complete(self, batch: Batch, base_offset: int, error: RinglogError | None) -> None:
+        self._counts["records_failed" if error else "records_sent"] += batch.claimed()
+        if error is None:
+            self._counts["batches_sent"] += 1
+            self._counts["bytes_sent"] += len(batch.payload)
         whole = batch
         while whole.parent is not None:
             whole = whole.parent

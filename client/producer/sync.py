@@ -20,6 +20,7 @@ from typing import Self
 
 from ringlog.client.errors import ClientClosed, ClientForked, DeadlineExceeded, RinglogError
 from ringlog.client.health import Health
+from ringlog.client.metrics import ProducerMetrics
 from ringlog.client.network import shutdown
 from ringlog.client.network.engine import new_rng, wall_ms
 from ringlog.client.network.io_thread import Client, forked_error, monotonic_ms
@@ -242,6 +243,10 @@ class BatchProducer(NotCopyable):
         `waiting`, even an unreachable broker, so also alert when `since_ms` is old.
         """
         return self._send_path.state.health()
+
+    def metrics(self) -> ProducerMetrics:
+        """Return the producer's totals and the use of its buffer. This method never blocks."""
+        return self._agent.metrics()
 
     # -- Flushing and closing --
 

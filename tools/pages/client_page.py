@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from ringlog import client
 from ringlog.broker.groups.state.settings import CHOICES, Settings
-from ringlog.client import cluster_info, errors, group_info, health, record, topic_info
+from ringlog.client import cluster_info, errors, group_info, health, metrics, record, topic_info
 from ringlog.client.admin import sync as admin
 from ringlog.client.consumer import config as consumer_config
 from ringlog.client.consumer import sync as consumer
@@ -118,7 +118,9 @@ The following names are public, and later releases keep them working. **All othe
 are internal** and may change or move in any release.
 
 1. Every name in `ringlog.client.__all__`: the blocking and asyncio clients, `Delivery`,
-   `AsyncDelivery`, `RecordMetadata`, `Record`, `TopicPartition`, `Health` and the error classes.
+   `AsyncDelivery`, `RecordMetadata`, `Record`, `TopicPartition`, `Health`, `ProducerMetrics`,
+   `ConsumerMetrics` and the error classes. The names in `ringlog.client.tracing` are public too,
+   and [Operations](operations.md#tracing) describes them.
 2. The other types that this page names, imported from the module given in their section. Three
    return types have no section: `ringlog.client.messages.DescribeBrokerResponse`, and
    `DigestReplicaResponse` and `ForceReplicaResponse` from `ringlog.client.replica_messages`.
@@ -159,8 +161,14 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         group_info.DeadLetter,
         group_info.RedriveResult,
     ),
-    "BatchProducer": (delivery.Delivery, delivery.RecordMetadata),
-    "Consumer": (record.Record, types.TopicPartition, fetcher.Lost, health.Health),
+    "BatchProducer": (delivery.Delivery, delivery.RecordMetadata, metrics.ProducerMetrics),
+    "Consumer": (
+        record.Record,
+        types.TopicPartition,
+        fetcher.Lost,
+        health.Health,
+        metrics.ConsumerMetrics,
+    ),
 }
 """The result types of each client class, in page order."""
 
