@@ -32,7 +32,7 @@ PACKAGE_ORDER = {
     ),
     "broker": (
         *("config", "runtime", "network", "peers", "replicas"),
-        *("cluster", "groups.state", "groups", "handlers"),
+        *("cluster", "groups.state", "groups", "handlers", "metrics"),
     ),
     "tools": ("launch", "history", "simulator", "soak", "bench", "cli", "pages"),
 }
@@ -58,6 +58,8 @@ LIBRARY_HOMES = {
     "cramjam": ("storage/", "tests/"),
     "backports": ("storage/", "tests/"),
     "crc32c": ("storage/", "client/protocol/framing.py", "replication/messages.py", "tests/"),
+    "prometheus_client": ("broker/metrics/", "tests/"),
+    "opentelemetry": ("client/tracing.py", "tests/"),
     "rich": ("tools/", "tests/"),
     "click": ("tools/", "tests/"),
 }
@@ -168,6 +170,10 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "select threading time",
         "writer threads, so that a slow reader cannot block the broker",
     ),
+    "broker/metrics/listener.py": ("*", "the HTTP server and its threads"),
+    "broker/metrics/reactor_calls.py": ("concurrent time", "a scrape waits for the reactor"),
+    "broker/metrics/partitions.py": ("threading", "a scrape waits for followers to catch up"),
+    "broker/metrics/collector.py": ("time", "the clock of the histograms"),
     "broker/server.py": ("*", "composition root and life cycle"),
     "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),
     "broker/runtime/workers.py": ("*", "threads for calls that may block on the disk"),

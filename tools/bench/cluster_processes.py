@@ -5,7 +5,7 @@ fails.
 """
 
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
@@ -28,9 +28,9 @@ def watched_broker(broker: BrokerProcess) -> AbstractContextManager[None]:
 
 
 @contextmanager
-def running_broker(folder: Path) -> Iterator[str]:
+def running_broker(folder: Path, options: Sequence[str] = ()) -> Iterator[str]:
     """Run a broker with its data in `folder` during the block, and yield its address."""
-    broker = BrokerProcess(folder)
+    broker = BrokerProcess(folder, options)
     try:
         broker.start()
         with watched_broker(broker):

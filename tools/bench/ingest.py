@@ -3,11 +3,18 @@
 The client only sends one encoded batch repeatedly, with 16 requests in flight, so the result
 reflects the server's cost. With `flush`, both servers flush before they acknowledge. Otherwise both
 leave flushing to the kernel.
+
+`ringlog bench metrics` uses the same client to compare a broker that is being scraped with one that
+has no metrics listener. Metrics cost time per request, so small batches are their worst case.
 """
 
+import http.client
+import threading
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -28,11 +35,13 @@ from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.bench import baseline_write
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.comparison import Comparison, Side, compare
-from ringlog.tools.bench.produce import TOPIC
+from ringlog.tools.bench.produce import TOPIC, cap_batch_records
 from ringlog.tools.bench.workdir import working_directory
+from ringlog.tools.launch.ports import HOST, free_port
 
 TIMEOUT_MS = 60_000
 ACKS_ALL = -1
+SCRAPE_INTERVAL_S = 1.0
 
 _results = msgspec.msgpack.Decoder(ProduceResponse)
 
@@ -67,6 +76,57 @@ def measure(
                 records=records,
                 value_bytes=value_bytes,
             )
+
+
+def measure_metrics(
+    folder: Path | None, *, batches: int, batch_records: int, value_bytes: int, runs: int
+) -> Comparison:
+    """Measure a broker with metrics and one without alternately. Both flush."""
+    values = [b"x" * value_bytes] * cap_batch_records(batch_records, value_bytes)
+    batch = encode_batch(values, timestamps=time.time_ns() // 1_000_000)
+    records, listener = batches * len(values), f"{HOST}:{free_port()}"
+    with ExitStack() as stack:
+        written_bytes = 2 * (runs + 1) * batches * len(batch)
+        workdir = stack.enter_context(working_directory(folder, written_bytes))
+
+        def start(name: str, *options: str) -> Callable[[], float]:
+            address = stack.enter_context(running_broker(workdir / name, options))
+            with Admin(address) as admin:
+                admin.create_topic(TOPIC)
+            feeder = stack.enter_context(connected(address))
+            body = ProduceRequest(ACKS_ALL, TIMEOUT_MS, [ProducePartition(TOPIC, b"", 0)])
+            return lambda: records / send_all(feeder, body, batch, batches)
+
+        scraped = partial(_while_scraping, listener, start("on", "--metrics-listen", listener))
+        return compare(
+            f"one partition, ready batches of {len(values):,}, flushed, one scrape per second",
+            [Side("with metrics", scraped), Side("without", start("off"))],
+            runs=runs,
+            records=records,
+            value_bytes=value_bytes,
+        )
+
+
+def _while_scraping(listener: str, run: Callable[[], float]) -> float:
+    """Return the result of `run`. Scrape when it starts, and then at every interval."""
+    finished = threading.Event()
+
+    def scrape() -> None:
+        while True:
+            with closing(http.client.HTTPConnection(listener, timeout=TIMEOUT_MS / 1000)) as link:
+                link.request("GET", "/metrics")
+                page = link.getresponse().read()
+            assert b"ringlog_records_in_total" in page, page
+            if finished.wait(SCRAPE_INTERVAL_S):
+                return
+
+    with ThreadPoolExecutor(1) as pool:
+        scraping = pool.submit(scrape)
+        try:
+            return run()
+        finally:
+            finished.set()
+            scraping.result()
 
 
 def send_all(

@@ -1,0 +1,1 @@
+"""The metrics listener: Prometheus metrics and health checks over HTTP."""

@@ -1,0 +1,141 @@
+"""The name, type, labels and description of every exported metric.
+
+Names follow Prometheus's conventions, and a test checks that docs/operations.md lists all of them.
+No label holds a partition, a client or a member, so the number of series depends only on the
+numbers of topics and groups.
+"""
+
+from collections.abc import Iterable, Iterator
+from itertools import accumulate
+from typing import NamedTuple
+
+from prometheus_client.core import (
+    CounterMetricFamily,
+    GaugeMetricFamily,
+    HistogramMetricFamily,
+    Metric,
+)
+
+from ringlog.broker.runtime.metrics import BUCKETS_S, Durations
+
+PREFIX = "ringlog_"
+
+_BOUNDS = (*map(str, BUCKETS_S), "+Inf")
+
+
+class Sample(NamedTuple):
+    """The value of one series. `name` is a key of `METRICS`."""
+
+    name: str
+    value: float | Durations
+    labels: tuple[str, ...] = ()
+
+
+class Definition(NamedTuple):
+    """A metric's description and label names. It is a counter if its name ends in `_total`."""
+
+    text: str
+    labels: tuple[str, ...] = ()
+    is_histogram: bool = False
+
+
+_TOPIC = ("topic",)
+_GROUP_TOPIC = ("group", "topic")
+
+METRICS = {
+    "broker_info": Definition("Always 1.", ("broker_id", "cluster_id", "version")),
+    # Requests
+    "requests_total": Definition("Responses sent to clients.", ("api", "error")),
+    "request_duration_seconds": Definition(
+        "Time from reading a request to its response, including long polls.",
+        ("api",),
+        is_histogram=True,
+    ),
+    "flush_duration_seconds": Definition("Time of one group commit to disk.", is_histogram=True),
+    "commit_duration_seconds": Definition(
+        "Time from appending a batch with acks=all to its commit.", is_histogram=True
+    ),
+    "duplicate_batches_total": Definition("Retried batches that were already stored."),
+    "rejected_batches_total": Definition("Batches that were rejected without being appended."),
+    "produce_timeouts_total": Definition("Produce requests that timed out before their commit."),
+    "cold_reads_total": Definition("Fetches that had to read from disk."),
+    "waiting_fetches": Definition("Fetches that are waiting for records."),
+    # Topics
+    "records_in_total": Definition("Records appended by this broker as leader.", _TOPIC),
+    "bytes_in_total": Definition("Bytes appended by this broker as leader.", _TOPIC),
+    "bytes_out_total": Definition("Bytes fetched by clients.", _TOPIC),
+    "retained_records": Definition("Records in the partitions that this broker leads.", _TOPIC),
+    "retained_bytes": Definition("Bytes in the partitions that this broker leads.", _TOPIC),
+    # Groups
+    "group_members": Definition("Members of the group.", ("group",)),
+    "group_lag_records": Definition("Records from the committed offset to the end.", _GROUP_TOPIC),
+    "group_lag_seconds": Definition("Age of the oldest unfinished record.", _GROUP_TOPIC),
+    "group_unacked_records": Definition(
+        "The lag without the records that were finished out of order.", _GROUP_TOPIC
+    ),
+    "group_retrying_records": Definition("Failed records that will be retried.", _GROUP_TOPIC),
+    "group_lost_records_total": Definition(
+        "Records that were deleted before the group finished them.", _GROUP_TOPIC
+    ),
+    "dead_letters_total": Definition("Records that were dead-lettered.", _GROUP_TOPIC),
+    "dead_letters_pending": Definition(
+        "Dead letters that are neither redriven nor purged.", _GROUP_TOPIC
+    ),
+    "group_series_omitted": Definition("Group series that were left out to limit the response."),
+    # Cluster
+    "partitions_hosted": Definition("Replicas on this broker."),
+    "partitions_led": Definition("Partitions that this broker leads."),
+    "partitions_leaderless": Definition(
+        "Partitions of the whole cluster for which this broker knows no leader."
+    ),
+    "partitions_under_replicated": Definition(
+        "Partitions led by this broker that have a replica that is down or behind."
+    ),
+    "partitions_damaged": Definition("Replicas on this broker that are damaged."),
+    "elections_won_total": Definition("Times that this broker became a partition's leader."),
+    "peers_unreachable": Definition("Known brokers to which this broker has no connection."),
+    "controller": Definition("1 if this broker is the controller."),
+    "zookeeper_connected": Definition(
+        "1 while the ZooKeeper session is usable. Absent on a standalone broker."
+    ),
+    # Disk
+    "disk_free_bytes": Definition("Free space on the data directory's file system."),
+    "disk_reserve_bytes": Definition("Free space below which records are rejected."),
+    "disk_full": Definition("1 while the disk counts as full."),
+    "disk_full_rejections_total": Definition("Batches that were rejected for lack of space."),
+    "disk_full_retries_total": Definition("Writes that failed on a full disk and were retried."),
+    "unflushed_bytes": Definition("Bytes that are appended in memory but not yet stored."),
+    "damage_found_total": Definition("Times that a replica was closed because of damage."),
+    "segments_repaired_total": Definition("Damaged segments repaired from other replicas."),
+    "replicas_discarded_total": Definition("Damaged replicas discarded to be re-replicated."),
+    "scrubbed_bytes_total": Definition("Bytes that the scrubber has verified."),
+    "scrub_passes_total": Definition("Completed passes of the scrubber."),
+    "scrub_damaged_segments_total": Definition("Segments in which the scrubber found damage."),
+}
+
+
+def families(samples: Iterable[Sample]) -> Iterator[Metric]:
+    """Group samples into prometheus-client's metric families, in the order of `METRICS`."""
+    by_name: dict[str, list[Sample]] = {name: [] for name in METRICS}
+    for sample in samples:
+        by_name[sample.name].append(sample)
+    for name, found in by_name.items():
+        yield _family(name, found)
+
+
+def _family(name: str, samples: list[Sample]) -> Metric:
+    text, label_names, is_histogram = METRICS[name]
+    if is_histogram:
+        histogram = HistogramMetricFamily(PREFIX + name, text, labels=label_names)
+        for _, value, labels in samples:
+            assert isinstance(value, Durations)
+            # Copy first, because another thread keeps counting.
+            buckets = list(zip(_BOUNDS, accumulate(value.counts.copy()), strict=True))
+            histogram.add_metric(labels, buckets, value.total_s)
+        return histogram
+    kind = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+    family = kind(PREFIX + name, text, labels=label_names)
+    for _, value, labels in samples:
+        assert not isinstance(value, Durations)
+        family.add_metric(labels, float(value))
+    return family

@@ -1,0 +1,50 @@
+"""Enables a running broker's histograms, and collects all of its metrics for prometheus-client."""
+
+import time
+from collections.abc import Iterator
+
+from prometheus_client.core import Metric
+from prometheus_client.registry import Collector
+
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.core import BrokerCore
+from ringlog.broker.metrics.catalogue import Sample, families
+from ringlog.broker.metrics.groups import GroupSampler
+from ringlog.broker.metrics.partitions import partition_samples
+from ringlog.broker.metrics.reactor_calls import ReactorCalls
+from ringlog.broker.network.dispatch import Dispatcher
+from ringlog.broker.runtime.flusher import Flusher
+from ringlog.broker.runtime.metrics import Durations, RequestMetrics
+
+
+class BrokerCollector(Collector):
+    """The metrics of one broker. One thread may collect at a time, but never the reactor."""
+
+    def __init__(
+        self, context: Context, core: BrokerCore, dispatcher: Dispatcher, flusher: Flusher
+    ) -> None:
+        self._context = context
+        self._core = core
+        self._reactor = ReactorCalls(context.runtime.post)
+        self._groups = GroupSampler(context, core.group_contexts, self._reactor)
+        self._requests = dispatcher.metrics = RequestMetrics(time.perf_counter)
+        self._flushes = flusher.durations = Durations(time.perf_counter)
+        self._commits = core.metrics.commit_durations = Durations(time.perf_counter)
+
+    def collect(self) -> Iterator[Metric]:
+        """Return the current metrics. Raises TimeoutError if the reactor does not respond."""
+        return families(
+            [
+                *partition_samples(self._context, self._core, self._reactor),
+                *self._groups.samples(),
+                *self._reactor.scan(self._request_samples()),
+            ]
+        )
+
+    def _request_samples(self) -> Iterator[Sample]:
+        for labels, count in list(self._requests.outcomes.items()):
+            yield Sample("requests_total", count, labels)
+        for api, durations in list(self._requests.durations.items()):
+            yield Sample("request_duration_seconds", durations, (api,))
+        yield Sample("flush_duration_seconds", self._flushes)
+        yield Sample("commit_duration_seconds", self._commits)

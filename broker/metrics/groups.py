@@ -1,0 +1,233 @@
+"""Samples of consumer groups: lag, retries and dead letters.
+
+Each series comes from one broker. A group's coordinator reports its progress, and the coordinator
+of its redrive group reports its pending dead letters, because that group records which of them were
+redriven. A partition whose leader cannot be reached is left out of the sums.
+
+The lag in seconds needs the timestamp of the record at the committed offset, so a scrape fetches
+one batch from each lagging partition, up to `MAX_READS`. A timestamp is remembered until the
+committed offset moves, so a stuck group costs no further reads.
+"""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.internal_topics import owner_of
+from ringlog.broker.groups.log_ends import Ends, Key
+from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.metrics.catalogue import Sample
+from ringlog.broker.metrics.reactor_calls import ReactorCalls
+from ringlog.client.admin.dead_letter_topic import DeadLetterTopic, RedrivenOffsets
+from ringlog.client.network.requests import AtLeader, Response
+from ringlog.client.protocol.groups import coordinator_partition
+from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
+from ringlog.registry.model import TopicInfo, TopicState
+from ringlog.storage.records.batch import read_header
+
+MAX_SERIES_PER_METRIC = 2_000
+"""Limit for each group metric on one broker. The series with the highest values are kept."""
+
+MAX_READS = 64
+"""Batches that one scrape may fetch. The partitions that were read longest ago go first."""
+
+READ_TIMEOUT_MS = 1_000
+
+_Labels = tuple[str, ...]
+
+
+class _Progress(NamedTuple):
+    """A copy of what a group has finished in one partition."""
+
+    labels: _Labels
+    topic: str
+    key: Key
+    finished: RedrivenOffsets
+    is_redrive: bool
+    is_idle: bool = False
+    """True if it has an offset but no subscriber. The coordinator then does not count losses."""
+
+
+class _Oldest(NamedTuple):
+    """A group's oldest unfinished record in a partition, as it was last read."""
+
+    offset: int = -1
+    timestamp_ms: int = -1
+    read_ms: int = 0
+
+
+class GroupSampler:
+    """Samples the groups that this broker coordinates. One thread may use it at a time."""
+
+    def __init__(
+        self,
+        context: Context,
+        coordinators: Callable[[], Mapping[int, CoordinatorContext]],
+        reactor: ReactorCalls,
+    ) -> None:
+        self._context = context
+        self._coordinators = coordinators
+        self._reactor = reactor
+        self._oldest: dict[tuple[_Labels, Key], _Oldest] = {}
+
+    def samples(self) -> list[Sample]:
+        """Return the samples of all group metrics. Blocks the calling thread."""
+        totals: dict[str, Counter[_Labels]] = {}
+
+        def add(name: str, labels: _Labels, value: int) -> None:
+            totals.setdefault(name, Counter())[labels] += value
+
+        rows = self._reactor.scan(self._scan(add))
+        asked = {row.key: row.topic for row in rows}
+        ends: Mapping[Key, Ends | None] = self._reactor.call(partial(self._look_up_ends, asked))
+        oldest: list[tuple[_Progress, int]] = []
+        for row in rows:
+            if (found := ends.get(row.key)) is None:
+                continue
+            unfinished = row.finished.count_pending(*found)
+            if row.is_redrive:
+                add("dead_letters_pending", row.labels, unfinished)
+                continue
+            start = max(row.finished.committed, found.log_start)
+            if row.is_idle:
+                add("group_lost_records_total", row.labels, row.finished.count_pending(0, start))
+            add("group_lag_records", row.labels, max(0, found.high_watermark - start))
+            add("group_unacked_records", row.labels, unfinished)
+            if unfinished:
+                oldest.append((row, start))
+        ages_ms = self._ages_ms(oldest)
+        for labels, lag in totals.get("group_lag_records", {}).items():
+            if labels in ages_ms or not lag:
+                add("group_lag_seconds", labels, ages_ms.get(labels, 0))
+        samples = [
+            Sample(name, value / 1000 if name.endswith("_seconds") else value, labels)
+            for name, values in totals.items()
+            for labels, value in values.most_common(MAX_SERIES_PER_METRIC)
+        ]
+        omitted = sum(map(len, totals.values())) - len(samples)
+        return [*samples, Sample("group_series_omitted", omitted)]
+
+    # -- on the reactor
+
+    def _scan(self, add: Callable[[str, _Labels, int], None]) -> Iterator[_Progress | None]:
+        coordinators = self._coordinators()
+        if not coordinators:
+            return
+        topics = list(self._context.registry.view().topics.values())
+        names = {topic.topic_uuid.hex(): topic.name for topic in topics}
+        redrive_groups = set()
+        for topic in topics:
+            if (dlq := _as_dead_letter_topic(topic, names)) is not None:
+                redrive_groups.add(dlq.redrive_group)
+                if coordinator := coordinators.get(coordinator_partition(dlq.redrive_group)):
+                    yield from _redrive_progress(dlq, coordinator.groups.get(dlq.redrive_group))
+            yield None
+        for coordinator in coordinators.values():
+            for group_id in list(coordinator.groups):
+                group = coordinator.groups.get(group_id)
+                if group is not None and group_id not in redrive_groups:
+                    yield from _group_progress(coordinator, group_id, group, add)
+                yield None
+
+    def _look_up_ends(
+        self, asked: Mapping[Key, str], done: Callable[[Mapping[Key, Ends | None]], None]
+    ) -> None:
+        coordinator = next(iter(self._coordinators().values()), None)
+        if coordinator is None:
+            done({})
+            return
+        tracker = coordinator.ends  # shared by all coordinators
+        tracker.when_known(asked, lambda: done({key: tracker.known(key) for key in asked}))
+
+    def _read_timestamps(
+        self, wanted: Sequence[tuple[_Progress, int]], done: Callable[[Mapping[int, int]], None]
+    ) -> None:
+        """Pass `done` the timestamp at each offset, by index in `wanted`, or -1 if unknown."""
+        found: dict[int, int] = {}
+
+        def answered(index: int, response: Response) -> None:
+            has_batch = isinstance(response.body, FetchResponse) and response.frames
+            found[index] = read_header(response.frames[0]).base_timestamp if has_batch else -1
+            if len(found) == len(wanted):
+                done(found)
+
+        for index, (row, offset) in enumerate(wanted):
+            self._context.internal_client.request(
+                AtLeader(row.topic, row.key[1]),
+                FetchRequest(0, 1, 1, [FetchPartition(row.topic, *row.key, offset, 1)]),
+                timeout_ms=READ_TIMEOUT_MS,
+                on_done=partial(answered, index),
+            )
+
+    # -- on the scrape's thread
+
+    def _ages_ms(self, oldest: list[tuple[_Progress, int]]) -> dict[_Labels, int]:
+        """Return the age of the oldest of these records for each group and topic, where known."""
+        known = self._oldest = {
+            (row.labels, row.key): self._oldest.get((row.labels, row.key), _Oldest())
+            for row, _ in oldest
+        }
+        moved = [(row, at) for row, at in oldest if known[row.labels, row.key].offset != at]
+        moved.sort(key=lambda one: known[one[0].labels, one[0].key].read_ms)
+        now_ms = self._context.runtime.now_ms()
+        if wanted := moved[:MAX_READS]:
+            read: Mapping[int, int] = self._reactor.call(partial(self._read_timestamps, wanted))
+            for index, (row, offset) in enumerate(wanted):
+                timestamp_ms = read[index]
+                at = offset if timestamp_ms >= 0 else -1  # so that a failed read is repeated
+                known[row.labels, row.key] = _Oldest(at, timestamp_ms, now_ms)
+        ages_ms: dict[_Labels, int] = {}
+        for row, offset in oldest:
+            last = known[row.labels, row.key]
+            if last.timestamp_ms >= 0:
+                # If the group has moved on and this scrape could not read again, keep the last age.
+                age_ms = (now_ms if last.offset == offset else last.read_ms) - last.timestamp_ms
+                ages_ms[row.labels] = max(ages_ms.get(row.labels, 0), age_ms)
+        return ages_ms
+
+
+def _as_dead_letter_topic(topic: TopicInfo, names: Mapping[str, str]) -> DeadLetterTopic | None:
+    """Describe a dead-letter topic. If its source was deleted, it stands in for the source."""
+    source, _, group_id = owner_of(topic).partition(":")
+    if not source or topic.state is not TopicState.ONLINE:
+        return None
+    partitions = sum(not row.creating for row in topic.partitions)
+    source_name = names.get(source, topic.name)
+    return DeadLetterTopic(topic.name, topic.topic_uuid, partitions, source_name, group_id)
+
+
+def _redrive_progress(dlq: DeadLetterTopic, group: Group | None) -> Iterator[_Progress]:
+    for number in range(dlq.partitions):
+        key = (dlq.topic_uuid, number)
+        redriven = RedrivenOffsets() if group is None else _finished(group.ledger(key))
+        yield _Progress((dlq.group_id, dlq.topic), dlq.name, key, redriven, is_redrive=True)
+
+
+def _group_progress(
+    coordinator: CoordinatorContext,
+    group_id: str,
+    group: Group,
+    add: Callable[[str, _Labels, int], None],
+) -> Iterator[_Progress]:
+    """Yield the partitions that `ringlog group describe` lists, and add up their counters."""
+    add("group_members", (group_id,), len(group.membership))
+    topics, subscribed = coordinator.topics(), group.membership.subscribed()
+    for name in {*group.first_seen, *group.topic_names()} & topics.keys():
+        labels = (group_id, name)
+        for number in range(topics[name].partitions):
+            key = (topics[name].topic_uuid, number)
+            ledger = group.ledger(key)
+            retrying = sum(end - start for start, end, one in ledger.retries if one.attempt > 1)
+            add("group_retrying_records", labels, retrying)
+            add("group_lost_records_total", labels, ledger.lost)
+            add("dead_letters_total", labels, ledger.parked)
+            is_idle = ledger.has_offset and name not in subscribed
+            yield _Progress(labels, name, key, _finished(ledger), is_redrive=False, is_idle=is_idle)
+
+
+def _finished(ledger: Ledger) -> RedrivenOffsets:
+    return RedrivenOffsets(max(0, ledger.committed), ledger.settled.flat())
