@@ -2,6 +2,8 @@
 
 - Every request returns a response or raises LinkLost within `patience_ms`. A transaction that
   raises LinkLost may or may not have been applied, and this module never retries it.
+- After a request times out, the session moves to another server. kazoo would stay with a frozen
+  one, because it counts each new request as a ping without checking that it was answered.
 - kazoo's threads only call `on_signal`, which must not block. A ZooKeeper request made from a
   listener or a watch callback would deadlock.
 - A watch fires at most once, and kazoo 2.11 drops watches when it disconnects. The caller must
@@ -28,8 +30,10 @@ from kazoo.exceptions import (
     NoAuthError,
     NodeExistsError,
     NoNodeError,
+    QuotaExceededError,
     RolledBackError,
     RuntimeInconsistency,
+    SessionClosedRequireSaslError,
 )
 from kazoo.handlers.threading import AsyncResult, KazooTimeoutError
 from kazoo.protocol.states import EventType, KazooState, WatchedEvent, ZnodeStat
@@ -45,6 +49,8 @@ T = TypeVar("T")
 RETRY_S: Final = 0.001
 PIPELINE: Final = 200
 """Number of read requests sent before waiting for the first response."""
+QUIET_START_MS: Final = 250
+"""Time that the first connection may take before the wait is logged."""
 
 _log = logging.getLogger(__name__)
 _kazoo_log = logging.getLogger(f"{__name__}.kazoo")
@@ -129,6 +135,7 @@ class ZooKeeperLink:
         self._client = self._make_client()
         self._watchers = {signal: self._watcher(signal) for signal in Signal}
         self._closed = False
+        self._log_wait_ms: int | None = monotonic_ms() + QUIET_START_MS
 
     @property
     def is_connected(self) -> bool:
@@ -160,6 +167,17 @@ class ZooKeeperLink:
     def start(self) -> None:
         """Start connecting in the background, retrying indefinitely."""
         self._client.start_async()
+
+    def log_wait(self) -> None:
+        """Log once that startup is waiting for ZooKeeper. Call this repeatedly while it waits."""
+        due_ms = self._log_wait_ms
+        if due_ms is not None and monotonic_ms() >= due_ms and not self.is_connected:
+            self._log_wait_ms = None
+            _log.info(
+                "waiting up to %g s for ZooKeeper at %s",
+                self._settings.start_timeout_ms / 1000,
+                self.where(),
+            )
 
     def renew(self) -> None:
         """Replace a disconnected client with a new client and session.
@@ -273,8 +291,11 @@ class ZooKeeperLink:
 
         Raises:
             LinkLost: ZooKeeper did not respond.
-            RegistryRefused: The chroot's parent does not exist.
+            RegistryRefused: The chroot's parent does not exist or may not be changed.
         """
+        # ZooKeeper checks the parent's ACL first, so it can deny creating a znode that exists.
+        if self.owner("/") is not None:
+            return
         try:
             self._wait(self._client.create_async("/"), "/")
         except NodeExistsError:
@@ -295,7 +316,7 @@ class ZooKeeperLink:
             Rejected: An operation failed, so none were applied.
             LinkLost: ZooKeeper did not respond. The transaction may have been or may yet be
                 applied.
-            RegistryRefused: The credentials do not permit an operation.
+            RegistryRefused: The credentials or a quota do not permit an operation.
         """
         transaction = self._client.transaction()
         for operation in operations:
@@ -320,8 +341,8 @@ class ZooKeeperLink:
         """Raise if this operation caused the transaction to fail, and was not just rolled back."""
         if isinstance(error, RolledBackError | RuntimeInconsistency):
             return
-        if isinstance(error, NoAuthError):
-            raise self._not_allowed(operation.path) from error
+        if refusal := self._refusal(error, operation.path):
+            raise refusal from error
         reason = Reason.OTHER
         if isinstance(error, BadVersionError):
             reason = Reason.VERSION
@@ -336,23 +357,41 @@ class ZooKeeperLink:
         try:
             value = result.get(timeout=self.patience_ms / 1000)
         except KazooTimeoutError as error:
+            if self.is_connected:
+                self._handler.leave_server()
             raise LinkLost(f"no response within {self.patience_ms} ms") from error
         except (NoNodeError, NodeExistsError):
             self.last_sent_ms = sent_ms
             raise
-        except NoAuthError as error:
-            raise self._not_allowed(path) from error
         except KazooException as error:
-            raise LinkLost(f"{type(error).__name__} {error}".strip()) from error
+            lost = LinkLost(f"{type(error).__name__} {error}".strip())
+            raise self._refusal(error, path) or lost from error
         self.last_sent_ms = sent_ms
         return value
 
-    def _not_allowed(self, path: str) -> RegistryRefused:
-        return RegistryRefused(
-            f"ZooKeeper denied this broker access to znode {self.chroot}{path}",
-            hint="set zookeeper_auth_file to the credentials that were used to create the "
-            "cluster's znodes",
-        )
+    def _refusal(self, error: Exception, path: str) -> RegistryRefused | None:
+        """Return the error to report if only an operator can remove the cause, else None."""
+        znode = f"{self.chroot}{path}"
+        match error:
+            case NoAuthError():
+                return RegistryRefused(
+                    f"ZooKeeper denied this broker access to znode {znode}",
+                    hint="set zookeeper_auth_file to the credentials that were used to create the "
+                    "cluster's znodes",
+                )
+            case SessionClosedRequireSaslError():
+                return RegistryRefused(
+                    "ZooKeeper requires authentication, and closed this broker's session",
+                    hint="set zookeeper_auth_file, and allow the digest scheme in ZooKeeper's "
+                    "enforce.auth.schemes; ringlog does not support SASL",
+                )
+            case QuotaExceededError():
+                return RegistryRefused(
+                    f"writing znode {znode} would exceed a ZooKeeper quota",
+                    hint="raise the quota with zkCli.sh (listquota, setquota), or delete topics",
+                )
+            case _:
+                return None
 
     def _watch(self, signal: Signal | None) -> Callable[[WatchedEvent], None] | None:
         return None if signal is None else self._watchers[signal]

@@ -6,6 +6,7 @@ always be started. The handlers in kazoo 2.11 instead open an epoll descriptor f
 call.
 """
 
+import contextlib
 import logging
 import os
 import selectors
@@ -14,13 +15,13 @@ import ssl
 import threading
 import weakref
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from typing import Final
 
 import msgspec
 from kazoo.handlers.threading import SequentialThreadingHandler
 
 CONNECT_TIMEOUT_S: Final = 3.0
+_UNRESPONSIVE: Final = "accepts connections but does not respond"
 
 _log = logging.getLogger(__name__)
 
@@ -53,7 +54,11 @@ class Handler(SequentialThreadingHandler):
         self._settings = settings
         self.reasons: dict[str, str] = {}
         """The latest connection error for each server address."""
-        with ExitStack() as stack:
+        self._current: tuple[socket.socket, tuple[str, int], str] | None = None
+        """The latest connection, with its server's IP address and name."""
+        self._avoided: tuple[str, int] | None = None
+        """An address that the next connection attempt must skip."""
+        with contextlib.ExitStack() as stack:
             self._abort_fd = os.eventfd(0)
             stack.callback(os.close, self._abort_fd)
             one, other = map(stack.enter_context, socket.socketpair())
@@ -64,6 +69,18 @@ class Handler(SequentialThreadingHandler):
     def abort(self) -> None:
         """Make all current and future network waits fail."""
         os.eventfd_write(self._abort_fd, 1)
+
+    def leave_server(self) -> None:
+        """Break the connection, so that kazoo resumes the session on another server.
+
+        kazoo may pick the same server again, so that attempt fails at once, but only once.
+        """
+        if self._current is not None:
+            connection, self._avoided, name = self._current
+            self.reasons[name] = _UNRESPONSIVE
+            with contextlib.suppress(OSError):  # kazoo has just closed it
+                # Bypass `SSLSocket.shutdown`, which is unsafe while another thread reads.
+                socket.socket.shutdown(connection, socket.SHUT_RDWR)
 
     def create_socket_pair(self) -> tuple[socket.socket, socket.socket]:
         """Return the preallocated sockets that wake kazoo's thread. Valid for one client start."""
@@ -107,6 +124,9 @@ class Handler(SequentialThreadingHandler):
         **_options: object,
     ) -> socket.socket:
         """Connect to a server, with TLS if configured, and record the reason for any failure."""
+        avoided, self._avoided = self._avoided, None
+        if address == avoided:
+            raise OSError(_UNRESPONSIVE)
         host = hostname or address[0]
         name = f"{host}:{address[1]}"
         timeout_s = CONNECT_TIMEOUT_S if timeout is None else min(timeout, CONNECT_TIMEOUT_S)
@@ -123,7 +143,8 @@ class Handler(SequentialThreadingHandler):
         except OSError as error:
             self.reasons[name] = str(error)
             raise
-        self.reasons[name] = "accepts connections but does not respond"
+        self.reasons[name] = _UNRESPONSIVE
+        self._current = connection, address, name
         return connection
 
 

@@ -84,6 +84,7 @@ def fetch_cluster_id(
                     return cluster_id
                 except LinkLost:
                     pass  # the client reconnects automatically; retry until the deadline
+            link.log_wait()
             _take_signal(signals)
         raise _unavailable(settings, link)
     finally:
@@ -334,6 +335,7 @@ def _await_start(thread: RegistryThread, *, has_cache: bool, stopping: Callable[
     while not thread.first_sync_done.wait(POLL_INTERVAL_MS / 1000):
         if stopping():
             raise RegistryUnreachable("startup was interrupted")
+        thread.link.log_wait()
         waits = thread.member.registration.phase is Phase.WAITING  # has its own timeout
         if monotonic_ms() >= deadline_ms and not waits:
             if has_cache:

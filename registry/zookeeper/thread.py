@@ -118,6 +118,7 @@ class RegistryThread:
         self._logged_waiting = False
         self._logged_registered = False
         self._logged_outage = False
+        self._logged_timeout_ms = settings.session_timeout_ms
         self._journal_due = False
         self._checked_acls = settings.credentials is None
         self._retry_ms = 0
@@ -290,6 +291,7 @@ class RegistryThread:
 
     def _resync(self) -> None:
         """Reread the topics, register this broker, then reread the brokers and the controller."""
+        self._log_session_timeout()
         if not self._checked_acls:
             check_acls(self.link)
             self._checked_acls = True
@@ -322,6 +324,17 @@ class RegistryThread:
         self.refusal = None
         self._publish()  # publish this broker's registration before `open` returns
         self.first_sync_done.set()
+
+    def _log_session_timeout(self) -> None:
+        granted_ms = self.link.session_timeout_ms
+        if granted_ms != self._logged_timeout_ms:
+            self._logged_timeout_ms = granted_ms
+            _log.warning(
+                "ZooKeeper granted a session timeout of %d ms, and zookeeper_session_timeout_ms is "
+                "%d; the server's minSessionTimeout and maxSessionTimeout limit it",
+                granted_ms,
+                self.settings.session_timeout_ms,
+            )
 
     def _on_lost(self) -> None:
         """Deregister from a lost registry, and check it again after each heartbeat interval."""
