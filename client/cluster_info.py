@@ -165,9 +165,9 @@ class Plan(msgspec.Struct, frozen=True):
 
     plan_id: str
     kind: str
-    """`join`, `decommission`, `replace` or `weight`."""
+    """`join`, `decommission`, `replace`, `weight` or `replication`."""
     broker_id: int
-    """The broker that joins, is decommissioned, is replaced or gets a new weight."""
+    """The broker that joins, is decommissioned, is replaced or gets a new weight, or -1."""
     by: int | None
     """The replacement broker of a `replace` plan."""
     weight: int | None

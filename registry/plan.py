@@ -33,6 +33,8 @@ class PlanKind(enum.StrEnum):
     DECOMMISSION = "decommission"
     REPLACE = "replace"
     WEIGHT = "weight"
+    REPLICATION = "replication"
+    """Raise the replication factor of one topic."""
 
 
 class PlanState(enum.StrEnum):
@@ -93,13 +95,13 @@ def by_state(moves: Iterable[Move], state: RegistryState) -> dict[MoveState, lis
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """The replica moves needed to add, decommission, replace or reweight one broker."""
+    """The replica moves needed for one change to a broker or to a topic's replication factor."""
 
     plan_id: str
     """Unique id in hexadecimal."""
     kind: PlanKind
     broker_id: int
-    """The broker that is added, decommissioned, replaced or reweighted."""
+    """The broker that is added, decommissioned, replaced or reweighted, or -1 if there is none."""
     by_broker_id: int
     """The replacement broker, or -1 for other kinds of plan."""
     weight: int

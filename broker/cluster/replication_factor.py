@@ -6,7 +6,7 @@
 - Replicas are assigned only to registered brokers, because a topic goes online only after all of
   its replicas have been created.
 - Known brokers include those that are down but still have replicas. If too few are up for the
-  default, creation is rejected, since nothing would add the missing replicas later.
+  default, creation is rejected, since nothing adds the missing replicas automatically.
 """
 
 from collections.abc import Collection
@@ -77,8 +77,8 @@ def _too_few_brokers_error(
     return InvalidReplicationFactor(
         f"the default replication factor is {default}, but only {brokers} of {known} "
         f"known brokers {'is' if brokers == 1 else 'are'} up{_offline_suffix(offline)}",
-        hint="start the others, or accept permanently fewer replicas (--replication-factor "
-        f"{brokers})",
+        hint="start the others, or accept fewer replicas (--replication-factor "
+        f"{brokers}) and raise the factor later with ringlog topic alter",
     )
 
 

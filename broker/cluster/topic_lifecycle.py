@@ -552,7 +552,7 @@ class TopicLifecycle:
 
 def settings_of(topic: TopicInfo) -> TopicSettings:
     """Return a topic's effective settings."""
-    return parse_settings(topic.config, replication_factor=replication_factor_of(topic))
+    return parse_settings(topic.config, replication_factor=len(topic.partitions[0].replicas))
 
 
 def durability_warning(topic: TopicInfo) -> str:
@@ -564,8 +564,8 @@ def durability_warning(topic: TopicInfo) -> str:
 
 
 def replication_factor_of(topic: TopicInfo) -> int:
-    """Return the number of replicas per partition."""
-    return len(topic.partitions[0].replicas)
+    """Return the number of replicas that every partition has. Some may already have more."""
+    return min(len(row.replicas) for row in topic.partitions)
 
 
 def _log_alteration(name: str, before: TopicSettings, after: TopicSettings) -> None:

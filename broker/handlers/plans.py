@@ -10,15 +10,17 @@
 
 from collections.abc import Callable, Mapping
 
+from ringlog.broker.cluster import replication_factor
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
 from ringlog.broker.cluster.reassignment import check_disk_space, next_moves
 from ringlog.broker.cluster.reassignment_status import Progress
 from ringlog.broker.config.broker import MIN_COPY_BYTES_PER_SECOND
+from ringlog.broker.config.topic import parse_settings
 from ringlog.broker.peers.replica_states import Key
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Runtime, Timer
-from ringlog.client.errors import Busy, InvalidRequest, RequestTimedOut
+from ringlog.client.errors import Busy, InvalidRequest, LimitExceeded, RequestTimedOut
 from ringlog.client.protocol.cluster import (
     ApplyPlanRequest,
     CancelPlanRequest,
@@ -29,9 +31,9 @@ from ringlog.client.protocol.cluster import (
     PlanMove,
 )
 from ringlog.client.protocol.messages import Message
-from ringlog.registry.errors import PlanStale
+from ringlog.registry.errors import NeedsCluster, PlanStale
 from ringlog.registry.model import RegistryState
-from ringlog.registry.placement.planner import check_fits, make_plan
+from ringlog.registry.placement.planner import check_fits, make_plan, make_replication_plan
 from ringlog.registry.plan import Move, MoveState, Plan, PlanKind, PlanState, by_state, state_of
 
 MAX_TIMEOUT_MS = 600_000
@@ -63,16 +65,20 @@ class PlanHandlers:
         registry, rng = self._registry, self._context.rng
 
         def work() -> PlanDescription:
-            plan = make_plan(
-                kind,
-                request.broker_id,
-                request.by_broker_id,
-                request.weight,
-                registry.view(),
-                registry.membership().brokers,
-                plan_id=f"{rng.getrandbits(64):016x}",
-                now_ms=now_ms,
-            )
+            plan_id = f"{rng.getrandbits(64):016x}"
+            if kind is PlanKind.REPLICATION:
+                plan = self._replication_plan(request, plan_id, now_ms)
+            else:
+                plan = make_plan(
+                    kind,
+                    request.broker_id,
+                    request.by_broker_id,
+                    request.weight,
+                    registry.view(),
+                    registry.membership().brokers,
+                    plan_id,
+                    now_ms,
+                )
             check_disk_space(plan, self._cluster.move_space)
             registry.store_plan(plan)
             return self._describe(plan, {})
@@ -129,6 +135,27 @@ class PlanHandlers:
         refusal = self._cluster.routing.controller_error()
         if refusal is not None:
             raise refusal
+
+    def _replication_plan(self, request: MakePlanRequest, plan_id: str, now_ms: int) -> Plan:
+        """Compute a plan for more replicas, with the checks that a new topic must pass."""
+        config, factor = self._context.config, request.replication_factor
+        view, brokers = self._registry.view(), self._registry.membership().brokers
+        if not config.zookeeper:
+            raise NeedsCluster(
+                "a standalone broker keeps only one replica of each partition",
+                hint="restart it with --zookeeper and --adopt, and start more brokers",
+            )
+        replication_factor.check(factor, len(brokers))
+        plan = make_replication_plan(request.topic, factor, view, brokers, plan_id, now_ms)
+        parse_settings(view.topics[request.topic].config, replication_factor=factor)
+        total = plan.replicas + sum(len(move.after) - len(move.before) for move in plan.moves)
+        if total > config.max_partitions * len(brokers):
+            raise LimitExceeded(
+                f"there would be {total} partition replicas on {len(brokers)} brokers, and "
+                f"max_partitions is {config.max_partitions} per broker",
+                hint="delete topics, add brokers or raise max_partitions",
+            )
+        return plan
 
     def _active_moves(self) -> Mapping[Key, Progress]:
         return self._cluster.moves.progress(self._registry.view(), self._registry.membership())

@@ -275,7 +275,10 @@ class TopicHandlers:
                 hint="partitions can be added but not removed",
             )
         more = request.total - count  # 0 resumes an earlier addition
-        factor = replication_factor_of(topic)
+        # While a plan raises the replication factor, new partitions get the higher one.
+        factor = max(
+            len(row.moving.target if row.moving else row.replicas) for row in topic.partitions
+        )
         ended = self._pending_response(reply, request.timeout_ms, "growing").on_complete(
             lambda _topic: Done()
         )

@@ -401,6 +401,14 @@ class AdminCalls(DeadLetterCalls):
         )
         return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
 
+    def make_replication_plan(self, topic: str, replication_factor: int) -> Steps[Plan]:
+        """Implement `Admin.make_replication_plan`."""
+        factor = check_number("replication_factor", replication_factor, 1, _MAX_INT32)
+        body = MakePlanRequest(
+            "replication", -1, -1, 0, self._timeout_ms, topic_name(topic), factor
+        )
+        return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
+
     def list_plans(self) -> Steps[list[Plan]]:
         """Implement `Admin.list_plans`."""
         body = ListPlansRequest(self._timeout_ms)

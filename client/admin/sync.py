@@ -277,6 +277,19 @@ class Admin(NotCopyable):
         """
         return self._run(self._calls.make_plan(kind, broker_id, by, weight))
 
+    def make_replication_plan(self, topic: str, replication_factor: int) -> Plan:
+        """Compute and store a plan that raises a topic's replication factor.
+
+        Start the plan with `apply_plan`.
+
+        Raises:
+            InvalidReplicationFactor: Too few brokers are up.
+            InvalidRequest: The topic already has that many replicas or more.
+            InvalidConfig: The topic's `storage` or `flush.policy` allows only one replica.
+            NeedsCluster, UnknownTopic, LimitExceeded, RegistryUnavailable, RegistryLost.
+        """
+        return self._run(self._calls.make_replication_plan(topic, replication_factor))
+
     def list_plans(self) -> list[Plan]:
         """Return the stored reassignment plans, newest first.
 

@@ -123,6 +123,7 @@ class AsyncAdmin(NotCopyable):
     describe_cluster = _async_method(Admin.describe_cluster)
     cluster_status = _async_method(Admin.cluster_status)
     make_plan = _async_method(Admin.make_plan)
+    make_replication_plan = _async_method(Admin.make_replication_plan)
     apply_plan = _async_method(Admin.apply_plan)
     cancel_plan = _async_method(Admin.cancel_plan)
     list_plans = _async_method(Admin.list_plans)

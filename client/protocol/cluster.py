@@ -88,13 +88,18 @@ class MakePlanRequest(Message):
     """Compute and store a reassignment plan without applying it. Sent to the controller."""
 
     kind: str
-    """`join`, `decommission`, `replace` or `weight`."""
+    """`join`, `decommission`, `replace`, `weight` or `replication`."""
     broker_id: Int64
+    """-1 for `replication`."""
     by_broker_id: Int64
     """The replacement broker for `replace`, otherwise -1."""
     weight: Int64
     """The new weight for `weight`, otherwise 0."""
     timeout_ms: Int64
+    topic: str = ""
+    """For `replication`: the topic that gets more replicas."""
+    replication_factor: Int64 = 0
+    """For `replication`: the new number of replicas of each partition."""
 
 
 class PlanDescription(Message):

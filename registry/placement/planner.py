@@ -1,4 +1,4 @@
-"""Reassignment plans for adding, decommissioning, replacing or reweighting a broker.
+"""Reassignment plans for changes to the brokers or to a topic's replication factor.
 
 A plan is computed from the stored assignments, not from the hash ring, and computing it changes
 nothing. A broker's share is replicas x weight / total weight. Brokers that hold replicas but are
@@ -17,20 +17,16 @@ not registered count with weight 1.
 - A join or weight increase takes no broker above ceil(1.25 x its share) of a topic's replicas or
   leaders. A decommission or weight decrease does so only if that is unavoidable. A replacement may
   exceed the bound only as far as the old broker did.
+- Raising a replication factor only adds replicas, each to the least loaded broker in the rack with
+  the fewest. Preferred leaders then shift from brokers that have more than their share.
 - A plan that would move nothing is rejected.
 """
 
 from collections.abc import Sequence
 from math import ceil
 
-from ringlog.registry.errors import PlanRefused, PlanStale
-from ringlog.registry.model import (
-    INTERNAL_PREFIX,
-    MAX_WEIGHT,
-    BrokerInfo,
-    RegistryState,
-    TopicState,
-)
+from ringlog.registry.errors import PlanRefused, PlanStale, TopicMissing
+from ringlog.registry.model import MAX_WEIGHT, BrokerInfo, RegistryState, TopicState
 from ringlog.registry.placement.layout import Layout, TopicLayout, load_keys, with_weight, without
 from ringlog.registry.placement.rebalance import attract, release_all, release_some
 from ringlog.registry.placement.shares import leader_shares
@@ -70,12 +66,60 @@ def make_plan(
             _replace(layout, broker_id, by_broker_id)
         case PlanKind.WEIGHT:
             _reweight(layout, broker_id, weight)
+        case PlanKind.REPLICATION:
+            raise AssertionError("use make_replication_plan")
     return Plan(
         plan_id=plan_id,
         kind=kind,
         broker_id=broker_id,
         by_broker_id=by_broker_id if kind is PlanKind.REPLACE else NO_BROKER,
         weight=weight if kind is PlanKind.WEIGHT else 0,
+        registry_version=state.version,
+        created_ms=now_ms,
+        moves=layout.moves(),
+        replicas=layout.replicas,
+    )
+
+
+def make_replication_plan(
+    name: str,
+    factor: int,
+    state: RegistryState,
+    brokers: Sequence[BrokerInfo],
+    plan_id: str,
+    now_ms: int,
+) -> Plan:
+    """Compute a plan that gives each partition of a topic `factor` replicas.
+
+    The caller must check that at least `factor` `brokers` are registered.
+
+    Raises:
+        TopicMissing: The topic does not exist.
+        PlanRefused: The topic is being created, or has that many replicas or more.
+    """
+    layout = Layout(state, brokers)
+    topic = next((one for one in layout.topics if one.topic.name == name), None)
+    if topic is None:
+        raise TopicMissing(
+            f"topic {name!r} does not exist", hint="list the topics with ringlog topic list"
+        )
+    info = topic.topic
+    if info.state is not TopicState.ONLINE or any(row.creating for row in info.partitions):
+        raise PlanRefused(
+            f"partitions of topic {name!r} are still being created", hint="try again in a moment"
+        )
+    if factor <= (current := min(map(len, topic.rows))):
+        raise PlanRefused(
+            f"topic {name!r} has replication factor {current}, which can only be raised",
+            hint="for fewer replicas, create a new topic and copy the records to it",
+        )
+    _spread_leaders(layout, topic, _add_replicas(layout, topic, factor))
+    return Plan(
+        plan_id=plan_id,
+        kind=PlanKind.REPLICATION,
+        broker_id=NO_BROKER,
+        by_broker_id=NO_BROKER,
+        weight=0,
         registry_version=state.version,
         created_ms=now_ms,
         moves=layout.moves(),
@@ -124,19 +168,33 @@ def _add_internal_replicas(layout: Layout) -> None:
     """Add replicas to internal topics that have fewer than the cluster now supports."""
     wanted = min(INTERNAL_REPLICAS, len(layout.registered))
     for topic in layout.topics:
-        if not topic.topic.name.startswith(INTERNAL_PREFIX):
-            continue
-        for number in range(len(topic.rows)):
-            while len(row := topic.rows[number]) < wanted:
-                keys = load_keys(layout.registered, topic.load, layout.load)
-                taker = min(
-                    (other for other in keys if other not in row),
-                    key=lambda other: (
-                        layout.in_rack_of(row, other, without=NO_BROKER),
-                        keys[other],
-                    ),
-                )
-                layout.set_row(topic, number, [*row, taker])
+        if topic.topic.is_internal:
+            _add_replicas(layout, topic, wanted)
+
+
+def _add_replicas(layout: Layout, topic: TopicLayout, wanted: int) -> list[int]:
+    """Extend each partition to `wanted` replicas, and return the partitions that had fewer."""
+    short = [number for number, row in enumerate(topic.rows) if len(row) < wanted]
+    for number in short:
+        while len(row := topic.rows[number]) < wanted:
+            keys = load_keys(layout.registered, topic.load, layout.load)
+            taker = min(
+                (other for other in keys if other not in row),
+                key=lambda other: (layout.in_rack_of(row, other, without=NO_BROKER), keys[other]),
+            )
+            layout.set_row(topic, number, [*row, taker])
+    return short
+
+
+def _spread_leaders(layout: Layout, topic: TopicLayout, numbers: Sequence[int]) -> None:
+    """Give each partition another preferred leader if its own leads more than its share."""
+    shares = leader_shares(layout.members)
+    for number in numbers:
+        row = topic.rows[number]
+        if topic.leaders[row[0]] > ceil(len(topic.rows) * shares[row[0]]):
+            keys = load_keys(layout.registered, topic.leaders, layout.leaders)
+            leader = min((other for other in row if other in keys), key=keys.__getitem__)
+            layout.set_row(topic, number, [leader, *(other for other in row if other != leader)])
 
 
 def _reweight(layout: Layout, broker_id: int, weight: int) -> None:

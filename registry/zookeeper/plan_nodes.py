@@ -25,6 +25,9 @@ from ringlog.registry.zookeeper.znodes import (
 
 KEPT_PLANS: Final = 16
 
+REPLICATION_FORMAT: Final = 4
+"""Format of `replication` plans, which release 0.1.0 skips. Other plans keep the common format."""
+
 _PLAN_ID_CHARACTERS: Final = frozenset("0123456789abcdef")
 
 
@@ -40,7 +43,7 @@ class _Move(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=
 class _Plan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     format: int
     kind: PlanKind
-    broker_id: BrokerId
+    broker_id: Annotated[int, Meta(ge=-1, le=2**31 - 1)]
     by_broker_id: Annotated[int, Meta(ge=-1, le=2**31 - 1)]
     weight: Count
     registry_version: Count
@@ -77,7 +80,7 @@ def encode_plan(plan: Plan) -> bytes:
         for move in plan.moves
     )
     node = _Plan(
-        FORMAT,
+        REPLICATION_FORMAT if plan.kind is PlanKind.REPLICATION else FORMAT,
         plan.kind,
         plan.broker_id,
         plan.by_broker_id,
@@ -98,7 +101,7 @@ def decode_plan(plan_id: str, data: bytes) -> Plan:
     path = plan_path(plan_id)
     if not is_plan_id(plan_id):
         raise BadZnode(path, "its name is not a valid plan id")
-    node = decode(path, data, _Plan)
+    node = decode(path, data, _Plan, REPLICATION_FORMAT)
     if any(move.topic >= len(node.topics) for move in node.moves):
         raise BadZnode(path, "a move refers to a topic that the plan does not list")
     moves = tuple(

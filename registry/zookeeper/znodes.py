@@ -253,17 +253,17 @@ def encode(path: str, node: msgspec.Struct) -> bytes:
     )
 
 
-def decode(path: str, data: bytes, node: type[T]) -> T:
+def decode(path: str, data: bytes, node: type[T], newest: int = FORMAT) -> T:
     """Decode znode data into a struct with a `format` field. Raise BadZnode if it is invalid."""
     if len(data) > MAX_NODE_BYTES:
         raise BadZnode(path, f"it has {len(data)} bytes; the limit is {MAX_NODE_BYTES}")
     try:
         written = msgspec.json.decode(data, type=_Format).format
-        if written > FORMAT:
+        if written > newest:
             raise BadZnode(
                 path,
                 f"it was written by a newer ringlog (format {written}; this version "
-                f"reads up to {FORMAT})",
+                f"reads up to {newest})",
             )
         return msgspec.json.decode(data, type=node)
     except (msgspec.MsgspecError, RecursionError) as error:

@@ -204,7 +204,7 @@ def test_cluster_example_brokers_find_each_other(
     tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:
     (block,) = [block for block in blocks("sh") if "--zookeeper" in block]
-    addresses = [free_address(), free_address()]
+    addresses = [free_address() for _ in range(3)]
     with ExitStack() as running:
         for number, args in enumerate(block.splitlines()):
             command = re.sub(r"--listen \S+", f"--listen {addresses[number]}", args, count=1)
@@ -215,7 +215,7 @@ def test_cluster_example_brokers_find_each_other(
             folder.mkdir()
             running.enter_context(broker_from(command, folder, environment(addresses[number])))
         with Admin(addresses) as admin:
-            until(lambda: [row.broker_id for row in admin.describe_cluster().brokers] == [1, 2])
+            until(lambda: [row.broker_id for row in admin.describe_cluster().brokers] == [1, 2, 3])
 
 
 @pytest.mark.parametrize("last_byte", [b"\n", b"x"])

@@ -1,5 +1,6 @@
 """`ringlog cluster plan`, `apply` and `cancel`: create, run and monitor replica reassignments."""
 
+import contextlib
 import time
 from collections.abc import Sequence
 
@@ -8,7 +9,8 @@ import msgspec
 
 from ringlog.client import Admin
 from ringlog.client.cluster_info import Plan, PlanMove
-from ringlog.client.errors import RinglogError
+from ringlog.client.errors import RinglogError, UnknownTopic
+from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import (
@@ -158,9 +160,31 @@ def apply(
     Example: ringlog cluster apply 1f0c9a5b7d3e2468 --wait
     """
     with open_admin(bootstrap_servers) as admin:
-        plan = admin.apply_plan(plan_id, max_bytes_per_second)
-        if wait:
-            plan = _await_end(admin, plan)
+        return _run(admin, plan_id, max_bytes_per_second, wait=wait)
+
+
+def raise_replication_factor(admin: Admin, topic: str, factor: int, *, wait: bool) -> int:
+    """Create and run the plan for `topic alter --replication-factor`. Return the exit code."""
+    if admin.describe_topic(topic).replication_factor == factor:
+        say(f"{topic} already has replication factor {factor}")
+        return Exit.DONE
+    plan = admin.make_replication_plan(topic, factor)
+    say(f"plan {plan.plan_id} adds {counted(_moves(plan), 'replica')} to {topic}")
+    if factor == 2:
+        say("warning: with 2 replicas, losing either broker stops writes; 3 tolerate one failure")
+    with contextlib.suppress(UnknownTopic):  # no group has run yet
+        if topic != GROUPS_TOPIC and admin.describe_topic(GROUPS_TOPIC).replication_factor < factor:
+            say(
+                "warning: the state of consumer groups has fewer replicas; raise it too: "
+                f"ringlog topic alter {GROUPS_TOPIC} --replication-factor {factor}"
+            )
+    return _run(admin, plan.plan_id, None, wait=wait)
+
+
+def _run(admin: Admin, plan_id: str, max_bytes_per_second: int | None, *, wait: bool) -> int:
+    plan = admin.apply_plan(plan_id, max_bytes_per_second)
+    if wait:
+        plan = _await_end(admin, plan)
     if plan.is_under_way:
         say(f"plan {plan_id} is {plan.state}; ringlog cluster status shows its progress")
         return Exit.DONE
@@ -294,7 +318,7 @@ def _total(plan: Plan) -> str:
 
 
 def _moves(plan: Plan) -> int:
-    """Return the number of replicas that the plan moves to another broker."""
+    """Return the number of replicas that the plan creates on another broker."""
     return sum(len(set(move.after) - set(move.before)) for move in plan.moves)
 
 
@@ -304,6 +328,8 @@ def _goal(plan: Plan) -> str:
             return f"replace broker {plan.broker_id} with broker {plan.by}"
         case "weight":
             return f"weight {plan.weight} for broker {plan.broker_id}"
+        case "replication":
+            return f"replication factor {len(plan.moves[0].after)} for {plan.moves[0].topic}"
         case _:
             return f"{plan.kind} broker {plan.broker_id}"
 

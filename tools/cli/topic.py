@@ -7,8 +7,10 @@ import msgspec
 
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_SUFFIX
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
+from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin, parse_settings
 from ringlog.tools.cli.output import counted, escape_text, print_json, print_table, say
+from ringlog.tools.cli.plan import raise_replication_factor
 
 
 @click.group(name="topic")
@@ -135,24 +137,47 @@ def describe(name: str, bootstrap_servers: str | None, *, as_json: bool) -> None
     metavar="NAME",
     help="Setting to reset to its default. Repeatable.",
 )
+@click.option(
+    "--replication-factor",
+    type=click.IntRange(min=1),
+    help="Raise the number of replicas per partition to this.",
+)
+@click.option("--no-wait", is_flag=True, help="Do not wait until the new replicas have caught up.")
 @bootstrap_option
 def alter(
-    name: str, pairs: tuple[str, ...], defaults: tuple[str, ...], bootstrap_servers: str | None
-) -> None:
-    """Change the settings of a topic.
+    name: str,
+    pairs: tuple[str, ...],
+    defaults: tuple[str, ...],
+    replication_factor: int | None,
+    bootstrap_servers: str | None,
+    *,
+    no_wait: bool,
+) -> int:
+    """Change the settings of a topic, or raise its replication factor.
+
+    New replicas are copied by a plan while clients keep working. Ctrl-C stops only the wait; use
+    `ringlog cluster cancel` to stop the plan.
 
     Example: ringlog topic alter orders --config retention.ms=60000 --default retention.bytes
+
+    Example: ringlog topic alter orders --replication-factor 3
     """
-    if not pairs and not defaults:
-        raise click.UsageError("nothing to change; give --config NAME=VALUE or --default NAME")
+    if not pairs and not defaults and replication_factor is None:
+        raise click.UsageError(
+            "nothing to change; give --config NAME=VALUE, --default NAME or --replication-factor N"
+        )
     changes: dict[str, str | None] = {**parse_settings(pairs)}
     for setting in defaults:
         if setting in changes:
             raise click.UsageError(f"{setting} is given twice; give each setting once")
         changes[setting] = None
     with open_admin(bootstrap_servers) as admin:
-        admin.alter_topic(name, changes)
-    say(f"altered {name}")
+        if changes:  # first, because more replicas may need another flush.policy
+            admin.alter_topic(name, changes)
+            say(f"altered {name}")
+        if replication_factor is None:
+            return Exit.DONE
+        return raise_replication_factor(admin, name, replication_factor, wait=not no_wait)
 
 
 @command.command()

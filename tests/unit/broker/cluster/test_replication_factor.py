@@ -58,7 +58,7 @@ def test_default_is_rejected_with_a_hint_if_too_few_brokers_are_up(
     with pytest.raises(InvalidReplicationFactor) as caught:
         choose(USE_DEFAULT, brokers, is_weak=False, offline=away)
     assert cause in caught.value.cause
-    assert "start the others, or accept permanently fewer" in caught.value.hint
+    assert "start the others, or accept fewer" in caught.value.hint
     assert f"(--replication-factor {brokers})" in caught.value.hint
     assert choose(brokers, brokers, is_weak=False, offline=away) == brokers
     assert choose(USE_DEFAULT, brokers, is_weak=True, offline=away) == 1

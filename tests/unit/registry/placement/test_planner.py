@@ -1,14 +1,15 @@
 """Tests for reassignment plans: their contents, rejections and staleness checks."""
 
+from collections import Counter
 from collections.abc import Sequence
 
 import msgspec
 import pytest
 
 from ringlog.registry import model
-from ringlog.registry.errors import PlanRefused, PlanStale
+from ringlog.registry.errors import PlanRefused, PlanStale, TopicMissing
 from ringlog.registry.model import BrokerInfo, RegistryState, TopicState
-from ringlog.registry.placement.planner import check_fits, make_plan
+from ringlog.registry.placement.planner import check_fits, make_plan, make_replication_plan
 from ringlog.registry.plan import Plan, PlanKind
 from tests.unit.registry.placement_world import (
     applied,
@@ -203,3 +204,30 @@ def test_deleted_or_recreated_topic_makes_a_plan_stale() -> None:
     with pytest.raises(PlanStale, match="being deleted") as stale:
         check_fits(made, model.mark_deleting(STATE, "t", b""))
     assert stale.value.hint == "create a new plan"
+
+
+def test_raised_replication_factor_spreads_replicas_over_racks_and_leaders_over_brokers():
+    state = state_of(topic_of("t", [(0,)] * 12), topic_of("other", [(0,)]))
+    made = make_replication_plan("t", 3, state, brokers_in("abbc"), "c0ffee", 123)
+    assert [(move.topic, move.before) for move in made.moves] == [("t", (0,))] * 12
+    assert Counter(one for move in made.moves for one in move.after) == {0: 12, 1: 6, 2: 6, 3: 12}
+    assert Counter(move.after[0] for move in made.moves)[0] == 3
+
+
+def test_replication_plan_skips_partitions_that_have_enough_replicas():
+    state = state_of(topic_of("t", [(0, 1, 2), (1,), (2, 0)]))
+    made = make_replication_plan("t", 2, state, THREE, "c0ffee", 123)
+    assert [(move.partition, move.after[0], len(move.after)) for move in made.moves] == [(1, 1, 2)]
+
+
+@pytest.mark.parametrize(
+    ("name", "factor", "error", "says"),
+    [
+        ("t", 2, PlanRefused, "factor 2, which can only be raised"),
+        ("t", 1, PlanRefused, "factor 2, which can only be raised"),
+        ("gone", 3, TopicMissing, "'gone' does not exist"),
+    ],
+)
+def test_impossible_replication_plan_is_rejected(name, factor, error, says):
+    with pytest.raises(error, match=says):
+        make_replication_plan(name, factor, STATE, THREE, "c0ffee", 123)

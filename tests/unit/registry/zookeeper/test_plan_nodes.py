@@ -87,3 +87,17 @@ def test_plan_id_validation() -> None:
     assert not any(map(is_plan_id, ["", "..", "A", "0" * 65, "a/b"]))
     with pytest.raises(BadZnode, match="not a valid plan id"):
         decode_plan("..", msgspec.json.encode({}))
+
+
+def test_stored_replication_plan_of_format_4_is_read():
+    stored = (
+        b'{"format":4,"kind":"replication","broker_id":-1,"by_broker_id":-1,"weight":0,'
+        b'"registry_version":7,"created_ms":1,"replicas":1,'
+        b'"topics":[["a","75757575757575757575757575757575"]],"moves":[[0,0,[1],[2,1,3],0]],'
+        b'"state":"made","max_bytes_per_second":0}'
+    )
+    found = decode_plan("ab", stored)
+    assert found.kind is PlanKind.REPLICATION
+    assert found.moves == (Move("a", b"u" * 16, 0, (1,), (2, 1, 3), 0),)
+    assert encode_plan(found) == stored
+    assert json.loads(encode_plan(plan(1)))["format"] == 3  # release 0.1.0 reads other plans
