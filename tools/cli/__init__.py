@@ -1,6 +1,6 @@
 """The `ringlog` command line: the list of subcommands and their shared error handling.
 
-Each subcommand lives in the module of the same name, which is imported on first use. `main` turns
+Each subcommand lives in a module of the same name, which is imported on first use. `main` turns
 every error into an exit code and one line on standard error. A command fails if its output cannot
 be written completely.
 """
@@ -27,8 +27,8 @@ COMMANDS = {
     "broker": "broker",
     "topic": "topic",
     "cluster": "cluster",
-    "produce": "produce",
-    "consume": "consume",
+    "produce": "records.produce",
+    "consume": "records.consume",
     "group": "group",
     "dlq": "dlq",
     "log": "log",

@@ -18,8 +18,9 @@ from ringlog.client.errors import (
 )
 from ringlog.client.health import Health
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
-from ringlog.tools.cli import consume, leaders, main
+from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
+from ringlog.tools.cli.records import consume, leaders
 
 
 class Output(io.TextIOWrapper):
@@ -227,7 +228,7 @@ def test_until_end_without_from_beginning_prints_a_hint(
     log: type[FakeConsumer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     said: list[str] = []
-    monkeypatch.setattr("ringlog.tools.cli.consume.say", said.append)
+    monkeypatch.setattr("ringlog.tools.cli.records.consume.say", said.append)
     log.partitions = {0: []}
     assert (main(ALL), said) == (Exit.DONE, [])
     assert main(("consume", "t", "--until-end")) == Exit.DONE

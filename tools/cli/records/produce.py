@@ -25,9 +25,9 @@ from ringlog.client.errors import DeadlineExceeded, DeliveryUnknown, InvalidArgu
 from ringlog.client.producer.config import Acks
 from ringlog.client.producer.partitioners import PartitionerName
 from ringlog.tools.cli.exits import Exit, exit_of, one_line
-from ringlog.tools.cli.lines import records_of
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, parse_separator
 from ringlog.tools.cli.output import bar, counted, say, without_warnings
+from ringlog.tools.cli.records.lines import records_of
 from ringlog.tools.cli.waiting import report_stalls
 from ringlog.tools.launch.signals import on_forced_exit
 

@@ -16,8 +16,9 @@ from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.client.health import Health
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
-from ringlog.tools.cli import consume_group, leaders, main
+from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
+from ringlog.tools.cli.records import consume_group, leaders
 from tests.unit.client.group.group_world import joined
 
 

@@ -23,12 +23,12 @@ from ringlog.client.errors import (
     RinglogError,
     reworded,
 )
-from ringlog.tools.cli.consume_group import read_as_member
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
-from ringlog.tools.cli.leaders import end_offset_error, topic_with_leaders
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, parse_separator
 from ringlog.tools.cli.output import bar, check_stdout_reader, escape_bytes, json_line, say
+from ringlog.tools.cli.records.consume_group import read_as_member
+from ringlog.tools.cli.records.leaders import end_offset_error, topic_with_leaders
 from ringlog.tools.cli.waiting import report_stalls
 
 POLL_S = 0.5

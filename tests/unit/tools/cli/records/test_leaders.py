@@ -8,7 +8,7 @@ import pytest
 from ringlog.client import Admin
 from ringlog.client.errors import LeaderNotAvailable, PartitionDamaged, RinglogError
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
-from ringlog.tools.cli.leaders import ELECTION_WAIT_S, end_offset_error, topic_with_leaders
+from ringlog.tools.cli.records.leaders import ELECTION_WAIT_S, end_offset_error, topic_with_leaders
 
 SILENT = LeaderNotAvailable("its leader does not respond", hint="look at it")
 

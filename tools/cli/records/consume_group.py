@@ -21,9 +21,9 @@ from ringlog.client.consumer.group_operations import MAX_DELAY_MS
 from ringlog.client.errors import InvalidArgument, InvalidGroup, UnknownGroup
 from ringlog.client.group_info import GroupProgress
 from ringlog.client.topic_info import TopicInfo
-from ringlog.tools.cli.leaders import end_offset_error, topic_with_leaders
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS
 from ringlog.tools.cli.output import check_stdout_reader
+from ringlog.tools.cli.records.leaders import end_offset_error, topic_with_leaders
 from ringlog.tools.cli.waiting import report_stalls
 
 POLL_S = 0.25

@@ -8,7 +8,7 @@ from typing import BinaryIO, cast
 import pytest
 
 from ringlog.client.errors import RecordTooLarge
-from ringlog.tools.cli.lines import records_of
+from ringlog.tools.cli.records.lines import records_of
 
 
 class InPieces(io.RawIOBase):
@@ -76,7 +76,7 @@ def test_each_chunk_is_searched_once(monkeypatch: pytest.MonkeyPatch) -> None:
             seen.append(len(self) - begin)
             return super().find(sought, begin)
 
-    monkeypatch.setattr("ringlog.tools.cli.lines.bytearray", Counting, raising=False)
+    monkeypatch.setattr("ringlog.tools.cli.records.lines.bytearray", Counting, raising=False)
     assert cut(b"x" * 1000, b"\r\n", 10, 2000) == [b"x" * 1000]
     assert sum(seen) <= 1000 + 100 * 2
 

@@ -18,9 +18,10 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.health import Health
-from ringlog.tools.cli import main, produce
+from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.produce import DeliveryTracker
+from ringlog.tools.cli.records import produce
+from ringlog.tools.cli.records.produce import DeliveryTracker
 
 Send = Callable[..., tuple[int, str]]
 """(content, *options) -> (exit code, standard error)."""

@@ -1,0 +1,1 @@
+"""`ringlog produce` and `ringlog consume`, with their input and output formats."""
