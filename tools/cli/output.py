@@ -89,6 +89,17 @@ def time_text(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
 
 
+def timestamp_text(timestamp_ms: int) -> str:
+    """Format a record's timestamp in ISO 8601 with milliseconds, or as `-` if it has none."""
+    if timestamp_ms == -1:
+        return "-"
+    try:
+        time = datetime.fromtimestamp(timestamp_ms / 1000, UTC)
+    except (OverflowError, ValueError, OSError):
+        return f"{timestamp_ms} ms"
+    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
 def say(text: str) -> None:
     """Print a message to standard error, with control characters escaped."""
     sys.stderr.write(f"{escape_text(text)}\n")

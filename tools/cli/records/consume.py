@@ -1,15 +1,23 @@
-"""`ringlog consume`: write the records of a topic to standard output.
+"""`ringlog consume`: write the records of topics to standard output.
 
 - `--format value` writes each value unchanged, followed by the delimiter. Control characters are
   escaped only if standard output is a terminal.
 - `--until-end` stops when every partition reaches the end offset that it had at the start.
+- `--since` and `--until` are positions, as in `Consumer.replay`: each partition starts or ends at
+  its first record at or after that time.
 - If one partition fails, the others are read to their end before its error is raised.
 
 Reading with `--group` is implemented in `consume_group`.
 """
 
+import dataclasses
+import heapq
 import sys
-from collections.abc import Callable
+import time
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Any
 
 import click
 
@@ -24,11 +32,21 @@ from ringlog.client.errors import (
     reworded,
 )
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.json_records import json_record
-from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, parse_separator
-from ringlog.tools.cli.output import bar, check_stdout_reader, escape_bytes, json_line, say
+from ringlog.tools.cli.options import (
+    BOOTSTRAP_TIMEOUT_MS,
+    bootstrap_option,
+    parse_separator,
+    time_ms,
+)
+from ringlog.tools.cli.output import bar, check_stdout_reader, say
 from ringlog.tools.cli.records.consume_group import read_as_member
 from ringlog.tools.cli.records.leaders import end_offset_error, topic_with_leaders
+from ringlog.tools.cli.records.output_formats import (
+    FormatRecord,
+    template_writer,
+    value_writer,
+    write_json,
+)
 from ringlog.tools.cli.waiting import report_stalls
 
 POLL_S = 0.5
@@ -37,11 +55,57 @@ POLL_RECORDS = 500
 PARTITION_ERRORS = (BrokerError, CorruptRecord)
 """Errors that affect a single partition, so that the others can still be read."""
 
-FormatRecord = Callable[[Record], bytes]
+
+@dataclasses.dataclass(frozen=True, kw_only=True, slots=True)
+class _Range:
+    """The options that say where reading starts and ends."""
+
+    partition: int | None
+    from_beginning: bool
+    offset: int | None
+    since: int | None
+    last: int | None
+    until: int | None
+    until_end: bool
+
+    def check(self, topics: Sequence[str], group_id: str | None) -> None:
+        """Raise InvalidArgument if the options contradict each other."""
+        if self.offset is not None and self.partition is None:
+            raise InvalidArgument(
+                "--offset requires --partition", hint="for example --partition 0 --offset 100"
+            )
+        _reject_together(
+            offset=self.offset, since=self.since, last=self.last, from_beginning=self.from_beginning
+        )
+        if self.partition is not None and len(topics) > 1:
+            raise InvalidArgument("--partition requires a single topic", hint="name only one topic")
+        for name in ("partition", "since", "last", "until"):
+            if group_id is not None and getattr(self, name) is not None:
+                raise InvalidArgument(
+                    f"--{name} cannot be combined with --group, because the group assigns the "
+                    "partitions and keeps their offsets",
+                    hint="omit one of the two options; `ringlog group reset` moves a group",
+                )
+        if self.since is not None and self.until is not None and self.since > self.until:
+            raise InvalidArgument("--since is later than --until", hint="swap the two times")
+
+    @property
+    def offset_reset(self) -> OffsetReset:
+        """The consumer's `auto_offset_reset`, which is also the start if no option sets one."""
+        if self.offset is not None:
+            return "none"  # an explicit offset that is out of range must fail instead
+        is_plain = (self.since, self.last, self.until) == (None, None, None)
+        return "latest" if is_plain and not self.from_beginning else "earliest"
+
+    @property
+    def is_past(self) -> bool:
+        """True if no records are to be awaited, because of `--until-end` or a past `--until`."""
+        return self.until_end or (self.until is not None and time.time() * 1000 >= self.until)
 
 
 @click.command(name="consume")
 @click.argument("topic")
+@click.argument("more_topics", nargs=-1)
 @click.option("--group", "group_id", metavar="ID", help="Consume as a member of this group.")
 @click.option(
     "--from-beginning", is_flag=True, help="Start at the earliest offset instead of the end."
@@ -49,6 +113,24 @@ FormatRecord = Callable[[Record], bytes]
 @click.option("--partition", type=click.IntRange(min=0), help="Read only this partition.")
 @click.option(
     "--offset", type=click.IntRange(min=0), help="Start at this offset. Requires --partition."
+)
+@click.option(
+    "--since",
+    type=time_ms,
+    metavar="TIME",
+    help="Start at this time, such as -1h or 2026-01-31T08:00 (local unless it has a zone).",
+)
+@click.option(
+    "--until",
+    type=time_ms,
+    metavar="TIME",
+    help="Exit at this time. Starts at the beginning unless another option sets the start.",
+)
+@click.option(
+    "--last",
+    type=click.IntRange(1, sys.maxsize),
+    metavar="N",
+    help="Start with the N newest records of all partitions together.",
 )
 @click.option("--until-end", is_flag=True, help="Exit after the records that existed at the start.")
 @click.option("--max-records", type=click.IntRange(min=1), help="Exit after this many records.")
@@ -65,23 +147,27 @@ FormatRecord = Callable[[Record], bytes]
     show_default=True,
     help="Print raw values, or one JSON object per line.",
 )
+@click.option(
+    "--template",
+    help="Print this text for each record, filling in {topic}, {partition}, {offset}, {time}, "
+    "{timestamp}, {key}, {value}, {headers} and {header.NAME}.",
+)
 @bootstrap_option
 def command(  # noqa: PLR0913  one parameter per option
+    *,
     topic: str,
+    more_topics: tuple[str, ...],
     group_id: str | None,
-    partition: int | None,
-    offset: int | None,
     max_records: int | None,
     key_separator: str,
     delimiter: str,
     form: str,
-    bootstrap_servers: str | None,
-    *,
-    from_beginning: bool,
-    until_end: bool,
+    template: str | None,
     print_key: bool,
+    bootstrap_servers: str | None,
+    **bounds: Any,  # noqa: ANN401  the fields of `_Range`
 ) -> int:
-    """Write the records of TOPIC to standard output.
+    """Write the records of one or more topics to standard output.
 
     Bytes are written unchanged, except that control characters are escaped on a terminal. If
     reading stalls for three seconds, it prints the reason on standard error and keeps trying.
@@ -96,63 +182,100 @@ def command(  # noqa: PLR0913  one parameter per option
 
     Example: ringlog consume orders --from-beginning --until-end > orders.log
     """
-    _check_option_conflicts(group_id, partition, offset, from_beginning=from_beginning)
-    end = parse_separator(delimiter)
-    separator = parse_separator(key_separator, "--key-separator") if print_key else None
-    write = _json_writer() if form == "json" else _value_writer(end, separator)
+    topics, span = list(dict.fromkeys([topic, *more_topics])), _Range(**bounds)
+    span.check(topics, group_id)
+    write = _writer(form, template, delimiter, key_separator if print_key else None)
     if group_id is not None:
         read_as_member(
-            topic,
+            topics,
             group_id,
             bootstrap_servers,
             write,
             max_records=max_records,
-            from_beginning=from_beginning,
-            until_end=until_end,
+            from_beginning=span.from_beginning,
+            until_end=span.until_end,
         )
-        return Exit.DONE
+    else:
+        _read_without_group(topics, span, write, max_records, bootstrap_servers)
+    return Exit.DONE
+
+
+def _reject_together(**options: object) -> None:
+    """Raise InvalidArgument if more than one of these options was given."""
+    given = [
+        f"--{name.replace('_', '-')}"
+        for name, value in options.items()
+        if value is not None and value is not False
+    ]
+    if len(given) > 1:
+        raise InvalidArgument(
+            f"{given[0]} cannot be combined with {given[1]}", hint="omit one of the two options"
+        )
+
+
+def _writer(
+    form: str, template: str | None, delimiter: str, key_separator: str | None
+) -> FormatRecord:
+    end = parse_separator(delimiter)
+    separator = None if key_separator is None else parse_separator(key_separator, "--key-separator")
+    if template is not None:
+        _reject_together(template=template, format=form == "json", print_key=separator)
+        return template_writer(template, end)
+    return write_json if form == "json" else value_writer(end, separator)
+
+
+def _read_without_group(
+    topics: Sequence[str],
+    span: _Range,
+    write: FormatRecord,
+    max_records: int | None,
+    bootstrap_servers: str | None,
+) -> None:
     with Consumer(
         bootstrap_servers=bootstrap_servers,
         client_id="ringlog-consume",
-        auto_offset_reset=_offset_reset_policy(offset, from_beginning=from_beginning),
+        auto_offset_reset=span.offset_reset,
         bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
     ) as consumer:
-        _assign_partitions(consumer, topic, partition, offset)
+        _assign_partitions(consumer, topics, span)
         formatter = _CountingFormatter(write)
         with report_stalls(
             lambda: _progress_token(consumer, formatter), lambda: _stall_reason(consumer)
         ):
-            _copy(consumer, formatter.write, max_records, bootstrap_servers, until_end=until_end)
-    if until_end and not (from_beginning or formatter.count) and offset is None:
+            _copy(consumer, formatter.write, max_records, bootstrap_servers, span)
+    if span.offset_reset == "latest" and span.until_end and not formatter.count:
         say("no records read: reading started at the end; use --from-beginning for older records")
-    return Exit.DONE
 
 
-def _assign_partitions(
-    consumer: Consumer, topic: str, partition: int | None, offset: int | None
+def _assign_partitions(consumer: Consumer, topics: Sequence[str], span: _Range) -> None:
+    if span.partition is None:
+        consumer.subscribe(topics)
+    else:
+        # Use `assign` instead of `subscribe`, so that damage in other partitions has no effect.
+        consumer.assign([TopicPartition(topics[0], span.partition)])
+        if span.offset is not None:
+            consumer.seek(topics[0], span.partition, span.offset)
+    if span.since is not None:
+        consumer.seek_to_timestamp(span.since)
+
+
+def _seek_to_last(
+    consumer: Consumer, count: int, ends: dict[TopicPartition, int], errors: list[RinglogError]
 ) -> None:
-    if partition is None:
-        consumer.subscribe(topic)
+    """Seek so that `count` records remain before `ends`, preferring the newest timestamps."""
+    for one, first in consumer.beginning_offsets(ends).items():
+        consumer.seek(*one, max(first, ends[one] - count))
+    if len(ends) == 1:
         return
-    # Use `assign` instead of `subscribe`, so that damage in other partitions has no effect.
-    consumer.assign([TopicPartition(topic, partition)])
-    if offset is not None:
-        consumer.seek(topic, partition, offset)
-
-
-def _check_option_conflicts(
-    group_id: str | None, partition: int | None, offset: int | None, *, from_beginning: bool
-) -> None:
-    if offset is not None and (partition is None or from_beginning):
-        raise InvalidArgument(
-            "--offset requires --partition and cannot be combined with --from-beginning",
-            hint="for example --partition 0 --offset 100",
-        )
-    if group_id is not None and partition is not None:
-        raise InvalidArgument(
-            "--partition cannot be combined with --group, because the group assigns the partitions",
-            hint="omit one of the two options",
-        )
+    tails: defaultdict[TopicPartition, list[tuple[int, int, TopicPartition]]] = defaultdict(list)
+    for records in _polls_to_end(consumer, dict(ends), None, errors):
+        for record in records:
+            one = TopicPartition(record.topic, record.partition)
+            tails[one].append((record.timestamp, record.offset, one))
+    newest = islice(heapq.merge(*map(reversed, tails.values()), reverse=True), count)
+    for one, offset in (ends | {one: offset for _, offset, one in newest}).items():
+        consumer.seek(*one, offset)
+        consumer.resume(one)
 
 
 class _CountingFormatter:
@@ -181,35 +304,39 @@ def _stall_reason(consumer: Consumer) -> str:
     return f"{health.why}; {health.hint}" if health.hint else health.why
 
 
-def _offset_reset_policy(offset: int | None, *, from_beginning: bool) -> OffsetReset:
-    if offset is not None:
-        # An explicit offset that is out of range must fail instead of being reset.
-        return "none"
-    return "earliest" if from_beginning else "latest"
-
-
 def _copy(
     consumer: Consumer,
     write: FormatRecord,
     max_records: int | None,
     bootstrap_servers: str | None,
-    *,
-    until_end: bool,
+    span: _Range,
 ) -> None:
     errors: list[RinglogError] = []
+    ends = None
     try:
-        written = 0 if until_end else _follow(consumer, write, max_records, errors)
-        if until_end or errors:
+        if span.last is not None:
+            ends = _end_offsets(consumer, bootstrap_servers, span.until, errors)
+            _seek_to_last(consumer, span.last, ends, errors)
+        written = 0
+        while not (errors or span.is_past or written == max_records):
+            ends = None
+            left = POLL_RECORDS if max_records is None else min(POLL_RECORDS, max_records - written)
+            for record in _poll(consumer, left, errors):
+                if span.until is None or record.timestamp < span.until:
+                    sys.stdout.buffer.write(write(record))
+                    written += 1
+        if errors or span.is_past:
+            if ends is None:
+                ends = _end_offsets(consumer, bootstrap_servers, span.until, errors)
             most = None if max_records is None else max_records - written
-            ends = _end_offsets(consumer, bootstrap_servers, errors)
-            _read_to_end(consumer, write, most, ends, errors)
+            _write_to_end(consumer, write, most, ends, errors)
         if errors:
             raise errors[0]
     except OffsetOutOfRange as error:  # raised by either `poll` or `position`
         raise reworded(error, hint="give an --offset in that range, or --from-beginning") from None
 
 
-def _read_to_end(
+def _write_to_end(
     consumer: Consumer,
     write: FormatRecord,
     max_records: int | None,
@@ -217,40 +344,38 @@ def _read_to_end(
     errors: list[RinglogError],
 ) -> None:
     left = sum(max(0, end - consumer.position(*one)) for one, end in ends.items())
-    most = left if max_records is None else max_records
+    total = left if max_records is None else min(left, max_records)
     # Show no progress bar when the records themselves go to the terminal.
-    with bar("reading", None if sys.stdout.isatty() else min(left, most)) as advance:
-        # Keep partitions whose position is past the end, so that `poll` raises the error.
-        _drop_finished(consumer, ends, [one for one in ends if _is_within(consumer, one, ends)])
-        while ends and (max_records is None or most > 0):
-            written = 0
-            poll_limit = POLL_RECORDS if max_records is None else min(POLL_RECORDS, most)
-            records = _poll(consumer, poll_limit, errors)
+    with bar("reading", None if sys.stdout.isatty() else total) as advance:
+        for records in _polls_to_end(consumer, ends, max_records, errors):
             for record in records:
-                limit = ends.get(TopicPartition(record.topic, record.partition))
-                if limit is not None and record.offset < limit:
-                    sys.stdout.buffer.write(write(record))
-                    written += 1
-            advance(written)
-            most -= written
-            read = {TopicPartition(record.topic, record.partition) for record in records}
-            # After an empty poll, check all partitions: a log may have been truncated.
-            _drop_finished(consumer, ends, list(read & ends.keys() if read else ends))
-            for halted in consumer.health().halted if errors else ():
-                ends.pop(halted, None)
+                sys.stdout.buffer.write(write(record))
+            advance(len(records))
 
 
-def _follow(
-    consumer: Consumer, write: FormatRecord, max_records: int | None, errors: list[RinglogError]
-) -> int:
-    """Write records until `max_records` is reached or a partition fails. Return the count."""
-    written = 0
-    while not errors and (max_records is None or written < max_records):
-        left = POLL_RECORDS if max_records is None else min(POLL_RECORDS, max_records - written)
-        for record in _poll(consumer, left, errors):
-            sys.stdout.buffer.write(write(record))
-            written += 1
-    return written
+def _polls_to_end(
+    consumer: Consumer,
+    ends: dict[TopicPartition, int],
+    most: int | None,
+    errors: list[RinglogError],
+) -> Iterator[list[Record]]:
+    """Yield up to `most` records before `ends`. Finished partitions are removed from `ends`."""
+    # Keep partitions whose position is past the end, so that `poll` raises the error.
+    _drop_finished(consumer, ends, [one for one in ends if _is_within(consumer, one, ends)])
+    while ends and (most is None or most > 0):
+        polled = _poll(consumer, POLL_RECORDS if most is None else min(POLL_RECORDS, most), errors)
+        records = [
+            record
+            for record in polled
+            if record.offset < ends.get(TopicPartition(record.topic, record.partition), 0)
+        ]
+        yield records
+        most = None if most is None else most - len(records)
+        read = {TopicPartition(record.topic, record.partition) for record in polled}
+        # After an empty poll, check all partitions: a log may have been truncated.
+        _drop_finished(consumer, ends, list(read & ends.keys() if read else ends))
+        for halted in consumer.health().halted if errors else ():
+            ends.pop(halted, None)
 
 
 def _poll(consumer: Consumer, most: int, errors: list[RinglogError]) -> list[Record]:
@@ -264,10 +389,11 @@ def _poll(consumer: Consumer, most: int, errors: list[RinglogError]) -> list[Rec
 
 
 def _end_offsets(
-    consumer: Consumer, bootstrap_servers: str | None, errors: list[RinglogError]
+    consumer: Consumer, bootstrap_servers: str | None, until: int | None, errors: list[RinglogError]
 ) -> dict[TopicPartition, int]:
     """Return the end offset of each assigned partition, waiting briefly for leader elections.
 
+    With `until`, a partition ends at its first record at or after that time.
     The errors of partitions whose end offset is unknown are appended to `errors`.
     """
     partitions = consumer.assignment
@@ -282,6 +408,10 @@ def _end_offsets(
                     ends[partition] = row.high_watermark
                 else:
                     errors.append(error)
+    if until is not None and ends:
+        for partition, offset in consumer.offsets_for_times(dict.fromkeys(ends, until)).items():
+            if offset is not None:
+                ends[partition] = min(ends[partition], offset)
     return ends
 
 
@@ -299,28 +429,3 @@ def _drop_finished(
         if consumer.position(*partition) >= ends[partition]:
             consumer.pause(partition)
             del ends[partition]
-
-
-def _value_writer(end: bytes, separator: bytes | None) -> FormatRecord:
-    shown: Callable[[bytes], bytes] = escape_bytes if sys.stdout.isatty() else bytes
-
-    def write(record: Record) -> bytes:
-        value = shown(record.value or b"")
-        if separator is None:
-            return value + end
-        return shown(record.key or b"") + separator + value + end
-
-    return write
-
-
-def _json_writer() -> FormatRecord:
-    def write(record: Record) -> bytes:
-        row: dict[str, object] = {
-            "topic": record.topic,
-            "partition": record.partition,
-            "offset": record.offset,
-            **json_record(record.timestamp, record.key, record.value, record.headers),
-        }
-        return json_line(row).encode()
-
-    return write

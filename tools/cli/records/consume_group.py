@@ -9,7 +9,7 @@
 
 import sys
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import groupby
 from operator import attrgetter
@@ -33,7 +33,7 @@ CHUNK_BYTES = 4_096
 
 
 def read_as_member(
-    topic: str,
+    topics: Sequence[str],
     group_id: str,
     bootstrap_servers: str | None,
     write: Callable[[Record], bytes],
@@ -44,28 +44,27 @@ def read_as_member(
 ) -> None:
     """Join the group, then write and acknowledge records until `max_records` or the end."""
     with Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
-        if from_beginning:
-            _reject_group_with_offsets(admin, group_id, topic)
-        found = topic_with_leaders(admin, topic) if until_end else admin.describe_topic(topic)
-        if is_dead_letter_topic := DEAD_LETTER_OF in found.config:
-            _reject_dead_lettering_group(admin, group_id, topic)
-        ends = _end_offsets(found) if until_end else {}
+        found = [
+            _checked_topic(
+                admin, group_id, topic, from_beginning=from_beginning, until_end=until_end
+            )
+            for topic in topics
+        ]
+        reads_dead_letters = any(DEAD_LETTER_OF in topic.config for topic in found)
+        ends = {topic.name: _end_offsets(topic) for topic in found if until_end}
 
         def why_not() -> str:
-            return (
-                _describe_uncommitted(admin, group_id, topic, ends)
-                if until_end
-                else "waiting for new records"
-            )
+            reasons = (_describe_uncommitted(admin, group_id, *each) for each in ends.items())
+            return next(filter(None, reasons), "") if until_end else "waiting for new records"
 
         write_error: OSError | None = None
         with Consumer(
-            topic,
+            topics,
             group_id=group_id,
             bootstrap_servers=bootstrap_servers,
             client_id="ringlog-consume",
             bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
-            dead_letter_topic=None if is_dead_letter_topic else GROUP_DEFAULT,
+            dead_letter_topic=None if reads_dead_letters else GROUP_DEFAULT,
         ) as consumer:
             written, next_check_s = 0, time.monotonic() + POLL_S
 
@@ -92,6 +91,18 @@ def read_as_member(
                     next_check_s = time.monotonic() + POLL_S if is_due else next_check_s
         if write_error is not None:
             raise write_error
+
+
+def _checked_topic(
+    admin: Admin, group_id: str, topic: str, *, from_beginning: bool, until_end: bool
+) -> TopicInfo:
+    """Describe a topic. Raise if the group cannot read it as the options ask."""
+    if from_beginning:
+        _reject_group_with_offsets(admin, group_id, topic)
+    found = topic_with_leaders(admin, topic) if until_end else admin.describe_topic(topic)
+    if DEAD_LETTER_OF in found.config:
+        _reject_dead_lettering_group(admin, group_id, topic)
+    return found
 
 
 def _reject_dead_lettering_group(admin: Admin, group_id: str, topic: str) -> None:
@@ -135,7 +146,7 @@ def _chunks(
     records: list[Record], write: Callable[[Record], bytes]
 ) -> Iterator[tuple[list[Record], bytearray]]:
     """Yield chunks of records from one partition, each with the bytes to write for it."""
-    for _, run in groupby(records, attrgetter("partition")):
+    for _, run in groupby(records, attrgetter("topic", "partition")):
         chunk: list[Record] = []
         data = bytearray()
         for record in run:

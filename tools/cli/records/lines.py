@@ -1,36 +1,42 @@
 """Split a byte stream into records at a delimiter, using bounded memory.
 
-No bytes are changed: joining the records with the delimiter reproduces the input, apart from a
-final delimiter. At most one chunk and one record of `max_record_bytes` are held in memory.
+`records_of` changes no bytes: joining the records with the delimiter reproduces the input, apart
+from a final delimiter. At most one chunk and one record of `max_record_bytes` are held in memory.
+`as_utf8` prepares the chunks of a text file for splitting.
 """
 
-from collections.abc import Callable, Iterator
+import codecs
+import json
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import BinaryIO
 
-from ringlog.client.errors import RecordTooLarge
+from ringlog.client.errors import InvalidArgument, RecordTooLarge
 
 CHUNK_BYTES = 1 << 20
+ENCODING_HINT = "give its encoding, such as --encoding cp1252"
 
 
-def records_of(
-    stream: BinaryIO,
-    delimiter: bytes,
-    max_record_bytes: int,
-    on_read: Callable[[int], object],
-) -> Iterator[bytes]:
-    """Yield the records in `stream`. The last record does not need a trailing delimiter.
+def chunks_of(stream: BinaryIO, on_read: Callable[[int], object]) -> Iterator[bytes]:
+    """Yield the bytes of `stream` as they arrive, and call `on_read` with each chunk's size."""
+    # `read1` returns whatever a pipe has available, so a slow writer's lines are sent promptly.
+    read = getattr(stream, "read1", stream.read)
+    while chunk := read(CHUNK_BYTES):
+        on_read(len(chunk))
+        yield chunk
 
-    `on_read` is called with the size in bytes of each chunk that is read.
+
+def records_of(chunks: Iterable[bytes], delimiter: bytes, max_record_bytes: int) -> Iterator[bytes]:
+    """Yield the records in `chunks`. The last record does not need a trailing delimiter.
 
     Raises:
         RecordTooLarge: No delimiter was found within `max_record_bytes`.
     """
     rest = bytearray()
     number = 0
-    while chunk := _read_some(stream):
+    for chunk in chunks:
         # Search only the new bytes, so that a long record in many chunks takes linear time.
         search_start = max(0, len(rest) - len(delimiter) + 1)
-        on_read(len(chunk))
         rest += chunk
         if rest.find(delimiter, search_start) >= 0:
             pieces = bytes(rest).split(delimiter)
@@ -46,8 +52,26 @@ def records_of(
         yield bytes(rest)
 
 
-def _read_some(stream: BinaryIO) -> bytes:
-    # `read1` returns whatever a pipe has available, so a slow writer's lines are sent promptly.
-    read1 = getattr(stream, "read1", None)
-    data = stream.read(CHUNK_BYTES) if read1 is None else read1(CHUNK_BYTES)
-    return bytes(data)
+def as_utf8(chunks: Iterator[bytes], encoding: str | None, delimiter: bytes) -> Iterator[bytes]:
+    """Convert text to UTF-8. Without an `encoding`, detect UTF-8, UTF-16 or UTF-32.
+
+    Bytes that are invalid in the encoding stay invalid, so that the caller can name their line.
+    """
+    head = b""
+    while len(head) < 4 and delimiter not in head and (more := next(chunks, b"")):
+        head += more
+    # NUL bytes reveal UTF-16 without a BOM, unless they are the delimiter.
+    encoding = encoding or json.detect_encoding(head[:4].replace(delimiter, b" " * len(delimiter)))
+    decoder = codecs.getincrementaldecoder(encoding)("surrogateescape")
+    try:
+        start = decoder.decode(head)
+        # Some spreadsheets on macOS end lines with a CR alone.
+        ends_at_cr = delimiter == b"\n" and "\n" not in start and "\r" in start.rstrip("\r")
+        for text in chain([start], map(decoder.decode, chunks)):
+            yield (text.replace("\r", "\n") if ends_at_cr else text).encode(errors="surrogatepass")
+        yield decoder.decode(b"", final=True).encode(errors="surrogatepass")
+    except UnicodeError as error:
+        raise InvalidArgument(
+            f"the input is not valid {encoding}: {getattr(error, 'reason', error)}",
+            hint=f"check that the file is complete, or {ENCODING_HINT}",
+        ) from None

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Literal
+from typing import Any, BinaryIO, Literal
 
 import click
 
@@ -25,16 +25,20 @@ from ringlog.client.errors import DeadlineExceeded, DeliveryUnknown, InvalidArgu
 from ringlog.client.producer.config import Acks
 from ringlog.client.producer.partitioners import PartitionerName
 from ringlog.tools.cli.exits import Exit, exit_of, one_line
-from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, parse_separator
+from ringlog.tools.cli.options import (
+    BOOTSTRAP_TIMEOUT_MS,
+    bootstrap_option,
+    parse_separator,
+    parse_settings,
+)
 from ringlog.tools.cli.output import bar, counted, say, without_warnings
-from ringlog.tools.cli.records.lines import records_of
+from ringlog.tools.cli.records.input_formats import InputFormat
+from ringlog.tools.cli.records.lines import chunks_of
 from ringlog.tools.cli.waiting import report_stalls
 from ringlog.tools.launch.signals import on_forced_exit
 
 WINDOW = 200_000
 """Maximum number of deliveries tracked at once."""
-
-MAX_RECORD_BYTES = 64 << 20
 
 INTERRUPTED_TIMEOUT_S = 5.0
 """Seconds to wait for in-flight records after Ctrl-C."""
@@ -45,12 +49,14 @@ _NOT_AWAITED = DeliveryUnknown("stopped waiting for the acknowledgement")
 class DeliveryTracker:
     """Tracks delivery results in input order, so that a failed run can say where to resume."""
 
-    def __init__(self, *, is_confirmed: bool = True) -> None:
+    def __init__(self, *, is_confirmed: bool = True, skipped: int = 0) -> None:
+        self.skipped = skipped
+        """Number of records at the start of the input that `--skip` left out."""
         self.is_confirmed = is_confirmed
         """False with `--acks 0`, where "stored" means only that the leader accepted a record."""
         self.sent = 0
         self.stored = 0
-        """Number of consecutive records at the start of the input that are known to be stored."""
+        """Number of consecutive records after the skipped ones that are known to be stored."""
         self.stored_after_failure = 0
         """Number of stored records after the first failure. Final once `finish` has returned."""
         self.failed: RinglogError | None = None
@@ -105,7 +111,47 @@ ACKS: dict[str, Acks] = {"all": "all", "1": 1, "0": 0}
 @click.command(name="produce")
 @click.argument("topic")
 @click.option(
-    "--file", "path", type=click.Path(path_type=Path), help="File to read. Default: standard input."
+    "--file",
+    "path",
+    type=click.Path(allow_dash=True),
+    help="File to read, or - for standard input. Default: standard input.",
+)
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice(["value", "json", "csv"]),
+    default="value",
+    show_default=True,
+    help="Each line is a value, a whole record as `consume --format json` prints it, or a CSV row "
+    "below a header row.",
+)
+@click.option(
+    "--text",
+    is_flag=True,
+    help="Remove a BOM, convert UTF-16 to UTF-8, strip CR from line ends and skip blank lines. "
+    "Implied by --encoding, --key-field, and --format json or csv.",
+)
+@click.option("--encoding", metavar="NAME", help="Convert from this encoding, such as cp1252.")
+@click.option("--key", help="Key for all records.")
+@click.option(
+    "--key-field",
+    metavar="NAME",
+    help="Take the key from this field of each JSON line (a.b for a nested field), or from this "
+    "column with --format csv. The whole line is the value.",
+)
+@click.option(
+    "--header",
+    "headers",
+    multiple=True,
+    metavar="NAME=VALUE",
+    help="Header to add to all records. Repeatable.",
+)
+@click.option(
+    "--skip",
+    type=click.IntRange(0, sys.maxsize),
+    default=0,
+    metavar="N",
+    help="Skip the first N records of the input, to resume after a failure.",
 )
 @click.option("--delimiter", default="\\n", show_default=True, help="Text that separates records.")
 @click.option(
@@ -141,29 +187,29 @@ ACKS: dict[str, Acks] = {"all": "all", "1": 1, "0": 0}
 )
 @click.option("--quiet", is_flag=True, help="Print only errors.")
 @bootstrap_option
-def command(  # noqa: PLR0913  one parameter per option
+def command(
+    *,
     topic: str,
-    path: Path | None,
-    delimiter: str,
-    key_separator: str | None,
+    path: str | None,
+    headers: tuple[str, ...],
     compression: Literal["none", "gzip", "snappy", "lz4", "zstd"],
     partitioner: PartitionerName,
     partition: int | None,
     acks: str,
     bootstrap_servers: str | None,
-    *,
     quiet: bool,
+    **reading: Any,  # noqa: ANN401  the fields of `InputFormat`
 ) -> int:
     """Send each line of a file or standard input to TOPIC.
 
-    Bytes are sent unchanged. If nothing is acknowledged for three seconds, the command prints the
-    reason on standard error and keeps trying.
+    Bytes are sent unchanged unless --text is given or implied. If nothing is acknowledged for three
+    seconds, the command prints the reason on standard error and keeps trying.
 
     Example: ringlog produce orders --file orders.log --key-separator :
     """
-    end = parse_separator(delimiter)
-    separator = None if key_separator is None else parse_separator(key_separator, "--key-separator")
-    tracker = DeliveryTracker(is_confirmed=ACKS[acks] != 0)
+    source = _input_format(quiet=quiet, **reading)
+    added = tuple(map(_header, headers))
+    tracker = DeliveryTracker(is_confirmed=ACKS[acks] != 0, skipped=source.skip)
     start = time.monotonic()
     problem: RinglogError | KeyboardInterrupt | None = None
     with (
@@ -185,9 +231,12 @@ def command(  # noqa: PLR0913  one parameter per option
                 bar("sending", _size_of(stream)) as advance,
             ):
                 try:
-                    for line in records_of(stream, end, MAX_RECORD_BYTES, advance):
-                        key, value = _split(line, separator, tracker.sent + 1)
-                        tracker.add(producer.send(topic, value, key=key, partition=partition))
+                    for key, value, own, time_ms in source.records(chunks_of(stream, advance)):
+                        tracker.add(
+                            producer.send(
+                                topic, value, key, own + added or None, partition, time_ms
+                            )
+                        )
                         if tracker.failed is not None:
                             break
                 except RinglogError as error:
@@ -197,6 +246,29 @@ def command(  # noqa: PLR0913  one parameter per option
             problem = error
             _drain_after_interrupt(producer, tracker, quiet=quiet)
     return _report(tracker, problem, time.monotonic() - start, topic, quiet=quiet)
+
+
+def _input_format(
+    *,
+    delimiter: str,
+    key: str | None,
+    key_separator: str | None,
+    quiet: bool,
+    **others: Any,  # noqa: ANN401  options that need no conversion
+) -> InputFormat:
+    separator = None if key_separator is None else parse_separator(key_separator, "--key-separator")
+    return InputFormat(
+        delimiter=parse_separator(delimiter),
+        key=None if key is None else os.fsencode(key),
+        key_separator=separator,
+        warn=lambda text: None if quiet else say(f"warning: {text}"),
+        **others,
+    )
+
+
+def _header(pair: str) -> tuple[str, bytes]:
+    ((name, value),) = parse_settings([pair], "--header", example="source=import").items()
+    return name, os.fsencode(value)
 
 
 def _drain_after_interrupt(
@@ -228,15 +300,15 @@ def _stall_reason(producer: BatchProducer) -> str:
 
 
 @contextmanager
-def _opened(path: Path | None) -> Iterator[BinaryIO]:
-    if path is None:
+def _opened(path: str | None) -> Iterator[BinaryIO]:
+    if path is None or path == "-":
         if sys.stdin is None:
             raise InvalidArgument(
                 "standard input is closed", hint="use --file, or pipe records to the command"
             )
         yield sys.stdin.buffer
         return
-    with path.open("rb") as stream:
+    with Path(path).open("rb") as stream:
         yield stream
 
 
@@ -244,18 +316,6 @@ def _size_of(stream: BinaryIO) -> int | None:
     """Return the size of a regular file in bytes, or None for a pipe or terminal."""
     status = os.fstat(stream.fileno())
     return status.st_size if stat.S_ISREG(status.st_mode) else None
-
-
-def _split(line: bytes, separator: bytes | None, number: int) -> tuple[bytes | None, bytes]:
-    if separator is None:
-        return None, line
-    key, found, value = line.partition(separator)
-    if not found:
-        raise InvalidArgument(
-            f"record {number} of the input does not contain {separator!r}",
-            hint="with --key-separator, every record needs a key",
-        )
-    return key, value
 
 
 def _report(
@@ -285,7 +345,9 @@ def _report(
 def _report_early_end(why: str, tracker: DeliveryTracker) -> None:
     """Report why the command ended early, where to resume and what would be duplicated."""
     are = "are stored" if tracker.is_confirmed else "were accepted by a broker"
-    text = f"the first {tracker.stored} records {are}; resume at record {tracker.stored + 1}"
+    done = tracker.skipped + tracker.stored
+    were = f"were skipped or {are}" if tracker.skipped else are
+    text = f"the first {done} records {were}; resume at record {done + 1}"
     if tracker.unknown:
         text += "; that record and later ones may already be stored"
     if tracker.stored_after_failure:
@@ -293,4 +355,4 @@ def _report_early_end(why: str, tracker: DeliveryTracker) -> None:
             f"; {tracker.stored_after_failure} of the later records {are} too "
             "and would be duplicated"
         )
-    say(f"ringlog produce: {why}; {text}")
+    say(f"ringlog produce: {why}; {text}; to resume, send the same input with --skip {done}")

@@ -68,8 +68,8 @@ class FakeConsumer:
     def __exit__(self, *_error: object) -> None:
         pass
 
-    def subscribe(self, topic: str) -> None:
-        self.assign(TopicPartition(topic, number) for number in self.partitions)
+    def subscribe(self, topics: list[str]) -> None:
+        self.assign(TopicPartition(topics[0], number) for number in self.partitions)
 
     def assign(self, partitions: Iterable[TopicPartition]) -> None:
         latest = self.settings["auto_offset_reset"] == "latest"
@@ -327,6 +327,15 @@ def test_json_prints_one_object_per_line(log: type[FakeConsumer], output: Captur
         (("--partition", "-1"), "Invalid value for '--partition'"),
         (("--max-records", "0"), "Invalid value for '--max-records'"),
         (("--format", "xml"), "Invalid value for '--format'"),
+        (("--since", "-1h", "--last", "3"), "--since cannot be combined with --last"),
+        (("--since", "now", "--until", "-1h"), "--since is later than --until"),
+        (("--since", "yesterday"), "'--since': 'yesterday' is not a time"),
+        (("--last", "1", "--group", "g"), "--last cannot be combined with --group"),
+        (("u", "--partition", "0"), "--partition requires a single topic"),
+        (("--template", "{vaule}"), "unknown field {vaule}"),
+        (("--template", "{value"), "--template: "),
+        (("--template", "%k %s"), "has no field"),
+        (("--template", "{key}", "--format", "json"), "cannot be combined with --format"),
         (("--delimiter", ""), "--delimiter is empty"),
         (("--print-key", "--key-separator", r"\q"), "--key-separator: "),
     ],

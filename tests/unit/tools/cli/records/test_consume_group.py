@@ -36,8 +36,8 @@ class World:
 class Consumer:
     """A fake `Consumer`."""
 
-    def __init__(self, topic: str, *, group_id: str, **_settings: object) -> None:
-        assert (topic, group_id) == ("t", "g")
+    def __init__(self, topics: list[str], *, group_id: str, **_settings: object) -> None:
+        assert (topics, group_id) == (["t"], "g")
         self._at = self._polls = 0
 
     def __enter__(self) -> Self:
@@ -147,7 +147,7 @@ def test_unwritten_records_are_not_acked(
     monkeypatch.setattr(sys, "stdout", io.TextIOWrapper(Gone()))
     with pytest.raises(BrokenPipeError):
         consume_group.read_as_member(
-            "t", "g", None, lambda _: b"x", max_records=2, from_beginning=False, until_end=False
+            ["t"], "g", None, lambda _: b"x", max_records=2, from_beginning=False, until_end=False
         )
     assert world.acked == []
 
@@ -224,7 +224,7 @@ class Slow(Consumer):
             return (b"%d:%d" % (record.partition, record.offset)).ljust(1_000)
 
         consume_group.read_as_member(
-            "t", "g", None, line, max_records=count, from_beginning=False, until_end=False
+            ["t"], "g", None, line, max_records=count, from_beginning=False, until_end=False
         )
 
 

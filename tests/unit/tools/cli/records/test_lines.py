@@ -8,7 +8,7 @@ from typing import BinaryIO, cast
 import pytest
 
 from ringlog.client.errors import RecordTooLarge
-from ringlog.tools.cli.records.lines import records_of
+from ringlog.tools.cli.records.lines import chunks_of, records_of
 
 
 class InPieces(io.RawIOBase):
@@ -24,7 +24,7 @@ class InPieces(io.RawIOBase):
 
 def cut(content: bytes, delimiter: bytes, size: int, limit: int = 1000) -> list[bytes]:
     stream = cast("BinaryIO", InPieces(content, size))
-    return list(records_of(stream, delimiter, limit, lambda _: None))
+    return list(records_of(chunks_of(stream, lambda _: None), delimiter, limit))
 
 
 CONTENTS = [
@@ -89,7 +89,7 @@ def test_record_is_yielded_as_soon_as_its_delimiter_arrives() -> None:
 
     log: list[object] = []
     records: Iterator[bytes] = records_of(
-        cast("BinaryIO", Slow(b"a\nb\n", 2)), b"\n", 10, log.append
+        chunks_of(cast("BinaryIO", Slow(b"a\nb\n", 2)), log.append), b"\n", 10
     )
     for record in records:
         log += [record]
@@ -104,4 +104,4 @@ def test_a_stream_without_read1_is_read_in_chunks() -> None:
         def read(self, size: int) -> bytes:
             return self._under.read(size)
 
-    assert list(records_of(cast("BinaryIO", Plain()), b"\n", 10, lambda _: None)) == [b"a", b"b"]
+    assert list(chunks_of(cast("BinaryIO", Plain()), lambda _: None)) == [b"a\nb"]

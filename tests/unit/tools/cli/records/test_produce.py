@@ -177,9 +177,7 @@ class Producer:
     def __exit__(self, *_error: object) -> None:
         self.close()
 
-    def send(
-        self, topic: str, value: bytes, *, key: bytes | None, partition: int | None
-    ) -> Outcome:
+    def send(self, topic, value, key, _headers, partition, _timestamp_ms) -> Outcome:
         if value in self.raises:
             raise self.raises[value]
         self.sent.append((topic, value, key, partition))
@@ -209,7 +207,7 @@ def send(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Send:
         code = main(["produce", "orders", "--file", str(path), *options])
         out, err = capsys.readouterr()
         assert out == ""
-        assert err.count("\n") <= 1
+        assert err.count("\n") <= 1 + err.startswith("warning: ")
         return code, err
 
     return run
@@ -218,7 +216,7 @@ def send(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Send:
 def test_lines_become_records(producer: type[Producer], send: Send) -> None:
     code, err = send(b"a\nb\r\n\nc")
     assert code == Exit.DONE
-    assert err.startswith("sent 4 records to orders in ")
+    assert err.splitlines()[1].startswith("sent 4 records to orders in ")
     (made,) = producer.made
     assert made.sent == [("orders", value, None, None) for value in (b"a", b"b\r", b"", b"c")]
     assert made.settings["acks"] == "all"
@@ -247,7 +245,8 @@ def test_failure_stops_immediately_and_reports_where_to_resume(
     code, err = send(b"a\nb\nc\nd\n")
     assert code == Exit.FAILED
     assert err == (
-        "ringlog produce: the disk is full; the first 1 records are stored; resume at record 2\n"
+        "ringlog produce: the disk is full; the first 1 records are stored; resume at record 2; "
+        "to resume, send the same input with --skip 1\n"
     )
 
 
@@ -258,7 +257,8 @@ def test_records_stored_after_a_failure_are_reported_as_duplicates(
     code, err = send(b"a\nb\nc\nd\n")
     assert code == Exit.FAILED
     assert err.endswith(
-        "resume at record 2; 2 of the later records are stored too and would be duplicated\n"
+        "resume at record 2; 2 of the later records are stored too and would be duplicated; "
+        "to resume, send the same input with --skip 1\n"
     )
 
 
@@ -303,7 +303,8 @@ def test_ctrl_c_waits_for_in_flight_records_and_reports_where_to_resume(
     code, err = send(b"a\nb\nc\n")
     assert code == Exit.INTERRUPTED
     assert err == (
-        "ringlog produce: interrupted; the first 2 records are stored; resume at record 3\n"
+        "ringlog produce: interrupted; the first 2 records are stored; resume at record 3; "
+        "to resume, send the same input with --skip 2\n"
     )
     assert producer.made[0].closed_within[0] == produce.INTERRUPTED_TIMEOUT_S
 
@@ -324,7 +325,8 @@ def test_ctrl_c_after_an_error_reports_where_to_resume(
     code, err = send(b"k:v\nnone\n", "--key-separator", ":", "--quiet")
     assert code == Exit.INTERRUPTED
     assert err == (
-        "ringlog produce: interrupted; the first 1 records are stored; resume at record 2\n"
+        "ringlog produce: interrupted; the first 1 records are stored; resume at record 2; "
+        "to resume, send the same input with --skip 1\n"
     )
 
 
@@ -347,6 +349,9 @@ def test_reads_standard_input_by_default(
         (("t", "--acks", "2"), Exit.USAGE, "Invalid value for '--acks'"),
         (("t", "--partition", "-1"), Exit.USAGE, "Invalid value for '--partition'"),
         (("t", "--compression", "zip"), Exit.USAGE, "Invalid value for '--compression'"),
+        (("t", "--key", "k", "--key-field", "id"), Exit.USAGE, "both set the key"),
+        (("t", "--header", "name"), Exit.USAGE, "does not have the form NAME=VALUE"),
+        (("t", "--encoding", "base64"), Exit.USAGE, "unknown encoding"),
         (("t", "--delimiter", ""), Exit.USAGE, "--delimiter is empty"),
         (("t", "--delimiter", r"\q"), Exit.USAGE, "unknown escape sequence"),
         (("t", "--file", "/nowhere/at/all"), Exit.REFUSED, "/nowhere/at/all: No such file"),

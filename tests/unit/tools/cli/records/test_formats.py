@@ -1,0 +1,206 @@
+"""The input formats of `produce` and the ranges and templates of `consume`, on a real broker."""
+
+import codecs
+import json
+import time
+import uuid
+
+import pytest
+
+from ringlog.client import Admin, BatchProducer
+from ringlog.tools.cli import main
+from ringlog.tools.cli.exits import Exit
+from ringlog.tools.cli.records import lines
+from tests.fixtures.broker import InProcessBroker
+
+ALL = ("--from-beginning", "--until-end")
+KEYED = ("--key-separator", ":")
+CSV = ("--format", "csv", "--key-field", "id")
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    with InProcessBroker(tmp_path_factory.mktemp("broker")) as broker:
+        yield broker.address
+
+
+class Shell:
+    """Runs commands against the broker. `topic` has one partition."""
+
+    def __init__(self, address, folder, capture):
+        self.address, self.folder, self.capture = address, folder, capture
+        self.topic = self.new_topic()
+
+    def new_topic(self, partitions=1):
+        name = uuid.uuid4().hex
+        with Admin(self.address) as admin:
+            admin.create_topic(name, partitions, config={"storage": "memory"})
+        return name
+
+    def produce(self, content, *options, code=Exit.DONE):
+        """Return what the command printed on standard error."""
+        path = self.folder / "input"
+        path.write_bytes(content)
+        ended = main(["produce", self.topic, "--file", str(path), "-b", self.address, *options])
+        err = self.capture.readouterr().err.decode()
+        assert ended == code, err
+        return err
+
+    def consume(self, *arguments):
+        assert main(["consume", *arguments, "-b", self.address]) == Exit.DONE
+        return self.capture.readouterr().out
+
+    def stored(self):
+        return self.consume(self.topic, *ALL, "--template", "{key}>{value}", "--delimiter", "|")
+
+
+@pytest.fixture
+def shell(address, tmp_path, capsysbinary):
+    return Shell(address, tmp_path, capsysbinary)
+
+
+@pytest.mark.parametrize(
+    ("content", "options"),
+    [
+        ("ä:1\r\n\r\nb:2\r\n \r\n".encode("utf-8-sig"), ["--text"]),
+        ("ä:1\r\nb:2\r\n".encode("utf-16"), ["--text"]),
+        ("ä:1\nb:2".encode("utf-16-be"), ["--text"]),
+        ("ä:1\n".encode("utf-8-sig") + "b:2\n".encode("utf-8-sig"), ["--text"]),
+        ("ä:1\nb:2\n".encode("cp1252"), ["--encoding", "cp1252"]),
+        ("ä:1\0b:2\0".encode(), ["--text", "--delimiter", r"\0"]),
+        ("ä:1\nb:2\n\n\r\n".encode(), []),
+    ],
+)
+def test_text_gives_the_same_records_however_it_was_saved(shell, monkeypatch, content, options):
+    monkeypatch.setattr(lines, "CHUNK_BYTES", 3)
+    assert "warning" not in shell.produce(content, *KEYED, *options)
+    assert shell.stored().decode() == "ä>1|b>2|"
+
+
+@pytest.mark.parametrize(
+    ("content", "observation"),
+    [
+        (codecs.BOM_UTF8 + b"a\r\nb\r\n", "byte order mark"),
+        ("a\n".encode("utf-16") + b"\n", "UTF-16"),
+        (b"a\r\nb\r\n", "CRLF"),
+        (b"a\n\n\n", "blank lines"),
+    ],
+)
+def test_bytes_are_kept_with_one_warning(shell, content, observation):
+    warning, _summary = shell.produce(content).splitlines()
+    assert observation in warning
+    assert "--text" in warning
+    assert shell.consume(shell.topic, *ALL) == content
+
+
+def test_json_copies_keys_values_headers_and_timestamps(shell):
+    source = shell.new_topic()
+    with BatchProducer(shell.address) as producer:
+        headers = [("h", b"\xff"), ("h", None), ("ü", b"")]
+        producer.send(source, b"\xfe\n", b"\xfd", headers, timestamp_ms=1_700_000_000_123)
+        producer.send(source, None, "kü")
+        producer.send(source, "a\u2028b")
+    dump = shell.consume(source, *ALL, "--format", "json")
+    shell.produce(dump + b"\n", "--format", "json")
+    copy = shell.consume(shell.topic, *ALL, "--format", "json")
+    assert copy.count(b"\n") == 3
+    assert copy == dump.replace(source.encode(), shell.topic.encode())
+
+
+def test_fixed_key_and_headers_from_standard_input(shell, monkeypatch):
+    (shell.folder / "piped").write_text("v\n")
+    with (shell.folder / "piped").open() as stdin:
+        monkeypatch.setattr("sys.stdin", stdin)
+        shell.produce(b"", "--file", "-", "--key", "k", "--header", "a=1", "--header", "b=x=y")
+    template = r"{partition}/{offset}\t{key} {value} {{{headers}}} {header.a}{header.c}"
+    assert shell.consume(shell.topic, *ALL, "--template", template) == b"0/0\tk v {a=1,b=x=y} 1\n"
+
+
+def test_key_from_a_json_field(shell):
+    shell.produce(b'{"u": {"id": "a"}}\r\n\n{"u.id": 1.50}\n', "--key-field", "u.id")
+    assert shell.stored() == b'a>{"u": {"id": "a"}}|1.50>{"u.id": 1.50}|'
+
+
+@pytest.mark.parametrize(
+    ("content", "stored"),
+    [
+        (b'n,id\r\n"x,\n\ny",007\r\n,\r\n', b'007>"x,\n\ny",007|'),
+        (b"\nn; ID \n1,5; a \n", b"a>1,5; a |"),
+        (b"n\tid\r1\ta\r", b"a>1\ta|"),
+        (b"sep=:\nn:id\n1:a\n", b"a>1:a|"),
+    ],
+)
+def test_key_from_a_csv_column(shell, content, stored):
+    shell.produce(content, *CSV)
+    assert shell.stored() == stored
+
+
+@pytest.mark.parametrize(
+    ("content", "options", "message"),
+    [
+        (b"\n\xe4\n", ["--text"], "line 2 of the input is not valid UTF-8; give its encoding"),
+        ("ab".encode("utf-16")[:-1], ["--text"], "not valid utf-16"),
+        (b"\na:1\n", KEYED, "--text skips blank lines"),
+        (b'{"n": 1}', ["--key-field", "id"], "has no field 'id'; its fields are 'n'"),
+        (b'{"id": null}', ["--key-field", "id"], "has null in the field 'id'"),
+        (b'[\n{"id": 1}]', ["--key-field", "id"], "starts a JSON array"),
+        (b"id,n\n", ["--key-field", "id"], "--format csv"),
+        (b'{"id": 1, "value": "v"}', ["--format", "json"], "unknown field `id`"),
+        (b'{"key": "k"}', ["--format", "json"], "`value` is missing"),
+        (b"Orders\nid,n\n", CSV, "has no columns named 'id'"),
+        (b"n,id\n1,5,a\n", CSV, "line 2 of the input has 3 columns"),
+        (b"n,id\n1\n", CSV, "has nothing in the column 'id'"),
+        (b'n,id\n"1,a\n2,b\n', CSV, "line 2 of the input is not valid CSV"),
+        (b"a\n", ["--skip", "2"], "the input has only 1 record"),
+    ],
+)
+def test_invalid_input_is_named_and_not_sent(shell, content, options, message):
+    assert message in shell.produce(content, *options, code=Exit.USAGE)
+    assert shell.stored() == b""
+
+
+def test_resuming_as_advised_stores_each_record_once(shell):
+    content = b"id,n\na,1\n\n,2\nc,3\n,4\ne,5\n"
+    assert shell.produce(content, *CSV, code=Exit.USAGE).endswith("--skip 1\n")
+    content = content.replace(b",2", b"b,2")
+    assert shell.produce(content, *CSV, "--skip", "1", code=Exit.USAGE).endswith("--skip 3\n")
+    shell.produce(content, *CSV, "--skip", "4")  # one more, to leave out the invalid row
+    assert shell.stored() == b"a>a,1|b>b,2|c>c,3|e>e,5|"
+
+
+@pytest.fixture
+def hourly(shell):
+    """Two topics with records from 9.5 to 0.5 hours ago. Each value is its age in whole hours."""
+    topics, now_ms = (shell.new_topic(3), shell.topic), int(time.time() * 1000)
+    with BatchProducer(shell.address) as producer:
+        for age in reversed(range(10)):
+            topic, partition = (topics[1], 0) if age == 1 else (topics[0], age % 2)
+            stamp = now_ms - age * 3_600_000 - 1_800_000
+            producer.send(topic, str(age), partition=partition, timestamp_ms=stamp)
+    return topics
+
+
+@pytest.mark.parametrize(
+    ("options", "ages"),
+    [
+        (("--since", "-3h", "--until-end"), "012"),
+        (("--since", "-5h", "--until", "-2h"), "234"),
+        (("--until", "-8h"), "89"),
+        (("--since", "-2h", "--until", "+300ms"), "01"),
+        (("--since", "now", "--until-end"), ""),
+        (("--last", "3", "--until-end"), "012"),
+        (("--last", "4", "--max-records", "4"), "0123"),
+        (("--last", "2", "--until", "-4h"), "45"),
+        (("--last", "99", "--until-end"), "0123456789"),
+        (("--group", "g", "--until-end"), "0123456789"),
+    ],
+)
+def test_ranges_of_several_topics(shell, hourly, options, ages):
+    assert "".join(sorted(shell.consume(*hourly, *options).decode().split())) == ages
+
+
+def test_printed_time_selects_its_record(shell, hourly):
+    one = (hourly[0], "--partition", "0", "--until-end")
+    printed = shell.consume(*one, "--last", "2", "--template", "{time}").decode().split()
+    row = shell.consume(*one, "--since", printed[0], "--until", printed[1], "--format", "json")
+    assert json.loads(row)["value"] == "2"
