@@ -13,6 +13,7 @@ import difflib
 import logging
 import re
 import tomllib
+import unicodedata
 from collections.abc import Callable, Mapping
 
 from ringlog.broker.config.broker import BrokerConfig, ConfigError, setting_names, setting_types
@@ -92,8 +93,12 @@ def _from_toml(text: str, source: str) -> dict[str, object]:
     try:
         table = tomllib.loads(text)
     except (ValueError, RecursionError) as error:
+        # Point out characters that look right in an editor, such as a no-break space.
+        at = re.search(r"at line (\d+), column (\d+)", str(error))
+        found = text.split("\n")[int(at[1]) - 1][int(at[2]) - 1 :][:1] if at else ""
+        odd = "" if found.isascii() else f": found {unicodedata.name(found, ascii(found))}"
         raise ConfigError(
-            f"{source} is not valid TOML: {error}",
+            f"{source} is not valid TOML: {error}{odd}",
             hint="write each setting once, as NAME = VALUE, with straight quotes around text, "
             "durations and sizes: data_dir = '/var/lib/ringlog'",
         ) from error

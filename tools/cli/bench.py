@@ -9,6 +9,7 @@ from typing import Any, TypeVar, cast
 import click
 import msgspec
 
+from ringlog.client.runtime.units import DURATION, SIZE
 from ringlog.tools.bench import batches as batches_bench
 from ringlog.tools.bench import cluster as cluster_bench
 from ringlog.tools.bench import consume as consume_bench
@@ -29,7 +30,7 @@ from ringlog.tools.bench.plot import Chart
 from ringlog.tools.bench.stats import Spread
 from ringlog.tools.bench.watch import abort_handler
 from ringlog.tools.cli.exits import exit_of, one_line
-from ringlog.tools.cli.options import json_option
+from ringlog.tools.cli.options import Amount, json_option
 from ringlog.tools.cli.output import counted, print_json, print_table, say, show_info_messages
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.signals import children_tied, force_exit, is_interrupted
@@ -52,7 +53,7 @@ _data_dir = click.option(
 
 _value_bytes = click.option(
     "--value-bytes",
-    type=click.IntRange(0, 1_000_000),  # a value must fit in one batch
+    type=Amount(SIZE, "B", click.IntRange(0, 1_000_000)),  # a value must fit in one batch
     default=100,
     show_default=True,
     help="Bytes per value.",
@@ -198,7 +199,7 @@ def cluster(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
 )
 @click.option(
     "--batch-bytes",
-    type=click.IntRange(1, 1 << 20),
+    type=Amount(SIZE, "B", click.IntRange(1, 1 << 20)),
     default=64 << 10,
     show_default=True,
     help="Approximate bytes per batch.",
@@ -281,7 +282,7 @@ def batches(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: 
 @command.command()
 @click.option(
     "--seconds",
-    type=click.IntRange(min=1),
+    type=Amount(DURATION, "s", click.IntRange(min=1)),
     default=3,
     show_default=True,
     help="Duration of each run at each rate.",
@@ -362,7 +363,7 @@ def latency(blocks: int, data_dir: Path | None, *, as_json: bool) -> None:
 @_replication_factor
 @click.option(
     "--seconds",
-    type=click.IntRange(min=1),
+    type=Amount(DURATION, "s", click.IntRange(min=1)),
     default=30,
     show_default=True,
     help="Duration of the measurement.",
@@ -411,14 +412,14 @@ def idle(
 )
 @click.option(
     "--megabytes",
-    type=click.IntRange(min=1),
+    type=Amount(SIZE, "MB", click.IntRange(min=1)),
     default=10_000,
     show_default=True,
     help="Total size of all values. Each partition gets at least one record.",
 )
 @click.option(
     "--value-bytes",
-    type=click.IntRange(1, 1_000_000),
+    type=Amount(SIZE, "B", click.IntRange(1, 1_000_000)),
     default=1000,
     show_default=True,
     help="Bytes per value.",

@@ -4,7 +4,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from datetime import datetime
+from datetime import UTC, datetime
 
 import click
 import msgspec
@@ -18,13 +18,15 @@ from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.group.config import WORDS_FOR_OFF, group_settings
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.client.network.engine import wall_ms
-from ringlog.client.runtime.arguments import is_too_early
+from ringlog.client.runtime.units import DURATION, parse_integer, quantity_of
 from ringlog.tools.cli.options import (
+    Amount,
     FiniteRange,
     bootstrap_option,
     json_option,
     open_admin,
     parse_settings,
+    time_ms,
 )
 from ringlog.tools.cli.output import (
     counted,
@@ -76,7 +78,7 @@ def list_groups(bootstrap_servers: str | None, *, as_json: bool) -> None:
 @click.argument("group_id")
 @click.option(
     "--watch",
-    type=FiniteRange(0.2, 86_400),
+    type=Amount(DURATION, "s", FiniteRange(0.2, 86_400)),
     metavar="SECONDS",
     help="Refresh at this interval until Ctrl-C.",
 )
@@ -135,7 +137,10 @@ def describe(
 @click.argument("group_id")
 @click.argument("topic")
 @click.option(
-    "--to", "place", metavar="PLACE", help="earliest, latest, or a time such as 2026-01-31T08:00."
+    "--to",
+    "place",
+    metavar="PLACE",
+    help="earliest, latest, or a time such as -1h or 2026-01-31T08:00.",
 )
 @click.option(
     "--offset",
@@ -218,10 +223,7 @@ def alter(group_id: str, pairs: tuple[str, ...], bootstrap_servers: str | None) 
 
     Example: ringlog group alter billing --config max_attempts=10
     """
-    settings = {
-        name: int(text) if text.isdecimal() and name != "dead_letter_topic" else text
-        for name, text in parse_settings(pairs).items()
-    }
+    settings = {name: _setting(name, text) for name, text in parse_settings(pairs).items()}
     if str(settings.get("dead_letter_topic", "")).lower() in WORDS_FOR_OFF:
         settings["dead_letter_topic"] = ""
     group_settings(settings)  # validate first: a keyword like `group_id` would raise TypeError
@@ -329,19 +331,18 @@ def _problems(found: GroupInfo) -> list[str]:
 
 
 def _time(text: str) -> int | datetime:
-    if text.isdecimal():
-        if is_too_early(int(text)):
-            raise click.UsageError(
-                f"{text} ms is a time before 1974: give Unix milliseconds, a date such "
-                "as 2026-01-31, or --offset"
-            )
-        return int(text)
+    # `reset_group` rejects a number before 1974 as a mistake, but accepts such a date.
+    ms = time_ms(text)
+    return ms if text.isdecimal() else datetime.fromtimestamp(ms / 1000, UTC)
+
+
+def _setting(name: str, text: str) -> int | str:
+    if quantity_of(name) is None and (name == "dead_letter_topic" or not text.isdecimal()):
+        return text
     try:
-        return datetime.fromisoformat(text).astimezone()
-    except (ValueError, OverflowError) as error:
-        raise click.UsageError(
-            f"{text!r} is not earliest, latest or a time such as 2026-01-31T08:00"
-        ) from error
+        return parse_integer(name, text)
+    except ValueError as error:
+        raise click.UsageError(f"{name}={error}") from None
 
 
 def _partition(text: str, topic: str) -> int:

@@ -11,7 +11,6 @@ The files are only read, and may have been copied out of their data directory.
 
 import json
 from collections.abc import Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -24,9 +23,9 @@ from ringlog.storage.segments.index import decode_index_header
 from ringlog.storage.segments.scan import SCAN_READ_BYTES
 from ringlog.storage.segments.seal import decode_seal_with_owner
 from ringlog.storage.segments.segment import INDEX_SUFFIX, SEAL_SUFFIX, segment_base, segment_name
-from ringlog.storage.types import NO_PRODUCER_ID, NO_TIMESTAMP
+from ringlog.storage.types import NO_PRODUCER_ID
 from ringlog.tools.cli.json_records import json_record
-from ringlog.tools.cli.output import escape_bytes, json_line
+from ringlog.tools.cli.output import escape_bytes, json_line, timestamp_text
 
 BATCH_TITLE = (
     f"{'offset':>12} {'next':>12} {'byte':>12} {'size':>10} {'records':>8} {'epoch':>6} codec "
@@ -137,7 +136,7 @@ def batch_line(batch: Batch) -> str:
     return (
         f"{header.base_offset:>12} {header.next_offset:>12} {batch.position:>12} "
         f"{header.size_bytes:>10} {header.record_count:>8} {header.leader_epoch:>6} "
-        f"{CODEC_NAMES[header.codec]:<5} {_time(header.max_timestamp):<24} {producer}"
+        f"{CODEC_NAMES[header.codec]:<5} {timestamp_text(header.max_timestamp):<24} {producer}"
     )
 
 
@@ -174,7 +173,12 @@ def records_of_batch(batch: Batch) -> list[Record]:
 
 def record_line(record: Record) -> str:
     """Format a record's offset, time, key, value and headers, separated by tabs. Null is `-`."""
-    fields = [str(record.offset), _time(record.timestamp), _text(record.key), _text(record.value)]
+    fields = [
+        str(record.offset),
+        timestamp_text(record.timestamp),
+        _text(record.key),
+        _text(record.value),
+    ]
     fields += [f"{_text(name.encode())}={_text(content)}" for name, content in record.headers]
     return "\t".join(fields)
 
@@ -188,13 +192,3 @@ def record_json(path: Path, record: Record) -> str:
 
 def _text(data: bytes | None) -> str:
     return "-" if data is None else escape_bytes(data).decode().replace("\t", "\\t")
-
-
-def _time(timestamp_ms: int) -> str:
-    if timestamp_ms == NO_TIMESTAMP:
-        return "-"
-    try:
-        time = datetime.fromtimestamp(timestamp_ms / 1000, UTC)
-    except (OverflowError, ValueError, OSError):
-        return f"{timestamp_ms} ms"
-    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -8,8 +8,9 @@ from pathlib import Path
 import click
 import msgspec
 
+from ringlog.client.runtime.units import DURATION, SIZE
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import FiniteRange, bootstrap_option, json_option
+from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option, json_option
 from ringlog.tools.cli.output import escape_text, print_json, print_table, say
 from ringlog.tools.history.report import CheckResult, check_file
 from ringlog.tools.soak.hooks import Hooks
@@ -30,7 +31,7 @@ To inject faults, give one or more --fault commands, which run in rotation:
 \b
     ringlog soak --check --duration 600 --fault 'ssh broker2 systemctl restart ringlog'
 """
-_SECONDS = FiniteRange(min=0.1)
+_SECONDS = Amount(DURATION, "s", FiniteRange(min=0.1))
 
 
 class _Options(msgspec.Struct):
@@ -91,7 +92,7 @@ class _Options(msgspec.Struct):
 )
 @click.option(
     "--value-bytes",
-    type=click.IntRange(1, 1_000_000),
+    type=Amount(SIZE, "B", click.IntRange(1, 1_000_000)),
     default=100,
     show_default=True,
     help="Minimum bytes per value.",

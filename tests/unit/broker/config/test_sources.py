@@ -155,3 +155,8 @@ def test_hint_fits_the_mistake(toml, hint):
     with pytest.raises(ConfigError) as caught:
         build(toml)
     assert hint in caught.value.hint
+
+
+def test_syntax_error_names_a_character_that_looks_right():
+    with pytest.raises(ConfigError, match=r"line 2, column 7\): found NO-BREAK SPACE"):
+        build('\nrack =\u00a0"a"')

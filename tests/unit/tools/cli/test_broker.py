@@ -182,7 +182,7 @@ def test_tilde_is_expanded_unless_the_literal_directory_holds_data(
     started, tmp_path, monkeypatch, capsys
 ):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("HOME", str(tmp_path / "home"))
+    monkeypatch.setenv("HOME", str(tmp_path / "anna"))
     literal = tmp_path / "~" / "data"
     literal.mkdir(parents=True)
     assert main(["broker", "--data-dir=~/data", "--ready-file=~/ready"]) == 7
@@ -190,6 +190,6 @@ def test_tilde_is_expanded_unless_the_literal_directory_holds_data(
     (literal / "broker.json").touch()
     assert main(["broker", "--data-dir=~/data"]) == 7
     assert "already holds data" in capsys.readouterr().err
-    assert [config.data_dir for config in started] == [f"{tmp_path}/home/data", str(literal)]
-    assert started[0].ready_file == f"{tmp_path}/home/ready"
+    assert [config.data_dir for config in started] == [f"{tmp_path}/anna/data", str(literal)]
+    assert started[0].ready_file == f"{tmp_path}/anna/ready"
     assert main(["broker", "--data-dir=~no-such-user/data"]) == Exit.REFUSED

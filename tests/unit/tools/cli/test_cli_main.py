@@ -176,3 +176,11 @@ def test_client_warnings_are_printed(
     monkeypatch.setattr("ringlog.tools.cli.doctor.command", command)
     assert main(["doctor"]) == Exit.DONE
     assert capsys.readouterr().err == "ringlog: offsets 3 to 5 were deleted\n"
+
+
+def test_shell_completion_lists_options(monkeypatch, capsys):
+    monkeypatch.setenv("_RINGLOG_COMPLETE", "bash_complete")
+    monkeypatch.setenv("COMP_WORDS", "ringlog consume --si")
+    monkeypatch.setenv("COMP_CWORD", "2")
+    assert main([]) == Exit.DONE
+    assert capsys.readouterr().out == "plain,--since\n"

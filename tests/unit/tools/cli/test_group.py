@@ -270,3 +270,12 @@ def test_member_without_partitions_shows_shared_only_in_shared_mode(
     assert main(["group", "describe", "billing"]) == Exit.DONE
     (row,) = [line for line in capsys.readouterr().out.splitlines() if "idle" in line]
     assert row.split("│")[3].strip() == shown
+
+
+def test_durations_and_printed_times_are_accepted(admin):
+    assert main(["group", "alter", "billing", "--config", "ack_timeout_ms=2m"]) == Exit.DONE
+    assert admin.calls == [("alter", "billing", {"ack_timeout_ms": 120_000})]
+    assert main(["group", "alter", "billing", "--config", "ack_timeout_ms=2x"]) == Exit.USAGE
+    reset = ["group", "reset", "billing", "orders", "--to"]
+    assert main([*reset, "2026-01-31 08:00:00 UTC"]) == Exit.DONE
+    assert datetime(2026, 1, 31, 8, tzinfo=UTC) in admin.calls[-1]
