@@ -30,6 +30,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from ringlog import __version__
 from ringlog.broker.cluster.bootstrap import open_data, open_registry
@@ -68,6 +69,9 @@ from ringlog.storage.errors import StorageError
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.state.data_directory import DataDirectory, random_uuid
 from ringlog.storage.state.durable_marks import DurableMarks
+
+if TYPE_CHECKING:
+    from ringlog.broker.kafka.listener import KafkaListener
 
 SWITCH_INTERVAL_S = 0.0005
 """Time that another thread may hold the GIL while the reactor waits (Python's default is 5 ms)."""
@@ -134,6 +138,7 @@ class Server:
         self._flusher: Flusher | None = None
         self._core: Core | None = None
         self._dispatcher: Dispatcher | None = None
+        self._kafka: KafkaListener | None = None
         self._reactor = Reactor(config)
         self._workers = Workers(self._reactor.post, threads=config.worker_threads)
         self.failure: Exception | None = None
@@ -145,6 +150,11 @@ class Server:
         """
         self.endpoint: Endpoint | None = None
         """The address of the client listener, or None until it is bound."""
+
+    @property
+    def kafka_endpoint(self) -> Endpoint | None:
+        """The address of the Kafka listener, or None if there is none or it is not bound yet."""
+        return None if self._kafka is None else self._kafka.endpoint
 
     # -- Public methods ------------------------------------------------------------------
 
@@ -225,6 +235,7 @@ class Server:
         self._ready_file.remove()
         self._reactor.limit_connections(connection_cap(config, raise_file_limit()))
         bound = self.endpoint = self._reactor.bind(config.listen_endpoint)
+        self._bind_kafka()
         me = self._build_broker_info(data, str(config.advertise_endpoint or bound), rng)
         registry = self._registry = open_registry(config, data, me, rng, self._should_abort_startup)
         # Open the marks after the registry. Marks without a registry mean that the registry was
@@ -260,7 +271,16 @@ class Server:
         )
         self._core = self._build_core(context)
         self._dispatcher = self._make_dispatcher(context, self._core)
+        if self._kafka is not None:
+            self._kafka.attach(context, self._core)
         self._core.start(self._core_started)
+
+    def _bind_kafka(self) -> None:
+        if (endpoint := self._config.kafka_listen_endpoint) is not None:
+            # Imported here so that a broker without the listener does not load its messages.
+            from ringlog.broker.kafka.listener import KafkaListener
+
+            self._kafka = KafkaListener(self._reactor, endpoint)
 
     def _should_wait_for_descriptor(self) -> bool:
         """Return True if the caller should keep waiting for a free file descriptor.
@@ -294,7 +314,7 @@ class Server:
     ) -> BrokerInfo:
         """Return this broker's registry entry. In a cluster, bind the peer listener first."""
         config = self._config
-        peer_endpoint = ""
+        peer_endpoint, kafka = "", self.kafka_endpoint
         if config.zookeeper:
             self._peers = PeerTransport(self._reactor, config)
             peer_bound = self._peers.bind(config.peer_listen_endpoint)
@@ -308,6 +328,7 @@ class Server:
             directory_id=data.identity.directory_id,
             weight=config.weight,
             software_version=__version__,
+            kafka_endpoint="" if kafka is None else str(config.kafka_endpoint(kafka)),
         )
 
     def _make_dispatcher(self, context: Context, core: Core) -> Dispatcher:
@@ -335,6 +356,9 @@ class Server:
         self._announce(
             "flush policy majority: records are flushed to disk before they are acknowledged"
         )
+        if self._kafka is not None:
+            self._kafka.start()
+            self._announce(f"Kafka clients can connect to {self._kafka.endpoint}")
         self._announce(f"listening on {self.endpoint}")
         self._ready_file.announce(str(self.endpoint))
         self._ready.set()
@@ -353,6 +377,8 @@ class Server:
         assert self._dispatcher is not None
         assert self._core is not None
         self._dispatcher.stopping = True
+        if self._kafka is not None:
+            self._kafka.begin_stop()
         self._core.stop(self._send_last_replies)
 
     def _stop_expired(self) -> None:
@@ -387,6 +413,8 @@ class Server:
         self._stopping = True
         self._arm_forced_exit()
         self._reactor.stop_receiving()
+        if self._kafka is not None:
+            self._kafka.stop_receiving()
         if self._core is not None and self._started:
             self._core.abandon(error)
         self._send_last_replies()
@@ -399,7 +427,10 @@ class Server:
 
         def check() -> None:
             now_ms = self._reactor.monotonic_ms()
-            if not self._reactor.sessions.has_unsent_replies or now_ms >= deadline_ms:
+            has_unsent = self._reactor.sessions.has_unsent_replies or (
+                self._kafka is not None and self._kafka.has_unsent_replies
+            )
+            if not has_unsent or now_ms >= deadline_ms:
                 self._reactor.end()
             else:
                 self._reactor.call_at(now_ms + 5, check)
@@ -422,6 +453,8 @@ class Server:
         if self._data is not None:  # without the lock, the file may belong to another broker
             with contextlib.suppress(StorageError):
                 self._ready_file.remove()
+        if self._kafka is not None:
+            self._kafka.close()
         self._workers.close()
         if self._registry is not None:
             self._registry.close()

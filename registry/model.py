@@ -72,6 +72,8 @@ class BrokerInfo(msgspec.Struct, frozen=True):
     weight: int = 1
     """The broker's relative share of replicas. Can be configured up to `MAX_WEIGHT`."""
     software_version: str = ""
+    kafka_endpoint: str = ""
+    """Address for Kafka clients, or empty if the broker has no Kafka listener."""
 
 
 class Moving(msgspec.Struct, frozen=True):

@@ -134,6 +134,18 @@ class BrokerConfig:
     advertise: str = setting(
         "", "Address that clients are told to connect to. Defaults to `listen`."
     )
+    kafka_listen: str = setting(
+        "",
+        "Address to listen on for Kafka clients, as `HOST:PORT`. If empty, the broker "
+        "does not speak Kafka's protocol. In a cluster, upgrade all brokers from 0.1.0 "
+        "before setting it, and then set it on all of them.",
+    )
+    kafka_advertise: str = setting(
+        "",
+        "Address that Kafka clients are told to connect to. Defaults to `kafka_listen`, "
+        "with the host replaced by that of `advertise` if `kafka_listen` is a wildcard "
+        "address.",
+    )
     data_dir: str = setting(
         "ringlog-data",
         "Directory in which the broker stores all its data. Created if missing.",
@@ -445,6 +457,7 @@ class BrokerConfig:
             )
         self._check_listener()
         self._check_cluster()
+        self._check_kafka_listener()
         for name, other, reason in _AT_LEAST:
             if (value := getattr(self, name)) < (minimum := getattr(self, other)):
                 raise ConfigError(
@@ -482,6 +495,18 @@ class BrokerConfig:
         advertise = self.advertise_endpoint
         return Endpoint(advertise.host, bound.port) if advertise is not None else bound
 
+    @property
+    def kafka_listen_endpoint(self) -> Endpoint | None:
+        """The parsed `kafka_listen` address, or None if there is no Kafka listener."""
+        return parse_endpoint(self.kafka_listen, listener=True) if self.kafka_listen else None
+
+    def kafka_endpoint(self, bound: Endpoint) -> Endpoint:
+        """Return the address to advertise to Kafka clients, given the listener's bound address."""
+        if self.kafka_advertise:
+            return parse_endpoint(self.kafka_advertise, listener=False)
+        advertise = self.advertise_endpoint
+        return Endpoint(advertise.host, bound.port) if advertise and bound.is_wildcard else bound
+
     def rack_on(self, host_name: str) -> str:
         """Return `rack`. In a cluster it defaults to `host_name`, to spread replicas over hosts."""
         return self.rack or (host_name if self.zookeeper else "")
@@ -501,6 +526,27 @@ class BrokerConfig:
                 f"advertise = {self.advertise} is a wildcard address, which clients "
                 "cannot connect to",
                 hint="set advertise to this machine's name or address",
+            )
+
+    def _check_kafka_listener(self) -> None:
+        if not self.kafka_listen:
+            if self.kafka_advertise:
+                raise ConfigError(
+                    "kafka_advertise is set but kafka_listen is not",
+                    hint="set kafka_listen (--kafka-listen HOST:PORT), or remove kafka_advertise",
+                )
+            return
+        listen = _parse_address("kafka_listen", self.kafka_listen, listener=True)
+        if self.kafka_advertise:
+            _parse_address("kafka_advertise", self.kafka_advertise, listener=False)
+        if not listen.is_loopback and not self.insecure:
+            raise _insecure_listener_error("kafka_listen", str(listen))
+        if (advertised := self.kafka_endpoint(listen)).is_wildcard:
+            raise ConfigError(
+                f"the Kafka address {advertised} is a wildcard address, which clients cannot "
+                "connect to",
+                hint=f"set kafka_advertise (--kafka-advertise HOST:{advertised.port}) to this "
+                "machine's name",
             )
 
     def _check_cluster(self) -> None:

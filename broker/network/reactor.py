@@ -116,6 +116,8 @@ class Reactor:
         self._sweep_timer: HeapTimer | None = None
         self._running = True
         self._backlog_since_ms: int | None = None
+        self.kafka_backlog_since_ms: int | None = None
+        """When the Kafka listener fell behind, or None if it has not."""
         self._receiving = False
         self._on_message: OnMessage | None = None
         self._on_oversized: OnOversized | None = None
@@ -149,7 +151,8 @@ class Reactor:
 
     def backlog_age_ms(self) -> int:
         """Return how long the backlog of unread requests has lasted, or 0 if there is none."""
-        return 0 if self._backlog_since_ms is None else self.monotonic_ms() - self._backlog_since_ms
+        starts = (self._backlog_since_ms, self.kafka_backlog_since_ms)
+        return max((self.monotonic_ms() - ms for ms in starts if ms is not None), default=0)
 
     def call_at(self, monotonic_ms: int, callback: Callable[[], None]) -> HeapTimer:
         """Schedule `callback` for the given monotonic time."""
@@ -181,7 +184,7 @@ class Reactor:
         return Endpoint(endpoint.host, port)
 
     def limit_connections(self, limit: int) -> None:
-        """Set the maximum number of client connections. Call this before `bind`."""
+        """Set the maximum number of client connections. Open ones are not affected."""
         self.connections.max_connections = limit
 
     def is_own_thread(self) -> bool:
@@ -208,8 +211,8 @@ class Reactor:
         made.setsockopt(zmq.AFFINITY, PEER_IO)
         return made
 
-    def watch(self, socket: "zmq.Socket[bytes]", callback: Callable[[], None]) -> None:
-        """Call `callback` in each iteration in which `socket` is readable.
+    def watch(self, socket: "zmq.Socket[bytes] | int", callback: Callable[[], None]) -> None:
+        """Call `callback` in each iteration in which a socket or file descriptor is readable.
 
         Call this on the reactor thread, or before `run`.
         """

@@ -175,7 +175,7 @@ class _FeatureLevel(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     level: Count
 
 
-class _Broker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _Broker(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     format: int
     endpoint: ShortText
     rack: ShortText
@@ -184,6 +184,8 @@ class _Broker(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     directory_id: ShortText
     weight: Annotated[int, Meta(ge=1, le=1_000_000)]
     software_version: ShortText
+    kafka_endpoint: ShortText = ""
+    """Left out when empty, because release 0.1.0 cannot read a znode that has this field."""
 
 
 class _Moving(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -97,6 +97,9 @@ class ProducerTable:
     def __len__(self) -> int:
         return len(self._rows)
 
+    def __contains__(self, producer_id: ProducerId) -> bool:
+        return producer_id in self._rows
+
     def check(self, header: BatchHeader) -> Offset | None:
         """Check a produced batch's epoch and sequence numbers, without changing the table.
 

@@ -32,7 +32,7 @@ PACKAGE_ORDER = {
     ),
     "broker": (
         *("config", "runtime", "network", "peers", "replicas"),
-        *("cluster", "groups.state", "groups", "handlers", "metrics"),
+        *("cluster", "groups.state", "groups", "handlers", "kafka", "metrics"),
     ),
     "tools": ("launch", "history", "simulator", "soak", "bench", "cli", "pages"),
 }
@@ -174,6 +174,8 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "broker/metrics/reactor_calls.py": ("concurrent time", "a scrape waits for the reactor"),
     "broker/metrics/partitions.py": ("threading", "a scrape waits for followers to catch up"),
     "broker/metrics/collector.py": ("time", "the clock of the histograms"),
+    "broker/kafka/listener.py": ("selectors socket", "accepts and polls Kafka connections"),
+    "broker/kafka/connection.py": ("selectors socket", "reads and writes one Kafka connection"),
     "broker/server.py": ("*", "composition root and life cycle"),
     "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),
     "broker/runtime/workers.py": ("*", "threads for calls that may block on the disk"),

@@ -47,6 +47,14 @@ Add a standalone broker to a cluster, keeping its topics:
     "--advertise", metavar="HOST:PORT", help="Address advertised to clients. Default: --listen."
 )
 @click.option(
+    "--kafka-listen", metavar="HOST:PORT", help="Address for Kafka clients. Default: none."
+)
+@click.option(
+    "--kafka-advertise",
+    metavar="HOST:PORT",
+    help="Address advertised to Kafka clients. Default: --kafka-listen.",
+)
+@click.option(
     "--data-dir", metavar="DIR", help="Data directory, created if missing. Default: ./ringlog-data."
 )
 @click.option(

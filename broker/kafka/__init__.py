@@ -1,0 +1,1 @@
+"""The listener for Kafka's wire protocol, which translates Kafka requests to native ones."""

@@ -1,0 +1,40 @@
+"""The table of served Kafka APIs, and ApiVersions, which advertises exactly that table.
+
+To serve more APIs, add a module with a `Handlers` mapping to `served_handlers`.
+"""
+
+from ringlog.broker.kafka import configs, fetch, metadata, produce, topics
+from ringlog.broker.kafka.calls import Call, Gateway, Handlers
+from ringlog.broker.kafka.errors import Code
+from ringlog.broker.kafka.messages.core import ApiVersion, ApiVersionsRequest, ApiVersionsResponse
+
+
+def served_handlers(gateway: Gateway) -> Handlers:
+    """Return the handler of every API except ApiVersions. Called once, before the core starts."""
+    del gateway
+    return {
+        **produce.HANDLERS,
+        **fetch.HANDLERS,
+        **metadata.HANDLERS,
+        **topics.HANDLERS,
+        **configs.HANDLERS,
+    }
+
+
+class Apis:
+    """The request class and the handler of each API key."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        handlers: Handlers = {**served_handlers(gateway), ApiVersionsRequest: self._api_versions}
+        self.by_key = {kind.api.key: (kind, handler) for kind, handler in handlers.items()}
+        self._offered = [
+            ApiVersion(key, kind.api.min_version, kind.api.max_version)
+            for key, (kind, _) in sorted(self.by_key.items())
+        ]
+
+    async def _api_versions(self, _request: ApiVersionsRequest, _call: Call) -> ApiVersionsResponse:
+        return ApiVersionsResponse(api_keys=self._offered)
+
+    def unsupported_api_versions(self) -> ApiVersionsResponse:
+        """Return the response to a newer ApiVersions request, to be sent in version 0 (KIP-511)."""
+        return ApiVersionsResponse(Code.UNSUPPORTED_VERSION, self._offered)

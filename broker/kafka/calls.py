@@ -1,0 +1,215 @@
+"""What a Kafka request handler works with: its `Call`, the `Gateway` and `Pending` results.
+
+A handler is a coroutine `async def handle(request, call)` that returns the response. It runs on the
+reactor thread without asyncio, and may await only a `Pending`. It is never resumed inside the call
+that completes the `Pending`, so it cannot re-enter the core. A handler reports errors in its
+response. If it raises, its connection is closed and the broker keeps running.
+"""
+
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from typing import Any, Generic, Protocol, TypeVar, cast
+
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.core import BrokerCore
+from ringlog.broker.handlers.topics import MAX_TIMEOUT_MS
+from ringlog.broker.kafka import schema
+from ringlog.broker.kafka.codec import RequestHeader
+from ringlog.broker.network.dispatch import WRITING_APIS
+from ringlog.broker.runtime.error_codes import broker_error, is_known
+from ringlog.broker.runtime.fair_queue import FairQueue
+from ringlog.client.errors import BrokerError, BrokerStopping, RequestTimedOut, own_copy
+from ringlog.client.network.requests import API_OF, Response, Route
+from ringlog.client.protocol.messages import Message
+from ringlog.registry.model import RegistryState, TopicInfo
+from ringlog.storage.types import Buffer
+
+T = TypeVar("T")
+M = TypeVar("M", bound=Message)
+
+DEFAULT_TIMEOUT_MS = 30_000
+
+
+class Disconnect(Exception):
+    """Closes the connection of the request being handled. The message gives the reason."""
+
+
+class Pending(Generic[T]):
+    """A result that a handler can await. Reactor thread only."""
+
+    __slots__ = ("_error", "_value", "done", "on_done")
+
+    def __init__(self) -> None:
+        self.done = False
+        self.on_done: Callable[[], None] | None = None
+        """Set by the connection while a handler waits."""
+        self._value: T | None = None
+        self._error: Exception | None = None
+
+    def complete(self, value: T | None, error: Exception | None = None) -> None:
+        """Set the result, or the error that `await` raises. Only the first call has an effect."""
+        if not self.done:
+            self.done, self._value, self._error = True, value, error
+            if self.on_done is not None:
+                self.on_done()
+
+    def __await__(self) -> Generator["Pending[T]", None, T]:
+        if not self.done:
+            yield self
+        if self._error is not None:
+            raise self._error
+        return cast("T", self._value)
+
+
+class Client(Protocol):
+    """The connection that a request arrived on."""
+
+    sender: bytes
+    """A unique identifier."""
+    host: str
+    """The client's IP address."""
+    is_open: bool
+    state: dict[str, Any]
+    """What handlers remember about this connection, under keys of their choice."""
+
+    @property
+    def available_bytes(self) -> int:
+        """The number of record bytes that a response may have now."""
+
+
+class NativeReply(Pending[M]):
+    """The `Reply` that a native handler gets. Awaiting it gives the body or raises BrokerError."""
+
+    __slots__ = ("_client", "frames")
+
+    def __init__(self, client: Client) -> None:
+        super().__init__()
+        self._client = client
+        self.frames: Sequence[Buffer] = ()
+        """The response's payload frames."""
+
+    @property
+    def sender(self) -> bytes:
+        """The identifier of the connection."""
+        return self._client.sender
+
+    @property
+    def is_connected(self) -> bool:
+        """False once the connection is closed."""
+        return self._client.is_open
+
+    @property
+    def available_bytes(self) -> int:
+        """The number of record bytes that the response may have now."""
+        return self._client.available_bytes
+
+    def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:
+        """Complete the request."""
+        self.frames = frames
+        self.complete(cast("M", body))
+
+    def fail(self, error: BrokerError) -> None:
+        """Fail the request."""
+        # The core may fail many requests with one instance, which must not collect tracebacks.
+        self.complete(None, own_copy(error))
+
+
+class Gateway:
+    """The broker, as the handlers of all connections see it."""
+
+    def __init__(self, context: Context, core: BrokerCore) -> None:
+        self.context = context
+        self.core = core
+        self.handlers = core.handlers()
+        self.workers = FairQueue(context.runtime, threads=1)
+        self.stopping = False
+        """Whether a shutdown has begun, after which native write requests are rejected."""
+        self.is_abandoned = False
+        """Whether the core has been abandoned, after which no request may reach it."""
+        self._indexed: RegistryState | None = None
+        self._by_uuid: dict[bytes, TopicInfo] = {}
+
+    def topic_by_uuid(self, topic_uuid: bytes) -> TopicInfo | None:
+        """Return the topic with this UUID, which Kafka calls the topic id."""
+        view = self.context.registry.view()
+        if view is not self._indexed:
+            self._indexed = view
+            self._by_uuid = {topic.topic_uuid: topic for topic in view.topics.values()}
+        return self._by_uuid.get(topic_uuid)
+
+
+class Call:
+    """One Kafka request in progress."""
+
+    __slots__ = ("client", "gateway", "header", "overlaps")
+
+    def __init__(self, gateway: Gateway, client: Client, header: RequestHeader) -> None:
+        self.gateway = gateway
+        self.client = client
+        self.header = header
+        self.overlaps = False
+        """Set by a handler once the Produce requests behind it may begin. Others always wait."""
+
+    def native(
+        self, request: Message, response: type[M], frames: Sequence[memoryview] = ()
+    ) -> NativeReply[M]:
+        """Start a native request on this broker. `response` is the type of its response."""
+        del response
+        reply: NativeReply[M] = NativeReply(self.client)
+        gateway, key = self.gateway, API_OF[type(request)]
+        try:
+            if gateway.is_abandoned or (gateway.stopping and key in WRITING_APIS):
+                raise BrokerStopping("the broker is shutting down", hint="try again in a moment")
+            gateway.handlers[key](request, list(frames), reply, gateway.context.runtime.now_ms())
+        except Exception as error:
+            if not is_known(error):
+                raise
+            reply.fail(broker_error(error))
+        return reply
+
+    def forward(
+        self, route: Route, request: Message, response: type[M], timeout_ms: int
+    ) -> Pending[M]:
+        """Start a native request on the broker that `route` selects, retrying until the timeout."""
+        pending: Pending[M] = Pending()
+
+        def answered(answer: Response) -> None:
+            error = answer.error
+            if error is None and isinstance(answer.body, response):
+                pending.complete(answer.body)
+            elif isinstance(error, BrokerError) and not answer.lost:
+                pending.complete(None, error)
+            else:
+                cause = f"the outcome of the forwarded request is unknown: {error}"
+                pending.complete(None, RequestTimedOut(cause))
+
+        self.gateway.context.internal_client.request(
+            route, request, timeout_ms=timeout_ms, on_done=answered
+        )
+        return pending
+
+    def next_turn(self) -> Pending[None]:
+        """Let the broker do other work, between the costly rows of a long request."""
+        pending: Pending[None] = Pending()
+        self.gateway.context.runtime.call_at(0, lambda: pending.complete(None))
+        return pending
+
+    def on_worker(self, job: Callable[[], T]) -> Pending[T]:
+        """Start `job` on a worker thread. Connections take turns."""
+        pending: Pending[T] = Pending()
+        self.gateway.workers.run(NativeReply(self.client), lambda: job, pending.complete)
+        return pending
+
+
+Handler = Callable[[Any, Call], Coroutine[Any, None, schema.Message | None]]
+"""Handles a request and returns its response, or None if the client expects none."""
+
+Handlers = Mapping[type[schema.Message], Handler]
+"""Handlers by request class."""
+
+
+def timeout_of(requested_ms: int) -> int:
+    """Return the timeout for a native request.
+
+    To Kafka, 0 or less means "start, but do not wait for the result". Waiting is a better answer.
+    """
+    return min(requested_ms, MAX_TIMEOUT_MS) if requested_ms > 0 else DEFAULT_TIMEOUT_MS

@@ -1,0 +1,221 @@
+"""DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
+
+Kafka programs often set topic settings that ringlog does not have. Those whose value describes what
+ringlog does anyway are accepted and not stored. Brokers' settings can be read but not changed.
+"""
+
+from collections.abc import Iterable, Mapping
+
+from ringlog.broker.cluster.replication_factor import default_factor
+from ringlog.broker.cluster.topic_lifecycle import replication_factor_of, settings_of
+from ringlog.broker.config.topic import FIXED_AT_CREATION, SETTINGS, check_alteration, normalize
+from ringlog.broker.kafka.calls import DEFAULT_TIMEOUT_MS, Call, Gateway, Handlers
+from ringlog.broker.kafka.controller import ADMIN_CODES, at_controller
+from ringlog.broker.kafka.errors import code_of, message_of
+from ringlog.broker.kafka.messages import admin as kafka
+from ringlog.client.errors import BrokerError, InvalidConfig, InvalidRequest
+from ringlog.client.protocol import messages as native
+from ringlog.registry.model import TopicInfo
+
+# Resource types.
+TOPIC = 2
+BROKER = 4
+
+# Sources of a setting's value.
+SET_ON_TOPIC = 1
+SET_ON_BROKER = 4
+DEFAULT = 5
+
+# Types of a setting's value.
+STRING = 2
+LONG = 5
+
+# Operations of IncrementalAlterConfigs.
+SET = 0
+DELETE = 1
+
+MIN_INSYNC_REPLICAS = "min.insync.replicas"
+
+_Entry = kafka.DescribeConfigsResourceResult
+
+
+def _implied(replication_factor: int) -> dict[str, str]:
+    """Return the values of Kafka's topic settings that describe every ringlog topic."""
+    return {
+        "compression.type": "producer",
+        "message.timestamp.type": "CreateTime",
+        MIN_INSYNC_REPLICAS: str(replication_factor // 2 + 1),
+        "unclean.leader.election.enable": "false",
+    }
+
+
+def without_implied(
+    settings: Mapping[str, str | None], replication_factor: int
+) -> dict[str, str | None]:
+    """Drop the settings that hold anyway. Raises InvalidConfig if one asks for something else."""
+    implied = _implied(replication_factor)
+    for name in sorted(implied.keys() & settings.keys()):
+        value, valid = settings[name], [implied[name]]
+        if name == MIN_INSYNC_REPLICAS:
+            valid = [str(count) for count in range(1, int(implied[name]) + 1)]
+        if value is not None and value not in valid:
+            raise InvalidConfig(
+                f"{name}={value} is not supported: this topic always works as with "
+                f"{name}={implied[name]}",
+                hint="remove the setting",
+            )
+    return {name: value for name, value in settings.items() if name not in implied}
+
+
+def topic_named(gateway: Gateway, name: str) -> TopicInfo:
+    """Return a topic, or raise the BrokerError that says why it is unknown."""
+    topic = gateway.context.registry.view().topics.get(name)
+    if topic is None:
+        raise gateway.core.cluster.routing.unknown_topic_error(name)
+    return topic
+
+
+def topic_entries(topic: TopicInfo, *, documented: bool = False) -> list[_Entry]:
+    """Return all settings of a topic."""
+    values = settings_of(topic).values
+    entries = [
+        _Entry(
+            name,
+            values[name],
+            read_only=name in FIXED_AT_CREATION,
+            config_source=SET_ON_TOPIC if name in topic.config else DEFAULT,
+            config_type=STRING if setting.limits is None else LONG,
+            documentation=setting.text if documented else None,
+        )
+        for name, setting in SETTINGS.items()
+    ]
+    return entries + _read_only(_implied(replication_factor_of(topic)), DEFAULT)
+
+
+def _read_only(values: Mapping[str, object], source: int) -> list[_Entry]:
+    return [
+        _Entry(name, str(value), read_only=True, config_source=source, config_type=STRING)
+        for name, value in values.items()
+    ]
+
+
+def _broker_entries(gateway: Gateway, name: str) -> list[_Entry]:
+    """Return the settings of this broker that Kafka has too, under Kafka's names."""
+    context, config = gateway.context, gateway.context.config
+    if not name:
+        return []  # the cluster-wide dynamic defaults, of which there are none
+    if name != str(context.broker_id):
+        raise InvalidRequest(
+            f"this is broker {context.broker_id}, not {name!r}", hint="ask that broker"
+        )
+    values = {
+        "auto.create.topics.enable": str(config.auto_create_topics).lower(),
+        "broker.id": context.broker_id,
+        "default.replication.factor": default_factor(len(gateway.core.cluster.routing.brokers())),
+        "max.connections": config.max_connections,
+        "message.max.bytes": config.max_message_bytes,
+        "num.partitions": config.default_partitions,
+        "socket.request.max.bytes": config.max_session_bytes,
+    }
+    return _read_only(values, SET_ON_BROKER)
+
+
+async def describe_configs(
+    request: kafka.DescribeConfigsRequest, call: Call
+) -> kafka.DescribeConfigsResponse:
+    """Return the settings of topics or of this broker. A repeated resource is described once."""
+    results = []
+    resources = {(row.resource_type, row.resource_name): row for row in request.resources}
+    for (kind, name), resource in resources.items():
+        entries, failure = [], None
+        try:
+            if kind == TOPIC:
+                topic = topic_named(call.gateway, name)
+                entries = topic_entries(topic, documented=request.include_documentation)
+            elif kind == BROKER:
+                entries = _broker_entries(call.gateway, name)
+            else:
+                raise InvalidRequest("only topics and brokers have settings")
+        except BrokerError as error:
+            failure = error.info()
+        if keys := resource.configuration_keys:
+            entries = [entry for entry in entries if entry.name in keys]
+        code = code_of(failure, ADMIN_CODES)
+        results.append(kafka.DescribeConfigsResult(code, message_of(failure), kind, name, entries))
+    return kafka.DescribeConfigsResponse(results=results)
+
+
+async def alter_configs(
+    request: kafka.AlterConfigsRequest, call: Call
+) -> kafka.AlterConfigsResponse:
+    """Replace the settings of topics. Those that are not named return to their defaults."""
+    resets = [(name, DELETE, None) for name in SETTINGS if name not in FIXED_AT_CREATION]
+    responses = []
+    for resource in request.resources:
+        kind, name = resource.resource_type, resource.resource_name
+        changes = [*resets, *((row.name, SET, row.value) for row in resource.configs)]
+        code, message = await _alter(call, kind, name, changes, dry_run=request.validate_only)
+        responses.append(
+            kafka.AlterConfigsResponseAlterConfigsResourceResponse(code, message, kind, name)
+        )
+    return kafka.AlterConfigsResponse(responses=responses)
+
+
+async def incremental_alter_configs(
+    request: kafka.IncrementalAlterConfigsRequest, call: Call
+) -> kafka.IncrementalAlterConfigsResponse:
+    """Set or reset single settings of topics."""
+    responses = []
+    for resource in request.resources:
+        kind, name = resource.resource_type, resource.resource_name
+        changes = [(row.name, row.config_operation, row.value) for row in resource.configs]
+        code, message = await _alter(call, kind, name, changes, dry_run=request.validate_only)
+        responses.append(
+            kafka.IncrementalAlterConfigsResponseAlterConfigsResourceResponse(
+                code, message, kind, name
+            )
+        )
+    return kafka.IncrementalAlterConfigsResponse(responses=responses)
+
+
+async def _alter(
+    call: Call,
+    kind: int,
+    name: str,
+    changes: Iterable[tuple[str, int, str | None]],
+    *,
+    dry_run: bool,
+) -> tuple[int, str | None]:
+    """Apply (setting, operation, value) changes to a resource. Return an error code and message."""
+    await call.next_turn()
+    try:
+        if kind != TOPIC:
+            raise InvalidRequest(
+                "only the settings of topics can be changed",
+                hint="to change a broker, edit its configuration and restart it",
+            )
+        settings = {}
+        for setting, operation, value in changes:
+            if operation not in {SET, DELETE}:
+                raise InvalidConfig(f"{setting!r} is not a list", hint="use SET or DELETE")
+            settings[setting] = value if operation == SET else None
+        known = call.gateway.context.registry.view().topics.get(name)
+        # A new topic may be known only to the controller so far.
+        factor = 1 if known is None else replication_factor_of(known)
+        settings = without_implied(settings, factor)
+        if dry_run:
+            config = topic_named(call.gateway, name).config
+            check_alteration(config, normalize(settings), replication_factor=factor)
+        else:
+            request = native.AlterTopicRequest(name, settings, DEFAULT_TIMEOUT_MS)
+            await at_controller(call, request, native.Done, DEFAULT_TIMEOUT_MS)
+    except BrokerError as error:
+        return code_of(error, ADMIN_CODES), message_of(error)
+    return 0, None
+
+
+HANDLERS: Handlers = {
+    kafka.DescribeConfigsRequest: describe_configs,
+    kafka.AlterConfigsRequest: alter_configs,
+    kafka.IncrementalAlterConfigsRequest: incremental_alter_configs,
+}

@@ -1,0 +1,315 @@
+"""One Kafka client's connection: framing, the order of requests, and back pressure.
+
+- Responses are sent in request order. A request begins when all earlier responses have been
+  written. Only Produce requests overlap, so that they can share a flush.
+- A request's size is checked and counted against the limits before its buffer is allocated. At a
+  limit the connection is not read, and TCP slows the client down.
+- A request is read straight into its own buffer, and its record batches stay there until they are
+  stored. Fetched batches go to `sendmsg` as the log returned them.
+- A malformed, oversized or unknown request closes the connection. Requests that have begun still
+  run to their end, and count against the limits until then.
+"""
+
+import itertools
+import selectors
+import socket
+from collections import deque
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any
+
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.kafka import codec
+from ringlog.broker.kafka.apis import Apis
+from ringlog.broker.kafka.calls import Call, Disconnect, Gateway
+from ringlog.broker.kafka.messages.core import ApiVersionsRequest, ProduceRequest
+from ringlog.broker.kafka.schema import Message
+from ringlog.broker.network.flow_control import Sessions
+from ringlog.storage.types import Buffer
+
+PREFIX_BYTES = 4
+MIN_REQUEST_BYTES = 10
+SMALL_REQUEST_BYTES = 4096
+
+PIPELINE_BYTES = 16 << 20
+"""A connection is not read beyond this many bytes of requests in progress, or of responses."""
+
+REQUESTS_PER_TURN = 16
+BUFFERS_PER_WRITE = 512
+
+
+class Budget:
+    """Counts the Kafka connections' memory in the totals that they share with native clients."""
+
+    def __init__(self, config: BrokerConfig, sessions: Sessions) -> None:
+        self.config = config
+        self.sessions = sessions
+        self._request_bytes = 0
+
+    def admits(self, size_bytes: int) -> bool:
+        """Return True if there is room for a request and for its response.
+
+        Room is reserved before the bytes arrive. Large requests get only half of it, so that
+        clients that announce requests without sending them cannot lock out all others.
+        """
+        config, sessions = self.config, self.sessions
+        fits_half = self._request_bytes + size_bytes <= config.max_request_bytes // 2
+        return (
+            (fits_half or size_bytes <= SMALL_REQUEST_BYTES or not self._request_bytes)
+            and sessions.request_bytes + size_bytes <= config.max_request_bytes
+            and sessions.outbound_bytes < config.max_outbound_bytes + 2 * config.max_message_bytes
+        )
+
+    def add_request_bytes(self, size_bytes: int) -> None:
+        """Count a request, or release it if `size_bytes` is negative."""
+        self._request_bytes += size_bytes
+        self.sessions.request_bytes += size_bytes
+
+
+class _Task:
+    """A request that has begun, and then its response."""
+
+    __slots__ = ("call", "coroutine", "response", "size_bytes")
+
+    def __init__(
+        self, call: Call, coroutine: Coroutine[Any, None, Message | None], size_bytes: int
+    ) -> None:
+        self.call = call
+        self.coroutine = coroutine
+        self.size_bytes = size_bytes
+        self.response: list[Buffer] | None = None
+
+
+class Connection:
+    """Implements `calls.Client`. The listener calls `advance` whenever something may be done."""
+
+    def __init__(
+        self,
+        link: socket.socket,
+        host: str,
+        sender: bytes,
+        *,
+        gateway: Gateway,
+        apis: Apis,
+        budget: Budget,
+        wake: Callable[["Connection"], None],
+    ) -> None:
+        self.link = link
+        self.host = host
+        self.sender = sender
+        self.is_open = True
+        self.state: dict[str, Any] = {}
+        self.is_starved = False
+        """Whether the next request waits for other connections to free memory."""
+        self._now_ms = gateway.context.runtime.monotonic_ms
+        self.read_ms = self.written_ms = self._now_ms()
+        """When the last request started to arrive, and when the client last accepted bytes."""
+        self._gateway = gateway
+        self._apis = apis
+        self._budget = budget
+        self._wake = wake
+        self._prefix = b""
+        self._body: memoryview | None = None
+        """The buffer of the next request. It has room for the size prefix that follows it."""
+        self._filled = 0
+        self._wants_input = True
+        self._request_bytes = 0
+        self._tasks: deque[_Task] = deque()
+        self._resumable: deque[_Task] = deque()
+        self._output: deque[Buffer] = deque()
+        self.output_bytes = 0
+
+    @property
+    def available_bytes(self) -> int:
+        """The number of record bytes that a response may have now."""
+        return self._budget.sessions.available_bytes(self.sender) if self.is_open else 0
+
+    @property
+    def events(self) -> int:
+        """The selector events to wait for."""
+        reading = selectors.EVENT_READ if self._wants_input else 0
+        return reading | (selectors.EVENT_WRITE if self._output else 0)
+
+    @property
+    def is_receiving(self) -> bool:
+        """True if a request has been admitted but has not arrived in full."""
+        return self._body is not None and self._filled < len(self._body) - PREFIX_BYTES
+
+    @property
+    def is_working(self) -> bool:
+        """True if a handler is running."""
+        return bool(self._tasks)
+
+    def advance(self, *, readable: bool) -> None:
+        """Resume handlers, write responses and begin requests, as far as possible.
+
+        Raises:
+            Disconnect, Malformed, OSError, EOFError: The connection must be closed.
+        """
+        while self._resumable:
+            self._step(self._resumable.popleft())
+        if not self.is_open:
+            return
+        self._write()
+        if self._wants_input and not readable:
+            return
+        for _ in range(REQUESTS_PER_TURN):
+            if not self._receive() or not self._begin():
+                return
+            self._write()
+            self._wants_input = True
+            if not self._prefix:
+                return  # the last read emptied the socket
+
+    def close(self) -> None:
+        """Close the socket, and release everything except the requests that are running."""
+        self.is_open = False
+        self.link.close()
+        if self._body is not None:
+            self._count_request(PREFIX_BYTES - len(self._body))
+            self._body = None
+        self._count_output(-self.output_bytes)
+        self._output.clear()
+        self._tasks.clear()
+
+    # -- Requests ------------------------------------------------------------------------
+
+    def _receive(self) -> bool:
+        """Read the next request, and return True once all of it is in `_body`."""
+        try:
+            if self._body is None and not self._allocate():
+                return False
+            assert self._body is not None
+            if self.is_receiving:
+                self._wants_input = True
+                count = self.link.recv_into(self._body[self._filled :])
+                if not count:
+                    raise EOFError
+                self._filled += count
+        except BlockingIOError:
+            return False
+        return not self.is_receiving
+
+    def _allocate(self) -> bool:
+        """Read the size prefix and allocate `_body`. Return False if that is not possible yet."""
+        if len(self._prefix) < PREFIX_BYTES:
+            if not (data := self.link.recv(PREFIX_BYTES - len(self._prefix))):
+                raise EOFError
+            self._prefix += data
+            if len(self._prefix) < PREFIX_BYTES:
+                return False
+        size_bytes = int.from_bytes(self._prefix, "big", signed=True)
+        limit = self._budget.config.max_session_bytes
+        if not MIN_REQUEST_BYTES <= size_bytes <= limit:
+            raise Disconnect(
+                f"a request claims to have {size_bytes} bytes, and max_session_bytes is {limit}; "
+                "check that the client speaks Kafka's protocol without TLS"
+            )
+        self._wants_input = False
+        if 0 < self._request_bytes > min(limit, PIPELINE_BYTES) - size_bytes:
+            return False
+        self.is_starved = not self._budget.admits(size_bytes)
+        if self.is_starved:
+            return False
+        self._count_request(size_bytes)
+        self._body, self._filled = memoryview(bytearray(size_bytes + PREFIX_BYTES)), 0
+        self.read_ms = self._now_ms()
+        return True
+
+    def _begin(self) -> bool:
+        """Begin the request in `_body`, or return False if it has to wait for earlier ones."""
+        assert self._body is not None
+        size_bytes = len(self._body) - PREFIX_BYTES
+        if not self._may_begin(int.from_bytes(self._body[:2], "big")):
+            self._wants_input = False
+            return False
+        header, rest = codec.decode_header(self._body[:size_bytes].toreadonly())
+        key, version = header.api_key, header.version
+        if key not in self._apis.by_key:
+            raise Disconnect(f"the Kafka API with key {key} is not supported")
+        kind, handler = self._apis.by_key[key]
+        call = Call(self._gateway, self, header)
+        if kind.api.min_version <= version <= kind.api.max_version:
+            coroutine = handler(codec.decode_request(kind, version, rest), call)
+        elif kind is ApiVersionsRequest:
+            call.header = header._replace(version=0)
+            coroutine = _respond(self._apis.unsupported_api_versions())
+        else:
+            raise Disconnect(
+                f"{kind.__name__} version {version} is not supported, only "
+                f"{kind.api.min_version} to {kind.api.max_version}"
+            )
+        self._prefix, self._body = bytes(self._body[size_bytes : self._filled]), None
+        self._tasks.append(task := _Task(call, coroutine, size_bytes))
+        self._step(task)
+        return True
+
+    def _may_begin(self, key: int) -> bool:
+        tasks = self._tasks
+        if self._gateway.is_abandoned:
+            return False
+        if key != ProduceRequest.api.key:
+            return not tasks and not self._output
+        config = self._budget.config
+        return (
+            len(tasks) < config.max_session_requests
+            and self.output_bytes < min(config.max_session_outbound_bytes, PIPELINE_BYTES)
+            and (not tasks or tasks[-1].call.overlaps or tasks[-1].response is not None)
+        )
+
+    def _step(self, task: _Task) -> None:
+        """Run a handler until it waits or returns."""
+        try:
+            pending = task.coroutine.send(None)
+        except StopIteration as end:
+            self._count_request(-task.size_bytes)
+            _, version, correlation_id, _ = task.call.header
+            is_wanted = end.value is not None and self.is_open
+            task.response = (
+                codec.encode_response(end.value, version, correlation_id) if is_wanted else []
+            )
+        except Exception:
+            self._count_request(-task.size_bytes)
+            raise
+        else:
+            pending.on_done = partial(self._resume_later, task)
+
+    def _resume_later(self, task: _Task) -> None:
+        self._resumable.append(task)
+        self._wake(self)
+
+    def _count_request(self, size_bytes: int) -> None:
+        self._request_bytes += size_bytes
+        self._budget.add_request_bytes(size_bytes)
+
+    # -- Responses -----------------------------------------------------------------------
+
+    def _write(self) -> None:
+        """Queue the finished responses at the head, and write what the socket accepts."""
+        tasks, output = self._tasks, self._output
+        while tasks and (response := tasks[0].response) is not None:
+            tasks.popleft()
+            if not output:
+                self.written_ms = self._now_ms()
+            output.extend(filter(len, response))
+            self._count_output(sum(map(len, response)))
+        if not output:
+            return
+        try:
+            sent = self.link.sendmsg(itertools.islice(output, BUFFERS_PER_WRITE))
+        except BlockingIOError:
+            return
+        self.written_ms = self._now_ms()
+        self._count_output(-sent)
+        while output and sent >= len(output[0]):
+            sent -= len(output.popleft())
+        if sent:
+            output[0] = memoryview(output[0])[sent:]
+
+    def _count_output(self, size_bytes: int) -> None:
+        self.output_bytes += size_bytes
+        self._budget.sessions.outbound_bytes += size_bytes
+
+
+async def _respond(response: Message) -> Message:
+    return response

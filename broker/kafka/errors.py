@@ -1,0 +1,93 @@
+"""Kafka's error codes, and the code that stands for each native error.
+
+The code decides whether a client retries, and whether it believes that a batch was stored. Clients
+also accept only certain codes in each response, so some APIs override the general table.
+"""
+
+import enum
+from collections.abc import Mapping
+
+from ringlog.client.errors import BrokerError, ErrorCode, ErrorInfo
+
+MAX_MESSAGE_LENGTH = 2000
+
+
+class Code(enum.IntEnum):
+    """The error codes that the listener sends, under Kafka's names."""
+
+    UNKNOWN_SERVER_ERROR = -1
+    NONE = 0
+    OFFSET_OUT_OF_RANGE = 1
+    UNKNOWN_TOPIC_OR_PARTITION = 3
+    LEADER_NOT_AVAILABLE = 5
+    NOT_LEADER_OR_FOLLOWER = 6
+    REQUEST_TIMED_OUT = 7
+    MESSAGE_TOO_LARGE = 10
+    COORDINATOR_LOAD_IN_PROGRESS = 14
+    INVALID_TOPIC_EXCEPTION = 17
+    NOT_ENOUGH_REPLICAS = 19
+    INVALID_REQUIRED_ACKS = 21
+    INVALID_TIMESTAMP = 32
+    UNSUPPORTED_VERSION = 35
+    TOPIC_ALREADY_EXISTS = 36
+    INVALID_PARTITIONS = 37
+    INVALID_REPLICATION_FACTOR = 38
+    INVALID_CONFIG = 40
+    NOT_CONTROLLER = 41
+    INVALID_REQUEST = 42
+    POLICY_VIOLATION = 44
+    OUT_OF_ORDER_SEQUENCE_NUMBER = 45
+    INVALID_PRODUCER_EPOCH = 47
+    TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
+    KAFKA_STORAGE_ERROR = 56
+    FENCED_LEADER_EPOCH = 74
+    UNKNOWN_LEADER_EPOCH = 75
+    OFFSET_NOT_AVAILABLE = 78
+    INVALID_RECORD = 87
+    UNKNOWN_TOPIC_ID = 100
+    UNSUPPORTED_ENDPOINT_TYPE = 115
+
+
+Codes = Mapping[int, int]
+"""Kafka's code by native `ErrorCode`."""
+
+PARTITION_CODES: Codes = {
+    ErrorCode.INVALID_REQUEST: Code.INVALID_REQUEST,
+    ErrorCode.UNKNOWN_TOPIC: Code.UNKNOWN_TOPIC_OR_PARTITION,
+    ErrorCode.UNKNOWN_PARTITION: Code.UNKNOWN_TOPIC_OR_PARTITION,
+    ErrorCode.STALE_TOPIC: Code.UNKNOWN_TOPIC_OR_PARTITION,
+    ErrorCode.INVALID_TOPIC_NAME: Code.INVALID_TOPIC_EXCEPTION,
+    ErrorCode.NOT_LEADER: Code.NOT_LEADER_OR_FOLLOWER,
+    ErrorCode.LEADER_NOT_AVAILABLE: Code.NOT_LEADER_OR_FOLLOWER,
+    ErrorCode.OFFSET_NOT_AVAILABLE: Code.NOT_LEADER_OR_FOLLOWER,
+    ErrorCode.BROKER_STOPPING: Code.NOT_LEADER_OR_FOLLOWER,
+    ErrorCode.REGISTRY_UNAVAILABLE: Code.NOT_LEADER_OR_FOLLOWER,
+    ErrorCode.BUSY: Code.NOT_LEADER_OR_FOLLOWER,
+    ErrorCode.CORRUPT_BATCH: Code.INVALID_RECORD,
+    ErrorCode.BATCH_TOO_LARGE: Code.MESSAGE_TOO_LARGE,
+    ErrorCode.INVALID_TIMESTAMP: Code.INVALID_TIMESTAMP,
+    ErrorCode.OFFSET_OUT_OF_RANGE: Code.OFFSET_OUT_OF_RANGE,
+    ErrorCode.OUT_OF_ORDER_SEQUENCE: Code.OUT_OF_ORDER_SEQUENCE_NUMBER,
+    ErrorCode.PRODUCER_FENCED: Code.INVALID_PRODUCER_EPOCH,
+    ErrorCode.PARTITION_DAMAGED: Code.KAFKA_STORAGE_ERROR,
+    ErrorCode.DISK_FULL: Code.KAFKA_STORAGE_ERROR,
+    # The outcome is unknown. The storage and leader codes would tell a client "not stored".
+    ErrorCode.REQUEST_TIMED_OUT: Code.REQUEST_TIMED_OUT,
+    ErrorCode.STORAGE_FAILED: Code.REQUEST_TIMED_OUT,
+}
+"""The codes for a request to a partition's leader."""
+
+
+def code_of(error: BrokerError | ErrorInfo | None, codes: Codes = PARTITION_CODES) -> int:
+    """Return Kafka's code for a native error, or 0 for None."""
+    if error is None:
+        return Code.NONE
+    native = error.code if isinstance(error, ErrorInfo) else error.error_code
+    return codes.get(native, Code.UNKNOWN_SERVER_ERROR)
+
+
+def message_of(error: BrokerError | ErrorInfo | None) -> str | None:
+    """Return an error's cause and hint, cut short because they may quote a request."""
+    if error is None:
+        return None
+    return (f"{error.cause}; {error.hint}" if error.hint else error.cause)[:MAX_MESSAGE_LENGTH]

@@ -1,0 +1,183 @@
+"""Fetch, ListOffsets and OffsetForLeaderEpoch.
+
+- A leader epoch is the partition's Raft term. A request that names another one than the leader's is
+  refused, so that the client refreshes its metadata or waits for this broker (KIP-320).
+- There are no fetch sessions: the session id is always 0, so clients send full requests.
+- There are no transactions, so the last stable offset is the high watermark.
+- A failed row has the offset -1, and its records are empty. librdkafka cannot read null records.
+"""
+
+from collections.abc import Sequence
+
+from ringlog.broker.handlers.fetch import MAX_PARTITIONS
+from ringlog.broker.kafka.calls import Call, Handlers
+from ringlog.broker.kafka.errors import PARTITION_CODES, Code, Codes, code_of
+from ringlog.broker.kafka.messages import core as kafka
+from ringlog.client.errors import BrokerError, ErrorCode
+from ringlog.client.protocol import messages as native
+from ringlog.storage.types import Buffer, LeaderEpoch
+
+_FETCH_CODES: Codes = {
+    **PARTITION_CODES,
+    # The Java consumer throws on a timeout code in a fetch response.
+    ErrorCode.REQUEST_TIMED_OUT: Code.NOT_LEADER_OR_FOLLOWER,
+    ErrorCode.STORAGE_FAILED: Code.NOT_LEADER_OR_FOLLOWER,
+}
+
+_NOT_READY_CODES: Codes = {
+    **_FETCH_CODES,
+    ErrorCode.OFFSET_NOT_AVAILABLE: Code.OFFSET_NOT_AVAILABLE,
+}
+"""The codes of ListOffsets from version 5 on (KIP-207)."""
+
+
+def _check_epoch(call: Call, topic: str, partition: int, epoch: int) -> int:
+    """Return the error code for the leader epoch that a client believes to be current, or 0."""
+    if epoch < 0:
+        return Code.NONE
+    try:
+        current = call.gateway.core.partitions.find(topic, b"", partition).leader_epoch
+    except BrokerError as error:
+        return code_of(error, _FETCH_CODES)
+    if epoch == current:
+        return Code.NONE
+    return Code.FENCED_LEADER_EPOCH if epoch < current else Code.UNKNOWN_LEADER_EPOCH
+
+
+async def fetch(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
+    """Read the partitions, waiting for records unless a row has an error."""
+    rows = [(topic.topic, row) for topic in request.topics for row in topic.partitions]
+    codes = [
+        _check_epoch(call, name, row.partition, row.current_leader_epoch) for name, row in rows
+    ]
+    chosen = [index for index, code in enumerate(codes) if not code]
+    if len(chosen) > MAX_PARTITIONS:
+        # Successive requests read different parts. The other rows are answered without records.
+        start = call.client.state.get("next fetch row", 0) % len(chosen)
+        call.client.state["next fetch row"] = start + MAX_PARTITIONS
+        chosen = (chosen[start:] + chosen[:start])[:MAX_PARTITIONS]
+    found: dict[int, kafka.PartitionData] = {}
+    if chosen:
+        targets = [
+            native.FetchPartition(
+                name, b"", row.partition, row.fetch_offset, row.partition_max_bytes
+            )
+            for name, row in map(rows.__getitem__, chosen)
+        ]
+        wait_ms = 0 if any(codes) else request.max_wait_ms
+        reply = call.native(
+            native.FetchRequest(wait_ms, request.min_bytes, request.max_bytes, targets),
+            native.FetchResponse,
+        )
+        try:
+            results = (await reply).results
+        except BrokerError as error:
+            results = [native.FetchResult(-1, -1, -1, error.info())] * len(targets)
+        for index, target, result in zip(chosen, targets, results, strict=True):
+            found[index] = _fetched(target.partition, result, reply.frames)
+    answers = (
+        found.get(index) or _no_records(row.partition, codes[index])
+        for index, (_, row) in enumerate(rows)
+    )
+    return kafka.FetchResponse(
+        responses=[
+            kafka.FetchableTopicResponse(topic.topic, [next(answers) for _ in topic.partitions])
+            for topic in request.topics
+        ]
+    )
+
+
+def _no_records(partition: int, code: int) -> kafka.PartitionData:
+    return kafka.PartitionData(partition, code, -1, aborted_transactions=(), records=b"")
+
+
+def _fetched(
+    partition: int, result: native.FetchResult, frames: Sequence[Buffer]
+) -> kafka.PartitionData:
+    if result.error is not None:
+        return _no_records(partition, code_of(result.error, _FETCH_CODES))
+    end, records = result.high_watermark, frames[result.frame] if result.frame >= 0 else b""
+    return kafka.PartitionData(partition, Code.NONE, end, end, result.log_start, (), -1, records)
+
+
+async def list_offsets(request: kafka.ListOffsetsRequest, call: Call) -> kafka.ListOffsetsResponse:
+    """Look up the earliest offset, the latest offset or the offset of a timestamp."""
+    rows = [(topic.name, row) for topic in request.topics for row in topic.partitions]
+    codes = [
+        _check_epoch(call, name, row.partition_index, row.current_leader_epoch)
+        for name, row in rows
+    ]
+    targets = [
+        native.ListOffsetsPartition(name, b"", row.partition_index, row.timestamp)
+        for (name, row), code in zip(rows, codes, strict=True)
+        if not code
+    ]
+    try:
+        reply = call.native(native.ListOffsetsRequest(targets), native.ListOffsetsResponse)
+        results = iter((await reply).results)
+    except BrokerError as error:
+        results = iter([native.ListOffsetsResult(-1, -1, error.info())] * len(targets))
+    table = _NOT_READY_CODES if call.header.version >= 5 else _FETCH_CODES
+    epoch_codes = iter(codes)
+
+    def answer(partition: int) -> kafka.ListOffsetsPartitionResponse:
+        if code := next(epoch_codes):
+            return kafka.ListOffsetsPartitionResponse(partition, code)
+        found = next(results)
+        return kafka.ListOffsetsPartitionResponse(
+            partition,
+            code_of(found.error, table),
+            found.timestamp_ms,
+            found.offset,
+            found.leader_epoch,
+        )
+
+    return kafka.ListOffsetsResponse(
+        topics=[
+            kafka.ListOffsetsTopicResponse(
+                topic.name, [answer(row.partition_index) for row in topic.partitions]
+            )
+            for topic in request.topics
+        ]
+    )
+
+
+async def offset_for_leader_epoch(
+    request: kafka.OffsetForLeaderEpochRequest, call: Call
+) -> kafka.OffsetForLeaderEpochResponse:
+    """Return where each leader epoch ends, so that a consumer can detect truncation."""
+    return kafka.OffsetForLeaderEpochResponse(
+        topics=[
+            kafka.OffsetForLeaderTopicResult(
+                topic.topic, [_end_of_epoch(call, topic.topic, row) for row in topic.partitions]
+            )
+            for topic in request.topics
+        ]
+    )
+
+
+def _end_of_epoch(
+    call: Call, topic: str, row: kafka.OffsetForLeaderPartition
+) -> kafka.EpochEndOffset:
+    code = _check_epoch(call, topic, row.partition, row.current_leader_epoch)
+    if code or row.leader_epoch < 0:
+        return kafka.EpochEndOffset(code, row.partition)
+    try:
+        partition = call.gateway.core.partitions.find(topic, b"", row.partition)
+    except BrokerError as error:
+        return kafka.EpochEndOffset(code_of(error, _FETCH_CODES), row.partition)
+    if not partition.is_ready:
+        return kafka.EpochEndOffset(Code.NOT_LEADER_OR_FOLLOWER, row.partition)
+    log, asked = partition.log, LeaderEpoch(row.leader_epoch)
+    end = log.raft_log.end_of_epoch(asked)
+    epoch = max((one for one, _ in log.raft_log.epoch_starts() if one <= asked), default=asked)
+    return kafka.EpochEndOffset(
+        Code.NONE, row.partition, epoch, log.end.offset if end is None else end
+    )
+
+
+HANDLERS: Handlers = {
+    kafka.FetchRequest: fetch,
+    kafka.ListOffsetsRequest: list_offsets,
+    kafka.OffsetForLeaderEpochRequest: offset_for_leader_epoch,
+}

@@ -1,0 +1,244 @@
+"""The TCP listener for Kafka clients, which runs on the reactor thread.
+
+Its sockets are in one selector, whose descriptor the reactor watches. Connections that have work
+take turns, for at most `CLIENTS_MS_PER_ITERATION` in each iteration of the reactor. An exception
+closes the connection that caused it and never reaches the reactor.
+
+Kafka connections count against `max_connections` together with native ones. Kafka clients send no
+pings, so a connection is closed only if it is idle for `IDLE_MS`, takes `RECEIVE_MS` to send one
+request, or reads nothing for two heartbeat intervals while outbound memory is short.
+"""
+
+import itertools
+import logging
+import selectors
+import socket
+
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.config.endpoint import Endpoint, listen_failed
+from ringlog.broker.core import BrokerCore
+from ringlog.broker.kafka.apis import Apis
+from ringlog.broker.kafka.calls import Disconnect, Gateway
+from ringlog.broker.kafka.codec import Malformed
+from ringlog.broker.kafka.connection import Budget, Connection
+from ringlog.broker.network.reactor import CLIENTS_MS_PER_ITERATION, Reactor
+from ringlog.broker.runtime.interface import Core
+from ringlog.broker.runtime.log_throttle import LimitedLog
+
+IDLE_MS = 600_000
+RECEIVE_MS = 60_000
+RETRY_MS = 20
+"""Delay before a connection that waits for memory tries again."""
+
+ACCEPTS_PER_ITERATION = 64
+
+_log = logging.getLogger(__name__)
+
+
+class KafkaListener:
+    """Accepts Kafka connections and gives them their turns. Reactor thread only."""
+
+    def __init__(self, reactor: Reactor, endpoint: Endpoint) -> None:
+        """Bind the port, or raise ListenFailed. Connections are accepted after `start`."""
+        family = socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET
+        try:
+            address = socket.getaddrinfo(endpoint.address, endpoint.port, family)[0][4]
+            self._socket = socket.create_server(
+                address,
+                family=family,
+                backlog=1024,
+                dualstack_ipv6=family == socket.AF_INET6 and endpoint.is_wildcard,
+            )
+        except OSError as error:
+            reason = str(error.strerror).partition(" (while")[0]
+            raise listen_failed(endpoint, error.errno, reason, "--kafka-listen") from error
+        self._socket.setblocking(False)  # noqa: FBT003  the argument is positional only
+        self.endpoint = Endpoint(endpoint.host, self._socket.getsockname()[1])
+        self._reactor = reactor
+        self._selector = selectors.DefaultSelector()
+        self._max_connections = reactor.connections.max_connections
+        self._log = LimitedLog(_log)
+        self._numbers = itertools.count()
+        self._connections: dict[Connection, int] = {}
+        """The open connections, each with the events for which it is registered."""
+        self._ready: dict[Connection, bool] = {}
+        """The connections that wait for a turn, in order, and whether each is readable."""
+        self._starved: dict[Connection, None] = {}
+        self._is_scheduled = False
+
+    def attach(self, context: Context, core: Core) -> None:
+        """Build the handlers. Call this before the core starts."""
+        assert isinstance(core, BrokerCore), "the Kafka handlers need the real core"
+        self._gateway = Gateway(context, core)
+        self._apis = Apis(self._gateway)
+        self._budget = Budget(context.config, self._reactor.sessions)
+
+    def start(self) -> None:
+        """Start accepting connections."""
+        self._reactor.watch(self._selector.fileno(), self._poll)
+        self._sweep()
+
+    def begin_stop(self) -> None:
+        """Reject write requests from now on, as the native dispatcher does."""
+        self._gateway.stopping = True
+
+    def stop_receiving(self) -> None:
+        """Begin no more requests. Those that have begun still get their responses."""
+        self._gateway.stopping = True
+        self._gateway.is_abandoned = True
+
+    @property
+    def has_unsent_replies(self) -> bool:
+        """True if a connection has responses to encode or to write."""
+        return bool(self._ready) or any(one.output_bytes for one in self._connections)
+
+    def close(self) -> None:
+        """Close all sockets."""
+        for connection in list(self._connections):
+            self._close(connection)
+        self._selector.close()
+        self._socket.close()
+
+    # -- Turns ---------------------------------------------------------------------------
+
+    def _poll(self) -> None:
+        for key, events in self._selector.select(0):
+            if key.data is None:
+                self._accept()
+            else:
+                is_readable = bool(events & selectors.EVENT_READ)
+                self._ready[key.data] = is_readable or self._ready.get(key.data, False)
+        self._give_turns()
+
+    def _wake(self, connection: Connection) -> None:
+        self._ready.setdefault(connection, False)
+        self._schedule()
+
+    def _schedule(self) -> None:
+        if not self._is_scheduled:
+            self._is_scheduled = True
+            self._reactor.call_at(0, self._run_scheduled)
+
+    def _run_scheduled(self) -> None:
+        self._is_scheduled = False
+        self._give_turns()
+
+    def _give_turns(self) -> None:
+        reactor, ready = self._reactor, self._ready
+        began_ms = reactor.monotonic_ms()
+        for connection in list(ready):
+            if reactor.monotonic_ms() - began_ms >= CLIENTS_MS_PER_ITERATION:
+                reactor.kafka_backlog_since_ms = reactor.kafka_backlog_since_ms or began_ms
+                self._schedule()
+                return
+            self._advance(connection, readable=ready.pop(connection))
+        reactor.kafka_backlog_since_ms = None
+
+    def _advance(self, connection: Connection, *, readable: bool) -> None:
+        try:
+            connection.advance(readable=readable)
+        except (EOFError, OSError):
+            self._close(connection)
+        except (Disconnect, Malformed) as error:
+            self._close(connection, str(error))
+        # No request may stop the broker.
+        except Exception as error:  # noqa: BLE001
+            text = "a Kafka request failed; this is a bug of the broker, please report it"
+            self._log.failure("handler failures", error, self._reactor.monotonic_ms(), text)
+            self._close(connection)
+        else:
+            if connection.is_open:
+                self._register(connection, connection.events)
+                if connection.is_starved:
+                    self._retry_later(connection)
+            return
+        self._wake(connection)  # its other handlers may be ready to finish
+
+    def _register(self, connection: Connection, events: int) -> None:
+        before, self._connections[connection] = self._connections[connection], events
+        if before and not events:
+            self._selector.unregister(connection.link)
+        elif before != events:
+            change = self._selector.modify if before else self._selector.register
+            change(connection.link, events, connection)
+
+    def _retry_later(self, connection: Connection) -> None:
+        if not self._starved:
+            self._reactor.call_at(self._reactor.monotonic_ms() + RETRY_MS, self._retry)
+        self._starved[connection] = None
+
+    def _retry(self) -> None:
+        starved, self._starved = self._starved, {}
+        for connection in starved:
+            self._wake(connection)
+
+    # -- Opening and closing -------------------------------------------------------------
+
+    def _accept(self) -> None:
+        for _ in range(ACCEPTS_PER_ITERATION):
+            try:
+                link, address = self._socket.accept()
+            except (BlockingIOError, ConnectionError):
+                return
+            except OSError as error:
+                # Usually there is no free file descriptor. The next sweep resumes accepting.
+                self._warn("failed accepts", "cannot accept a Kafka connection: %s", error)
+                self._selector.unregister(self._socket)
+                return
+            try:
+                self._open(link, address[0])
+            except OSError:  # the client has already reset the connection
+                link.close()
+
+    def _open(self, link: socket.socket, host: str) -> None:
+        if len(self._connections) + len(self._reactor.connections) >= self._max_connections:
+            text = "refused a Kafka connection from %s: the limit is %d (max_connections)"
+            self._warn("refused connections", text, host, self._max_connections)
+            link.close()
+            return
+        link.setblocking(False)  # noqa: FBT003  the argument is positional only
+        link.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        link.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        connection = Connection(
+            link,
+            host,
+            b"kafka-%d" % next(self._numbers),
+            gateway=self._gateway,
+            apis=self._apis,
+            budget=self._budget,
+            wake=self._wake,
+        )
+        self._selector.register(link, connection.events, connection)
+        self._connections[connection] = connection.events
+        self._reactor.limit_connections(self._max_connections - len(self._connections))
+
+    def _close(self, connection: Connection, reason: str = "") -> None:
+        if not connection.is_open:
+            return
+        if reason:
+            text = "closed the Kafka connection from %s: %s"
+            self._warn("closed connections", text, connection.host, reason)
+        self._register(connection, 0)
+        del self._connections[connection]
+        self._reactor.limit_connections(self._max_connections - len(self._connections))
+        connection.close()
+
+    def _sweep(self) -> None:
+        """Close the connections that make no progress, and start or resume accepting."""
+        config, now_ms = self._budget.config, self._reactor.monotonic_ms()
+        is_short = self._reactor.sessions.outbound_bytes >= config.max_outbound_bytes // 2
+        for connection in list(self._connections):
+            unread_ms = now_ms - connection.written_ms if connection.output_bytes else 0
+            idle_ms = now_ms - max(connection.read_ms, connection.written_ms)
+            if connection.is_receiving and now_ms - connection.read_ms >= RECEIVE_MS:
+                self._close(connection, f"a request did not arrive within {RECEIVE_MS} ms")
+            elif is_short and unread_ms >= 2 * config.heartbeat_interval_ms:
+                self._close(connection, "it does not read its responses (max_outbound_bytes)")
+            elif idle_ms >= IDLE_MS and not connection.is_working:
+                self._close(connection)
+        if self._socket not in self._selector.get_map():
+            self._selector.register(self._socket, selectors.EVENT_READ)
+        self._reactor.call_at(now_ms + config.heartbeat_interval_ms, self._sweep)
+
+    def _warn(self, kind: str, text: str, *values: object) -> None:
+        self._log.log(kind, logging.WARNING, self._reactor.monotonic_ms(), text, *values)

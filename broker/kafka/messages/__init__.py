@@ -1,0 +1,1 @@
+"""Kafka's requests and responses. `tools/generate_kafka_messages` writes these modules."""

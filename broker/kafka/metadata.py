@@ -1,0 +1,141 @@
+"""Metadata and DescribeCluster.
+
+Only brokers with a Kafka listener are listed. To Kafka clients, a partition that another broker
+leads has no leader. The in-sync replicas are the replicas on live brokers.
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import NamedTuple
+
+from ringlog.broker.config.endpoint import parse_endpoint
+from ringlog.broker.kafka.calls import Call, Gateway, Handlers
+from ringlog.broker.kafka.errors import Code
+from ringlog.broker.kafka.messages import admin
+from ringlog.broker.kafka.messages import core as kafka
+from ringlog.client.errors import BrokerError, UnknownTopic
+from ringlog.client.protocol import messages as native
+from ringlog.registry.errors import BadTopicName
+from ringlog.registry.model import TopicState, check_topic_name
+
+BROKER_ENDPOINTS = 1
+"""The endpoint type with which DescribeCluster asks for brokers rather than KRaft controllers."""
+
+
+class Node(NamedTuple):
+    """A broker as Kafka clients see it."""
+
+    node_id: int
+    host: str
+    port: int
+    rack: str | None
+
+
+def nodes_of(gateway: Gateway) -> dict[int, Node]:
+    """Return the live brokers that have a Kafka listener, by id."""
+    nodes = {}
+    for broker in gateway.core.cluster.routing.brokers():
+        with suppress(ValueError):  # it has no Kafka address
+            host, port = parse_endpoint(broker.kafka_endpoint, listener=False)
+            nodes[broker.broker_id] = Node(broker.broker_id, host, port, broker.rack or None)
+    return nodes
+
+
+def _controller_id(gateway: Gateway, nodes: Mapping[int, Node]) -> int:
+    """Return the controller if clients can reach it, or else this broker, which forwards to it."""
+    controller_id = gateway.context.registry.membership().controller_id
+    return controller_id if controller_id in nodes else gateway.context.broker_id
+
+
+async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.MetadataResponse:
+    """Describe the brokers and topics. Topics are created if the client and the broker allow it."""
+    gateway, context = call.gateway, call.gateway.context
+    topics = context.registry.view().topics
+    names: dict[str, None] = {}
+    unknown_ids = []
+    if request.topics is None or (call.header.version == 0 and not request.topics):
+        names = {topic.name: None for topic in topics.values() if not topic.is_internal}
+    for row in request.topics or ():
+        if row.name:
+            names[row.name] = None
+        elif topic := gateway.topic_by_uuid(row.topic_id):
+            names[topic.name] = None
+        elif row.name is None or any(row.topic_id):
+            unknown_ids.append(
+                kafka.MetadataResponseTopic(Code.UNKNOWN_TOPIC_ID, None, row.topic_id)
+            )
+        else:
+            names[row.name] = None
+    missing = [name for name in names if name not in topics and _is_valid(name)]
+    if missing and request.allow_auto_topic_creation and context.config.auto_create_topics:
+        with suppress(BrokerError):  # the topics are then reported as unknown
+            await call.native(native.MetadataRequest(missing), native.MetadataResponse)
+    nodes = nodes_of(gateway)
+    live = {broker.broker_id for broker in gateway.core.cluster.routing.brokers()}
+    return kafka.MetadataResponse(
+        brokers=[kafka.MetadataResponseBroker(*node) for node in nodes.values()],
+        cluster_id=context.cluster_id,
+        controller_id=_controller_id(gateway, nodes),
+        topics=[*(_topic(gateway, name, nodes, live) for name in names), *unknown_ids],
+    )
+
+
+def _is_valid(name: str) -> bool:
+    try:
+        check_topic_name(name)
+    except BadTopicName:
+        return False
+    return True
+
+
+def _topic(
+    gateway: Gateway, name: str, nodes: Mapping[int, Node], live: set[int]
+) -> kafka.MetadataResponseTopic:
+    routing = gateway.core.cluster.routing
+    topic = gateway.context.registry.view().topics.get(name)
+    if topic is None or topic.state is not TopicState.ONLINE:
+        if not _is_valid(name):
+            return kafka.MetadataResponseTopic(Code.INVALID_TOPIC_EXCEPTION, name)
+        if isinstance(routing.unknown_topic_error(name), UnknownTopic):
+            return kafka.MetadataResponseTopic(Code.UNKNOWN_TOPIC_OR_PARTITION, name)
+        return kafka.MetadataResponseTopic(Code.LEADER_NOT_AVAILABLE, name)
+    partitions = []
+    for number, leader in enumerate(routing.leaders(topic)):
+        replicas, is_led = topic.partitions[number].replicas, leader.broker_id in nodes
+        partitions.append(
+            kafka.MetadataResponsePartition(
+                error_code=Code.NONE if is_led else Code.LEADER_NOT_AVAILABLE,
+                partition_index=number,
+                leader_id=leader.broker_id if is_led else -1,
+                leader_epoch=leader.leader_epoch,
+                replica_nodes=replicas,
+                isr_nodes=[replica for replica in replicas if replica in live],
+                offline_replicas=[replica for replica in replicas if replica not in live],
+            )
+        )
+    return kafka.MetadataResponseTopic(
+        Code.NONE, name, topic.topic_uuid, topic.is_internal, partitions
+    )
+
+
+async def describe_cluster(
+    request: admin.DescribeClusterRequest, call: Call
+) -> admin.DescribeClusterResponse:
+    """Describe the brokers."""
+    if request.endpoint_type != BROKER_ENDPOINTS:
+        return admin.DescribeClusterResponse(
+            error_code=Code.UNSUPPORTED_ENDPOINT_TYPE,
+            error_message="ringlog has no separate controllers; connect to the brokers",
+        )
+    nodes = nodes_of(call.gateway)
+    return admin.DescribeClusterResponse(
+        cluster_id=call.gateway.context.cluster_id,
+        controller_id=_controller_id(call.gateway, nodes),
+        brokers=[admin.DescribeClusterBroker(*node) for node in nodes.values()],
+    )
+
+
+HANDLERS: Handlers = {
+    kafka.MetadataRequest: metadata,
+    admin.DescribeClusterRequest: describe_cluster,
+}

@@ -1,0 +1,212 @@
+"""Produce and InitProducerId.
+
+A partition accepts any sequence number from a producer that it does not know, and Kafka clients
+send several batches without waiting. If the first were refused and the second stored, the retry of
+the first would be out of order for good. So the request with a producer's first batch is answered
+before the next one begins, and after a refusal its later batches are refused until that one is
+back.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+import msgspec
+
+from ringlog.broker.kafka.calls import Call, Disconnect, Handlers, timeout_of
+from ringlog.broker.kafka.errors import PARTITION_CODES, Code, Codes, code_of, message_of
+from ringlog.broker.kafka.messages import core as kafka
+from ringlog.broker.runtime.log_throttle import escaped
+from ringlog.client.errors import BrokerError, ErrorCode
+from ringlog.client.protocol import messages as native
+from ringlog.storage.errors import StorageError
+from ringlog.storage.records.batch import (
+    HEADER_SIZE,
+    BatchHeader,
+    check_batch,
+    pack_header,
+    read_header,
+)
+from ringlog.storage.records.codec import decode_as
+from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH, NO_PRODUCER_ID, NO_TIMESTAMP
+
+FIRST_VERSION = 3
+"""The first version of Produce that carries record batches instead of message sets."""
+
+MAX_REFUSALS = 4096
+"""Maximum number of refused first batches to remember for one connection."""
+
+_CODES: Codes = {
+    **PARTITION_CODES,
+    # This code means "not stored, retry here", and costs the client no metadata request.
+    ErrorCode.BUSY: Code.NOT_ENOUGH_REPLICAS,
+    ErrorCode.DISK_FULL: Code.NOT_ENOUGH_REPLICAS,
+}
+
+_RETRIED = frozenset(
+    {
+        Code.UNKNOWN_TOPIC_OR_PARTITION,
+        Code.NOT_LEADER_OR_FOLLOWER,
+        Code.REQUEST_TIMED_OUT,
+        Code.NOT_ENOUGH_REPLICAS,
+        Code.KAFKA_STORAGE_ERROR,
+    }
+)
+"""The codes after which a client sends the same batch again."""
+
+_Result = kafka.PartitionProduceResponse
+
+
+class _Batch:
+    """One partition's part of a request."""
+
+    __slots__ = ("data", "header", "partition", "result", "topic")
+
+    def __init__(self, topic: str, row: kafka.PartitionProduceData) -> None:
+        self.topic = topic
+        self.partition = row.index
+        self.data = memoryview(row.records or b"")
+        self.result: _Result | None = None
+        self.header: BatchHeader | None = None
+        with suppress(StorageError):  # the partition reports an invalid batch
+            self.header = read_header(self.data)
+
+    def refuse(self, code: int, message: str | None) -> None:
+        self.result = _Result(self.partition, code, -1, error_message=message)
+
+
+class _Refusal(NamedTuple):
+    sequence: int
+    code: int
+
+
+_Producer = tuple[str, int, int, int]
+"""Topic, partition, producer id and producer epoch."""
+
+
+async def produce(request: kafka.ProduceRequest, call: Call) -> kafka.ProduceResponse | None:
+    """Append the batches, and respond when `acks` is satisfied. With 0, there is no response."""
+    topics = [
+        (topic.name, [_Batch(topic.name, row) for row in topic.partition_data])
+        for topic in request.topic_data
+    ]
+    batches = [batch for _, rows in topics for batch in rows]
+    if call.header.version < FIRST_VERSION:
+        for batch in batches:
+            batch.refuse(Code.UNSUPPORTED_VERSION, None)
+    elif request.acks not in {native.ACKS_ALL, 0, 1}:
+        for batch in batches:
+            batch.refuse(Code.INVALID_REQUIRED_ACKS, f"acks is {request.acks}; use -1, 0 or 1")
+    else:
+        for batch in filter(_lacks_max_timestamp, batches):
+            with suppress(StorageError, BrokerError):  # the partition refuses it as it is
+                batch.data = await call.on_worker(partial(_with_max_timestamp, batch.data))
+        await _append(batches, request, call)
+    if request.acks != 0:
+        return kafka.ProduceResponse(
+            [
+                kafka.TopicProduceResponse(name, [row.result for row in rows if row.result])
+                for name, rows in topics
+            ]
+        )
+    for batch in batches:
+        if batch.result is not None and batch.result.error_code:
+            # As in Kafka, this is the only way to make the client refresh its metadata.
+            raise Disconnect(
+                f"a batch with acks=0 was refused: {escaped(batch.result.error_message)}"
+            )
+    return None
+
+
+async def _append(batches: list[_Batch], request: kafka.ProduceRequest, call: Call) -> None:
+    """Pass the batches to the native handler, and set their results."""
+    refusals: dict[_Producer, _Refusal] = call.client.state.setdefault("refused batches", {})
+    firsts = list(_first_batches(batches, refusals, call))
+    batches = [batch for batch in batches if batch.result is None]
+    targets = [native.ProducePartition(batch.topic, b"", batch.partition) for batch in batches]
+    reply = call.native(
+        native.ProduceRequest(request.acks, timeout_of(request.timeout_ms), targets),
+        native.ProduceResponse,
+        [batch.data for batch in batches],
+    )
+    call.overlaps = not firsts
+    try:
+        results = (await reply).results
+    except BrokerError as error:
+        results = [native.ProduceResult(-1, -1, error.info())] * len(batches)
+    for batch, result in zip(batches, results, strict=True):
+        if result.error is None:
+            batch.result = _Result(batch.partition, 0, result.base_offset, -1, result.log_start)
+        else:
+            batch.refuse(code_of(result.error, _CODES), message_of(result.error))
+    for batch, producer, sequence in firsts:
+        if batch.result is not None and batch.result.error_code in _RETRIED:
+            refusals.setdefault(producer, _Refusal(sequence, batch.result.error_code))
+    if len(refusals) > MAX_REFUSALS:
+        raise Disconnect(f"more than {MAX_REFUSALS} refused batches were not sent again")
+
+
+def _first_batches(
+    batches: list[_Batch], refusals: dict[_Producer, _Refusal], call: Call
+) -> Iterator[tuple[_Batch, _Producer, int]]:
+    """Yield the batches that may be their producer's first, and refuse those that overtook one."""
+    for batch in batches:
+        header = batch.header
+        if header is None or header.producer_id == NO_PRODUCER_ID:
+            continue
+        producer = (batch.topic, batch.partition, header.producer_id, header.producer_epoch)
+        refusal = refusals.pop(producer, None)
+        if len(batch.topic) > MAX_TOPIC_NAME_LENGTH or _knows_producer(batch, header, call):
+            continue
+        if refusal is not None and header.base_sequence > refusal.sequence:
+            refusals[producer] = refusal
+            batch.refuse(
+                refusal.code, f"the batch with sequence {refusal.sequence} must come first"
+            )
+        else:
+            yield batch, producer, header.base_sequence
+
+
+def _knows_producer(batch: _Batch, header: BatchHeader, call: Call) -> bool:
+    try:
+        log = call.gateway.core.partitions.find(batch.topic, b"", batch.partition).log
+    except BrokerError:
+        return False
+    return log.knows_producers and header.producer_id in log.producers
+
+
+def _lacks_max_timestamp(batch: _Batch) -> bool:
+    """Return True for a batch that leaves its max timestamp to the broker, as Sarama's do."""
+    header = batch.header
+    return header is not None and header.max_timestamp == NO_TIMESTAMP < header.base_timestamp
+
+
+def _with_max_timestamp(data: memoryview) -> memoryview:
+    """Return a copy of a batch with its max timestamp set. Runs on a worker."""
+    header = check_batch(data, max_bytes=len(data))
+    newest = max(decode_as(lambda _offset, timestamp, *_: int(timestamp), data, 0, header))
+    records = data[HEADER_SIZE:]
+    head = pack_header(msgspec.structs.replace(header, max_timestamp=newest), records)
+    return memoryview(head + records)
+
+
+async def init_producer_id(
+    request: kafka.InitProducerIdRequest, call: Call
+) -> kafka.InitProducerIdResponse:
+    """Return a new producer id, even if the client already has one."""
+    # There are no transactions. Every client gives up at once on this code.
+    code = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+    if request.transactional_id is None:
+        try:
+            made = await call.native(native.InitProducerIdRequest(), native.InitProducerIdResponse)
+            return kafka.InitProducerIdResponse(0, Code.NONE, made.producer_id, made.producer_epoch)
+        except BrokerError:
+            code = Code.COORDINATOR_LOAD_IN_PROGRESS
+    return kafka.InitProducerIdResponse(error_code=code, producer_epoch=-1)
+
+
+HANDLERS: Handlers = {
+    kafka.ProduceRequest: produce,
+    kafka.InitProducerIdRequest: init_producer_id,
+}

@@ -1,0 +1,176 @@
+"""Generate the modules of `broker/kafka/messages/` from Kafka's published message schemas.
+
+The schemas are JSON files in the kafka-clients artifact, which Maven downloads. Only the names,
+types, versions and defaults of the offered versions are kept. `broker.kafka.schema` explains the
+output. To offer another API or version, change `TIERS` and run `tools/generate_kafka_messages`.
+"""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import zipfile
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from ringlog.broker.kafka.codec import in_range
+
+KAFKA_VERSION = "4.1.1"
+
+TIERS: dict[str, dict[str, tuple[int, int]]] = {
+    "core": {
+        # Versions 0 to 2 are offered but refused: without them, librdkafka does not compress.
+        "Produce": (0, 9),
+        "Fetch": (4, 12),
+        "ListOffsets": (1, 6),
+        "Metadata": (0, 12),
+        "ApiVersions": (0, 4),
+        "InitProducerId": (0, 4),
+        "OffsetForLeaderEpoch": (2, 4),
+    },
+    "groups": {
+        "FindCoordinator": (0, 4),
+        "OffsetCommit": (2, 9),
+        "OffsetFetch": (1, 9),
+        "JoinGroup": (0, 9),
+        "Heartbeat": (0, 4),
+        "LeaveGroup": (0, 5),
+        "SyncGroup": (0, 5),
+        "ConsumerGroupHeartbeat": (0, 1),
+        "ConsumerGroupDescribe": (0, 1),
+        "DescribeGroups": (0, 5),
+        "ListGroups": (0, 5),
+        "DeleteGroups": (0, 2),
+        "OffsetDelete": (0, 0),
+        "ConsumerProtocolSubscription": (0, 3),
+        "ConsumerProtocolAssignment": (0, 3),
+    },
+    "admin": {
+        "CreateTopics": (2, 7),
+        "DeleteTopics": (1, 6),
+        "DeleteRecords": (0, 2),
+        "DescribeConfigs": (1, 4),
+        "AlterConfigs": (0, 2),
+        "CreatePartitions": (0, 3),
+        "IncrementalAlterConfigs": (0, 1),
+        "DescribeCluster": (0, 1),
+    },
+}
+"""The inclusive range of offered versions of each API, by generated module."""
+
+_TYPES = {
+    **{f"int{bits}": (f"Int{bits}", "0") for bits in (8, 16, 32, 64)},
+    "bool": ("Bool", "False"),
+    "uuid": ("Uuid", "NO_UUID"),
+    "string": ("str", '""'),
+    "bytes": ("bytes", 'b""'),
+    "records": ("Records", 'b""'),
+}
+"""The annotation and the default of each primitive type."""
+
+_IMPORTS = "NO_UUID Api Bool Int8 Int16 Int32 Int64 Message Records Row Uuid"
+
+Json = dict[str, Any]
+
+
+class _Message:
+    """One schema, reduced to the offered versions and to the fields without a tag."""
+
+    def __init__(self, schema: Json, first: int, last: int) -> None:
+        self.schema = schema
+        self.name: str = schema["name"]
+        self.versions = range(first, last + 1)
+        self._common = {row["name"]: row["fields"] for row in schema.get("commonStructs", [])}
+        self.structs = dict(self._walk(self.name, schema["fields"]))
+        """The fields of each structure. A structure comes after those that it contains."""
+
+    def _walk(self, name: str, fields: list[Json]) -> Iterator[tuple[str, list[Json]]]:
+        kept = [row for row in fields if "tag" not in row and self.among(row["versions"])]
+        for field in kept:
+            assert "flexibleVersions" not in field, f"{name} overrides a field's encoding"
+            inner = field["type"].removeprefix("[]")
+            if inner not in _TYPES:
+                yield from self._walk(inner, field.get("fields") or self._common[inner])
+        yield name, kept
+
+    def among(self, versions: str) -> list[int]:
+        """Return the offered versions that are in the range `versions`."""
+        return [one for one in self.versions if versions != "none" and in_range(one, versions)]
+
+
+def _field(message: _Message, field: Json, names: dict[str, str]) -> str:
+    inner = field["type"].removeprefix("[]")
+    kind, default = _TYPES.get(inner) or (names[inner], f"{names[inner]}()")
+    if inner != field["type"]:
+        kind, default = f"Sequence[{kind}]", "()"
+    present = message.among(field["versions"])
+    nullable = [
+        one for one in message.among(field.get("nullableVersions", "none")) if one in present
+    ]
+    given = str(field.get("default", ""))
+    if nullable:
+        kind, default = f"{kind} | None", "None"
+    elif given and inner.startswith("int"):
+        default = str(int(given, 0))
+    elif given and given != "null":
+        default = given.capitalize() if inner == "bool" else json.dumps(given)
+    if nullable and nullable != present:
+        kind = f'Annotated[{kind}, "{field["versions"]}", "{field["nullableVersions"]}"]'
+    elif present != list(message.versions):
+        kind = f'Annotated[{kind}, "{field["versions"]}"]'
+    name = re.sub(r"(?<=[a-z0-9])(?=[A-Z])", "_", field["name"]).lower()
+    return f"    {name}: {kind} = {default}\n"
+
+
+def _classes(message: _Message, uses: Counter[str]) -> Iterator[str]:
+    """Yield a message's classes. A name that several messages use gets the message as a prefix."""
+    names = {name: name if uses[name] == 1 else message.name + name for name in message.structs}
+    for name, fields in message.structs.items():
+        head = f"class {names[name]}(Row, frozen=True):\n"
+        if name == message.name:
+            versions = message.versions
+            flexible = min(message.among(message.schema["flexibleVersions"]), default=None)
+            api = (message.schema.get("apiKey", -1), versions[0], versions[-1], flexible)
+            head = f"class {name}(Message, frozen=True):\n    api = Api{api}\n"
+        yield head + "".join(_field(message, field, names) for field in fields)
+
+
+def generate(jar: zipfile.ZipFile, tier: str) -> str:
+    """Return the source of one module."""
+    messages = []
+    for api, (first, last) in TIERS[tier].items():
+        is_data = api.startswith("ConsumerProtocol")
+        for name in [api] if is_data else [f"{api}Request", f"{api}Response"]:
+            text = jar.read(f"common/message/{name}.json").decode()
+            messages.append(_Message(json.loads(re.sub(r"(?m)^\s*//.*", "", text)), first, last))
+    uses = Counter(name for message in messages for name in message.structs)
+    body = "\n\n".join(text for message in messages for text in _classes(message, uses))
+    used = [name for name in _IMPORTS.split() if re.search(rf"\b{name}\b", body)]
+    return (
+        f'"""Kafka\'s {tier} messages, written by `tools/generate_kafka_messages`."""\n'
+        "\n# ruff: noqa: D101, E501, I001\n# fmt: off\n\n"
+        "from collections.abc import Sequence\nfrom typing import Annotated\n\n"
+        f"from ringlog.broker.kafka.schema import {', '.join(used)}\n\n\n{body}"
+    )
+
+
+def main(folder: Path) -> None:
+    """Download the schemas and write every module into `folder`."""
+    if shutil.which("mvn") is None:
+        sys.exit("Maven is needed to download Kafka's schemas; install it (apt-get install maven)")
+    with tempfile.TemporaryDirectory() as scratch:
+        artifact = f"-Dartifact=org.apache.kafka:kafka-clients:{KAFKA_VERSION}"
+        command = ["mvn", "-B", "-q", "dependency:copy", artifact, f"-DoutputDirectory={scratch}"]
+        if subprocess.run(command, cwd=scratch, check=False).returncode:
+            sys.exit("Maven could not download kafka-clients; its output is above")
+        with zipfile.ZipFile(Path(scratch, f"kafka-clients-{KAFKA_VERSION}.jar")) as jar:
+            for tier in TIERS:
+                (folder / f"{tier}.py").write_text(generate(jar, tier), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main(Path(sys.argv[1]))
