@@ -21,7 +21,8 @@ _BINARY = (bytes, bytearray)
 class Codec(Generic[T]):
     """Encodes and decodes the messages of one schema. The schema `bytes` passes them unchanged."""
 
-    def __init__(self, schema: type[T]) -> None:
+    def __init__(self, schema: type[T], *, convert_text: bool = False) -> None:
+        self._convert_text = convert_text
         self._schema = schema
         self._name = getattr(schema, "__name__", repr(schema))
         try:
@@ -32,11 +33,11 @@ class Codec(Generic[T]):
     def encode(self, message: T) -> bytes:
         """Check a message against the schema and encode it, omitting fields that are None."""
         try:
-            data = _to_builtins(message)
+            data = _to_builtins(message, "$", convert_text=self._convert_text)
             checked = _restore_none(data, self._schema)
             msgspec.convert(checked, self._schema, builtin_types=_BINARY, str_keys=True)
             return bytes(data) if self._schema is bytes else msgspec.json.encode(data)
-        except (msgspec.MsgspecError, TypeError, UnicodeError, RecursionError) as error:
+        except (msgspec.MsgspecError, TypeError, NameError, UnicodeError, RecursionError) as error:
             raise SchemaError(f"Cannot send the message as {self._name}: {error}") from error
 
     def decode(self, body: bytes) -> T:
@@ -53,23 +54,36 @@ class Codec(Generic[T]):
             raise SchemaError(f"Cannot read the message as {self._name}: {error}") from error
 
 
-def _to_builtins(value: Any, path: str = "$") -> Any:
+def _to_builtins(value: Any, path: str, *, convert_text: bool) -> Any:
     """Convert a value to JSON's types and bytes. `path` is its place in the message, for errors."""
     if isinstance(value, float) and not math.isfinite(value):
         raise TypeError(f"JSON cannot represent {value} - at `{path}`")
     if type(value) in _SCALARS or value is None:
         return value
     if dataclasses.is_dataclass(value):
-        fields = ((field.name, getattr(value, field.name)) for field in dataclasses.fields(value))
-        value = {name: item for name, item in fields if item is not None}
+        value = {
+            name: _as_declared(item, hint) if convert_text else item
+            for name, hint, _ in _fields(type(value))
+            if (item := getattr(value, name)) is not None
+        }
+    convert = functools.partial(_to_builtins, convert_text=convert_text)
     if isinstance(value, Mapping):
-        return {key: _to_builtins(item, f"{path}.{key}") for key, item in value.items()}
+        return {key: convert(item, f"{path}.{key}") for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
-        return [_to_builtins(item, f"{path}[{index}]") for index, item in enumerate(value)]
+        return [convert(item, f"{path}[{index}]") for index, item in enumerate(value)]
     try:
         return msgspec.to_builtins(value, builtin_types=_BINARY)
     except TypeError as error:
         raise TypeError(f"{error} - at `{path}`") from error
+
+
+def _as_declared(value: object, hint: object) -> object:
+    """Convert between `str` and `bytes`, as UTF-8, if a field holds one but declares the other."""
+    if isinstance(value, str) and hint in (bytes, bytes | None):
+        return value.encode()
+    if isinstance(value, bytes) and hint in (str, str | None):
+        return value.decode()
+    return value
 
 
 @functools.cache

@@ -75,12 +75,12 @@ class Producer(_Closing, Generic[T]):
         self,
         backend: Backend,
         topic: Topic,
-        schema: type[T],
+        codec: Codec[T],
         send_timeout: float | None = None,
         options: Mapping[str, Any] | None = None,
     ) -> None:
         self._topic = topic
-        self._codec = Codec(schema)
+        self._codec = codec
         self._transient = backend.transient_errors
         self._timeout = math.inf if send_timeout is None else send_timeout
         self._sending = threading.Lock()
@@ -336,7 +336,7 @@ class Consumer(_Closing, Generic[T]):
         else:
             with self._lock:
                 if self._dead_letters is None:
-                    self._dead_letters = Producer(self._backend, target, bytes, send_timeout=30)
+                    self._dead_letters = Producer(self._backend, target, Codec(bytes), 30)
             properties = {**entry.delivery.properties, REASON_PROPERTY: reason[:256]}
             self._dead_letters.send(entry.delivery.body, properties)
         self._ack_copies(entry)
@@ -386,6 +386,7 @@ class PubSub(_Closing):
         schema: type[T],
         *,
         send_timeout: float | None = None,
+        convert_text: bool = False,
         **options: object,
     ) -> Producer[T]:
         """Create the topic if necessary and return a producer.
@@ -394,10 +395,12 @@ class PubSub(_Closing):
             topic: The topic's name.
             schema: The dataclass of the messages, or `bytes`.
             send_timeout: How many seconds `send` keeps retrying. The default is no limit.
+            convert_text: Accept a `str` in a `bytes` field and the reverse, as UTF-8.
             **options: Settings for particular backends. The others ignore them.
         """
+        codec = Codec(schema, convert_text=convert_text)
         with self._connected() as backend:
-            producer = Producer(backend, parse_topic(topic), schema, send_timeout, options)
+            producer = Producer(backend, parse_topic(topic), codec, send_timeout, options)
         return self._track(producer)
 
     def create_consumer(

@@ -5,6 +5,7 @@ TrustGraph has no way to register a backend, so this module replaces its factory
 
 import argparse
 import asyncio
+import dataclasses
 import functools
 import importlib
 import os
@@ -50,6 +51,7 @@ def install_into_trustgraph(*, max_attempts: int = 250, **config: object) -> Non
         raise ImportError(
             f"Cannot import TrustGraph ({error}). Install it with: pip install trustgraph-base"
         ) from error
+    _resolve_schema_names()
     default = config.get("pubsub_backend") or os.environ.get("PUBSUB_BACKEND") or "ringlog"
 
     def factory(name: str, create: Callable[..., Any]) -> Callable[..., object]:
@@ -62,6 +64,8 @@ def install_into_trustgraph(*, max_attempts: int = 250, **config: object) -> Non
             backend.create_consumer = functools.partial(
                 backend.create_consumer, max_attempts=max_attempts
             )
+            # TrustGraph's own clients put base64 text into `bytes` fields.
+            backend.create_producer = functools.partial(backend.create_producer, convert_text=True)
             return backend
 
         return get_backend
@@ -84,6 +88,15 @@ def install_into_trustgraph(*, max_attempts: int = 250, **config: object) -> Non
         if (current := getattr(module, name, None)) is not None:
             _originals.setdefault(name, current)
             _replace_everywhere(name, current, replacement)
+
+
+def _resolve_schema_names() -> None:
+    """Define the names that TrustGraph's schemas use in annotations without importing them."""
+    exported = vars(importlib.import_module("trustgraph.schema"))
+    schemas = {name: cls for name, cls in exported.items() if dataclasses.is_dataclass(cls)}
+    for module in {cls.__module__ for cls in schemas.values()}:
+        names = vars(sys.modules[module])
+        names.update(schemas | names)
 
 
 def _replace_everywhere(name: str, old: object, new: object) -> None:

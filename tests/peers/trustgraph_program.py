@@ -7,7 +7,9 @@ TrustGraph's own client, and prints the responses.
 
 import asyncio
 import collections
+import contextlib
 import dataclasses
+import inspect
 import json
 import sys
 import threading
@@ -115,25 +117,40 @@ def launch():
     EchoProcessor.launch("echo", "Returns each request")
 
 
-def round_trip_schemas():
+async def round_trip(message):
+    """Pass a message through the backend that TrustGraph's factory returns."""
+
+    async def done(result):
+        return await result if inspect.isawaitable(result) else result
+
+    backend = (getattr(base.pubsub, "get_pubsub", None) or base.pubsub.get_async_pubsub)()
+    cls = type(message)
+    consumer = await done(backend.create_consumer(cls.__name__, "reader", cls))
+    producer = await done(backend.create_producer(cls.__name__, cls))
+    await done(producer.send(message))
+    received = await done(consumer.receive())
+    await done(consumer.acknowledge(received))
+    await done(backend.close())
+    return received.value()
+
+
+async def round_trip_schemas():
     """Print how many of TrustGraph's message classes came back unchanged."""
-    unchanged = 0
-    with get_pubsub(pubsub_backend="memory") as pubsub:
-        for name, cls in vars(schema).items():
-            if dataclasses.is_dataclass(cls):
-                consumer = pubsub.create_consumer(name, "reader", cls)
-                try:
-                    message = cls()
-                except TypeError:  # it has required fields
-                    continue
-                pubsub.create_producer(name, cls).send(message)
-                assert consumer.receive().value() == message
-                unchanged += 1
-    report(unchanged)
+    install_into_trustgraph(pubsub_backend="memory")
+    triples = schema.Triples(schema.Metadata(id="doc"), [schema.Triple(s=schema.Term(iri="a"))])
+    messages = [schema.KnowledgeRequest(triples=triples)]
+    for cls in filter(dataclasses.is_dataclass, vars(schema).values()):
+        with contextlib.suppress(TypeError):  # it has required fields
+            messages.append(cls())
+    for message in messages:
+        assert await round_trip(message) == message
+    # TrustGraph's librarian client sends text in this `bytes` field.
+    assert (await round_trip(schema.LibrarianRequest(content="YQ=="))).content == b"YQ=="
+    report(len(messages))
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "schemas":
-        round_trip_schemas()
+        asyncio.run(round_trip_schemas())
     else:
         launch()

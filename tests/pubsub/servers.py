@@ -310,6 +310,9 @@ def kafka(folder):
         "process.roles": "broker,controller",
         "node.id": 1,
         "listeners": ",".join(f"{name}://{HOST}:{number}" for name, number in listeners.items()),
+        "listener.security.protocol.map": (
+            "PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,SASL_PLAINTEXT:SASL_PLAINTEXT"
+        ),
         "sasl.enabled.mechanisms": "PLAIN",
         "listener.name.sasl_plaintext.plain.sasl.jaas.config": (
             f'{login} required user_{USER}="{PASSWORD}";'

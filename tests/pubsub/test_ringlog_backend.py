@@ -6,6 +6,7 @@ import json
 import re
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -38,6 +39,10 @@ def server(tmp_path_factory):
 def admin(server):
     with Admin(server.address) as client:
         yield client
+
+
+def logged(caplog, pattern):
+    return re.search(pattern, caplog.text)
 
 
 def test_programs_in_the_manual_run(server, capsys):
@@ -157,6 +162,28 @@ class TestRinglog(Conformance):
                     impatient.send(Job(number))
             with pytest.raises(RuntimeError, match="did not confirm 1 message"):
                 asyncio.run(publish())
+
+    @pytest.mark.long
+    def test_outage_longer_than_the_client_timeouts(self, pubsub, name, outage, caplog):
+        topic = f"q2/tg/flow/{name}"
+        consumer = pubsub.create_consumer(topic, "only", Job, consumer_type="exclusive")
+        listener = pubsub.create_consumer(topic, "listener", Job, temporary=True)
+        producer = pubsub.create_producer(topic, Job)
+        producer.send(Job(1))
+        held = receive(consumer)
+        with ThreadPoolExecutor() as threads, outage():
+            calls = [
+                threads.submit(producer.send, Job(2)),
+                threads.submit(consumer.acknowledge, held),
+            ]
+            heard = threads.submit(lambda: [listener.receive(None).value() for _ in range(2)])
+            for client in ("producer for", "consumer of"):
+                pattern = rf"{client} \S+ is reconnecting"
+                until(functools.partial(logged, caplog, pattern), pattern, timeout_s=120)
+        assert [call.result() for call in calls] == [None, None]
+        assert heard.result() == [Job(1), Job(2)]
+        assert take(consumer) == [2]
+        assert_drained(pubsub, topic, consumer)
 
     def test_killed_owner_of_a_response_queue_leaves_nothing(self, server, admin, name):
         program = (

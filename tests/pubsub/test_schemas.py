@@ -84,6 +84,13 @@ def test_wrong_value_is_refused_with_the_name_of_the_field(memory, topic, messag
         consumer.receive(0)
 
 
+def test_convert_text_accepts_str_for_bytes_and_the_reverse(memory, topic):
+    consumer = memory.create_consumer(topic, "reader", Order)
+    producer = memory.create_producer(topic, Order, convert_text=True)
+    producer.send(Order(1, blob="é", parts=[Part("é".encode(), None)]))
+    assert consumer.receive().value() == Order(1, blob="é".encode(), parts=[Part("é", None)])
+
+
 def test_unusable_schema_is_refused_before_the_topic_is_created(memory, topic):
     @dataclass
     class Ambiguous:
