@@ -45,6 +45,7 @@ from ringlog.broker.groups.state.poison_isolation import (
 )
 from ringlog.broker.groups.state.settings import Settings, check_same_settings
 from ringlog.broker.runtime.interface import Reply, Timer
+from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
 from ringlog.client.errors import BrokerError, InvalidRequest, LimitExceeded, UnknownMember
 from ringlog.client.protocol.groups import (
     FAILING,
@@ -369,7 +370,9 @@ class HeartbeatHandler:
             for key, ledger in group.ledgers.items()
             if ledger.has_offset and self._may_hold(member_id, key)
         ]
-        commands = handle_crash(held, member_id, ack_context)
+        # The next redrive learns from `careful_until` where the interrupted batch ended.
+        is_redrive = self.group_id.endswith(REDRIVE_SUFFIX)
+        commands = handle_crash(held, member_id, ack_context, at_once=is_redrive)
         self._remove(member_id, commands, reason)
         for row in commands:
             if isinstance(row, ParkingStarted):

@@ -58,11 +58,12 @@ class HeldPartition(msgspec.Struct, frozen=True):
 
 
 def handle_crash(
-    held: Sequence[HeldPartition], member_id: str, ack_context: AckContext
+    held: Sequence[HeldPartition], member_id: str, ack_context: AckContext, *, at_once: bool = False
 ) -> list[AnyLedgerCommand]:
     """Return the commands that charge attempts and end leases after a member crashed.
 
     Call this once per crash, with every partition that the member owned or had leases in.
+    With `at_once`, the first crash already makes suspects.
     """
     batches = [isolation_batch(each.ledger, member_id) for each in held]
     alone = sum(end - start for batch in batches for start, end in batch)
@@ -77,7 +78,7 @@ def handle_crash(
             continue
         else:
             charged = [(first, first + 1) for first, _ in ranges if _may_charge(ledger, first)]
-            let_go = _remember_crash(ledger, member_id, ranges)
+            let_go = _remember_crash(ledger, member_id, ranges, at_once=at_once)
         # Retention may have deleted the poison record and left one healthy record of its batch.
         is_identified = alone == 1 and (batch[0][0] in ledger.retries or not ledger.lost)
         commands += (
@@ -96,9 +97,11 @@ def handle_crash(
     return commands
 
 
-def _remember_crash(ledger: Ledger, member_id: str, ranges: list[tuple[int, int]]) -> LetGo:
+def _remember_crash(
+    ledger: Ledger, member_id: str, ranges: list[tuple[int, int]], *, at_once: bool
+) -> LetGo:
     """Return the command that notes a crash on `ranges`, and isolates them if it is the second."""
-    is_repeated = any(start in ledger.crashed for start, _ in ranges)
+    is_repeated = at_once or any(start in ledger.crashed for start, _ in ranges)
     heads = [at for start, end in ranges for at in (start, min(end, start + MAX_BATCH_RECORDS))]
     until = ranges[-1][1] if is_repeated else 0
     return LetGo(ledger.topic_uuid, ledger.partition, member_id, until, tuple(merged(heads)))
