@@ -448,6 +448,13 @@ class DeliveryUnknown(DeadlineExceeded, retriable=False):
     """The delivery timed out after the record was sent, so it may have been stored."""
 
 
+class DeliveryFailed(ClientError):
+    """Deliveries failed in a producer with `raise_on_failure`. `__cause__` is the latest error.
+
+    Check each `Delivery` to learn which records failed, and whether they may still be stored.
+    """
+
+
 def some_of(names: Sequence[object], most: int = 12) -> str:
     """Join the first `most` names for an error message, and count the rest."""
     rest = f" and {len(names) - most} more" if len(names) > most else ""

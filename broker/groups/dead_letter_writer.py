@@ -55,6 +55,7 @@ from ringlog.client.protocol.messages import (
 from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import read_header
 from ringlog.storage.records.codec import Record, decode_records, encode_batch
+from ringlog.storage.records.compression import CODEC_LZ4, CODEC_NAMES
 from ringlog.storage.types import NO_TIMESTAMP, Buffer
 
 PREFIX = "ringlog.dlq."
@@ -212,6 +213,7 @@ class _Copier:
 
     __slots__ = (
         "_backoff_ms",
+        "_codec",
         "_compress",
         "_is_stopped",
         "_key",
@@ -238,6 +240,8 @@ class _Copier:
         self._omit_timestamp = False
         self._compress = False
         """Whether to compress copies. Set once an uncompressed copy has been too large."""
+        self._codec = CODEC_LZ4
+        """The codec for that: the original's, with which the record is known to fit."""
         self._timer: Timer | None = None
 
     def copy_next(self) -> None:
@@ -299,6 +303,7 @@ class _Copier:
                 raise error_from(result.error)
             frame = answer.frames[result.frame] if result.frame >= 0 else b""
             _check_not_replaced(dead_letter, frame)
+            self._codec = (len(frame) and read_header(frame).codec) or CODEC_LZ4
         except RinglogError as error:
             self._read_failed(dead_letter, error)
             return
@@ -357,7 +362,7 @@ class _Copier:
 
     def _write(self, dead_letter: DeadLetter, record: Record, numbers: ProducerSequence) -> None:
         now_ms = NO_TIMESTAMP if self._omit_timestamp else self._writer.clock.now_ms()
-        compression = "lz4" if self._compress else None
+        compression = CODEC_NAMES[self._codec] if self._compress else None
         make = partial(encode_dead_letter, record, dead_letter, numbers, now_ms, compression)
         self._run_on_worker(dead_letter, "copied", make, partial(self._send, dead_letter, record))
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from ringlog.client.consumer import dead_letters
 from ringlog.client.errors import CorruptRecord, OffsetNotAvailable, RinglogError, error_from
 from ringlog.client.group_info import DeadLetter
 from ringlog.client.network.operations import SendRequests, Steps
@@ -34,8 +35,8 @@ from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH, Buffer
 
 DEAD_LETTER_OF = "ringlog.dead_letter_of"
 """Topic setting that marks a dead-letter topic: `<source topic UUID in hex>:<group id>`."""
-AUTO = "auto"
-DEAD_LETTER_SUFFIX = ".dlq"
+AUTO = dead_letters.AUTO
+DEAD_LETTER_SUFFIX = dead_letters.DEAD_LETTER_SUFFIX
 REDRIVE_SUFFIX = ".redrive"
 """Appended to a group id to name the group that tracks which dead letters were redriven."""
 

@@ -27,10 +27,12 @@ from ringlog.client.admin.dead_letter_topic import (
 from ringlog.client.admin.groups import GroupAdminCalls
 from ringlog.client.admin.redrive import Redrive, RedriveOptions, RedriveTotals
 from ringlog.client.admin.redrive_member import PartitionCheckpoint, RedriveMember
+from ringlog.client.consumer.dead_letters import AUTO, prepare_dead_letter_topic
 from ringlog.client.errors import InvalidArgument, UnknownGroup, UnknownTopic
 from ringlog.client.group_info import DeadLetter, GroupInfo, RedriveResult
 from ringlog.client.network.operations import SendRequests, Steps, send_request
 from ringlog.client.network.requests import ANY_BROKER, AtLeader
+from ringlog.client.protocol.group_admin import DescribeGroupRequest, DescribeGroupResponse
 from ringlog.client.protocol.groups import FetchCommittedRequest, FetchCommittedResponse
 from ringlog.client.protocol.messages import (
     DeleteRecordsRequest,
@@ -56,6 +58,21 @@ class DeadLetterCalls(GroupAdminCalls):
     _clock: Callable[[], int]
     _wall_ms: Callable[[], int]
     _make_id: Callable[[], bytes]
+
+    def create_dead_letter_topic(self, topic: str, group_id: str) -> Steps[str]:
+        """Implement `Admin.create_dead_letter_topic`."""
+        topic_name(topic)
+        try:
+            response = yield from self._ask_coordinator(group_id, DescribeGroupRequest(group_id))
+            setting = response.expect(DescribeGroupResponse).settings.dead_letter_topic
+        except UnknownGroup:
+            setting = AUTO
+        if not setting:
+            raise InvalidArgument(
+                f"group {group_id!r} has dead letters disabled",
+                hint="change its dead_letter_topic with ringlog group alter",
+            )
+        return (yield from prepare_dead_letter_topic(topic, group_id, setting, self._timeout_ms))
 
     def list_dead_letters(
         self, topic: str, group_id: str, max_records: int | None = None, *, pending: bool = False
@@ -97,6 +114,7 @@ class DeadLetterCalls(GroupAdminCalls):
         rate: float | None = None,
         dry_run: bool = False,
         on_progress: Callable[[int, int], object] | None = None,
+        only_this_group: bool = False,
     ) -> Steps[RedriveResult]:
         """Implement `Admin.redrive`."""
         _reject_string_match(match)
@@ -106,11 +124,12 @@ class DeadLetterCalls(GroupAdminCalls):
                 f"rate is {rate!r}", hint="pass a number of records per second between 1e-9 and 1e9"
             )
         dlqs = yield from self._dead_letter_topics(topic, group_id, "redrive")
-        if not dlqs:
+        if not (dlqs and dlqs[0].topic):  # the source's name is unknown only without dead letters
             return RedriveResult(0, 0, 0, 0)
+        topic = dlqs[0].topic
         found = yield from self._topic_description(topic)  # raises if the source topic was deleted
         largest = int(found.config["max.message.bytes"])
-        options = RedriveOptions(match, rate, len(found.partitions), largest)
+        options = RedriveOptions(match, rate, len(found.partitions), largest, only_this_group)
         ends: dict[DeadLetterTopic, OffsetBounds] = {}
         unread: PartitionErrors = {}
         for dlq in dlqs:
@@ -134,17 +153,7 @@ class DeadLetterCalls(GroupAdminCalls):
                 ]
                 yield from self._new_redrive(dlq, None, options, totals).run(rows, checkpoints, {})
             else:
-                # Probe the target partitions in parallel before joining the group. Otherwise each
-                # unavailable partition would block long enough for the session to expire.
-                due = [
-                    n
-                    for n in rows
-                    if n < options.partitions and redriven[n].count_pending(*rows[n])
-                ]
-                _, unavailable = yield from try_list_offset_bounds(
-                    topic, b"", due, self._timeout_ms
-                )
-                yield from self._redrive_as_member(dlq, rows, unavailable, options, totals)
+                yield from self._redrive_as_member(dlq, rows, redriven, options, totals)
         totals.raise_errors(topic, dry_run=dry_run)
         return totals.result()
 
@@ -210,7 +219,7 @@ class DeadLetterCalls(GroupAdminCalls):
         self,
         dlq: DeadLetterTopic,
         ends: OffsetBounds,
-        unavailable: PartitionErrors,
+        redriven: dict[int, RedrivenOffsets],
         options: RedriveOptions,
         totals: RedriveTotals,
     ) -> Steps[None]:
@@ -219,6 +228,10 @@ class DeadLetterCalls(GroupAdminCalls):
         If a batch is in doubt, the member does not leave. Its session then expires, which makes the
         coordinator remember where that batch ended, so the next run can send the same batch.
         """
+        # Probe the target partitions in parallel before joining the group. Otherwise each
+        # unavailable partition would block long enough for the session to expire.
+        due = [n for n in ends if n < options.partitions and redriven[n].count_pending(*ends[n])]
+        _, unavailable = yield from try_list_offset_bounds(dlq.topic, b"", due, self._timeout_ms)
         member = RedriveMember(
             dlq, self._make_id().hex(), timeout_ms=self._timeout_ms, clock=self._clock
         )
@@ -281,6 +294,7 @@ class DeadLetterCalls(GroupAdminCalls):
         """Return the dead-letter topics of `topic` and `group_id`.
 
         An empty list means that the group reads the topic and has no dead-letter topic for it.
+        `topic` may also be the name of one of the group's dead-letter topics, if no others match.
         `command` is the equivalent `ringlog dlq` subcommand, for use in hints.
 
         Raises:
@@ -295,6 +309,11 @@ class DeadLetterCalls(GroupAdminCalls):
         )
         topics = response.expect(MetadataResponse).topics
         dlqs = yield from find_dead_letter_topics(topics, topic, group_id, self._timeout_ms)
+        for row in () if dlqs else topics:
+            if row.name == topic and row.dead_letter_of.partition(":")[2] == group_id:
+                dlqs = [(yield from resolve_dead_letter_topic(row, topics, self._timeout_ms))]
+                topic = dlqs[0].topic
+                break
         if not dlqs:
             try:
                 yield from self._topic_description(topic)
@@ -324,14 +343,13 @@ class DeadLetterCalls(GroupAdminCalls):
     def _reject_dead_letter_topic(
         self, topics: Sequence[TopicMetadata], name: str, command: str
     ) -> Steps[None]:
-        """Raise InvalidArgument if `name` is a dead-letter topic instead of a source topic."""
+        """Raise InvalidArgument if `name` is the dead-letter topic of another group."""
         for row in topics:
             if row.name == name and row.dead_letter_of:
                 dlq = yield from resolve_dead_letter_topic(row, topics, self._timeout_ms)
                 raise InvalidArgument(
                     f"{name!r} is the dead-letter topic of group {dlq.group_id!r}",
-                    hint="name the topic in which the records failed: "
-                    f"ringlog dlq {command} {dlq.topic or 'TOPIC'} {dlq.group_id}",
+                    hint=f"ringlog dlq {command} {dlq.topic or name} {dlq.group_id}",
                 )
 
     def _topic_description(self, topic: str) -> Steps[DescribeTopicResponse]:

@@ -13,7 +13,8 @@ Progress is stored as the acks of a dedicated consumer group. Each batch goes th
   end at reproducible offsets: multiples of `BLOCK`, and the offset that a killed run had reported.
 - An interrupted run finishes its current batch first. A batch with an unknown outcome is recorded
   neither as acked nor as unsent.
-- The original key, value and headers are preserved byte for byte.
+- The original key, value and headers are preserved byte for byte. The redrive's own headers are
+  left out if the record would otherwise exceed the topic's size limit.
 - A dead letter that the topic cannot accept is reported and left in place, and does not block the
   others. This happens if it is too large, or if the topic was recreated with fewer partitions.
 - An error in a source or dead-letter partition stops only that partition. It is raised after the
@@ -34,6 +35,7 @@ from ringlog.client.admin.dead_letter_topic import (
     fetch_records,
 )
 from ringlog.client.admin.redrive_member import PartitionCheckpoint, RedriveMember
+from ringlog.client.consumer.dead_letters import ONE_GROUP_EPOCH, ONE_GROUP_HEADER
 from ringlog.client.errors import (
     InvalidArgument,
     OffsetOutOfRange,
@@ -64,6 +66,11 @@ BLOCK = 64
 BATCH_BYTES = 256 * 1024
 BATCHES_PER_SECOND = 4
 """Minimum number of batches per second in a rate-limited run, to spread the records evenly."""
+FALLBACKS = (
+    *((True, "lz4"), (False, None), (False, "lz4"), (False, "gzip")),
+    *((False, "zstd"), (False, "snappy")),  # last, because release 0.1.0 cannot read them
+)
+"""How to encode a record that is too large, in order: (with redrive headers, compression)."""
 
 Match = Callable[[DeadLetter], object]
 OnProgress = Callable[[int, int], object]
@@ -77,6 +84,7 @@ class RedriveOptions(NamedTuple):
     rate: float | None
     partitions: int
     max_batch_bytes: int
+    only_this_group: bool = False
 
 
 class RedriveTotals:
@@ -280,10 +288,11 @@ class Redrive:
         """Yield batches within the topic's size limit, splitting or compressing as needed."""
         largest = self._options.max_batch_bytes
         batch = self._encode_batch(letters)
-        if len(batch) > largest and len(letters) == 1:
-            batch = self._encode_batch(
-                letters, compression="lz4"
-            )  # the original may have been compressed
+        # A single record may have been compressed, or have left no space for more headers.
+        for has_history, compression in FALLBACKS if len(letters) == 1 else ():
+            if len(batch) > largest:
+                other = self._encode_batch(letters, compression, has_history=has_history)
+                batch = min(batch, other, key=len)
         if len(batch) <= largest:
             yield letters, batch
         elif len(letters) > 1:
@@ -295,8 +304,8 @@ class Redrive:
             self._totals.refuse(
                 1,
                 f"the dead letter at offset {record.offset} of "
-                f"{record.topic}-{record.partition} is {len(batch)} bytes including the "
-                f"redrive headers, but the limit of topic {topic!r} is {largest}; run "
+                f"{record.topic}-{record.partition} is {len(batch)} bytes, "
+                f"but the limit of topic {topic!r} is {largest}; run "
                 f"ringlog topic alter {topic} --config max.message.bytes={len(batch)}",
             )
 
@@ -392,18 +401,25 @@ class Redrive:
         self._totals.redriven += len(letters)
         return is_full
 
-    def _encode_batch(self, letters: list[DeadLetter], compression: str | None = None) -> bytes:
+    def _encode_batch(
+        self, letters: list[DeadLetter], compression: str | None = None, *, has_history: bool = True
+    ) -> bytes:
         generation = (
             "" if self._member is None else self._member.generations[letters[0].record.partition]
         )
+        headers = [redriven_headers(one) if has_history else _own_headers(one) for one in letters]
+        if self._options.only_this_group:
+            # Use other producer ids, so that this epoch cannot fence a later ordinary redrive.
+            generation += ":one group"
+            headers = [[*one, (ONE_GROUP_HEADER, self._dlq.group_id.encode())] for one in headers]
         return encode_batch(
             [letter.record.value for letter in letters],
             keys=[letter.record.key for letter in letters],
-            headers=[redriven_headers(letter) for letter in letters],
+            headers=headers,
             timestamps=self._wall_ms(),
             compression=compression,
             producer_id=batch_producer_id(self._dlq, letters, generation),
-            producer_epoch=0,
+            producer_epoch=ONE_GROUP_EPOCH if self._options.only_this_group else 0,
             base_sequence=0,
         )
 
@@ -419,13 +435,17 @@ def batch_producer_id(dlq: DeadLetterTopic, letters: Sequence[DeadLetter], gener
 
 def redriven_headers(letter: DeadLetter) -> list[tuple[str, bytes | None]]:
     """Return the original headers plus the redrive count, origin and original timestamp."""
-    own = [pair for pair in letter.headers if not pair[0].startswith(PREFIX)]
+    own = _own_headers(letter)
     before = dict(letter.headers)
     record = letter.record
     place = f"{record.topic}-{record.partition}@{record.offset}"
     first = before.get(TIMESTAMP) or str(letter.timestamp_ms).encode()
     count = _parse_count(before.get(COUNT)) + 1
     return [*own, (COUNT, str(count).encode()), (FROM, place.encode()), (TIMESTAMP, first)]
+
+
+def _own_headers(letter: DeadLetter) -> list[tuple[str, bytes | None]]:
+    return [pair for pair in letter.headers if not pair[0].startswith(PREFIX)]
 
 
 def _is_match(result: object) -> bool:

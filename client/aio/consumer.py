@@ -21,6 +21,7 @@ import os
 import sys
 import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from datetime import datetime
 from functools import partial
 from typing import Self, TypeVar, cast
 
@@ -392,8 +393,8 @@ class AsyncConsumer(ConsumerCore):
     def replay(
         self,
         topic: str,
-        start: Mapping[int, int] | int | None = None,
-        end: Mapping[int, int] | int | None = None,
+        start: Mapping[int, int] | int | datetime | None = None,
+        end: Mapping[int, int] | int | datetime | None = None,
     ) -> AsyncIterator[Record]:
         """See `Consumer.replay`. Use the result in `async for`."""
         self._check_open()

@@ -96,6 +96,7 @@ class AsyncBatchProducer(NotCopyable):
         retry_backoff_ms: int = 50,
         retry_backoff_max_ms: int = 1_000,
         metadata_max_age_ms: int = 300_000,
+        raise_on_failure: bool = False,
     ) -> None:
         """Create the producer without connecting. The settings are those of `BatchProducer`.
 
@@ -168,7 +169,7 @@ class AsyncBatchProducer(NotCopyable):
             if not shutdown.is_cancellation(error):
                 # Flush before `close`, because cancelling `close` abandons the pending records.
                 with contextlib.suppress(DeadlineExceeded, ClientForked):
-                    await self.flush(timeout)
+                    await self._flush(timeout)
                 with shutdown.preserve_interrupt(error, self):
                     await self.close(None if timeout is None else 0)
         finally:
@@ -347,8 +348,15 @@ class AsyncBatchProducer(NotCopyable):
 
         Raises:
             DeadlineExceeded: Some deliveries are still pending. The message says how many.
+            DeliveryFailed: With `raise_on_failure`, deliveries failed since the last such error.
             ClientForked: The producer belongs to the parent process.
         """
+        raised = self._agent.failures.raised
+        await self._flush(timeout)
+        if not self._closed:  # otherwise `close` raises, after it has released the resources
+            self._agent.failures.raise_since(raised)
+
+    async def _flush(self, timeout: float | None) -> None:
         timeout = optional_timeout(timeout)
         if self._client.forked:
             raise forked_error()
@@ -379,8 +387,14 @@ class AsyncBatchProducer(NotCopyable):
         Raises:
             DeadlineExceeded: Some deliveries were still pending and were abandoned. Each of them
                 fails with its own error, which is DeliveryUnknown if the record may be stored.
+            DeliveryFailed: As for `flush`. The producer is closed nevertheless.
         """
-        timeout = optional_timeout(timeout)
+        raised = self._agent.failures.raised
+        await self._close(optional_timeout(timeout))
+        if not (self._client.forked):
+            self._agent.failures.raise_since(raised)
+
+    async def _close(self, timeout: float | None) -> None:
         if self._closed:
             with contextlib.suppress(ClientForked):
                 await self.flush(timeout)

@@ -2,11 +2,12 @@
 
 import os
 import random
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Literal
 
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.fetch import deserializing
 from ringlog.client.fetch.fetcher import RESET_BY_OWNER, RESETS, Fetcher
 from ringlog.client.fetch.requests import FetchLimits
 from ringlog.client.group.config import GroupConfig, group_settings, reject_group_settings
@@ -16,8 +17,8 @@ from ringlog.client.runtime.backoff import Backoff
 from ringlog.client.runtime.config import (
     ClientConfig,
     bootstrap_addresses,
-    check_functions,
     check_number,
+    function_or_json,
 )
 
 MIB = 1024 * 1024
@@ -26,7 +27,7 @@ RANGES_BYTES = 16 * MIB
 OffsetReset = Literal["earliest", "latest", "none"]
 DeserializationErrors = Literal["fail", "skip", "dead-letter"]
 DESERIALIZATION_ERRORS = ("fail", "skip", "dead-letter")
-Deserializer = Callable[[bytes | None], object]
+Deserializer = deserializing.Deserializer
 
 
 class _Default(str):
@@ -82,12 +83,12 @@ class ConsumerConfig:
     key_deserializer: Deserializer | None = None
     """Converts a key (bytes or None) to an object, on the polling thread.
 
-    By default keys stay bytes.
+    "json" parses JSON and passes None through. By default keys stay bytes.
     """
     value_deserializer: Deserializer | None = None
     """Converts a value (bytes or None) to an object, on the polling thread.
 
-    By default values stay bytes.
+    "json" parses JSON and passes a tombstone through as None. By default values stay bytes.
     """
     deserialization_errors: DeserializationErrors = "fail"
     """What to do when a deserializer raises.
@@ -121,9 +122,8 @@ class ConsumerConfig:
                 "deserialization_errors='dead-letter' requires a consumer group",
                 hint="set group_id",
             )
-        check_functions(
-            key_deserializer=self.key_deserializer, value_deserializer=self.value_deserializer
-        )
+        for name in ("key_deserializer", "value_deserializer"):
+            function_or_json(name, getattr(self, name), deserializing.from_json)
         check_number("fetch_min_bytes", self.fetch_min_bytes, 1, 2**31 - 1)
         check_number("fetch_max_wait_ms", self.fetch_max_wait_ms, 10, 300_000)
         check_number("fetch_max_bytes", self.fetch_max_bytes, 1, 2**31 - 1)

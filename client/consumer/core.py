@@ -21,6 +21,7 @@ from functools import partial
 from typing import Any, Self
 
 from ringlog.client.consumer.config import ConsumerConfig
+from ringlog.client.consumer.dead_letters import create_if_dead_letter_topic
 from ringlog.client.consumer.end_watch import EndWatch
 from ringlog.client.consumer.group_operations import MAX_DELAY_MS, Group
 from ringlog.client.consumer.iterations import LOOP_EXITED, Iteration, replace_abandoned
@@ -30,6 +31,7 @@ from ringlog.client.errors import (
     ClientClosed,
     InvalidArgument,
     UnknownPartition,
+    UnknownTopic,
     error_from,
     reworded,
 )
@@ -271,7 +273,11 @@ class ConsumerCore(NotCopyable):
         found: list[TopicPartition] = []
         for topic in answer.expect(MetadataResponse).topics:
             if topic.error is not None:
-                raise error_from(topic.error)
+                error = error_from(topic.error)
+                is_unknown = isinstance(error, UnknownTopic)
+                if is_unknown and (yield from create_if_dead_letter_topic(topic.name, timeout_ms)):
+                    return (yield from self._fetch_partitions(topics))
+                raise error
             found += [TopicPartition(topic.name, row.partition) for row in topic.partitions]
             self._known_topics[topic.name] = len(topic.partitions)
             self._topic_uuids[topic.name] = topic.topic_uuid

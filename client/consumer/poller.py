@@ -171,6 +171,8 @@ class Poller:
         self.group, self._group_id = group, group_id
         self._liveness = liveness
         self._sources.insert(0, (ranges, self._make_decoder(ranges)))
+        for _, decoder in self._sources:
+            decoder.group_id = group_id
 
     def fill(self, until_ms: int, is_over: Callable[[], bool] = never) -> Operation[None]:
         """Wait until the prefetch queue has records, the deadline passes or `is_over()`."""

@@ -7,7 +7,7 @@ while a batch is decoded or a deserializer runs.
   comes entirely before or after it. Ctrl-C during that step undoes it.
 - A batch that fails validation halts its partition before any of its records is delivered.
 - In a group, only the records selected by the partition's delivery filter are deserialized and
-  delivered.
+  delivered. Records that were redriven for another group are acked instead.
 - Without a group, a deserializer error repeats until the application seeks, and the other
   partitions are served in between. In a group it is raised once, and the record is in flight until
   acknowledged. If errors are not raised, the record is skipped and the group is notified.
@@ -35,9 +35,9 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from ringlog.client.consumer.config import Deserializer
+from ringlog.client.consumer.dead_letters import is_for_other_group
 from ringlog.client.errors import CorruptRecord, DeserializationFailed, InvalidArgument
-from ringlog.client.fetch.deserializing import DeserializerMonitor
+from ringlog.client.fetch.deserializing import Deserializer, DeserializerMonitor, from_json
 from ringlog.client.fetch.fetcher import Fetcher
 from ringlog.client.fetch.partition_state import CORRUPT_HINT, Chunk
 from ringlog.client.fetch.prefetch import stored_bytes
@@ -76,6 +76,7 @@ class _Deserialized(NamedTuple):
     records: list[Record]
     processed: int
     undecodable: list[tuple[Record, str]]
+    """The records not to deliver, each with its error. An empty error always means an ack."""
     error: DeserializationFailed | None
 
 
@@ -95,8 +96,10 @@ class RecordDecoder:
         """Read from `fetcher`. If `fails` is False, deserializer errors skip the record."""
         self._fetcher = fetcher
         self._lock = lock
-        self._key = key
-        self._value = value
+        self.group_id = ""
+        """The consumer's group, or empty without one."""
+        self._key = from_json if key == "json" else key
+        self._value = from_json if value == "json" else value
         self._fails = fails
         self._deserializing = deserializing or DeserializerMonitor()
         self._open: list[Chunk] = []
@@ -279,6 +282,9 @@ class RecordDecoder:
                 batch = [structs.replace(one, generation=generation) for one in batch]
             end_bytes = chunk.position_bytes + header.size_bytes
             chunk.batch, chunk.index, chunk.position_bytes = batch, 0, end_bytes
+            chunk.is_skipped = bool(self.group_id) and is_for_other_group(
+                header, batch, self.group_id
+            )
             if header.codec:
                 self._note_unpacked(chunk)
             if chunk.batch:
@@ -322,6 +328,8 @@ class RecordDecoder:
 
     def _deserialized(self, chunk: Chunk, records: list[Record], until_ms: int) -> _Deserialized:
         """Deserialize records until the time is up or a deserializer error must be raised."""
+        if chunk.is_skipped:
+            return _Deserialized([], len(records), [(one, "") for one in records], None)
         if self._key is None and self._value is None:
             return _Deserialized(records, len(records), [], None)
         try:

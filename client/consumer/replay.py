@@ -9,6 +9,8 @@ request timeout. Its operations are generators (see `client.network.operations`)
 
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
+from datetime import datetime
+from typing import cast
 
 from ringlog.client.consumer.core import MAX_TIMESTAMP_MS, ConsumerCore
 from ringlog.client.errors import (
@@ -27,7 +29,8 @@ from ringlog.client.runtime.arguments import existing_topic
 from ringlog.client.runtime.config import check_number
 from ringlog.storage.types import TopicPartition
 
-Bound = Mapping[int, int] | int | None
+Bound = Mapping[int, int] | int | datetime | None
+_Resolved = Mapping[int, int] | int | None
 POLL_S = 1.0
 RECORDS = 500
 
@@ -45,13 +48,11 @@ class Replay:
             timeout_ms: How long to wait without progress before failing.
 
         Raises:
-            InvalidArgument: A bound is not a mapping, a timestamp or None.
+            InvalidArgument: A bound is not a mapping, a time or None.
         """
-        _check_bound("start", start)
-        _check_bound("end", end)
+        self._start = _checked_bound("start", start)
+        self._end = _checked_bound("end", end)
         self._topic = existing_topic(topic)
-        self._start = start
-        self._end = end
         self._max_empty_polls = max(1, round(timeout_ms / 1000 / POLL_S))
         self._empty_polls = 0
         self._ends: dict[TopicPartition, int] = {}
@@ -156,7 +157,7 @@ class Replay:
     def _resolve_bound(
         self,
         reader: ConsumerCore,
-        bound: Bound,
+        bound: _Resolved,
         partitions: list[TopicPartition],
         missing: Mapping[TopicPartition, int],
         unnamed: Mapping[TopicPartition, int] | None = None,
@@ -175,19 +176,22 @@ class Replay:
         return {one: bound.get(one.partition, rest[one]) for one in partitions}
 
 
-def _check_bound(name: str, bound: object) -> None:
+def _checked_bound(name: str, bound: Bound) -> _Resolved:
+    if isinstance(bound, datetime):
+        return min(MAX_TIMESTAMP_MS, max(0, round(bound.timestamp() * 1000)))
     if isinstance(bound, Mapping):
         for partition, offset in bound.items():
             check_number(f"a partition in {name}", partition, 0, MAX_PARTITION)
             check_number(f"{name}[{partition}]", offset, 0, 2**63 - 1)
-    elif isinstance(bound, bool) or not isinstance(bound, int | None):
+    elif type(bound) is bool or not isinstance(cast("object", bound), int | None):
         raise InvalidArgument(
             f"{name} is {bound!r}, which is not a valid replay bound",
-            hint="pass a mapping from partition to offset, None, or an integer timestamp in "
-            "ms: int(seconds * 1000)",
+            hint="pass a mapping from partition to offset, None, a datetime, or an integer "
+            "timestamp in ms: int(seconds * 1000)",
         )
     elif bound is not None:
         check_number(name, bound, 0, MAX_TIMESTAMP_MS)
+    return bound
 
 
 def _partition_of(record: Record) -> TopicPartition:

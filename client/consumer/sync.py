@@ -13,6 +13,7 @@ import sys
 import threading
 import types
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from datetime import datetime
 from typing import Self, TypeVar
 
 from ringlog.client.consumer.config import (
@@ -267,8 +268,8 @@ class Consumer(ConsumerCore):
     def replay(
         self,
         topic: str,
-        start: Mapping[int, int] | int | None = None,
-        end: Mapping[int, int] | int | None = None,
+        start: Mapping[int, int] | int | datetime | None = None,
+        end: Mapping[int, int] | int | datetime | None = None,
     ) -> Iterator[Record]:
         """Read a bounded range of `topic` without changing this consumer's positions.
 
@@ -278,10 +279,11 @@ class Consumer(ConsumerCore):
 
         Args:
             topic: The topic name.
-            start: A mapping from partition to first offset, a timestamp in ms (start at the first
-                record at or after it), or None for the earliest offset. A bare number is never an
-                offset, and a timestamp before 1974 logs a warning. Partitions omitted from a
-                mapping start at their earliest offset.
+            start: A mapping from partition to first offset, a time (start at the first record at or
+                after it), or None for the earliest offset. A time is a `datetime`, which is local
+                if it has no zone, or Unix milliseconds. A bare number is never an offset, and one
+                before 1974 logs a warning. Partitions omitted from a mapping start at their
+                earliest offset.
             end: The exclusive end, in the same forms. None, or omitting a partition, means the end
                 of the log when the replay starts. Partitions added later are not read. A timestamp
                 is a position, not a filter: a partition ends at its first record at or after that

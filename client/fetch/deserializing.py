@@ -1,10 +1,11 @@
-"""Track the running deserializer call, so that other threads can detect a slow or hung one.
+"""The built-in deserializer, and tracking of the running call to detect a slow or hung one.
 
 The call is published with a single assignment, so reading and writing it needs no lock.
 """
 
+import json
 from collections.abc import Callable
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from ringlog.client.health import Health
 from ringlog.client.network.requests import LEADER_CHECK_MS
@@ -23,6 +24,15 @@ HINT = (
 
 MarkInFlight = Callable[[Record], list[Record]]
 """Marks the records up to a given one as in flight, without passing them to the application."""
+
+
+DeserializeFunction = Callable[[bytes | None], object]
+Deserializer = DeserializeFunction | Literal["json"]
+
+
+def from_json(data: bytes | None) -> object:
+    """The "json" deserializer. A tombstone or a missing key stays None."""
+    return None if data is None else json.loads(data)
 
 
 class DeserializerCall(NamedTuple):

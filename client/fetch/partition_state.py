@@ -113,7 +113,16 @@ class FetchedData(NamedTuple):
 class Chunk:
     """The batches of one fetch response, with a cursor that tracks their delivery."""
 
-    __slots__ = ("batch", "data", "fetched", "index", "offset", "position_bytes", "state")
+    __slots__ = (
+        "batch",
+        "data",
+        "fetched",
+        "index",
+        "is_skipped",
+        "offset",
+        "position_bytes",
+        "state",
+    )
 
     def __init__(self, state: "FetchState", offset: int, fetched: FetchedData) -> None:
         self.state = state
@@ -126,6 +135,8 @@ class Chunk:
         self.batch: list[Record] = []
         """Records of the last decoded batch. Those before `index` have been consumed."""
         self.index = 0
+        self.is_skipped = False
+        """True if `batch` was redriven for another group, so it is acked and not delivered."""
 
     @property
     def is_live(self) -> bool:

@@ -333,7 +333,7 @@ class InFlightRecords:
         self.poll_batch = None
 
     def discard_undecodable(self, record: Record, why: str) -> None:
-        """Skip or reject an in-flight record that could not be deserialized.
+        """Skip or reject an in-flight record that could not be deserialized. No `why` means skip.
 
         The application did not acknowledge it, so this does not count as progress in a poll batch.
         """
@@ -342,7 +342,7 @@ class InFlightRecords:
             return
         block, place = found
         deliveries = self.partitions[block.partition]
-        if self.rejects_undecodable:
+        if self.rejects_undecodable and why:
             deliveries.fail(block, place, place + 1, REJECT, sendable(why))
         else:
             block.marks[place] = TAKEN

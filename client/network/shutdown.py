@@ -27,7 +27,7 @@ import weakref
 from collections.abc import Callable, Container, Iterable, Iterator
 from typing import Protocol
 
-from ringlog.client.errors import RinglogError
+from ringlog.client.errors import DeliveryFailed, RinglogError
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.runtime import io_log
 
@@ -155,6 +155,8 @@ def preserve_interrupt(error: BaseException | None, client: object) -> Iterator[
     try:
         yield
     except RinglogError as failure:
+        if isinstance(failure, DeliveryFailed) and isinstance(error, Exception):
+            return  # the block fails anyway, and the failed deliveries have been logged
         if error is None or isinstance(error, Exception | SystemExit | GeneratorExit):
             raise
         log.error("%r: %s", client, failure)

@@ -76,6 +76,13 @@ class ProducerConfig:
     If this is off, a retry may store a record twice, except with acks=0, where a request that got
     no response is not retried.
     """
+    raise_on_failure: bool = False
+    """Make `flush`, `close` and the end of a `with` block raise `DeliveryFailed` if a delivery has
+    failed since the last such error. Otherwise only the `Delivery` and the log show a failure.
+
+    A `with` block that ends with an exception keeps that exception. A producer that is left open
+    cannot raise at exit, so it only logs.
+    """
 
     def __post_init__(self) -> None:
         """Validate the settings, raising `InvalidArgument` for a bad value."""

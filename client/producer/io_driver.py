@@ -90,7 +90,7 @@ class ProducerAgent:
         self._topics = topics
         self._wall_ms = wall_ms
         self._metadata_seen = 0
-        self._failures = FailureLog()
+        self.failures = FailureLog(raises=config.raise_on_failure)
         self._counts: Counter[str] = Counter()
         """The totals of `ProducerMetrics`, by field name."""
         self._now_ms = self._iteration_wall_ms = 0
@@ -180,7 +180,7 @@ class ProducerAgent:
         sender.run_once(now_ms, self._iteration_wall_ms)
         effects = sender.take_effects()
         self._count_failed(effects)
-        log_due_ms = self._failures.log_due(now_ms)
+        log_due_ms = self.failures.log_due(now_ms)
         for effect in effects:
             self._execute(effect, now_ms)
         if has_new_metadata:
@@ -230,7 +230,7 @@ class ProducerAgent:
         self._sender.abandon(error)
         effects = self._sender.take_effects()
         self._count_failed(effects)
-        self._failures.log_all()
+        self.failures.log_all()
         for effect in effects:
             if isinstance(effect, Completed):
                 self._complete(effect.batch, effect.base_offset, effect.error)
@@ -339,9 +339,7 @@ class ProducerAgent:
         for effect in effects:
             if isinstance(effect, Completed) and (error := effect.error) is not None:
                 batch = effect.batch
-                self._failures.record(
-                    batch.topic, batch.partition, batch.count, error, self._now_ms
-                )
+                self.failures.record(batch.topic, batch.partition, batch.count, error, self._now_ms)
 
     def _update(self, name: str, view: TopicView | None) -> None:
         if view is None:

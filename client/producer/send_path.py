@@ -28,6 +28,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.health import Health, dated
 from ringlog.client.network.engine import Driver, monotonic_ms
+from ringlog.client.network.partition_watch import PartitionWatch
 from ringlog.client.network.requests import Response
 from ringlog.client.producer.accumulator import ANY_PARTITION, Accumulator, Record, Topic
 from ringlog.client.producer.config import ProducerConfig
@@ -35,11 +36,18 @@ from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.io_driver import ProducerAgent
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer.partitioners import partitioner as chosen_partitioner
-from ringlog.client.producer.serializers import HeadersLike, Serializer, to_bytes, to_headers
+from ringlog.client.producer.serializers import (
+    HeadersLike,
+    Serializer,
+    to_bytes,
+    to_headers,
+    to_json,
+)
 from ringlog.client.producer.topic_lookup import TopicLookups
 from ringlog.client.protocol.messages import MetadataResponse
-from ringlog.client.runtime.arguments import topic_name
-from ringlog.client.runtime.config import as_int, check_functions, check_number
+from ringlog.client.runtime.arguments import is_too_early, topic_name
+from ringlog.client.runtime.config import as_int, check_number, function_or_json
+from ringlog.client.runtime.io_log import log
 from ringlog.storage.records.batch import HEADER_SIZE
 from ringlog.storage.records.codec import (
     MAX_HEADER_COUNT,
@@ -124,7 +132,8 @@ class SendPath:
         value_serializer: Serializer | None,
     ) -> None:
         """Create the agent and the accumulator. The caller must attach the agent to `client`."""
-        check_functions(key_serializer=key_serializer, value_serializer=value_serializer)
+        self._key_serializer = function_or_json("key_serializer", key_serializer, to_json)
+        self._value_serializer = function_or_json("value_serializer", value_serializer, to_json)
         self.partitioner = chosen_partitioner(partitioner)
         self.topics: dict[str, Topic] = {}
         self.agent = ProducerAgent(client, config, self.topics, rng, wall_ms)
@@ -147,8 +156,8 @@ class SendPath:
         """Maximum time that `send` waits for buffer space or topic metadata."""
         self.lookups = self.state.lookups
         self._config = config
-        self._key_serializer = key_serializer
-        self._value_serializer = value_serializer
+        self._has_warned_of_timestamp = False
+        client.attach(PartitionWatch(client))
 
     def try_append(
         self,
@@ -171,7 +180,7 @@ class SendPath:
         pairs = () if headers is None else to_headers(headers)
         timestamp = NO_TIMESTAMP
         if timestamp_ms is not None:
-            timestamp = check_number("timestamp_ms", as_int(timestamp_ms), 0, MAX_TIMESTAMP)
+            timestamp = self._checked_timestamp(timestamp_ms)
         if type(topic) is not str:
             topic_name(topic)
         cached, batch, chosen = self.topics.get(topic), None, ANY_PARTITION
@@ -190,6 +199,17 @@ class SendPath:
         if record.size_bytes > self._config.buffer_memory:
             self._raise_too_large(topic, record)
         return record
+
+    def _checked_timestamp(self, given: int) -> int:
+        timestamp_ms = check_number("timestamp_ms", as_int(given), 0, MAX_TIMESTAMP)
+        if is_too_early(timestamp_ms) and not self._has_warned_of_timestamp:
+            self._has_warned_of_timestamp = True
+            log.warning(
+                "timestamp_ms=%d is a time before 1974, which misleads retention and searches by "
+                "time; if it is in seconds, multiply it by 1000",
+                timestamp_ms,
+            )
+        return timestamp_ms
 
     def choose_partition(self, topic: Topic, record: Record, partition: int | None) -> int:
         """Validate a record and return its partition.

@@ -5,19 +5,30 @@ The results are exact `bytes` or `str` objects, never subclasses, so that no app
 when the I/O thread encodes a batch.
 """
 
+import json
 from collections.abc import Callable, Iterable, Mapping
+from typing import Literal
 
 from ringlog.client.errors import InvalidArgument, SerializationFailed
 from ringlog.client.runtime.config import check_callback_result
 
-Serializer = Callable[[object], bytes | str | None]
+SerializeFunction = Callable[[object], bytes | str | None]
+Serializer = SerializeFunction | Literal["json"]
 
 HeaderValue = bytes | str | None
 HeadersLike = Mapping[str, HeaderValue] | Iterable[tuple[str, HeaderValue]]
 Headers = tuple[tuple[str, bytes | None], ...]
 
 
-def to_bytes(what: str, value: object, serializer: Serializer | None) -> bytes | None:
+_JSON = json.JSONEncoder(allow_nan=False)
+
+
+def to_json(value: object) -> str | None:
+    """The "json" serializer. None stays None, because `null` would not be a tombstone."""
+    return None if value is None else _JSON.encode(value)
+
+
+def to_bytes(what: str, value: object, serializer: SerializeFunction | None) -> bytes | None:
     """Serialize a key or value. `what` is "key" or "value", for error messages.
 
     Raises:
@@ -42,7 +53,7 @@ def to_bytes(what: str, value: object, serializer: Serializer | None) -> bytes |
         check_callback_result(f"{what}_serializer", value)
     raise InvalidArgument(
         f"the {what} has unsupported type {type(value).__name__}",
-        hint=f"pass bytes, str or None, or set {what}_serializer",
+        hint=f"pass bytes, str or None, or set {what}_serializer to 'json' or a function",
     )
 
 

@@ -73,6 +73,7 @@ class BatchProducer(NotCopyable):
         retry_backoff_ms: int = 50,
         retry_backoff_max_ms: int = 1_000,
         metadata_max_age_ms: int = 300_000,
+        raise_on_failure: bool = False,
     ) -> None:
         """Create a producer. It does not connect until the first `send`.
 
@@ -80,8 +81,9 @@ class BatchProducer(NotCopyable):
         callable (key, number of partitions) -> partition. Records without a key stick to one
         partition until its batch is closed.
 
-        A serializer is called for every key or value, including None. It must return bytes, str
-        (encoded as UTF-8) or None. `ProducerConfig` describes the other settings.
+        A serializer is "json" or a function. "json" leaves None as it is, so that it is sent as a
+        tombstone. A function is called for every key or value, including None. It must return
+        bytes, str (encoded as UTF-8) or None. `ProducerConfig` describes the other settings.
 
         Raises:
             InvalidArgument: An address or a setting is invalid.
@@ -133,7 +135,7 @@ class BatchProducer(NotCopyable):
         with shutdown.preserve_interrupt(error, self):
             if shutdown.is_cancellation(error) and not self._client.forked:
                 try:
-                    self.flush(timeout)
+                    self._flush(timeout)
                 except DeadlineExceeded:
                     self._close_soon(shutdown.DRAIN_S)
                     return
@@ -164,7 +166,8 @@ class BatchProducer(NotCopyable):
                 records without a key go to the current sticky partition.
             timestamp_ms: Milliseconds since the Unix epoch. The default is the time when the batch
                 is sent, normally within `linger_ms`. A timestamp more than an hour ahead of the
-                broker's clock fails this record's delivery with `InvalidTimestamp`.
+                broker's clock fails this record's delivery with `InvalidTimestamp`. One before
+                1974 is probably in seconds, and logs a warning.
 
         Raises:
             BufferFull: No buffer space became free within `max_block_ms`.
@@ -262,8 +265,15 @@ class BatchProducer(NotCopyable):
 
         Raises:
             DeadlineExceeded: Deliveries or callbacks are still pending. The message says how many.
+            DeliveryFailed: With `raise_on_failure`, deliveries failed since the last such error.
             ClientForked: The producer belongs to the parent process.
         """
+        raised = self._agent.failures.raised
+        self._flush(timeout)
+        if not self._closed:  # otherwise `close` raises, after it has released the resources
+            self._agent.failures.raise_since(raised)
+
+    def _flush(self, timeout: float | None) -> None:
         timeout = optional_timeout(timeout)
         if self._client.forked:
             raise forked_error()
@@ -308,8 +318,14 @@ class BatchProducer(NotCopyable):
                 `DeliveryUnknown` if the record may be stored. Also raised if callbacks are still
                 running. They continue in the background, and the remaining deliveries fail after
                 they return.
+            DeliveryFailed: As for `flush`. The producer is closed nevertheless.
         """
-        timeout = optional_timeout(timeout)
+        raised = self._agent.failures.raised
+        self._close(optional_timeout(timeout))
+        if not (self._client.forked or self._client.is_io_thread):
+            self._agent.failures.raise_since(raised)
+
+    def _close(self, timeout: float | None) -> None:
         if self._closed:
             self._await_close(timeout)
             return

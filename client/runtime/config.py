@@ -9,12 +9,15 @@ import inspect
 import ipaddress
 import operator
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import partial
 from types import AsyncGeneratorType, CodeType, CoroutineType, GeneratorType
+from typing import Literal, TypeVar
 
 from ringlog.client.errors import InvalidArgument
+
+F = TypeVar("F", bound=Callable[..., object])
 
 DEFAULT_PORT = 5555
 DEFAULT_BOOTSTRAP = f"127.0.0.1:{DEFAULT_PORT}"
@@ -53,7 +56,7 @@ class ClientConfig:
     """The maximum delay before a retry."""
     metadata_max_age_ms: int = 300_000
     """The interval for refreshing the metadata of every topic that the client has used and that
-    still exists.
+    still exists. A producer notices added partitions within 5 s regardless.
     """
 
     def __post_init__(self) -> None:
@@ -129,6 +132,16 @@ def check_functions(*, awaited: bool = False, **given: object) -> None:
     for name, value in given.items():
         if value is not None:
             check_function(name, value, awaited=awaited)
+
+
+def function_or_json(name: str, given: F | Literal["json"] | None, for_json: F) -> F | None:
+    """Validate a serializer or deserializer setting, and return its function."""
+    if not isinstance(given, str):
+        check_functions(awaited=False, **{name: given})
+        return given
+    if given != "json":
+        raise InvalidArgument(f"unknown {name} {given!r}", hint='pass "json" or a function')
+    return for_json
 
 
 def check_callback_result(name: str, result: object) -> None:

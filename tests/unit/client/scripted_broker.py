@@ -9,7 +9,7 @@ from collections.abc import Callable
 import msgspec
 import zmq
 
-from ringlog.client.errors import BrokerError, ErrorInfo, OffsetOutOfRange
+from ringlog.client.errors import BrokerError, ErrorInfo, OffsetOutOfRange, UnknownPartition
 from ringlog.client.protocol import framing
 from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import (
@@ -136,8 +136,21 @@ class ScriptedBroker:
                     raise
                 self._router.close(linger=0)
 
+    def _answered_partition_watch(self, peer: bytes, request: RequestHeader) -> bool:
+        """Keep the periodic check for added partitions out of the script and the records."""
+        rows = msgspec.msgpack.decode(request.body, type=ListOffsetsRequest).partitions
+        if any(row.topic_uuid or row.partition != self.topics.get(row.topic) for row in rows):
+            return False
+        error = UnknownPartition("no such partition").info()
+        answer = ListOffsetsResponse([ListOffsetsResult(-1, -1, error) for _ in rows])
+        reply = framing.encode_response(request.correlation_id, None, answer)
+        self._router.send_multipart([peer, reply])
+        return True
+
     def _serve(self, peer: bytes, request: RequestHeader, frames: list[bytes]) -> None:
         api = ApiKey(request.api_key)
+        if api is ApiKey.LIST_OFFSETS and self._answered_partition_watch(peer, request):
+            return
         answer = self.script(request, self.seen.count(api))
         self.seen.append(api)
         if api not in {ApiKey.VERSIONS, ApiKey.METADATA}:

@@ -216,17 +216,11 @@ def test_topic_that_the_group_never_read_raises_instead_of_listing_nothing() -> 
     harness.bench.create("other")
     make_dead_letters(harness, 1)
     dlq = f"{TOPIC}.{GROUP}.dlq"
-    for topic, why in ((dlq, "is the dead-letter topic"), ("other", "has never read 'other'")):
-        purge, redrive = ("purge", "redrive") if topic == dlq else ("show", "show")
-        with pytest.raises(InvalidArgument, match=f"{why}.*ringlog dlq show {TOPIC} {GROUP}"):
-            harness.run(harness.calls.list_dead_letters(topic, GROUP))
-        with pytest.raises(InvalidArgument, match=f"{why}.*ringlog dlq {purge} {TOPIC} {GROUP}"):
-            harness.run(harness.calls.purge_dead_letters(topic, GROUP))
-        with pytest.raises(InvalidArgument, match=f"{why}.*ringlog dlq {redrive} {TOPIC} {GROUP}"):
-            redriven(harness, topic)
+    calls = harness.calls
+    for call in (calls.list_dead_letters, calls.purge_dead_letters, calls.redrive):
+        with pytest.raises(InvalidArgument, match=f"never read 'other'.*dlq show {TOPIC} {GROUP}"):
+            harness.run(call("other", GROUP))
     with pytest.raises(InvalidArgument, match=f"ringlog dlq show {TOPIC} {GROUP}"):
         harness.run(harness.calls.list_dead_letters(dlq, "nobody"))
-    harness.run(harness.calls.reset_group(GROUP, dlq, "earliest", force=False))
-    assert harness.run(harness.calls.list_dead_letters(dlq, GROUP)) == [], (
-        "a group may read dead letters"
-    )
+    (letter,) = harness.run(calls.list_dead_letters(dlq, GROUP))
+    assert letter.topic == TOPIC

@@ -1,0 +1,64 @@
+"""What consumers need to know about dead letters: topic names and redrives for one group.
+
+A redrive for one group writes batches with the producer epoch `ONE_GROUP_EPOCH`, and names the
+group in a header of each record. Other groups ack such a batch without delivering it. The epoch
+makes the check free for ordinary batches. It also keeps the header from having any effect when an
+application copies it into a new record.
+"""
+
+from contextlib import suppress
+
+from ringlog.client.errors import UnknownGroup, UnknownTopic
+from ringlog.client.network.operations import Steps, send_request
+from ringlog.client.network.requests import AT_CONTROLLER, AtLeader
+from ringlog.client.protocol.group_admin import DescribeGroupRequest, DescribeGroupResponse
+from ringlog.client.protocol.groups import (
+    GROUPS_TOPIC,
+    PrepareGroupRequest,
+    PrepareGroupResponse,
+    coordinator_partition,
+)
+from ringlog.client.record import Record
+from ringlog.storage.records.batch import BatchHeader
+
+AUTO = "auto"
+DEAD_LETTER_SUFFIX = ".dlq"
+ONE_GROUP_EPOCH = 2**15 - 1
+ONE_GROUP_HEADER = "ringlog.redrive.group"
+
+
+def is_for_other_group(header: BatchHeader, records: list[Record], group_id: str) -> bool:
+    """Return True if a batch was redriven for one group, which is not `group_id`."""
+    if header.producer_epoch != ONE_GROUP_EPOCH or not records:
+        return False
+    return dict(records[0].headers).get(ONE_GROUP_HEADER) not in {None, group_id.encode()}
+
+
+def prepare_dead_letter_topic(
+    topic: str, group_id: str, setting: str, timeout_ms: int
+) -> Steps[str]:
+    """Create a dead-letter topic unless it exists, and return its name."""
+    body = PrepareGroupRequest(group_id, [topic], setting, timeout_ms)
+    response = yield from send_request(AT_CONTROLLER, body, timeout_ms=timeout_ms)
+    return response.expect(PrepareGroupResponse).dead_letter_topics[0]
+
+
+def create_if_dead_letter_topic(name: str, timeout_ms: int) -> Steps[bool]:
+    """Create the missing topic `name` if it is `<topic>.<group>.dlq` of an existing group.
+
+    Returns:
+        True if the topic exists now.
+    """
+    words = name.split(".")[:-1] if name.endswith(DEAD_LETTER_SUFFIX) else []
+    for split in range(1, len(words)):  # topic names and group ids may both contain dots
+        topic, group_id = ".".join(words[:split]), ".".join(words[split:])
+        route = AtLeader(GROUPS_TOPIC, coordinator_partition(group_id))
+        body = DescribeGroupRequest(group_id)
+        response = yield from send_request(route, body, timeout_ms=timeout_ms)
+        with suppress(UnknownGroup, UnknownTopic):
+            group = response.expect(DescribeGroupResponse)
+            read = {row.topic for row in group.partitions}.union(*(m.topics for m in group.members))
+            if topic in read and group.settings.dead_letter_topic in {AUTO, name}:
+                yield from prepare_dead_letter_topic(topic, group_id, name, timeout_ms)
+                return True
+    return False
