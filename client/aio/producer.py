@@ -164,18 +164,17 @@ class AsyncBatchProducer(NotCopyable):
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        timeout = shutdown.with_exit_timeout(error)
         try:
             if not shutdown.is_cancellation(error):
-                # Flush before `close`, because cancelling `close` abandons the pending records.
-                with contextlib.suppress(DeadlineExceeded, ClientForked):
-                    await self._flush(timeout)
-                with shutdown.preserve_interrupt(error, self):
+                with shutdown.leaving_block(error, self) as timeout:
+                    # Flush before `close`, because cancelling `close` abandons the pending records.
+                    with contextlib.suppress(DeadlineExceeded, ClientForked):
+                        await self._flush(timeout)
                     await self.close(None if timeout is None else 0)
         finally:
             if not self._closed:  # cancelled, either in the block or during the flush
                 self._accumulator.close(closed_error())
-                leaving = at_loop_end.close_in_background(self, self.flush)
+                leaving = at_loop_end.close_soon(self, shutdown.DRAIN_S, self.flush)
                 await asyncio.wait([leaving], timeout=shutdown.CANCELLED_S)
 
     # -- sending ------------------------------------------------------------------------------

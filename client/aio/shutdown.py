@@ -67,8 +67,6 @@ Clients = weakref.WeakKeyDictionary[Closeable, LoopClient]
 Flush = Callable[[float], Awaitable[None]]
 
 consumers: Clients = weakref.WeakKeyDictionary()
-"""Open consumers. They are closed before producers, because their callbacks may send records."""
-
 producers: Clients = weakref.WeakKeyDictionary()
 
 
@@ -107,19 +105,21 @@ class LoopShutdownHook:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = weakref.ref(loop)
-        self._is_closing = self._has_closed = False
-        self._has_exit = False
+        sentinel = _LoopSentinel()
+        sentinel.keep_alive()
+        self.sentinel = weakref.ref(sentinel)
+        self._is_closing = self._has_closed = self._has_exit = False
         self._exits: list[SystemExit] = []
         """The deferred SystemExit, if one is waiting to be raised."""
 
     async def aclose(self) -> None:
         """Wait for the application's generators, then close the consumers and the producers."""
-        drain_s = shutdown.drain_s()
+        order = shutdown.closing_order(consumers, producers)
         self._is_closing = True
         try:
             if generators := [task for task in asyncio.all_tasks() if _closes_generator(task)]:
                 await asyncio.wait(generators, timeout=shutdown.LEAVE_GROUPS_S)
-            for clients, timeout in ((consumers, shutdown.LEAVE_GROUPS_S), (producers, drain_s)):
+            for clients, timeout in order:
                 await asyncio.gather(
                     *(_close(client, timeout) for client in self._clients_of_this_loop(clients))
                 )
@@ -178,22 +178,19 @@ _hooks: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, LoopShutdownHook]"
 # The parent's loops do not run in a forked child.
 os.register_at_fork(after_in_child=_hooks.clear)
 
-_sentinels: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, weakref.ref[_LoopSentinel]]"
-_sentinels = weakref.WeakKeyDictionary()
-os.register_at_fork(after_in_child=_sentinels.clear)
 
+def _install_hook(loop: asyncio.AbstractEventLoop) -> _LoopSentinel:
+    """Install the shutdown hook in the running loop, unless it has one, and return its sentinel.
 
-def _sentinel_of(loop: asyncio.AbstractEventLoop) -> _LoopSentinel | None:
-    return _sentinels[loop]() if loop in _sentinels else None
-
-
-def _current_sentinel() -> _LoopSentinel:
-    loop = asyncio.get_running_loop()
-    if (sentinel := _sentinel_of(loop)) is None:
-        sentinel = _LoopSentinel()
-        sentinel.keep_alive()
-        _sentinels[loop] = weakref.ref(sentinel)
-    return sentinel
+    A new hook has no effect once the loop has started to close its async generators.
+    """
+    if loop not in _hooks:
+        hook = _hooks[loop] = LoopShutdownHook(loop)
+        shutdown.producers.add(hook)
+        # A real async generator would keep the loop alive forever. The loop only calls `aclose`.
+        if (on_first := sys.get_asyncgen_hooks().firstiter) is not None:
+            on_first(cast("AsyncGenerator[None]", hook))
+    return _hooks[loop].sentinel() or _LoopSentinel()  # gone only if the timers were dropped
 
 
 def _closes_generator(task: "asyncio.Task[object]") -> bool:
@@ -209,29 +206,12 @@ def _is_shutting_down() -> bool:
 
 def watch(network_client: LoopClient) -> None:
     """Register a network client with the running loop, so that it is closed when the loop ends."""
-    _current_sentinel().network_clients.add(network_client)
-    _install_hook()
-
-
-def _install_hook() -> None:
-    """Install the shutdown hook in the running loop, if there is one.
-
-    This has no effect once the loop has started to close its async generators.
-    """
-    loop = running_loop()
-    if loop is None or loop in _hooks:
-        return
-    end = _hooks[loop] = LoopShutdownHook(loop)
-    shutdown.producers.add(end)
-    # A real async generator would keep the loop alive forever. The loop only calls `aclose`.
-    on_first = sys.get_asyncgen_hooks().firstiter
-    if on_first is not None:
-        on_first(cast("AsyncGenerator[None]", end))
+    _install_hook(asyncio.get_running_loop()).network_clients.add(network_client)
 
 
 def unwatch(network_client: LoopClient, loop: asyncio.AbstractEventLoop) -> None:
     """Unregister a network client that has closed."""
-    if (sentinel := _sentinel_of(loop)) is not None:
+    if loop in _hooks and (sentinel := _hooks[loop].sentinel()) is not None:
         sentinel.network_clients.discard(network_client)
 
 
@@ -257,7 +237,8 @@ def register(client: Closeable, clients: Clients, network_client: LoopClient) ->
     Only a weak reference to `network_client` is stored, so the client must keep it alive.
     """
     clients[client] = weakref.proxy(network_client)
-    _install_hook()  # now, because the client's first call may come during generator cleanup
+    if (loop := running_loop()) is not None:
+        _install_hook(loop)  # now, because the first call may come during generator cleanup
 
 
 def close_abandoned(
@@ -271,37 +252,31 @@ def close_abandoned(
 
     def begin() -> None:
         if network_client.loop is not None:
-            close_in_background(client, flush)
+            close_soon(client, shutdown.DRAIN_S if flush else shutdown.LEAVE_GROUPS_S, flush)
 
     loop.call_soon_threadsafe(begin)
     text = f"{client!r} was not closed: use it in `async with`, or await its close()"
     warnings.warn(text, ResourceWarning, source=client, stacklevel=3)
 
 
-def close_in_background(client: Closeable, flush: Flush | None) -> "asyncio.Task[None]":
-    """Start a task that flushes and closes a client, and keep the client alive until then."""
+def close_soon(
+    client: Closeable, timeout: float, flush: Flush | None = None
+) -> "asyncio.Task[None]":
+    """Return a task that flushes and closes a client, and keep the client alive until then."""
 
     async def flush_and_close() -> None:
         if flush is not None:
             # Flush before `close`. If the flush is cancelled, the loop's shutdown still delivers
             # the records, whereas a cancelled `close` would abandon them.
             with contextlib.suppress(RinglogError):
-                await flush(shutdown.DRAIN_S)
-        await _close(client, shutdown.LEAVE_GROUPS_S if flush is None else 0)
+                await flush(timeout)
+        await _close(client, timeout if flush is None else 0)
 
-    task = _current_sentinel().closing[client] = suppress_destroy_warning(
-        asyncio.create_task(started_coroutine(flush_and_close))
-    )
-    return task
-
-
-def close_soon(client: Closeable, timeout: float) -> None:
-    """Close a client in a new task, for a caller that `close` would otherwise wait for."""
-    if client not in (closing_tasks := _current_sentinel().closing):
-        closing = started_coroutine(lambda: _close(client, timeout))
-        closing_tasks[client] = suppress_destroy_warning(
-            asyncio.create_task(closing, context=Context())
-        )
+    closing = _install_hook(asyncio.get_running_loop()).closing
+    if client not in closing or closing[client].done():
+        task = asyncio.create_task(started_coroutine(flush_and_close), context=Context())
+        closing[client] = suppress_destroy_warning(task)
+    return closing[client]
 
 
 def log_undelivered(name: str, network_client: LoopClient) -> None:
@@ -314,11 +289,6 @@ def log_undelivered(name: str, network_client: LoopClient) -> None:
 
 
 async def _close(client: Closeable, timeout: float) -> None:
-    try:
+    with shutdown.logging_failure(client):
         await client.close(timeout)
-    except RinglogError as error:
-        log.error("%r: %s", client, error)
-    except Exception:
-        # Raised by an application callback.
-        log.exception("%r", client)
-    _current_sentinel().closing.pop(client, None)
+    _install_hook(asyncio.get_running_loop()).closing.pop(client, None)

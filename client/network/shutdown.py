@@ -24,16 +24,19 @@ import traceback
 import types
 import warnings
 import weakref
-from collections.abc import Callable, Container, Iterable, Iterator
-from typing import Protocol
+from collections.abc import Callable, Container, Iterator
+from typing import Protocol, TypeVar
 
 from ringlog.client.errors import DeliveryFailed, RinglogError
 from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.network.operations import is_interruption
 from ringlog.client.runtime import io_log
 
 log = io_log.log
 """Importing `io_log` first makes its exit hook run after ours, as `atexit` runs hooks in reverse.
 """
+
+T = TypeVar("T")
 
 LEAVE_GROUPS_S = 5.0
 DRAIN_S = 30.0
@@ -71,8 +74,6 @@ class Post(Protocol):
 
 
 members: "weakref.WeakSet[Closeable]" = weakref.WeakSet()
-"""The open consumers. They are closed first, because their callbacks may still produce records."""
-
 producers: "weakref.WeakSet[Closeable]" = weakref.WeakSet()
 
 _ended_by: BaseException | None = None
@@ -84,12 +85,13 @@ caller_exception = contextvars.ContextVar[BaseException | None]("called_amid", d
 _background_closes: set[threading.Event] = set()
 """One event for each background close in progress, set when that close finishes."""
 
-_threadless: "weakref.WeakSet[Closeable]" = weakref.WeakSet()
-"""Clients whose background close is waiting for a thread.
 
-They need their own set, because the garbage collector removes a client from the other weak sets
-before it calls `__del__`.
-"""
+def closing_order(consumers: T, senders: T) -> tuple[tuple[T, float], ...]:
+    """Return the two kinds of clients in the order to close them, with the seconds for each.
+
+    Consumers come first, because their callbacks may still send records.
+    """
+    return (consumers, LEAVE_GROUPS_S), (senders, drain_s())
 
 
 def close_abandoned(client: Closeable, post: Post) -> None:
@@ -97,14 +99,15 @@ def close_abandoned(client: Closeable, post: Post) -> None:
     main = threading.main_thread()
     if threading.current_thread() is main and not main.is_alive():
         # Inside an `atexit` function, nothing may wait for a background close, so close here.
-        _close(client, drain_s())
+        with logging_failure(client):
+            client.close(drain_s())
     else:
         close_soon(client, post, DRAIN_S)
     text = f"{client!r} was not closed: use it in `with`, or call close()"
     warnings.warn(text, ResourceWarning, source=client, stacklevel=3)
 
 
-def close_soon(client: Closeable, post: Post, timeout: float) -> None:
+def close_soon(client: Closeable, post: Post, timeout: float, *, is_retry: bool = False) -> None:
     """Close a client on a new thread, as the calling thread may be inside one of its methods.
 
     The new thread is started from the I/O thread, through `post`. Garbage collection can run while
@@ -118,19 +121,20 @@ def close_soon(client: Closeable, post: Post, timeout: float) -> None:
         ended.set()
 
     def leave() -> None:
-        _close(client, timeout)
+        with logging_failure(client):
+            client.close(timeout)
         end()
 
     def begin(_now_ms: int) -> None:
         try:
             threading.Thread(target=leave, name="ringlog-leave", daemon=True).start()
         except RuntimeError:
-            if client not in _threadless:
+            if not is_retry:
                 log.warning("closing %r is postponed because no thread can be started", client)
-                _threadless.add(client)
+            producers.add(client)  # for exit: garbage collection has removed it from the weak sets
             end()
             with contextlib.suppress(RinglogError):  # the client has stopped since
-                post(lambda _now_ms: close_soon(client, post, timeout), RETRY_MS)
+                post(lambda _now_ms: close_soon(client, post, timeout, is_retry=True), RETRY_MS)
 
     try:
         post(begin)
@@ -139,27 +143,32 @@ def close_soon(client: Closeable, post: Post, timeout: float) -> None:
         raise
 
 
-def _close(client: Closeable, timeout: float) -> None:
+@contextlib.contextmanager
+def logging_failure(client: object) -> Iterator[None]:
+    """Log the error of a close that has no caller to raise it to."""
     try:
-        client.close(timeout)
+        yield
     except RinglogError as error:
         log.error("%r: %s", client, error)
-    except Exception:
-        # Raised by an application callback.
+    except Exception:  # raised by an application callback
         log.exception("%r", client)
 
 
 @contextlib.contextmanager
-def preserve_interrupt(error: BaseException | None, client: object) -> Iterator[None]:
-    """Log a failure to close instead of raising it, if it would mask Ctrl-C or cancellation."""
+def leaving_block(error: BaseException | None, client: object) -> Iterator[float | None]:
+    """Yield the close timeout for a producer's `with` block that ends with `error`.
+
+    None means waiting until all deliveries have completed. A failure to close is logged instead of
+    raised if it would mask Ctrl-C or a cancellation.
+    """
+    is_orderly = error is None or isinstance(error, Exception)
     try:
-        yield
+        yield None if is_orderly else CANCELLED_S if is_cancellation(error) else drain_s()
     except RinglogError as failure:
-        if isinstance(failure, DeliveryFailed) and isinstance(error, Exception):
-            return  # the block fails anyway, and the failed deliveries have been logged
-        if error is None or isinstance(error, Exception | SystemExit | GeneratorExit):
-            raise
-        log.error("%r: %s", client, failure)
+        if is_interruption(error):
+            log.error("%r: %s", client, failure)
+        elif not (isinstance(failure, DeliveryFailed) and isinstance(error, Exception)):
+            raise  # failed deliveries, which have been logged, do not replace the block's own error
 
 
 def drain_s() -> float:
@@ -168,19 +177,9 @@ def drain_s() -> float:
     return INTERRUPTED_S if any(isinstance(one, KeyboardInterrupt) for one in errors) else DRAIN_S
 
 
-def with_exit_timeout(error: BaseException | None) -> float | None:
-    """Return the close timeout for a producer's `with` block that exits with `error`.
-
-    None means waiting until all deliveries have completed.
-    """
-    if is_cancellation(error):
-        return CANCELLED_S
-    return None if error is None or isinstance(error, Exception) else drain_s()
-
-
 def is_cancellation(error: BaseException | None) -> bool:
     """Return True for a non-builtin BaseException, such as `asyncio.CancelledError`."""
-    return not isinstance(error, Exception | SystemExit | GeneratorExit | KeyboardInterrupt | None)
+    return is_interruption(error) and not isinstance(error, KeyboardInterrupt)
 
 
 def current_exception(*, of_main: bool = True) -> BaseException | None:
@@ -196,19 +195,18 @@ def close_all() -> None:
     global _ended_by  # noqa: PLW0603 set once, at exit
     _ended_by = getattr(sys, "last_value", None)
     try:
-        _close_within(LEAVE_GROUPS_S, members)
-        senders = dict.fromkeys([*producers, *_threadless])
-        _close_within(drain_s(), senders)
+        for clients, timeout in closing_order(members, producers):
+            _close_within(timeout, list(clients))
     except KeyboardInterrupt:
         log.error("interrupted: abandoning undelivered records")
 
 
-def _close_within(timeout: float, clients: Iterable[Closeable]) -> None:
+def _close_within(timeout: float, waiting: list[Closeable]) -> None:
     until_ms = monotonic_ms() + round(timeout * 1000)
-    waiting = list(clients)
     reserved_s = min(RESERVED_S, timeout / 2 / max(1, len(waiting)))
     for remaining, client in zip(reversed(range(len(waiting))), waiting, strict=True):
-        _close(client, max(0, (until_ms - monotonic_ms()) / 1000 - remaining * reserved_s))
+        with logging_failure(client):
+            client.close(max(0, (until_ms - monotonic_ms()) / 1000 - remaining * reserved_s))
     for ended in list(_background_closes):
         ended.wait(max(0, until_ms - monotonic_ms()) / 1000)
 
@@ -218,23 +216,20 @@ def _close_all_of_child() -> None:
     if _is_spawned():
         return  # `atexit` runs next and calls `close_all`, after hooks that may still send.
 
-    def close() -> None:
+    def close(*, waits: bool = True) -> None:
+        while waits and (others := _other_threads()):
+            others[0].join()
         close_all()
         io_log.flush()
-
-    def close_after_others() -> None:
-        while others := _other_threads():
-            others[0].join()
-        close()
 
     # A child forked from an executor thread may fail to join itself, and then joins no others.
     if _other_threads() and threading.current_thread() not in _executor_threads():
         # Wait on a new thread, because executor threads are stopped only after this returns. Set
         # daemon=False explicitly, as it would otherwise be inherited.
         with contextlib.suppress(RuntimeError):
-            threading.Thread(target=close_after_others, name="ringlog-leave", daemon=False).start()
+            threading.Thread(target=close, name="ringlog-leave", daemon=False).start()
             return
-    close()
+    close(waits=False)
 
 
 def _is_spawned() -> bool:
@@ -267,7 +262,6 @@ def _begin_process() -> None:
     """Initialize the per-process state, at import and in each forked child."""
     # A child must not wait for the parent's background closes.
     _background_closes.clear()
-    _threadless.clear()
     # Do not import it, which would cost every program 5 ms. Its children already have it loaded.
     util = sys.modules.get("multiprocessing.util")
     if util is not None:

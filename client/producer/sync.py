@@ -131,8 +131,7 @@ class BatchProducer(NotCopyable):
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
-        timeout = shutdown.with_exit_timeout(error)
-        with shutdown.preserve_interrupt(error, self):
+        with shutdown.leaving_block(error, self) as timeout:
             if shutdown.is_cancellation(error) and not self._client.forked:
                 try:
                     self._flush(timeout)

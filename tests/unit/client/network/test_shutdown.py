@@ -46,7 +46,6 @@ def alone(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hide the clients of other tests from the shutdown hook."""
     monkeypatch.setattr(shutdown, "members", weakref.WeakSet())
     monkeypatch.setattr(shutdown, "producers", weakref.WeakSet())
-    monkeypatch.setattr(shutdown, "_threadless", weakref.WeakSet(), raising=False)
     monkeypatch.setattr(shutdown, "_background_closes", set())
 
 
