@@ -60,10 +60,11 @@ def _to_builtins(value: Any, path: str, *, convert_text: bool) -> Any:
         raise TypeError(f"JSON cannot represent {value} - at `{path}`")
     if type(value) in _SCALARS or value is None:
         return value
-    if dataclasses.is_dataclass(value):
+    cls: type = type(value)
+    if hasattr(cls, "__dataclass_fields__"):
         value = {
             name: _as_declared(item, hint) if convert_text else item
-            for name, hint, _ in _fields(type(value))
+            for name, hint, _ in _fields(cls)
             if (item := getattr(value, name)) is not None
         }
     convert = functools.partial(_to_builtins, convert_text=convert_text)
