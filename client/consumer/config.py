@@ -202,4 +202,6 @@ def _group_of(arguments: Mapping[str, Any]) -> GroupConfig | None:
     if arguments["group_id"] is None:
         reject_group_settings(settings, arguments["ack_policy"])
         return None
+    if arguments["ack_policy"] == "commit":
+        settings.ack_timeout_ms = None  # unused, so it must not conflict with the group's value
     return GroupConfig(arguments["group_id"], settings, arguments["ack_policy"])

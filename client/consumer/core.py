@@ -171,6 +171,7 @@ class ConsumerCore(NotCopyable):
             request_timeout_ms=io_config.request_timeout_ms,
         )
         core.in_flight.rejects_undecodable = self._config.deserialization_errors == "dead-letter"
+        core.in_flight.timeouts.waits_for_commit = config.ack_policy == "commit"
         if self._config.key_deserializer is not None:
             core.in_flight.keeps_keys = True
             self._prefetched.key_of = core.in_flight.stored_key

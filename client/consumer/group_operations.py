@@ -567,7 +567,7 @@ class Group:
             in_flight.current = records[-1]
             if self.acks_after:
                 self.last_batch = tuple(records)  # copy, as the application may modify the list
-            if in_flight.acks_batches:
+            if in_flight.acks_batches and not in_flight.timeouts.waits_for_commit:
                 # The batch is acked as a whole, so it gets the combined timeout of its records.
                 poll_batch.since_ms += (len(records) - 1) * self.core.ack_timeout_ms
         poll_batch.is_returned = True

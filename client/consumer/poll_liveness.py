@@ -1,4 +1,4 @@
-"""Leave the group when the polling thread has ended but the process is still running.
+"""Leave the group when the application has stopped polling but the process is still running.
 
     last polling thread   since then                          the member
     is alive              -                                   stays, with no time limit
@@ -6,6 +6,8 @@
     has ended             acks arrive, or time remains        stays
     has ended             nothing for `ack_timeout_ms`        leaves, reporting a failure
 
+- With `ack_policy="commit"`, the time is `max_processing_ms`. It also applies to a live thread that
+  holds unacknowledged records, except in `run`, whose handlers have limits of their own.
 - A record is charged an attempt only if it would have timed out anyway. If several records are
   unacknowledged, the coordinator finds the cause by poison-record isolation.
 - The next poll rejoins the group.
@@ -40,6 +42,8 @@ _HINT = (
     "find out why the thread ended; the next poll() rejoins, and a `with` block closes the "
     "consumer promptly"
 )
+_TOO_SLOW = "records are waiting for commit(), and nothing was polled for {} ms (max_processing_ms)"
+_TOO_SLOW_HINT = "poll fewer records or raise max_processing_ms; the next poll() rejoins"
 
 
 class PollLiveness:
@@ -66,13 +70,15 @@ class PollLiveness:
         self._uses_short_lived_threads = False
         self._was_busy = False
         """Whether records were in flight when the member left the group."""
+        self._current: Record | None = None
+        """The last record received at the last check. An iteration changes it without a poll."""
 
     # -- Called by polling threads -----------------------------------------------------------
 
     def __enter__(self) -> None:
         thread = threading.current_thread()
         self._polling.append(thread)
-        if not self.is_last(thread) and self._has_ended:
+        if self._was_busy or (not self.is_last(thread) and self._has_ended):
             with self._agent.changed:
                 self._take_over()
 
@@ -165,20 +171,25 @@ class PollLiveness:
 
     def tick(self, now_ms: int) -> int | None:
         """Leave the group if polling has stopped. Return the time of the next check, or None."""
-        if self._uses_short_lived_threads or not self._has_ended:
+        core, in_flight = self._core, self._core.in_flight
+        why = None if self._uses_short_lived_threads else self.end_reason
+        if why is None and not in_flight.timeouts.waits_for_commit:
             return None
         with self._agent.changed:
-            core = self._core
             if self._polling or core.member.is_gone:
                 return None
-            heard_ms = max(self._last_poll_ms, core.in_flight.timeouts.last_ack_ms)
+            if why is None and (in_flight.current is not self._current or core.backlog.handlers):
+                self._current, self._last_poll_ms = in_flight.current, now_ms
             time_ms = core.ack_timeout_ms
-            until_ms = max(
-                heard_ms + time_ms, latest_deadline_ms(core.in_flight.partitions.values(), time_ms)
-            )
+            until_ms = max(self._last_poll_ms, in_flight.timeouts.last_ack_ms) + time_ms
+            if now_ms >= until_ms:
+                until_ms = latest_deadline_ms(in_flight.partitions.values(), time_ms)
             if now_ms < until_ms:
                 return until_ms
-            self._abandon_group()
+            if why is not None:
+                self._abandon_group(why, _HINT)
+            elif self._was_busy or any(one.is_in_use for one in core.partitions.values()):
+                self._abandon_group(_TOO_SLOW.format(time_ms), _TOO_SLOW_HINT)
             return None
 
     def on_client_ended(self, error: RinglogError) -> None:
@@ -195,15 +206,15 @@ class PollLiveness:
             )
             log.warning(text, core.member.group_id, error)
 
-    def _abandon_group(self) -> None:
-        core, why = self._core, self.end_reason
-        assert why is not None, "the polling thread has ended"
+    def _abandon_group(self, why: str, hint: str) -> None:
+        core = self._core
+        core.uncommitted.update(name for name, one in core.partitions.items() if one.is_in_use)
         self._was_busy = self._was_busy or self._is_busy
         is_known = abandon_records(core, self._prefetched, why)
         if is_known and not all(one.is_settled for one in core.partitions.values()):
             return  # wait until the failure is stored
-        core.member.abandon(why, _HINT)
-        log.warning("group %s: this member is leaving: %s; %s", core.member.group_id, why, _HINT)
+        core.member.abandon(why, hint)
+        log.warning("group %s: this member is leaving: %s; %s", core.member.group_id, why, hint)
 
 
 def abandon_records(core: GroupCore, prefetched: PrefetchQueue, reason: str | None) -> bool:

@@ -1,5 +1,8 @@
 """Fail in-flight records that are not acknowledged within the ack timeout.
 
+With `ack_policy="commit"` there is no such timeout, except for records that could not be
+deserialized, which `commit` does not ack. `client.consumer.poll_liveness` watches the polls.
+
 An application is *starved* when it waits for more records before it acknowledges, while
 poison-record isolation withholds more records until it has acknowledged. This deadlock is handled
 specially:
@@ -23,8 +26,8 @@ log = logging.getLogger("ringlog.client")
 _NEVER_ACKS = (
     "%s: record %d was not acknowledged within %d ms, and this consumer has "
     "acknowledged nothing so far: call ack(record) for each record, or set "
-    "ack_policy='after'; if you collect records over several polls, acknowledge them "
-    "sooner or raise ack_timeout_ms"
+    "ack_policy='after'; if you collect records over several polls, set "
+    "ack_policy='commit', which has no timeout for each record"
 )
 _STARVED = (
     "%s: record %d was not acknowledged within %d ms, and after a consumer crash no "
@@ -39,6 +42,8 @@ class AckTimeouts:
     """The ack timeout state of one consumer. Guarded by the consumer's lock."""
 
     def __init__(self) -> None:
+        self.waits_for_commit = False
+        """Whether `ack_policy` is "commit"."""
         self.last_ack_ms = 0
         """The time at which an acknowledgement from the application was last noticed."""
         self.has_late_ack = False
@@ -79,7 +84,7 @@ class AckTimeouts:
         """
         blocks = [(deliveries, block) for deliveries in busy for block in deliveries.blocks]
         is_starved = self.is_isolating and is_requested
-        if is_starved and self.starved is None:
+        if is_starved and self.starved is None and not self.waits_for_commit:
             self._grace_until_ms = now_ms + timeout_ms
         # This also applies after isolation has ended, for example at another member's request,
         # because the wait has already used up the timeout.
@@ -91,6 +96,8 @@ class AckTimeouts:
                 deliveries.fail(
                     block, place, place + 1, deadline.kind, _timeout_reason(deadline.time_ms)
                 )
+            if self.waits_for_commit and not block.is_undecodable:
+                continue
             for start, end in block.expired(now_ms, timeout_ms):
                 self._expire(deliveries, block, start, end, timeout_ms)
             if block.poll_batch is not None:
@@ -119,8 +126,9 @@ class AckTimeouts:
         if self.is_refused:
             self.is_refused = False
             for deliveries, block in overdue:
-                if block.poll_batch is not None:  # records outside a poll batch expire anyway
-                    for start, end in block.skipped_before(block.serial, block.size):
+                if block.poll_batch is not None or self.waits_for_commit:  # others expire anyway
+                    seen = block.size if block.poll_batch is not None else block.seen[-1][0]
+                    for start, end in block.skipped_before(block.serial, seen):
                         self._expire(deliveries, block, start, end, timeout_ms)
             return
         self.starved = late.partition

@@ -14,8 +14,8 @@ from ringlog.client.errors import InvalidArgument
 from ringlog.client.protocol.groups import GroupSettings, check_limits
 from ringlog.client.runtime.config import check_integer, check_text
 
-AckPolicy = Literal["manual", "after"]
-ACK_POLICIES = ("manual", "after")
+AckPolicy = Literal["manual", "after", "commit"]
+ACK_POLICIES = ("manual", "after", "commit")
 WORDS_FOR_OFF = ("none", "null", "off", "false")
 """Strings rejected as `dead_letter_topic` in any letter case, because the user likely meant None.
 """
@@ -33,12 +33,15 @@ class GroupConfig:
     ack_policy: AckPolicy = "manual"
     """How records are acknowledged.
 
-    `manual`: the application acknowledges each record. `after`: requesting the next record acks the
-    previous one, and `poll` acks the previous list. Under both policies, the record at which a loop
-    is exited is redelivered unless you ack it. With `after`, that record is nacked when the same
-    thread or task starts another loop or `run` (or when any thread or task does, once the original
-    has ended). To read in chunks, keep one `iter(consumer)` or use `poll`. Do not use `after` with
-    threads or tasks that poll concurrently, because each would ack the records of another.
+    `manual`: the application acknowledges each record. `commit`: as in Kafka, records wait for
+    `commit()` with no timeout, while the consumer polls at least once every `max_processing_ms`.
+    `after`: requesting the next record acks the previous one, and `poll` acks the previous list.
+
+    The record at which a loop is exited is redelivered unless you ack it. With `after`, that record
+    is nacked when the same thread or task starts another loop or `run` (or when any thread or task
+    does, once the original has ended). To read in chunks, keep one `iter(consumer)` or use `poll`.
+    Do not use `after` with threads or tasks that poll concurrently, because each would ack the
+    records of another.
     """
 
     def __post_init__(self) -> None:

@@ -206,7 +206,9 @@ class GroupCore:
 
     @property
     def ack_timeout_ms(self) -> int:
-        """The time allowed between the delivery of a record and its acknowledgement."""
+        """The time allowed to acknowledge a record or, with `ack_policy="commit"`, to poll."""
+        if self.in_flight.timeouts.waits_for_commit:
+            return self.max_processing_ms
         return self.member.group_settings.ack_timeout_ms or ACK_TIMEOUT_MS
 
     def flush(self, now_ms: int) -> dict[TopicPartition, int]:
