@@ -147,6 +147,7 @@ class AsyncConsumer(ConsumerCore):
         max_processing_ms: int | None = None,
         session_timeout_ms: int | None = None,
         dead_letter_topic: str | None = GROUP_DEFAULT,
+        replace_group_settings: bool = False,
         ack_policy: AckPolicy = "manual",
         deserialization_errors: DeserializationErrors = "fail",
         fetch_min_bytes: int = 1,

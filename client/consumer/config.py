@@ -10,7 +10,7 @@ from ringlog.client.errors import InvalidArgument
 from ringlog.client.fetch import deserializing
 from ringlog.client.fetch.fetcher import RESET_BY_OWNER, RESETS, Fetcher
 from ringlog.client.fetch.requests import FetchLimits
-from ringlog.client.group.config import GroupConfig, group_settings, reject_group_settings
+from ringlog.client.group.config import OPTIONS, GroupConfig, group_settings, reject_group_settings
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.protocol.messages import LATEST
 from ringlog.client.runtime.backoff import Backoff
@@ -199,9 +199,10 @@ def _group_of(arguments: Mapping[str, Any]) -> GroupConfig | None:
     if arguments["dead_letter_topic"] is not GROUP_DEFAULT:
         named["dead_letter_topic"] = arguments["dead_letter_topic"]
     settings = group_settings(named)
+    options = {name: arguments[name] for name in OPTIONS}
     if arguments["group_id"] is None:
-        reject_group_settings(settings, arguments["ack_policy"])
+        reject_group_settings(settings, options)
         return None
     if arguments["ack_policy"] == "commit":
         settings.ack_timeout_ms = None  # unused, so it must not conflict with the group's value
-    return GroupConfig(arguments["group_id"], settings, arguments["ack_policy"])
+    return GroupConfig(arguments["group_id"], settings, **options)

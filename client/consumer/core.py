@@ -29,6 +29,7 @@ from ringlog.client.consumer.poller import Poller
 from ringlog.client.consumer.scheduler import HandlerScheduler, IdleSemaphore, serving
 from ringlog.client.errors import (
     ClientClosed,
+    GroupSettingsDiffer,
     InvalidArgument,
     UnknownPartition,
     UnknownTopic,
@@ -216,11 +217,24 @@ class ConsumerCore(NotCopyable):
             self._rng.seed()  # a C server may fork without Python's hooks, and ids must be unique
             group = self._in_group("subscribe")
             counts = {self._topic_uuids[topic]: self._known_topics[topic] for topic in names}
-            yield from group.join(names, counts, Callbacks(on_assign, on_revoke))
+            yield from self._join(
+                partial(group.join, names, counts, Callbacks(on_assign, on_revoke))
+            )
             if RESETS[self._config.auto_offset_reset] == LATEST:
                 yield from group.await_initial_offsets(found)
         else:
             yield from self._assign(found, names, on_assign, on_revoke)
+
+    def _join(self, join: Callable[[], Operation[None]]) -> Operation[None]:
+        """Run `join`, first replacing the group's settings if that is wanted and necessary."""
+        config = self._config.group
+        try:
+            return (yield from join())
+        except GroupSettingsDiffer:
+            if config is None or not config.replace_group_settings:
+                raise
+        yield from self._in_group("subscribe").alter(config.settings)
+        return (yield from join())
 
     def _do_assign(self, partitions: Iterable[TopicPartition]) -> Operation[None]:
         wanted = several_partitions(partitions)

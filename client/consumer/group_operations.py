@@ -62,16 +62,21 @@ from ringlog.client.network.operations import WaitUntil as Until
 from ringlog.client.network.requests import LEADER_CHECK_MS, AtLeader, Response
 from ringlog.client.network.shutdown import is_cancellation
 from ringlog.client.protocol.chunking import chunk_slices
-from ringlog.client.protocol.group_admin import DescribeGroupRequest, DescribeGroupResponse
+from ringlog.client.protocol.group_admin import (
+    AlterGroupRequest,
+    DescribeGroupRequest,
+    DescribeGroupResponse,
+)
 from ringlog.client.protocol.groups import (
     GROUPS_TOPIC,
     CommitOffsetsRequest,
     CommitOffsetsResponse,
     FetchCommittedRequest,
     FetchCommittedResponse,
+    GroupSettings,
     coordinator_partition,
 )
-from ringlog.client.protocol.messages import Message
+from ringlog.client.protocol.messages import Done, Message
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
@@ -356,6 +361,11 @@ class Group:
             # Stop delivering from unsubscribed topics now, as the coordinator revokes them later.
             core.suspend_inactive(self._prefetched)
         self.wake()
+
+    def alter(self, settings: GroupSettings) -> Operation[None]:
+        """Store the given settings for the whole group."""
+        body = AlterGroupRequest(self.core.member.group_id, settings)
+        (yield from self._ask_coordinator(body)).expect(Done)
 
     def await_initial_offsets(self, partitions: list[TopicPartition]) -> Operation[None]:
         """Wait for the group's initial offsets, so that records produced later are not skipped.

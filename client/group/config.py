@@ -5,7 +5,7 @@ allowed strings and the combinations.
 """
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import MISSING, dataclass, fields
 from typing import Literal
 
 import msgspec
@@ -43,6 +43,12 @@ class GroupConfig:
     Do not use `after` with threads or tasks that poll concurrently, because each would ack the
     records of another.
     """
+    replace_group_settings: bool = False
+    """Whether the group settings given to this consumer replace stored ones that differ.
+
+    The settings that it does not give keep their values, and running members adopt the new ones.
+    `group_mode` can change only while the group is empty.
+    """
 
     def __post_init__(self) -> None:
         """Raise InvalidArgument if a value is invalid."""
@@ -53,6 +59,11 @@ class GroupConfig:
                 hint="use a non-empty string of the characters A-Z a-z 0-9 . _ -",
             )
         check_text("group_id", group_id)
+        replaces: object = self.replace_group_settings
+        if not isinstance(replaces, bool):
+            raise InvalidArgument(
+                f"invalid replace_group_settings {replaces!r}", hint="pass True or False"
+            )
         if self.ack_policy not in ACK_POLICIES:
             raise InvalidArgument(
                 f"unknown ack_policy {self.ack_policy!r}",
@@ -91,10 +102,13 @@ def group_settings(named: Mapping[str, object]) -> GroupSettings:
     return settings
 
 
-def reject_group_settings(settings: GroupSettings, ack_policy: str) -> None:
-    """Raise InvalidArgument if a group-only setting is used without a group."""
+OPTIONS = {one.name: one.default for one in fields(GroupConfig) if one.default is not MISSING}
+"""The defaults of the arguments that belong to one consumer and are not stored with the group."""
+
+
+def reject_group_settings(settings: GroupSettings, options: Mapping[str, object]) -> None:
+    """Raise InvalidArgument if a group setting or one of `OPTIONS` is used without a group."""
     named = [name for name, value in msgspec.structs.asdict(settings).items() if value is not None]
-    if ack_policy != "manual":
-        named.append("ack_policy")
+    named += [name for name, value in options.items() if value != OPTIONS[name]]
     if named:
         raise InvalidArgument(f"{named[0]} requires a consumer group", hint="set group_id")

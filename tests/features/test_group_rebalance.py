@@ -2,6 +2,9 @@
 
 from pathlib import Path
 
+import pytest
+
+from ringlog.client.errors import GroupNotEmpty, GroupSettingsDiffer, InvalidArgument
 from tests.features.consumer_group import GROUP, TOPIC, broker_with_topic, member, wait_for_group
 from tests.fixtures.clients import fill, make_topic, read
 from tests.fixtures.waiting import until
@@ -48,3 +51,21 @@ def test_commit_returns_the_partition_that_moved_after_max_processing_ms(broker,
             assert [record.offset for record in read(second, 5)] == [0, 1, 2, 3, 4]
             assert first.commit() == list(second.assignment)
             assert first.commit() == []
+
+
+def test_consumer_can_replace_the_settings_of_a_running_group(broker, clients):
+    address = broker.address
+    make_topic(address, TOPIC)
+    with member(address, max_attempts=3):
+        with pytest.raises(GroupSettingsDiffer, match="replace_group_settings=True"):
+            member(address, max_attempts=5)
+        with pytest.raises(GroupNotEmpty, match="change its mode"):
+            member(address, group_mode="shared", replace_group_settings=True)
+        with clients.consumer(
+            address, TOPIC, group_id=GROUP, max_attempts=5, replace_group_settings=True
+        ) as second:
+            settings = wait_for_group(address, lambda found: len(found.members) == 2).settings
+            assert (settings["max_attempts"], settings["retry_backoff_ms"]) == (5, 1)
+            assert second.poll(0) == []
+    with pytest.raises(InvalidArgument, match="replace_group_settings requires a consumer group"):
+        clients.consumer(address, replace_group_settings=True)

@@ -337,13 +337,14 @@ def _settings(settings: type, *owners: Callable[..., object]) -> list[str]:
 
 
 def _group_settings() -> list[str]:
-    """Render the table of the group-wide settings and the per-member `ack_policy`."""
+    """Render the table of the group-wide settings and the options of each member."""
     lines = [
         "## Settings of a group",
         "",
         "These `Consumer` arguments require a `group_id`. The first consumer to join sets them for",
         "the whole group, and a consumer that passes a different value is rejected. Change them",
-        "with `Admin.alter_group`. Only `ack_policy` may differ between members.",
+        "with `Admin.alter_group` or `replace_group_settings`. The options from `ack_policy`",
+        "onwards belong to each consumer, and may differ between members.",
         "",
         "| setting | default | values | unit | meaning |",
         "|---|---|---|---|---|",
@@ -354,13 +355,12 @@ def _group_settings() -> list[str]:
         values = f"{low:,} to {high:,}" if high else _choice(CHOICES.get(name, ()))
         default = _shown(getattr(Settings(), name))
         lines.append(f"| `{name}` | {default} | {values} | {unit_of(name)} | {meaning} |")
-    own = {
-        ast.unparse(field.target): meaning
-        for field, meaning in _fields(_node(group_config.GroupConfig))
-    }
-    values = _choice(group_config.ACK_POLICIES)
-    default = _default(consumer.Consumer, "ack_policy")
-    return [*lines, f"| `ack_policy` | {default} | {values} |  | {own['ack_policy']} |", ""]
+    for field, meaning in _fields(_node(group_config.GroupConfig)):
+        if (name := ast.unparse(field.target)) in group_config.OPTIONS:
+            values = _choice(group_config.ACK_POLICIES if name == "ack_policy" else ())
+            default = _default(consumer.Consumer, name)
+            lines.append(f"| `{name}` | {default} | {values} | {unit_of(name)} | {meaning} |")
+    return [*lines, ""]
 
 
 def _choice(words: Iterable[str]) -> str:

@@ -144,8 +144,8 @@ def check_same_settings(group_id: str, settings: Settings, requested: GroupSetti
             text = "off" if value == "" else value
             raise GroupSettingsDiffer(
                 f"group {group_id!r} has {name}={current!r}, but this member requested {value!r}",
-                hint=f"omit the setting, use {current!r}, or change the group: ringlog group "
-                f"alter {group_id} --config {name}={text}",
+                hint=f"omit the setting, use {current!r}, pass replace_group_settings=True, or "
+                f"change the group: ringlog group alter {group_id} --config {name}={text}",
             )
 
 

@@ -23,10 +23,10 @@ def test_unknown_ack_policy_lists_the_valid_values() -> None:
 
 
 def test_group_settings_require_a_group() -> None:
-    reject_group_settings(GroupSettings(), "manual")
+    reject_group_settings(GroupSettings(), {"ack_policy": "manual"})
     for settings, policy in ((GroupSettings(max_attempts=3), "manual"), (GroupSettings(), "after")):
         with pytest.raises(InvalidArgument, match="requires a consumer group"):
-            reject_group_settings(settings, policy)
+            reject_group_settings(settings, {"ack_policy": policy})
 
 
 @pytest.mark.parametrize(
