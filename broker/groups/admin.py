@@ -23,6 +23,7 @@ from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.state.membership import Member
 from ringlog.broker.groups.state.settings import altered
 from ringlog.client.errors import GroupNotEmpty, InvalidRequest, StaleTopic, UnknownPartition
+from ringlog.client.group.failure_pause import PAUSE_HINT
 from ringlog.client.group_info import NO_END_HINT, for_group
 from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,
@@ -92,7 +93,7 @@ def describe(
     """Return a group's settings, members, partitions and health."""
     health = heartbeats.health()
     if health.state == "ok":
-        health = _hung_handler_health(group, heartbeats) or health
+        health = _member_health(group, heartbeats) or health
     topics = context.topics()
     rows = [
         _partition(context, group_id, group, (topics[name].topic_uuid, number))
@@ -124,17 +125,18 @@ def _damage_health(context: CoordinatorContext, rows: Sequence[GroupPartition]) 
     return next((Health("stuck", one.cause, one.hint) for one in found if one is not None), None)
 
 
-def _hung_handler_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
-    """Return the health implied by hung handlers, if any. Heartbeat responses omit this."""
-    members = group.membership.members
-    hanging = sorted(heartbeats.reconciler.hanging.items())
-    if not hanging:
+def _member_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
+    """Return the health implied by hung or paused members. Heartbeat responses omit this."""
+    members, hanging = group.membership.members, heartbeats.reconciler.hanging
+    reports = sorted((one, row.why, row.hint) for one, row in hanging.items()) or sorted(
+        (one, why, PAUSE_HINT) for one, why in heartbeats.paused.items()
+    )
+    if not reports:
         return None
-    member_id, first = hanging[0]
-    others = f" (and {len(hanging) - 1} more)" if len(hanging) > 1 else ""
-    why = f"member {members[member_id].client_id} {member_id}{others}: {first.why}"
-    state = "stuck" if len(hanging) == len(members) else "waiting"
-    return Health(state, why, first.hint)
+    member_id, why, hint = reports[0]
+    others = f" (and {len(reports) - 1} more)" if len(reports) > 1 else ""
+    why = f"member {members[member_id].client_id} {member_id}{others}: {why}"
+    return Health("stuck" if len(hanging) == len(members) else "waiting", why, hint)
 
 
 def _member(

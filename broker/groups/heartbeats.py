@@ -173,6 +173,8 @@ class HeartbeatHandler:
         self.group = group
         self.reconciler = Reconciler(group.membership)
         self.batch_sizer = IsolationBatchSizer()
+        self.paused: dict[str, str] = {}
+        """The members that have paused after failures, each with its explanation."""
         self.delivered_ends: dict[tuple[str, PartitionKey], int] = {}
         """Exclusive end of the delivered offsets that members report, by (member, partition)."""
         self._context = context
@@ -234,6 +236,9 @@ class HeartbeatHandler:
             self._context.change(self.group_id, commands)
             if commands:
                 self._note_change(now_ms)
+        self.paused.pop(member_id, None)
+        if request.paused:
+            self.paused[member_id] = request.paused
         if self.reconciler.note_hanging(member_id, request.hanging):
             self._note_change(now_ms)
         owned = None if request.owned is None else reported(request.owned)
@@ -406,6 +411,7 @@ class HeartbeatHandler:
         self._sessions.forget(member_id)
         self.reconciler.forget(member_id)
         self.batch_sizer.forget(member_id)
+        self.paused.pop(member_id, None)
         self.delivered_ends = {
             key: end for key, end in self.delivered_ends.items() if key[0] != member_id
         }

@@ -149,6 +149,8 @@ class AsyncConsumer(ConsumerCore):
         dead_letter_topic: str | None = GROUP_DEFAULT,
         replace_group_settings: bool = False,
         ack_policy: AckPolicy = "manual",
+        pause_after_failures: int | None = None,
+        max_pause_ms: int = 300_000,
         deserialization_errors: DeserializationErrors = "fail",
         fetch_min_bytes: int = 1,
         fetch_max_wait_ms: int = 500,

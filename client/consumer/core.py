@@ -48,6 +48,7 @@ from ringlog.client.fetch.offsets import (
 from ringlog.client.fetch.partition_state import NO_OFFSET, FetchState, FetchStatus
 from ringlog.client.fetch.prefetch import stored_bytes
 from ringlog.client.group.config import GroupConfig
+from ringlog.client.group.failure_pause import FailurePause
 from ringlog.client.group.failure_reasons import Reason, text_of
 from ringlog.client.group.health import health_in_group, range_fetch_states
 from ringlog.client.group.in_flight import InFlightRecords
@@ -170,6 +171,9 @@ class ConsumerCore(NotCopyable):
             ranges,
             reset_ms=LATEST if RESETS[self._config.auto_offset_reset] == LATEST else EARLIEST,
             request_timeout_ms=io_config.request_timeout_ms,
+        )
+        core.pause = self._poller.pause = FailurePause(
+            config.pause_after_failures, config.max_pause_ms
         )
         core.in_flight.rejects_undecodable = self._config.deserialization_errors == "dead-letter"
         core.in_flight.timeouts.waits_for_commit = config.ack_policy == "commit"
@@ -591,9 +595,7 @@ class ConsumerCore(NotCopyable):
         if self._agent.changed.is_owned:
             return group.defer_ack(partial(self._fail, call, record, kind, delay_ms, reason))
         with self._agent.changed:
-            done = self._in_flight.fail(record, kind, delay_ms, reason)
-            if done:
-                group.core.failed(record)
+            done = group.core.fail(record, kind, delay_ms, reason, monotonic_ms())
         group.wake()
         return done
 

@@ -305,6 +305,8 @@ class Group:
                     elif (
                         result.ledger is not None and self.core.partitions.get(one.partition) is one
                     ):
+                        if result.ledger.committed > one.committed:
+                            self.core.pause.on_success()
                         one.on_committed(row, result.ledger, monotonic_ms())
         if refusal is not None:
             raise refusal

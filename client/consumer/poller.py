@@ -31,6 +31,7 @@ from ringlog.client.fetch.deserializing import DESERIALIZE_SLICE_MS, Deserialize
 from ringlog.client.fetch.fetcher import BeyondEnd, Fetcher, Lost
 from ringlog.client.fetch.io_driver import Callback, FetchAgent
 from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.failure_pause import FailurePause
 from ringlog.client.group_info import for_group
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.operations import Operation, WaitUntil, is_interruption, run_callback
@@ -123,6 +124,7 @@ class Poller:
         )
         self._sources = [(agent.fetcher, self._make_decoder(agent.fetcher))]
         self.group: GroupHooks | None = None
+        self.pause = FailurePause()
         self._group_id = "GROUP"
         self._liveness: AbstractContextManager[None] = nullcontext()
         self._on_lost = on_lost or _warn_lost
@@ -192,6 +194,8 @@ class Poller:
         self._taking = threading.RLock()
 
     def _take(self, most: int, sink: Callable[[list[Record]], object]) -> int:
+        if not (most := min(most, self.pause.allowance)):
+            return 0
         count, until_ms = (
             0,
             monotonic_ms() + DESERIALIZE_SLICE_MS if self.deserializes else sys.maxsize,
@@ -208,6 +212,9 @@ class Poller:
                     break
         finally:
             self.prefetched.is_taking = False
+        if count and self.pause.why:
+            with self._agent.changed:
+                self.pause.on_delivered()
         return count
 
     def _wait_for(
@@ -237,7 +244,9 @@ class Poller:
                 self._check_open()
                 if self.group is not None:
                     self.group.note_request()
-                has_more = self._has_events or any(one.has_records for one, _ in self._sources)
+                has_more = self._has_events or (
+                    self.pause.allowance > 0 and any(one.has_records for one, _ in self._sources)
+                )
                 if not has_more:
                     self._raise_error()
                 elif not has_passed:

@@ -158,6 +158,7 @@ class HandlerScheduler:
             settings = self._core.member.group_settings
             most = settings.max_attempts or MAX_ATTEMPTS
             is_last = counts and record.attempt >= most and settings.dead_letter_topic != ""
+            is_last &= not self._core.pause.why
             times = self._log_throttle.count((record.topic, type(error), is_last), now_ms)
         if times:
             others = f" (and for {times - 1} earlier records)" if times > 1 else ""

@@ -11,8 +11,9 @@ from typing import Literal
 import msgspec
 
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.group.failure_pause import MAX_PAUSE_MS
 from ringlog.client.protocol.groups import GroupSettings, check_limits
-from ringlog.client.runtime.config import check_integer, check_text
+from ringlog.client.runtime.config import check_integer, check_number, check_text
 
 AckPolicy = Literal["manual", "after", "commit"]
 ACK_POLICIES = ("manual", "after", "commit")
@@ -43,6 +44,14 @@ class GroupConfig:
     Do not use `after` with threads or tasks that poll concurrently, because each would ack the
     records of another.
     """
+    pause_after_failures: int | None = None
+    """Pause after this many nacks in a row, which suggest an outage rather than bad records.
+
+    A paused consumer delivers one record at a time, with backoff, and failures use up no attempts.
+    The first ack ends the pause. With None, the consumer never pauses.
+    """
+    max_pause_ms: int = MAX_PAUSE_MS
+    """The longest pause. After it, failures count again and no pause starts until the next ack."""
     replace_group_settings: bool = False
     """Whether the group settings given to this consumer replace stored ones that differ.
 
@@ -59,6 +68,9 @@ class GroupConfig:
                 hint="use a non-empty string of the characters A-Z a-z 0-9 . _ -",
             )
         check_text("group_id", group_id)
+        if self.pause_after_failures is not None:
+            check_number("pause_after_failures", self.pause_after_failures, 1, 2**31 - 1)
+        check_number("max_pause_ms", self.max_pause_ms, 1, 2**31 - 1)
         replaces: object = self.replace_group_settings
         if not isinstance(replaces, bool):
             raise InvalidArgument(

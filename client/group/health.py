@@ -12,6 +12,7 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.fetch.health import SLOW_LINK_HINT
 from ringlog.client.fetch.partition_state import FetchState
 from ringlog.client.group.assigned_partition import AssignedPartition
+from ringlog.client.group.failure_pause import PAUSE_HINT
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.membership import Health as Told
 from ringlog.client.group.membership import Member, MemberState
@@ -85,6 +86,10 @@ def _worst(
     if out_of_reach is not None:
         return fetch_health._replace(
             state="waiting", why=out_of_reach.cause, hint=out_of_reach.hint
+        )
+    if core.pause.why:
+        return fetch_health._replace(
+            state="waiting", since_ms=core.pause.since_ms, why=core.pause.why, hint=PAUSE_HINT
         )
     return _overdue_heartbeat_health(member, fetch_health, now_ms) or _partition_health(
         core, fetch_health, now_ms

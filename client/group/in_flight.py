@@ -438,13 +438,19 @@ class InFlightRecords:
                 self._reached = max(self._reached, (block.serial, place + 1))
         return self._reached
 
-    def collect(self, now_ms: int, timeout_ms: int, longest_ms: int) -> None:
-        """Collect acks into ranges and fail overdue records. See `AckTimeouts.check`."""
-        reached = self.reached()
+    def collect(self, now_ms: int, timeout_ms: int, longest_ms: int) -> bool:
+        """Collect acks into ranges and fail overdue records. See `AckTimeouts.check`.
+
+        Returns:
+            True if there were new acks.
+        """
+        reached, has_acks = self.reached(), False
         busy = [deliveries for deliveries in self.partitions.values() if deliveries.blocks]
         for deliveries in busy:
             for block in deliveries.blocks:
                 block.note_progress(reached, now_ms)
             if deliveries.collect():
+                has_acks = True
                 self.timeouts.note_ack()
         self.timeouts.check(busy, now_ms, timeout_ms, longest_ms, is_requested=self.is_requested)
+        return has_acks

@@ -353,7 +353,7 @@ class PartitionDeliveries:
     def return_range(self, start: int, end: int, attempt: int) -> None:
         """Return the undelivered offsets [start, end) to the group for another member."""
         last = self.failures[-1] if self.failures else None
-        if last and (last.kind, last.end, last.attempt) == (RELEASED, start, attempt):
+        if last and (last.reason, last.end, last.attempt) == (NOT_SEEN, start, attempt):
             last.end = end
         else:
             self.failures.append(Failure(start, end, RELEASED, -1, NOT_SEEN, attempt))

@@ -86,8 +86,9 @@ class GroupAgent:
     def note_request(self) -> None:
         """Note that the application wants records, and wake the I/O thread if that matters."""
         in_flight = self.core.in_flight
-        is_back = self.core.is_shared and self.core.backlog.note_request()
-        if in_flight.note_request() or is_back or in_flight.needs_step:
+        may_take = self.core.pause.allowance > 0  # otherwise its leases go to other members
+        is_back = may_take and self.core.is_shared and self.core.backlog.note_request()
+        if (may_take and in_flight.note_request()) or is_back or in_flight.needs_step:
             in_flight.needs_step = False
             self.wake()
 

@@ -30,6 +30,7 @@ from ringlog.client.group.assigned_partition import (
     set_gate,
 )
 from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
+from ringlog.client.group.failure_pause import FailurePause
 from ringlog.client.group.groups_topic import GroupsTopicCheck
 from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.in_flight_blocks import Block
@@ -43,7 +44,7 @@ from ringlog.client.group.range_reader import RangeReader, ReadRange
 from ringlog.client.group.rebalance_listener import Notice, Notices
 from ringlog.client.group.retry_priority import RetryPriority
 from ringlog.client.network.requests import Response
-from ringlog.client.protocol.groups import Grant, GroupHeartbeatResponse, LedgerView
+from ringlog.client.protocol.groups import NACK, RELEASED, Grant, GroupHeartbeatResponse, LedgerView
 from ringlog.client.protocol.messages import EARLIEST
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
@@ -96,6 +97,7 @@ class GroupCore:
         """Whether there is an event for the polling thread to handle."""
         self.paused: set[TopicPartition] = set()
         self.pauses_all = False
+        self.pause = FailurePause()
         self.partition_counts: dict[bytes, int] = {}
         """Partition counts by topic UUID, as of the subscription.
 
@@ -221,10 +223,22 @@ class GroupCore:
         """Return True if a flush has completed, ignoring partitions that were lost since."""
         return not unflushed(self.partitions, wanted)
 
-    def failed(self, record: Record) -> None:
-        """Take back the records that `retry_order` makes wait for the failed `record`."""
-        if assigned := self.partitions.get(TopicPartition(record.topic, record.partition)):
-            self._note_failures(assigned)
+    def fail(self, record: Record, kind: int, delay_ms: int, reason: str, now_ms: int) -> bool:
+        """Nack or reject a record. Return False if it is no longer in flight."""
+        if kind == NACK and self.pause.after is not None and self.in_flight.is_open(record):
+            self._collect(now_ms)  # an ack since the last failure ends the series
+            settings = self.member.group_settings
+            if self.pause.on_failure(reason, settings, now_ms):
+                self._partitions_to_take_back.update(self.partitions)
+                self.needs_wakeup = self.has_events = True
+            if self.pause.why:
+                kind = RELEASED
+                delay_ms = self.pause.retry_delay_ms(settings, now_ms) if delay_ms < 0 else delay_ms
+        if not self.in_flight.fail(record, kind, delay_ms, reason):
+            return False
+        # Take back the records that `retry_order` makes wait for this one.
+        self._note_failures(self.partitions[TopicPartition(record.topic, record.partition)])
+        return True
 
     def take_back(self, records: Iterable[Record]) -> None:
         """Take back records that the application never received, to deliver them again in order."""
@@ -293,6 +307,8 @@ class GroupCore:
                 now_ms, waits=waits, is_out=self.in_flight.has_open_retry
             ):
                 self.needs_wakeup = self.has_events = True
+        self.needs_wakeup |= self.pause.step(now_ms)
+        self.member.set_paused(self.pause.why)
         if self.member.state is not MemberState.IN:
             return requests
         self.needs_wakeup |= self._initial_offsets.step(requests, self.partitions, now_ms)
@@ -313,7 +329,8 @@ class GroupCore:
         self.in_flight.timeouts.is_isolating = (
             self._isolation.is_active or self.in_flight.is_isolating
         )
-        self.in_flight.collect(now_ms, self.ack_timeout_ms, self.max_processing_ms)
+        if self.in_flight.collect(now_ms, self.ack_timeout_ms, self.max_processing_ms):
+            self.pause.on_success()
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
         """Return when `step` must next run if no response arrives first, or None."""
@@ -321,6 +338,7 @@ class GroupCore:
             self.member.next_deadline_ms(now_ms),
             self.coordinator.not_before_ms,
             self.backlog.due_ms,
+            self.pause.due_ms,
             self._isolation.break_until_ms,
         ]
         for assigned in self.partitions.values():

@@ -134,6 +134,8 @@ class Member:
     """The last subscription that the coordinator accepted, or None if there has been none."""
     refusal: RinglogError | None = None
     """The error for a refused subscription change. The code that raises it clears it."""
+    paused = ""
+    """Why the consumer has paused after failures, or empty. Sent with each heartbeat."""
     handlers = 1
     """The number of records that the application processes concurrently."""
     unhealthy_since_ms = 0
@@ -217,6 +219,11 @@ class Member:
         """Report that processing is hung or, with None, that it has recovered."""
         self._has_changes |= hanging != self.hanging
         self.hanging = hanging
+
+    def set_paused(self, why: str) -> None:
+        """Report a pause after failures or, with an empty string, its end."""
+        self._has_changes |= why != self.paused
+        self.paused = why
 
     def fail(self) -> None:
         """Make the leave request report a crash caused by an unknown in-flight record."""
@@ -468,6 +475,7 @@ class Member:
             self._settings if is_joining else None,
             self._partition_sets() if is_joining or self._has_changes else None,
             hanging=self.hanging,
+            paused=self.paused,
         )
 
     def _partition_sets(self) -> list[PartitionSet]:

@@ -194,6 +194,8 @@ class GroupHeartbeatRequest(Message):
     extents: list[Extent] | None = None
     hanging: Hanging | None = None
     """Sent in every heartbeat while the member is hung."""
+    paused: str = ""
+    """Why the member has paused after failures. Sent in every heartbeat during the pause."""
 
 
 class GroupHeartbeatResponse(Message):
@@ -215,7 +217,7 @@ class GroupHeartbeatResponse(Message):
 
 NACK, ACK_TIMEOUT, REJECT, RELEASED = range(4)
 """Values of `Failure.kind`: nacked, timed out, rejected (dead-letter at once), and released without
-being processed (redeliver at once, without counting an attempt).
+counting an attempt (redeliver at once, unless a delay is given).
 """
 
 

@@ -125,8 +125,8 @@ class World:
         if is_well:
             if held.ack(record):
                 self.acked.add((record.partition, record.offset))
-        elif held.fail(record, 0, -1, "bad"):
-            self.client.core.failed(record)
+        else:
+            self.client.core.fail(record, 0, -1, "bad", self.group.now_ms)
         self.group.run()
 
     def ordering_key(self, record: Record) -> object:

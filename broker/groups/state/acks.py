@@ -260,7 +260,8 @@ def _failed(
     reason = failure.reason[:MAX_REASON_CHARACTERS]
     if failure.kind == RELEASED:
         key = (ledger.topic_uuid, ledger.partition)
-        return Retried(*key, ranges, failure.attempt, ack_context.now_ms, reason)
+        due_ms = ack_context.now_ms + max(0, failure.delay_ms)
+        return Retried(*key, ranges, failure.attempt, due_ms, reason)
     if failure.kind != REJECT:
         return _retry_or_dead_letter(
             ledger,

@@ -160,8 +160,7 @@ class Client:
         self.world.run()
 
     def fail(self, record: Record, kind: int = 0, delay_ms: int = -1, reason: str = "bad") -> None:
-        assert self.core.in_flight.fail(record, kind, delay_ms, reason)
-        self.core.failed(record)
+        assert self.core.fail(record, kind, delay_ms, reason, self.world.now_ms)
         self.world.run()
 
 

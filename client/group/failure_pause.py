@@ -1,0 +1,97 @@
+"""Pause a consumer whose records all fail, as they do while its database is down.
+
+This is a circuit breaker. It is guarded by the consumer's lock and does no I/O.
+
+    state     delivers            a failure          changes when
+    running   everything          counts             `after` nacks come in a row (to paused)
+    paused    one probe at times  uses no attempt    an ack comes (to running), or `max_ms` passes
+    expired   everything          counts             an ack comes (to running)
+"""
+
+import logging
+import sys
+
+from ringlog.client.group.failure_reasons import sendable
+from ringlog.client.protocol.groups import GroupSettings
+
+log = logging.getLogger("ringlog.client")
+
+MAX_PAUSE_MS = 300_000
+MIN_PROBE_MS = 50
+MAX_PROBE_MS = 5_000
+PAUSE_HINT = (
+    "check what the handler depends on; the consumer tries one record at a time without using up "
+    "attempts, and resumes at the first ack or after max_pause_ms"
+)
+
+
+class FailurePause:
+    """The pause state of one consumer. Times are monotonic."""
+
+    def __init__(self, after: int | None = None, max_ms: int = MAX_PAUSE_MS) -> None:
+        """Pause after `after` failures in a row, or never if it is None."""
+        self.after = after
+        self.why = ""
+        """The description of the current pause. Empty if there is none."""
+        self.since_ms = 0
+        self.allowance = sys.maxsize
+        """The number of records that may be delivered now."""
+        self._max_ms = max_ms
+        self._failures = self._interval_ms = 0
+        self._probe_ms: int | None = None
+        self._has_opened = False
+
+    def on_failure(self, reason: str, settings: GroupSettings, now_ms: int) -> bool:
+        """Count a nack, and return True if it starts a pause."""
+        self._failures += 1
+        if self._failures != self.after:
+            return False
+        self.why = f"paused after {self.after} consecutive failures"
+        self.why += f", the last: {sendable(reason)}" if reason else ""
+        self.since_ms, self.allowance, self._probe_ms = now_ms, 0, None
+        self._interval_ms = max(MIN_PROBE_MS, settings.retry_backoff_ms or 0)
+        log.warning("this consumer has %s; %s", self.why, PAUSE_HINT)
+        return True
+
+    def on_success(self) -> None:
+        """Note an ack, which ends the series of failures and any pause."""
+        self._failures = 0
+        if self.why:
+            log.info("a record succeeded, so this consumer resumes")
+            self._resume()
+
+    def on_delivered(self) -> None:
+        """Note that records were delivered, which during a pause uses up the probe."""
+        if self.why:
+            self.allowance = 0
+
+    def retry_delay_ms(self, settings: GroupSettings, now_ms: int) -> int:
+        """Return the backoff for a failure during the pause.
+
+        It grows with the pause, so that the next probes try other records.
+        """
+        delay_ms = max(now_ms - self.since_ms, settings.retry_backoff_ms or 0)
+        return min(delay_ms, settings.retry_backoff_max_ms or 0)
+
+    def step(self, now_ms: int) -> bool:
+        """Allow a probe or end the pause if it is time. Return True if delivery has reopened."""
+        if self.why and now_ms >= self.since_ms + self._max_ms:
+            text = "no record succeeded within max_pause_ms (%d), so failures use up attempts again"
+            log.warning(text, self._max_ms)
+            self._resume()
+        elif not self.allowance and self._probe_ms is None:
+            self._probe_ms = now_ms + min(self._interval_ms, MAX_PROBE_MS)
+            self._interval_ms = min(2 * self._interval_ms, MAX_PROBE_MS)
+        elif self._probe_ms is not None and now_ms >= self._probe_ms:
+            self.allowance, self._probe_ms, self._has_opened = 1, None, True
+        has_opened, self._has_opened = self._has_opened, False
+        return has_opened
+
+    @property
+    def due_ms(self) -> int | None:
+        """The time at which `step` must next be called, or None."""
+        end_ms = self.since_ms + self._max_ms
+        return min(end_ms, self._probe_ms or end_ms) if self.why else None
+
+    def _resume(self) -> None:
+        self.why, self.allowance, self._probe_ms, self._has_opened = "", sys.maxsize, None, True
