@@ -204,7 +204,7 @@ class HeartbeatHandler:
         """Add a member and reply with its epoch. Its assignment may follow in a later reply."""
         group, now_ms = self.group, self._context.runtime.monotonic_ms()
         member_id = request.member_id
-        if not request.topics:
+        if request.topics is None:  # an empty list is a pattern that matches nothing yet
             raise InvalidRequest("a join request must list the topics to subscribe to")
         check_same_settings(self.group_id, group.settings, request.settings)
         if len(group.membership) >= MAX_MEMBERS and member_id not in group.membership:

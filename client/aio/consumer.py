@@ -18,6 +18,7 @@ The logic is in `client.consumer.core`, which `Consumer` shares. This module add
 
 import asyncio
 import os
+import re
 import sys
 import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
@@ -41,6 +42,7 @@ from ringlog.client.consumer.config import (
 from ringlog.client.consumer.core import CLOSE_TIMEOUT_S, ConsumerCore
 from ringlog.client.consumer.iterations import Iteration
 from ringlog.client.consumer.replay import Replay
+from ringlog.client.consumer.topic_watcher import Topics, subscription
 from ringlog.client.errors import RinglogError, own_copy
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.fetch.io_driver import Callback
@@ -52,7 +54,7 @@ from ringlog.client.network.operations import Operation
 from ringlog.client.producer.topic_lookup import FRESH_MS
 from ringlog.client.protocol.messages import EARLIEST, LATEST
 from ringlog.client.record import Record
-from ringlog.client.runtime.arguments import check_timeout, topic_names
+from ringlog.client.runtime.arguments import check_timeout
 from ringlog.client.runtime.config import check_function, check_number
 from ringlog.storage.types import TopicPartition
 
@@ -131,7 +133,7 @@ class AsyncConsumer(ConsumerCore):
 
     def __init__(  # noqa: PLR0913 one keyword argument per setting
         self,
-        topics: str | Sequence[str] = (),
+        topics: Topics = (),
         *,
         bootstrap_servers: str | Sequence[str] | None = None,
         group_id: str | None = None,
@@ -175,7 +177,7 @@ class AsyncConsumer(ConsumerCore):
             InvalidArgument: An address or setting is invalid.
         """
         config, io_config = configure(locals())
-        initial_topics = topic_names(topics) if topics else ()
+        initial_topics = subscription(topics) if topics else ()
         self._begin(config, AsyncClient(io_config), on_lost, initial_topics)
 
     def _begin(
@@ -183,7 +185,7 @@ class AsyncConsumer(ConsumerCore):
         config: ConsumerConfig,
         client: AsyncClient,
         on_lost: Callable[[Lost], object] | None = None,
-        initial_topics: tuple[str, ...] = (),
+        initial_topics: Topics = (),
     ) -> None:
         self._client = client
         self._condition = loop_waits.AsyncMonitor()
@@ -314,12 +316,16 @@ class AsyncConsumer(ConsumerCore):
 
     async def subscribe(
         self,
-        topics: str | Sequence[str],
+        topics: Topics | None = None,
         on_assign: Callback | None = None,
         on_revoke: Callback | None = None,
+        *,
+        pattern: str | re.Pattern[str] | None = None,
     ) -> None:
         """See `Consumer.subscribe`. The callbacks may be coroutine functions."""
-        await self._run_replacing_topics(self._do_subscribe(topics, on_assign, on_revoke))
+        await self._run_replacing_topics(
+            self._do_subscribe(subscription(topics, pattern), on_assign, on_revoke)
+        )
 
     async def assign(self, partitions: Iterable[TopicPartition]) -> None:
         """See `Consumer.assign`."""

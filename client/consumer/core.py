@@ -13,6 +13,7 @@ decoding in `record_decoder`, and everything specific to groups in `group_operat
 
 import logging
 import random
+import re
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -27,10 +28,12 @@ from ringlog.client.consumer.group_operations import MAX_DELAY_MS, Group
 from ringlog.client.consumer.iterations import LOOP_EXITED, Iteration, replace_abandoned
 from ringlog.client.consumer.poller import Poller
 from ringlog.client.consumer.scheduler import HandlerScheduler, IdleSemaphore, serving
+from ringlog.client.consumer.topic_watcher import Topics, TopicWatcher, matching
 from ringlog.client.errors import (
     ClientClosed,
     GroupSettingsDiffer,
     InvalidArgument,
+    InvalidRequest,
     UnknownPartition,
     UnknownTopic,
     error_from,
@@ -151,6 +154,8 @@ class ConsumerCore(NotCopyable):
         self._in_flight = InFlightRecords()
         if config.group is not None:
             self._enter_group(config.group, rng)
+        core = None if self._group is None else self._group.core
+        client.attach(TopicWatcher(client, self._agent, core))
         client.attach(self._agent)
 
     def _enter_group(self, config: GroupConfig, rng: random.Random) -> None:
@@ -209,25 +214,37 @@ class ConsumerCore(NotCopyable):
     # -- Assignment --------------------------------------------------------------------------
 
     def _do_subscribe(
-        self,
-        topics: str | Sequence[str],
-        on_assign: Callback | None,
-        on_revoke: Callback | None,
+        self, topics: Topics, on_assign: Callback | None, on_revoke: Callback | None
     ) -> Operation[None]:
-        names = topic_names(topics)
+        pattern = topics if isinstance(topics, re.Pattern) else None
+        names = () if pattern else topic_names(topics)
         check_functions(awaited=self._awaits, on_assign=on_assign, on_revoke=on_revoke)
+        if pattern is not None:
+            self._check_open()
+            timeout_ms = self._client.config.request_timeout_ms
+            answer = yield from send_request(ANY_BROKER, MetadataRequest(), timeout_ms=timeout_ms)
+            names = tuple(one.name for one in matching(pattern, answer.expect(MetadataResponse)))
         found = yield from self._fetch_partitions(names)
-        if self._group is not None:
-            self._rng.seed()  # a C server may fork without Python's hooks, and ids must be unique
-            group = self._in_group("subscribe")
-            counts = {self._topic_uuids[topic]: self._known_topics[topic] for topic in names}
+        if self._group is None:
+            yield from self._assign(found, names, on_assign, on_revoke, pattern)
+            return
+        self._rng.seed()  # a C server may fork without Python's hooks, and ids must be unique
+        group = self._in_group("subscribe")
+        if not (names or pattern) and group.core.member.is_gone:
+            raise InvalidRequest("a join request must list the topics to subscribe to")
+        counts = {self._topic_uuids[topic]: self._known_topics[topic] for topic in names}
+        # The old pattern must not change the subscription while it is being replaced.
+        before, self._agent.pattern = self._agent.pattern, None
+        try:
             yield from self._join(
                 partial(group.join, names, counts, Callbacks(on_assign, on_revoke))
             )
-            if RESETS[self._config.auto_offset_reset] == LATEST:
-                yield from group.await_initial_offsets(found)
-        else:
-            yield from self._assign(found, names, on_assign, on_revoke)
+        except BaseException:
+            self._agent.pattern = pattern if group.core.member.topics == names else before
+            raise
+        self._agent.pattern = pattern
+        if RESETS[self._config.auto_offset_reset] == LATEST:
+            yield from group.await_initial_offsets(found)
 
     def _join(self, join: Callable[[], Operation[None]]) -> Operation[None]:
         """Run `join`, first replacing the group's settings if that is wanted and necessary."""
@@ -256,6 +273,7 @@ class ConsumerCore(NotCopyable):
         subscribed: tuple[str, ...],
         on_assign: Callback | None,
         on_revoke: Callback | None,
+        pattern: re.Pattern[str] | None = None,
     ) -> Operation[None]:
         on_revoke_before = self._on_revoke
         with self._changed:
@@ -263,7 +281,7 @@ class ConsumerCore(NotCopyable):
             before = set(self._fetcher.states)
             reset = RESETS[self._config.auto_offset_reset]
             self._fetcher.assign(wanted, EARLIEST if reset is None else reset)
-            self._agent.subscribed = subscribed
+            self._agent.subscribed, self._agent.pattern = subscribed, pattern
             self._poller.on_assign, self._on_revoke = on_assign, on_revoke
             gone = before - self._fetcher.states.keys()
             new = [one for one in self._fetcher.states if one not in before]

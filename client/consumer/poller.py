@@ -26,7 +26,7 @@ from typing import Protocol
 
 from ringlog.client.consumer.config import Deserializer
 from ringlog.client.consumer.record_decoder import RecordDecoder
-from ringlog.client.errors import InvalidArgument, reworded
+from ringlog.client.errors import InvalidArgument, StaleTopic, UnknownTopic, reworded
 from ringlog.client.fetch.deserializing import DESERIALIZE_SLICE_MS, DeserializerMonitor
 from ringlog.client.fetch.fetcher import BeyondEnd, Fetcher, Lost
 from ringlog.client.fetch.io_driver import Callback, FetchAgent
@@ -265,7 +265,9 @@ class Poller:
 
     def _raise_error(self) -> None:
         for fetcher, _ in self._sources:
-            if (error := fetcher.take_error()) is not None:
+            while (error := fetcher.take_error()) is not None:
+                if self._agent.pattern and isinstance(error, UnknownTopic | StaleTopic):
+                    continue  # a deleted topic just stops matching
                 hint = for_group(error.hint, self._group_id)
                 raise error if hint == error.hint else reworded(error, hint=hint)
 
@@ -292,8 +294,8 @@ class Poller:
         This is checked only before waiting, because another thread may be changing the assignment.
         """
         with self._agent.changed:
-            is_idle = not self._fetcher.states and not self._agent.subscribed
-            if is_idle and (self.group is None or self.group.is_idle):
+            is_idle = not (self._fetcher.states or self._agent.subscribed)
+            if is_idle and (not self._agent.pattern if self.group is None else self.group.is_idle):
                 raise InvalidArgument(
                     "nothing is assigned to this consumer, so it cannot receive records",
                     hint="call subscribe(topics) or assign(partitions) first",

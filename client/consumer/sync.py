@@ -9,6 +9,7 @@
 """
 
 import os
+import re
 import sys
 import threading
 import types
@@ -27,6 +28,7 @@ from ringlog.client.consumer.config import (
 from ringlog.client.consumer.core import CLOSE_TIMEOUT_S, ConsumerCore
 from ringlog.client.consumer.iterations import Iteration
 from ringlog.client.consumer.replay import Replay
+from ringlog.client.consumer.topic_watcher import Topics, subscription
 from ringlog.client.consumer.worker_threads import Workers
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.fetch.fetcher import Lost
@@ -70,7 +72,7 @@ class Consumer(ConsumerCore):
 
     def __init__(  # noqa: PLR0913 one keyword argument per setting
         self,
-        topics: str | Sequence[str] = (),
+        topics: Topics = (),
         *,
         bootstrap_servers: str | Sequence[str] | None = None,
         group_id: str | None = None,
@@ -106,7 +108,7 @@ class Consumer(ConsumerCore):
         reconnect_backoff_max_ms: int = 1_000,
         metadata_max_age_ms: int = 60_000,
     ) -> None:
-        """Create a consumer and subscribe to `topics` (one name or several), if any are given.
+        """Create a consumer and subscribe to `topics` (names or a compiled pattern), if given.
 
         The starting positions are resolved before the call returns. With `group_id`, the consumer
         joins that group. `on_lost` is called with each `Lost` range of records that were deleted
@@ -170,11 +172,17 @@ class Consumer(ConsumerCore):
 
     def subscribe(
         self,
-        topics: str | Sequence[str],
+        topics: Topics | None = None,
         on_assign: Callback | None = None,
         on_revoke: Callback | None = None,
+        *,
+        pattern: str | re.Pattern[str] | None = None,
     ) -> None:
         """Replace the subscription with all partitions of `topics`, including future ones.
+
+        Pass a regular expression as `pattern`, or a compiled one as `topics`, to read every topic
+        whose whole name matches, except internal and dead-letter topics. There may be none yet.
+        Topics and partitions that are created later are read from their start, within 5 s.
 
         In a group, the consumer reads its share of the partitions. The call returns once the member
         has joined, and its partitions are assigned later. Delivery from an unsubscribed topic stops
@@ -189,7 +197,7 @@ class Consumer(ConsumerCore):
                 the subscription. An existing member keeps its previous one.
             NoBrokerReachable, DeadlineExceeded, ClientClosed, ClientForked.
         """
-        self._run(self._do_subscribe(topics, on_assign, on_revoke))
+        self._run(self._do_subscribe(subscription(topics, pattern), on_assign, on_revoke))
 
     def assign(self, partitions: Iterable[TopicPartition]) -> None:
         """Read exactly `partitions`. Those that were already assigned keep their position.

@@ -7,6 +7,7 @@ Partitions that are added to a subscribed topic start at their earliest offset, 
 written before the consumer noticed them are not skipped.
 """
 
+import re
 from collections import defaultdict
 from collections.abc import Callable
 
@@ -48,6 +49,8 @@ class FetchAgent:
         self.failure: RinglogError | None = None
         """The error with which the I/O thread stopped."""
         self.subscribed: tuple[str, ...] = ()
+        self.pattern: re.Pattern[str] | None = None
+        """The pattern that selects the subscribed topics, if any."""
         self.new_partitions: list[TopicPartition] = []
         """New partitions of subscribed topics that have not been reported to the application."""
         self._client = client

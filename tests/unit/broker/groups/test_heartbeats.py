@@ -333,7 +333,7 @@ def test_join_needs_topics_and_respects_the_member_limit(monkeypatch: pytest.Mon
     with pytest.raises(LimitExceeded):
         ScriptedMember(bench, "b").join()
     with pytest.raises(InvalidRequest, match="must list the topics"):
-        ScriptedMember(bench, "a").heartbeat(epoch=g.JOINING, topics=[], settings=g.GroupSettings())
+        ScriptedMember(bench, "a").heartbeat(epoch=g.JOINING, settings=g.GroupSettings())
 
 
 def test_group_is_waiting_if_some_members_hang_and_stuck_if_all_do() -> None:
