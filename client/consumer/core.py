@@ -152,13 +152,11 @@ class ConsumerCore(NotCopyable):
         self._has_finished_closing = False
         self._group: Group | None = None
         self._in_flight = InFlightRecords()
-        if config.group is not None:
-            self._enter_group(config.group, rng)
-        core = None if self._group is None else self._group.core
+        core = None if config.group is None else self._enter_group(config.group, rng)
         client.attach(TopicWatcher(client, self._agent, core))
         client.attach(self._agent)
 
-    def _enter_group(self, config: GroupConfig, rng: random.Random) -> None:
+    def _enter_group(self, config: GroupConfig, rng: random.Random) -> GroupCore:
         """Create the group state. Call this before the client's I/O loop starts."""
         client, io_config = self._client, self._client.config
         member = Member(
@@ -205,6 +203,7 @@ class ConsumerCore(NotCopyable):
             client.attach(
                 DeserializerWatchdog(core, self._prefetched, shown, self._changed, group.wake)
             )
+        return core
 
     def __repr__(self) -> str:
         state = "closed" if self._closed else ", ".join(map(str, sorted(self._fetcher.states)))

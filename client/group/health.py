@@ -87,10 +87,6 @@ def _worst(
         return fetch_health._replace(
             state="waiting", why=out_of_reach.cause, hint=out_of_reach.hint
         )
-    if core.pause.why:
-        return fetch_health._replace(
-            state="waiting", since_ms=core.pause.since_ms, why=core.pause.why, hint=PAUSE_HINT
-        )
     return _overdue_heartbeat_health(member, fetch_health, now_ms) or _partition_health(
         core, fetch_health, now_ms
     )
@@ -112,6 +108,10 @@ def _overdue_heartbeat_health(member: Member, fetch_health: Health, now_ms: int)
 def _partition_health(core: GroupCore, fetch_health: Health, now_ms: int) -> Health:
     """Return the health of a member whose membership and fetching are both working."""
     member, reported = core.member, core.member.health
+    if core.pause.why:
+        return fetch_health._replace(
+            state="waiting", since_ms=core.pause.since_ms, why=core.pause.why, hint=PAUSE_HINT
+        )
     for one in core.partitions.values():
         if one.is_full or one.is_pinned or _has_stuck_batch(one):
             return _stalled_health(one, fetch_health, reported)
