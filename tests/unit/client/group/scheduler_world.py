@@ -45,6 +45,7 @@ class PrefetchedRecords:
                 set_hanging=lambda _hanging: None,
             ),
             is_in_sequence=False,
+            pause=SimpleNamespace(why=""),
             backlog=LeaseBacklog(),
             take_back=self.back.extend,
             may_begin=lambda _now_ms: self.is_open,
