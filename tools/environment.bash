@@ -179,16 +179,18 @@ pip_install() {
         fail "pip could not install: $*" "check the network, or set PIP_INDEX_URL to a reachable package index"
 }
 
-# Print a fingerprint of the packaging configuration. If it changes, ringlog is reinstalled.
+# Print a fingerprint of the packaging configuration and the C sources. If it changes, ringlog is
+# reinstalled.
 installation_stamp() {
-    printf '%s %s %s\n' "$1" "$ROOT" "$(cat "$ROOT/setup.cfg" "$ROOT/pyproject.toml" | cksum)"
+    printf '%s %s %s\n' "$1" "$ROOT" \
+        "$(cat "$ROOT"/{setup.cfg,setup.py,pyproject.toml} "$ROOT"/ringlog/speedups/*.[ch] | cksum)"
 }
 
 # Write the files needed for an installation as a tar stream. They are listed explicitly, because
 # the clone may also hold files that change during the copy, such as a running broker's data.
 pack_sources() {
-    tar -C "$ROOT" --exclude=__pycache__ -cf - pyproject.toml setup.cfg README.md LICENSE \
-        ringlog broker client registry replication storage tools
+    tar -C "$ROOT" --exclude=__pycache__ --exclude='*.so' -cf - pyproject.toml setup.cfg setup.py \
+        README.md LICENSE ringlog broker client registry replication storage tools
 }
 
 # Install from a copy of the sources, because pip writes build/ and egg-info next to them. The clone

@@ -25,7 +25,8 @@ _log = logging.getLogger(__name__)
 PREFIX = "RINGLOG_"
 
 CLIENT_VARIABLES = frozenset(
-    PREFIX + name for name in ("BOOTSTRAP_SERVERS", "DEBUG", "TEST_LOGS", "VENV", "PYTHON")
+    PREFIX + name
+    for name in ("BOOTSTRAP_SERVERS", "DEBUG", "TEST_LOGS", "VENV", "PYTHON", "PURE_PYTHON")
 )
 """`RINGLOG_*` variables that clients, tools and tests use, and that the broker ignores."""
 

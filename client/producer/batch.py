@@ -28,10 +28,11 @@ from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from operator import itemgetter
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from msgspec import structs
 
+from ringlog import speedups
 from ringlog.client.errors import RinglogError
 from ringlog.client.network.requests import Request
 from ringlog.client.producer.callback_watch import CallbackWatch
@@ -42,6 +43,8 @@ from ringlog.storage.records.batch import HEADER_SIZE
 from ringlog.storage.records.codec import EncodedRecords, encode_body, record_size_bound
 from ringlog.storage.types import NO_TIMESTAMP
 
+T = TypeVar("T")
+
 NO_OFFSET = -1
 
 _BYTES_OVERHEAD = sys.getsizeof(b"") + 8
@@ -49,17 +52,17 @@ _BYTES_OVERHEAD = sys.getsizeof(b"") + 8
 _FRAME_BYTES = record_size_bound(None)
 _PAIR_BYTES = sys.getsizeof(("", b"")) + _BYTES_OVERHEAD
 """Memory overhead of one header, excluding the name object, which records usually share."""
-_TUPLE_BYTES = sys.getsizeof(()) + 8
-_TIMESTAMP_BYTES = sys.getsizeof(1 << 40) + 8
-_HEADER_BYTES = record_size_bound(None, headers=[("", None)]) - _FRAME_BYTES + _PAIR_BYTES
+TUPLE_BYTES = sys.getsizeof(()) + 8
+TIMESTAMP_BYTES = sys.getsizeof(1 << 40) + 8
+HEADER_BYTES = record_size_bound(None, headers=[("", None)]) - _FRAME_BYTES + _PAIR_BYTES
 SLOT_OVERHEAD_BYTES = 2 * _BYTES_OVERHEAD + _FRAME_BYTES
 """Upper bound on the bytes charged for a record beyond its key, value and headers."""
 
 
 def objects_bytes(headers: Headers, timestamp_ms: int) -> int:
     """Return the memory overhead of the Python objects for a record's headers and timestamp."""
-    size_bytes = _TUPLE_BYTES + len(headers) * _PAIR_BYTES if headers else 0
-    return size_bytes if timestamp_ms == NO_TIMESTAMP else size_bytes + _TIMESTAMP_BYTES
+    size_bytes = TUPLE_BYTES + len(headers) * _PAIR_BYTES if headers else 0
+    return size_bytes if timestamp_ms == NO_TIMESTAMP else size_bytes + TIMESTAMP_BYTES
 
 
 class _Empty:
@@ -76,6 +79,11 @@ EMPTY = _Empty()
 def _indexes(capacity: int) -> tuple[int, ...]:
     """Return the slot indexes, cached so that claiming and counting slots allocates no integers."""
     return tuple(range(capacity))
+
+
+def _select(column: list[T], indexes: "range | list[int]") -> list[T]:
+    """Return the items at `indexes`. A range must start at 0."""
+    return column[: len(indexes)] if type(indexes) is range else [column[i] for i in indexes]
 
 
 class Columns:
@@ -238,13 +246,13 @@ class Batch(Completion):
         if headers:
             if self.headers is None:
                 return None
-            size_bytes += _TUPLE_BYTES
+            size_bytes += TUPLE_BYTES
             for name, content in headers:
-                size_bytes += _HEADER_BYTES + len(name.encode()) + len(content or b"")
+                size_bytes += HEADER_BYTES + len(name.encode()) + len(content or b"")
         if timestamp_ms >= 0:
             if self.timestamps is None:
                 return None
-            size_bytes += _TIMESTAMP_BYTES
+            size_bytes += TIMESTAMP_BYTES
         if size_bytes > self.slot_bytes:
             return None
         for index in self.slots:
@@ -327,27 +335,29 @@ class Batch(Completion):
 
     def _measure(self, part: slice) -> int:
         values, keys, headers = self.values[part], self.keys, self.headers
-        try:
-            size = sum(map(len, values))  # type: ignore[arg-type]  # None and EMPTY raise TypeError
-        except TypeError:
-            size = sum(
-                self.slot_bytes if isinstance(value, _Empty) else len(value or b"")
-                for value in values
-            )
-        size += len(values) * _BYTES_OVERHEAD
-        if keys is not None:
-            size += sum(map(len, filter(None, keys[part]))) + len(values) * _BYTES_OVERHEAD
+        columns = values, keys and keys[part], headers and headers[part]
+        size, with_headers, pairs = speedups.measure(*columns) or self._add_up(*columns)
+        size += len(values) * _BYTES_OVERHEAD * (1 if keys is None else 2)
         if headers is not None:
-            given = list(filter(None, headers[part]))
-            pairs = list(chain.from_iterable(given))
-            size += len(given) * _TUPLE_BYTES
-            size += len(values) * _FRAME_BYTES + len(pairs) * _HEADER_BYTES
-            size += len("".join(map(itemgetter(0), pairs)).encode())
-            size += sum(map(len, filter(None, map(itemgetter(1), pairs))))
+            size += len(values) * _FRAME_BYTES + with_headers * TUPLE_BYTES + pairs * HEADER_BYTES
         if self.timestamps is not None:
             times = self.timestamps[part]
-            size += (len(times) - times.count(NO_TIMESTAMP)) * _TIMESTAMP_BYTES
+            size += (len(times) - times.count(NO_TIMESTAMP)) * TIMESTAMP_BYTES
         return size
+
+    def _add_up(
+        self,
+        values: list[bytes | _Empty | None],
+        keys: list[bytes | None] | None,
+        headers: list[Headers] | None,
+    ) -> tuple[int, int, int]:
+        """Count the bytes of content, the records that have headers, and the headers."""
+        given = list(filter(None, headers or ()))
+        pairs = list(chain.from_iterable(given))
+        contents = chain(values, keys or (), map(itemgetter(1), pairs))
+        size = sum(map(len, filter(None, contents)))  # EMPTY is falsy
+        size += values.count(EMPTY) * self.slot_bytes
+        return size + len("".join(map(itemgetter(0), pairs)).encode()), len(given), len(pairs)
 
     def close(self) -> None:
         """Stop accepting records. Idempotent."""
@@ -396,8 +406,8 @@ class Batch(Completion):
                 timestamps[index] = timestamp
         return Columns(
             values,  # type: ignore[arg-type]  # none of them is EMPTY
-            None if keys is None else [keys[index] for index in indexes],
-            None if headers is None else [headers[index] for index in indexes],
+            None if keys is None else _select(keys, indexes),
+            None if headers is None else _select(headers, indexes),
             times,
         )
 

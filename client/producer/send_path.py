@@ -16,6 +16,7 @@ import random
 from collections.abc import Callable
 from typing import NoReturn
 
+from ringlog import speedups
 from ringlog.client.errors import (
     ClientClosed,
     DeadlineExceeded,
@@ -31,10 +32,16 @@ from ringlog.client.network.engine import Driver, monotonic_ms
 from ringlog.client.network.partition_watch import PartitionWatch
 from ringlog.client.network.requests import Response
 from ringlog.client.producer.accumulator import ANY_PARTITION, Accumulator, Record, Topic
+from ringlog.client.producer.batch import HEADER_BYTES, TIMESTAMP_BYTES, TUPLE_BYTES
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.io_driver import ProducerAgent
-from ringlog.client.producer.partitioners import Partitioner, PartitionerName
+from ringlog.client.producer.partitioners import (
+    Partitioner,
+    PartitionerName,
+    crc32_partition,
+    murmur2_partition,
+)
 from ringlog.client.producer.partitioners import partitioner as chosen_partitioner
 from ringlog.client.producer.serializers import (
     HeadersLike,
@@ -45,7 +52,7 @@ from ringlog.client.producer.serializers import (
 )
 from ringlog.client.producer.topic_lookup import TopicLookups
 from ringlog.client.protocol.messages import MetadataResponse
-from ringlog.client.runtime.arguments import is_too_early, topic_name
+from ringlog.client.runtime.arguments import MIN_TIMESTAMP_MS, is_too_early, topic_name
 from ringlog.client.runtime.config import as_int, check_number, function_or_json
 from ringlog.client.runtime.io_log import log
 from ringlog.storage.records.batch import HEADER_SIZE
@@ -56,6 +63,8 @@ from ringlog.storage.records.codec import (
     record_size_bound,
 )
 from ringlog.storage.types import NO_TIMESTAMP
+
+_COMPILED_PARTITIONERS: dict[Partitioner, int] = {crc32_partition: 1, murmur2_partition: 2}
 
 
 class _Never:
@@ -157,7 +166,20 @@ class SendPath:
         self.lookups = self.state.lookups
         self._config = config
         self._has_warned_of_timestamp = False
+        self._append = self._make_appender()
+        self.append = self._append if plain else None
+        """The compiled `try_append`, if it can be used. It returns None instead of a `Record`."""
         client.attach(PartitionWatch(client))
+
+    def _make_appender(self) -> Callable[..., Delivery | None] | None:
+        """Build the function in `ringlog/speedups/append.c`, which defines this tuple's layout."""
+        kind = _COMPILED_PARTITIONERS.get(self.partitioner, 0)
+        return speedups.make_appender(
+            (
+                *(self.topics, self.accumulator, self.accumulator.sticky, Delivery, kind),
+                *(TUPLE_BYTES, HEADER_BYTES, TIMESTAMP_BYTES, MIN_TIMESTAMP_MS, MAX_TIMESTAMP),
+            )
+        )
 
     def try_append(
         self,
@@ -177,10 +199,11 @@ class SendPath:
             value = to_bytes("value", value, self._value_serializer)
         if (key is not None and type(key) is not bytes) or self._key_serializer is not None:
             key = to_bytes("key", key, self._key_serializer)
+        append = self._append
+        if append and (delivery := append(topic, value, key, headers, partition, timestamp_ms)):
+            return delivery
         pairs = () if headers is None else to_headers(headers)
-        timestamp = NO_TIMESTAMP
-        if timestamp_ms is not None:
-            timestamp = self._checked_timestamp(timestamp_ms)
+        timestamp = NO_TIMESTAMP if timestamp_ms is None else self._checked_timestamp(timestamp_ms)
         if type(topic) is not str:
             topic_name(topic)
         cached, batch, chosen = self.topics.get(topic), None, ANY_PARTITION

@@ -18,7 +18,7 @@ MAX_TIMEOUT_S = 2**31 / 1000
 TOPIC_RULE = "a topic name has 1 to 249 characters of A-Z a-z 0-9 . _ -"
 
 _PAIR_LENGTH = 2
-_MIN_TIMESTAMP_MS = 10**11
+MIN_TIMESTAMP_MS = 10**11
 """A Unix time in 1973, in milliseconds. Plausible times in seconds and offsets are smaller."""
 
 
@@ -48,7 +48,7 @@ def optional_timeout(timeout: object) -> float | None:
 
 def is_too_early(time_ms: int) -> bool:
     """Return True if a timestamp looks like seconds or an offset. 0 is valid in any unit."""
-    return 0 < time_ms < _MIN_TIMESTAMP_MS
+    return 0 < time_ms < MIN_TIMESTAMP_MS
 
 
 def topic_name(name: object) -> str:

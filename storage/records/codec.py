@@ -16,7 +16,8 @@ For any input, decoding either returns records or raises CorruptBatch or TooLarg
 proportional to the decompression limit. Everything that the encoder accepts decodes unchanged with
 the default limits.
 
-The fast paths, which avoid per-record function calls, are in `encoder` and `decoder`.
+The per-record work is done by `ringlog.speedups` if possible, and otherwise by `encoder` and
+`decoder`.
 """
 
 from collections.abc import Callable, Sequence
@@ -25,6 +26,7 @@ from typing import TypeVar
 
 import msgspec
 
+from ringlog import speedups
 from ringlog.storage.errors import CorruptBatch, TooLarge
 from ringlog.storage.records.batch import (
     HEADER_SIZE,
@@ -45,7 +47,7 @@ from ringlog.storage.records.compression import (
     try_compress,
 )
 from ringlog.storage.records.decoder import read_records
-from ringlog.storage.records.encoder import Header, encode_parts, keyed_parts, plain_parts
+from ringlog.storage.records.encoder import Header, write_records
 from ringlog.storage.records.varint import encode_varint
 from ringlog.storage.types import (
     NO_PRODUCER_ID,
@@ -120,7 +122,7 @@ def record_size(value: bytes | None, key: bytes | None, headers: Sequence[Header
 
     This is slower than `record_size_bound`.
     """
-    return sum(map(len, encode_parts([value], [key], [headers], None, None)))
+    return len(write_records([value], [key], [headers], None, None))
 
 
 def encode_batch(  # noqa: PLR0913  # one argument per field of the format
@@ -218,14 +220,8 @@ def encode_body(
     count = len(values)
     _check_columns(count, headers, compression)
     base, newest, deltas = _time_columns(timestamps, count)
-    parts: list[bytes]
-    if deltas is not None or offset_deltas is not None:
-        parts = encode_parts(values, keys, headers, deltas, offset_deltas)
-    elif keys is None and headers is None:
-        parts = plain_parts(values)
-    else:
-        parts = keyed_parts(values, keys, headers)
-    data = b"".join(parts)
+    columns = values, keys, headers, deltas, offset_deltas
+    data = speedups.encode(*columns) or write_records(*columns)
     codec = CODEC_NONE
     if compression is not None:
         wanted = CODEC_NAMES.index(compression)
@@ -346,13 +342,10 @@ def decode_as(
             )
         if header.record_count * MIN_RECORD_BYTES > len(data):
             raise CorruptBatch(f"{header.record_count} records do not fit in {len(data)} bytes")
-        return read_records(
-            data,
-            header,
-            make,
-            from_offset=header.base_offset if from_offset is None else from_offset,
-            max_headers=MAX_HEADER_COUNT,
-        )
+        start = header.base_offset if from_offset is None else from_offset
+        arguments = data, make, header, start, MAX_HEADER_COUNT
+        records = speedups.decode(*arguments)
+        return read_records(*arguments) if records is None else records
     except IndexError:
         raise CorruptBatch("the batch ends in the middle of a record", position=position) from None
     except CorruptBatch as error:

@@ -4,6 +4,7 @@ import importlib.util
 import shutil
 import subprocess
 import sys
+import sysconfig
 import zipfile
 from pathlib import Path
 
@@ -12,6 +13,8 @@ import pytest
 from tests.repo.source_tree import ROOT, files
 
 LINKS = ("broker", "client", "registry", "replication", "storage", "tools")
+PLATFORM = f"{sysconfig.get_platform()}-{sys.implementation.cache_tag}"
+EXTENSION = "ringlog/speedups/_c.abi3.so"
 
 
 def copy_tree(target: Path) -> Path:
@@ -48,7 +51,8 @@ def expected_in_wheel() -> set[str]:
         for name in files()
         if name.split("/")[0] in LINKS and name.endswith(".py") and "/stubs/" not in name
     }
-    return modules | {name for name in files() if name.startswith("ringlog/")}
+    others = {name for name in files() if name.startswith("ringlog/")}
+    return modules | {name for name in others if not name.endswith((".c", ".h"))} | {EXTENSION}
 
 
 def test_package_symlinks_are_relative() -> None:
@@ -63,9 +67,21 @@ def test_wheel_contains_exactly_the_source_files(tmp_path: Path) -> None:
     assert build_wheel(source, tmp_path) == expected_in_wheel()
 
 
+def test_wheel_without_a_compiler_uses_the_python_code(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("CC", str(tmp_path / "no-compiler"))
+    assert expected_in_wheel() - build_wheel(copy_tree(tmp_path / "source"), tmp_path) == {
+        EXTENSION
+    }
+    with zipfile.ZipFile(*tmp_path.glob("ringlog-*-cp311-abi3-*.whl")) as wheel:
+        wheel.extractall(tmp_path / "site")
+    describe = "import ringlog.speedups; print(ringlog.speedups.describe())"
+    shown = run_python("-S", "-c", describe, cwd=tmp_path / "site")
+    assert shown.stdout == "pure Python: the C extension was not built\n"
+
+
 def test_stale_module_in_build_directory_is_detected(tmp_path: Path) -> None:
     source = copy_tree(tmp_path / "source")
-    ghost = source / "build/lib/ringlog/storage/ghost.py"
+    ghost = source / f"build/lib.{PLATFORM}/ringlog/storage/ghost.py"
     ghost.parent.mkdir(parents=True)
     ghost.write_text('"""A module that was deleted."""\n')
     extra = build_wheel(source, tmp_path) - expected_in_wheel()

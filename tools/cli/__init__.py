@@ -16,7 +16,7 @@ from typing import TextIO
 
 import click
 
-from ringlog import __version__
+from ringlog import __version__, speedups
 from ringlog.client.errors import InvalidArgument
 from ringlog.tools.cli.exits import Exit, exit_of, one_line
 from ringlog.tools.cli.output import escape_text, show_warnings
@@ -58,7 +58,11 @@ class _LazyGroup(click.Group):
 
 
 @click.command(cls=_LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
-@click.version_option(__version__, prog_name="ringlog")
+@click.version_option(
+    __version__,
+    prog_name="ringlog",
+    message=f"%(prog)s, version %(version)s\n{speedups.describe()}",
+)
 @click.pass_context
 def cli(context: click.Context) -> None:
     """ringlog, a Kafka-like message broker that is durable by default."""

@@ -1,4 +1,4 @@
-"""All decoder paths return the same records."""
+"""Tests of the Python decoder at the edges of the format."""
 
 from collections.abc import Sequence
 
@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from ringlog.storage.errors import CorruptBatch, TooLarge
-from ringlog.storage.records import decoder
 from ringlog.storage.records.batch import HEADER_SIZE, read_header
 from ringlog.storage.records.codec import Record, encode_batch
 from ringlog.storage.records.decoder import read_records
@@ -17,21 +16,7 @@ NOW_MS = 1_700_000_000_000
 
 def read(batch: bytes, from_offset: int = 0, max_headers: int = 10, **fields: int) -> list[Record]:
     header = msgspec.structs.replace(read_header(batch), **fields)
-    return read_records(
-        batch[HEADER_SIZE:], header, Record, from_offset=from_offset, max_headers=max_headers
-    )
-
-
-@pytest.fixture
-def without_plain_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decoder, "_read_uniform", lambda *_: None)
-    monkeypatch.setattr(decoder, "_read_plain", lambda *_: None)
-
-
-@pytest.fixture
-def plain_path_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(decoder, "_read_uniform", lambda *_: None)
-    monkeypatch.delattr(decoder, "_read_any")
+    return read_records(batch[HEADER_SIZE:], Record, header, from_offset, max_headers)
 
 
 SIZES = [0, 1, 57, 58, 59, 63, 64, 65, 127, 128, 2030]
@@ -49,38 +34,9 @@ def as_read(values: Sequence[bytes | None]) -> list[Record]:
     ]
 
 
-@pytest.mark.parametrize("size", SIZES)
-@pytest.mark.parametrize("count", COUNTS)
-@pytest.mark.usefixtures("plain_path_only")
-def test_plain_records_take_the_plain_path(size: int, count: int) -> None:
-    values = values_of(size, count)
-    batch = encode_batch(values, timestamps=NOW_MS, base_offset=100)
-    assert read(batch) == as_read(values)
-    assert read(batch, from_offset=100 + count // 2) == as_read(values)[count // 2 :]
-
-
-@pytest.mark.parametrize("size", [size for size in SIZES if size != 57])
-@pytest.mark.parametrize("count", COUNTS[1:])
-def test_values_of_equal_length_use_a_fast_path(
-    monkeypatch: pytest.MonkeyPatch, size: int, count: int
-) -> None:
-    # With 57-byte values, the record length needs a second byte exactly when the offset delta does.
-    monkeypatch.setattr(decoder, "_read_plain", None)
-    values = values_of(size, count)
-    assert read(encode_batch(values, timestamps=NOW_MS, base_offset=100)) == as_read(values)
-
-
-@pytest.mark.parametrize("count", COUNTS)
-@pytest.mark.usefixtures("plain_path_only")
-def test_plain_records_of_mixed_lengths_take_the_plain_path(count: int) -> None:
-    values = [b"v" * SIZES[number % len(SIZES)] for number in range(count)]
-    assert read(encode_batch(values, timestamps=NOW_MS, base_offset=100)) == as_read(values)
-
-
 @pytest.mark.parametrize("size", [*SIZES, 2047, 2048, 8185, 8192])
 @pytest.mark.parametrize("count", COUNTS)
-@pytest.mark.usefixtures("without_plain_path")
-def test_general_path_decodes_plain_records(size: int, count: int) -> None:
+def test_plain_records_are_decoded(size: int, count: int) -> None:
     values = values_of(size, count)
     batch = encode_batch(values, timestamps=NOW_MS, base_offset=100)
     assert read(batch) == as_read(values)
@@ -120,14 +76,13 @@ def test_repeated_headers_are_decoded_once() -> None:
         read(batch, max_headers=4)
 
 
-def test_uniform_records_respect_the_header_limit() -> None:
+def test_header_limit_applies_to_the_whole_batch() -> None:
     batch = encode_batch([b"v"] * 40, headers=[[("a", bytes([number]))] for number in range(40)])
     assert len(read(batch, max_headers=40)) == 40
     with pytest.raises(TooLarge):
         read(batch, max_headers=39)
 
 
-@pytest.mark.usefixtures("without_plain_path")
 def test_negative_key_length_is_rejected() -> None:
     batch = encode_batch([b"v"], keys=[b"kk"], timestamps=NOW_MS)
     with pytest.raises(CorruptBatch):

@@ -1,0 +1,18 @@
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+_R = TypeVar("_R")
+
+def encode(
+    values: object, keys: object, headers: object, time_deltas: object, offset_deltas: object, /
+) -> bytes | None: ...
+def decode(
+    data: bytes,
+    make: Callable[..., _R],
+    header: object,
+    from_offset: int,
+    max_headers: int,
+    /,
+) -> list[_R] | None: ...
+def measure(values: object, keys: object, headers: object, /) -> tuple[int, int, int] | None: ...
+def make_appender(context: tuple[object, ...], /) -> Callable[..., Any] | None: ...

@@ -1,0 +1,197 @@
+/* The compiled form of `storage.records.decoder`. `storage.records.codec` describes the format.
+ *
+ * The input is untrusted. Only `read_raw` and `read_field` advance through it, and both check the
+ * bytes that are left. Unusually long varints are declined, so no arithmetic can overflow. */
+
+#include "speedups.h"
+
+#define MAX_LENGTH_BYTES 4
+#define MAX_TIME_BYTES 8
+#define MAX_BASE (INT64_C(1) << 62)
+#define MIN_RECORD_BYTES 7
+#define CACHED_NAMES 16
+#define LOG_APPEND_TIME_FLAG 0x08
+
+typedef struct {
+    const char *next, *end;
+} Input;
+
+typedef struct {
+    PyObject *make;
+    int64_t base_offset, base_timestamp, max_timestamp, attributes, last_delta, count;
+    int64_t from_offset, headers_left, delta;
+    /* Consecutive records often have the same timestamp, headers or header names, and then share
+     * the objects. */
+    int64_t timestamp;
+    PyObject *timestamp_object, *headers, *names[CACHED_NAMES];
+    Field headers_bytes, name_bytes[CACHED_NAMES];
+} Decoder;
+
+/* Read a varint without undoing the zigzag encoding. */
+static inline bool read_raw(Input *in, int max_bytes, int64_t *raw)
+{
+    *raw = 0;
+    for (int i = 0; i < max_bytes && in->next < in->end; i++) {
+        uint8_t byte = (uint8_t)*in->next++;
+        *raw |= (int64_t)(byte & 0x7F) << (7 * i);
+        if (byte < 0x80)
+            return true;
+    }
+    return false;
+}
+
+/* Read a varint that must not be negative. */
+static inline bool read_count(Input *in, int64_t *count)
+{
+    if (!read_raw(in, MAX_LENGTH_BYTES, count) || *count & 1)
+        return false;
+    *count >>= 1;
+    return true;
+}
+
+static inline bool read_field(Input *in, Field *field)
+{
+    int64_t raw;
+    if (!read_raw(in, MAX_LENGTH_BYTES, &raw))
+        return false;
+    *field = (Field){in->next, raw == 1 ? -1 : (Py_ssize_t)(raw >> 1)};
+    if (raw == 1)
+        return true;
+    if (raw & 1 || field->size > in->end - in->next)
+        return false;
+    in->next += field->size;
+    return true;
+}
+
+static inline bool are_equal(Field one, Field other)
+{
+    return one.size == other.size && memcmp(one.data, other.data, (size_t)one.size) == 0;
+}
+
+static inline PyObject *new_bytes(Field field)
+{
+    return field.size < 0 ? Py_NewRef(Py_None) : PyBytes_FromStringAndSize(field.data, field.size);
+}
+
+static inline PyObject *new_name(Decoder *decoder, Py_ssize_t index, Field name)
+{
+    Py_ssize_t slot = index % CACHED_NAMES;
+    if (decoder->names[slot] == NULL || !are_equal(decoder->name_bytes[slot], name)) {
+        Py_XDECREF(decoder->names[slot]);
+        decoder->names[slot] = PyUnicode_DecodeUTF8(name.data, name.size, NULL);
+        decoder->name_bytes[slot] = name;
+    }
+    return Py_XNewRef(decoder->names[slot]);
+}
+
+/* Decode the rest of a record into `decoder->headers`. */
+static inline bool read_headers(Decoder *decoder, Input *in)
+{
+    Field bytes = {in->next, in->end - in->next}, name, value;
+    int64_t count;
+    if (decoder->headers != NULL && are_equal(decoder->headers_bytes, bytes))
+        return true;
+    if (!read_count(in, &count) || 2 * count > in->end - in->next || count > decoder->headers_left)
+        return false;
+    decoder->headers_left -= count;
+    decoder->headers_bytes = bytes;
+    Py_XDECREF(decoder->headers);
+    if ((decoder->headers = PyTuple_New((Py_ssize_t)count)) == NULL)
+        return false;
+    if (count > 0)
+        PyObject_GC_UnTrack(decoder->headers);
+    for (Py_ssize_t i = 0; i < count; i++) {
+        if (!read_field(in, &name) || name.size < 0 || !read_field(in, &value))
+            return false;
+        PyObject *text = new_name(decoder, i, name);
+        PyObject *pair = text ? new_pair(text, new_bytes(value)) : NULL;
+        if (pair == NULL)
+            return false;
+        PyTuple_SetItem(decoder->headers, i, pair);
+    }
+    return in->next == in->end;
+}
+
+static inline bool set_timestamp(Decoder *decoder, int64_t raw_delta)
+{
+    int64_t delta = raw_delta & 1 ? -(raw_delta >> 1) - 1 : raw_delta >> 1;
+    int64_t timestamp = decoder->attributes & LOG_APPEND_TIME_FLAG ? decoder->max_timestamp
+                                                                   : decoder->base_timestamp + delta;
+    if (decoder->timestamp_object == NULL || timestamp != decoder->timestamp) {
+        Py_XDECREF(decoder->timestamp_object);
+        decoder->timestamp_object = PyLong_FromLongLong(decoder->timestamp = timestamp);
+    }
+    return decoder->timestamp_object != NULL;
+}
+
+/* Decode one record, and append it to `records` unless it precedes `from_offset`. */
+static inline bool read_record(Decoder *decoder, Input *batch, PyObject *records)
+{
+    Field whole, key, value;
+    int64_t attributes, time, delta;
+    if (!read_field(batch, &whole) || whole.size < 0)
+        return false;
+    Input in = {whole.data, whole.data + whole.size};
+    if (!read_raw(&in, 1, &attributes) || attributes != 0 || !read_raw(&in, MAX_TIME_BYTES, &time) ||
+        !read_count(&in, &delta) || delta <= decoder->delta || !read_field(&in, &key))
+        return false;
+    decoder->delta = delta;
+    if (decoder->base_offset + delta < decoder->from_offset)
+        return true;
+    if (!read_field(&in, &value) || !read_headers(decoder, &in) || !set_timestamp(decoder, time))
+        return false;
+    PyObject *offset = PyLong_FromLongLong(decoder->base_offset + delta);
+    PyObject *key_object = offset ? new_bytes(key) : NULL;
+    PyObject *value_object = key_object ? new_bytes(value) : NULL;
+    PyObject *record = NULL;
+    if (value_object != NULL)
+        record = PyObject_CallFunctionObjArgs(decoder->make, offset, decoder->timestamp_object,
+                                              key_object, value_object, decoder->headers, NULL);
+    bool is_appended = record != NULL && PyList_Append(records, record) == 0;
+    Py_XDECREF(offset);
+    Py_XDECREF(key_object);
+    Py_XDECREF(value_object);
+    Py_XDECREF(record);
+    return is_appended;
+}
+
+static bool read_attribute(PyObject *header, const char *name, int64_t *number)
+{
+    PyObject *object = PyObject_GetAttrString(header, name);
+    bool is_valid = object != NULL && integer_of(object, -MAX_BASE, MAX_BASE, number);
+    Py_XDECREF(object);
+    return is_valid;
+}
+
+/* decode(data, make, header, from_offset, max_headers) */
+PyObject *ringlog_decode(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
+{
+    (void)module;
+    Decoder decoder = {.delta = -1};
+    Field data;
+    if (!check_argument_count(nargs, 5) || !field_of(args[0], &data) || data.size < 0 ||
+        !read_attribute(args[2], "base_offset", &decoder.base_offset) ||
+        !read_attribute(args[2], "base_timestamp", &decoder.base_timestamp) ||
+        !read_attribute(args[2], "max_timestamp", &decoder.max_timestamp) ||
+        !read_attribute(args[2], "attributes", &decoder.attributes) ||
+        !read_attribute(args[2], "last_offset_delta", &decoder.last_delta) ||
+        !read_attribute(args[2], "record_count", &decoder.count) ||
+        !integer_of(args[3], INT64_MIN, INT64_MAX, &decoder.from_offset) ||
+        !integer_of(args[4], 0, INT64_MAX, &decoder.headers_left) ||
+        decoder.count > data.size / MIN_RECORD_BYTES)
+        return decline();
+    decoder.make = args[1];
+    Input in = {data.data, data.data + data.size};
+    PyObject *records = PyList_New(0);
+    bool is_valid = records != NULL;
+    for (int64_t i = 0; is_valid && i < decoder.count; i++)
+        is_valid = read_record(&decoder, &in, records);
+    Py_XDECREF(decoder.timestamp_object);
+    Py_XDECREF(decoder.headers);
+    for (int i = 0; i < CACHED_NAMES; i++)
+        Py_XDECREF(decoder.names[i]);
+    if (is_valid && in.next == in.end && decoder.delta <= decoder.last_delta)
+        return records;
+    Py_XDECREF(records);
+    return decline();
+}
