@@ -3,9 +3,10 @@
 This module validates a request and lists the topics that it needs. `broker.handlers.topics` creates
 them afterwards, so a request that is rejected here creates nothing.
 
-- A dead-letter topic belongs permanently to one (topic UUID, group) pair. The owner is stored in
-  the setting `ringlog.dead_letter_of`, which users cannot set. An existing topic is used only if
-  its owner matches.
+- A dead-letter topic belongs to one (topic UUID, group) pair. The owner is stored in the setting
+  `ringlog.dead_letter_of`, which users cannot set. An existing topic is used only if its owner
+  matches, or if it belongs to the same group and a deleted topic. It then gets the new owner and
+  keeps its dead letters.
 - The creation request id is derived from the owner, so repeated or concurrent requests create the
   topic only once.
 - A dead-letter topic cannot have a dead-letter topic of its own.
@@ -20,9 +21,9 @@ from ringlog.broker.groups.state.settings import OFF, check_dead_letter_topic_na
 from ringlog.broker.replicas.manager import unknown_topic
 from ringlog.client.admin.dead_letter_topic import (
     DEAD_LETTER_OF,
-    DEAD_LETTER_SUFFIX,
     dead_letter_topic_name,
 )
+from ringlog.client.consumer.dead_letters import DEAD_LETTER_SUFFIX
 from ringlog.client.errors import DeadLetterTopicTaken, InvalidGroup, InvalidTopicName, StaleTopic
 from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC, PrepareGroupRequest
 from ringlog.registry.errors import BadTopicName
@@ -193,6 +194,12 @@ def _dead_letter_spec(
     return TopicSpec(name, count, replication_factor_of(topic), config, request_id)
 
 
+def adoption_changes(need: TopicSpec, topic: TopicInfo) -> dict[str, str]:
+    """Return the settings to change in a dead-letter topic whose source topic was replaced."""
+    largest = max(int(need.config["max.message.bytes"]), settings_of(topic).log.max_batch_bytes)
+    return {DEAD_LETTER_OF: need.owner, "max.message.bytes": str(largest)}
+
+
 def _check_distinct(request: PrepareGroupRequest, needs: list[TopicSpec]) -> None:
     owners: dict[str, str] = {}
     for need in needs:
@@ -216,7 +223,12 @@ def _check_owner(need: TopicSpec, topic: TopicInfo | None, topics: Mapping[str, 
     if topic.state is TopicState.DELETING:
         raise StaleTopic(f"topic {topic.name!r} is being deleted", hint="try again in a moment")
     owner = owner_of(topic)
-    if topic.name != need.name or owner != need.owner:
+    source, _, group_id = owner.partition(":")
+    is_usable = owner == need.owner or (
+        group_id == need.owner.partition(":")[2]
+        and all(one.topic_uuid.hex() != source for one in topics.values())
+    )
+    if topic.name != need.name or not is_usable:
         whose = (
             f"holds the dead letters of {_format_owner(owner, topics)}"
             if owner

@@ -29,7 +29,13 @@ from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.topic import check_alteration, normalize, parse_settings
-from ringlog.broker.groups.internal_topics import TopicSpec, reject_internal_name, required_topics
+from ringlog.broker.groups.internal_topics import (
+    TopicSpec,
+    adoption_changes,
+    owner_of,
+    reject_internal_name,
+    required_topics,
+)
 from ringlog.broker.replicas.manager import PartitionManager, unknown_topic
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Timer
@@ -323,6 +329,9 @@ class TopicHandlers:
 
         def make() -> None:
             present = self._context.registry.view().topics.get(need.name)
+            if present is not None and owner_of(present) != need.owner:
+                self._controller.alter(need.name, adoption_changes(need, present), adopted)
+                return
             first = len(present.partitions) if present is not None else 0
             more = max(0, need.partitions - first)
             factor = self._fixed_factor(need.replication_factor) if more else 0
@@ -341,9 +350,16 @@ class TopicHandlers:
             else:
                 # The request id marks this as a retry, which is answered once the topic is served.
                 same = self._info(
-                    need.name, need.config, present.partitions, need.request_id, now_ms
+                    need.name, need.config, present.partitions, present.request_id, now_ms
                 )
                 self._controller.create(same, ended)
+
+        def adopted(topic: TopicInfo | None, error: Exception | None) -> None:
+            if topic is None:
+                ended(None, error)
+            else:
+                same_factor = need._replace(replication_factor=replication_factor_of(topic))
+                self._ensure_topic(same_factor, ended, now_ms)
 
         self._with_fresh_brokers(need.replication_factor, make, ended)
 

@@ -21,12 +21,15 @@ from ringlog.client.errors import (
     DiskFull,
     InvalidArgument,
     InvalidPartitions,
+    InvalidReplicationFactor,
     InvalidRequest,
     LeaderNotAvailable,
+    LimitExceeded,
     NoBrokerReachable,
     NotLeader,
     OutcomeUnknown,
     PartitionDamaged,
+    TopicExists,
     UnknownTopic,
     error_from,
 )
@@ -172,6 +175,7 @@ HIGH_WATERMARK = -1
 TIMEOUT_PER_PARTITION_MS = 50
 """Extra timeout, in milliseconds, for each partition that a call creates or deletes."""
 
+_MAY_EXIST = (TopicExists, InvalidReplicationFactor, LimitExceeded, DiskFull)
 _MAX_INT32 = 2**31 - 1
 _MAX_INT64 = 2**63 - 1
 _Change: TypeAlias = (
@@ -218,6 +222,8 @@ class AdminCalls(DeadLetterCalls):
         partitions: int = 1,
         replication_factor: int | None = None,
         config: Mapping[str, object] | None = None,
+        *,
+        exist_ok: bool = False,
     ) -> Steps[CreatedTopic]:
         """Implement `Admin.create_topic`."""
         check_number("partitions", partitions, 1, _MAX_INT32)
@@ -233,7 +239,14 @@ class AdminCalls(DeadLetterCalls):
             self._make_id(),
             self._timeout_for(partitions),
         )
-        created = (yield from self._send_change(AT_CONTROLLER, body)).expect(CreateTopicResponse)
+        try:
+            response = yield from self._send_change(AT_CONTROLLER, body)
+            created = response.expect(CreateTopicResponse)
+        except BrokerError as error:
+            # The broker checks its limits before the name, so the error need not be TopicExists.
+            if not exist_ok or not isinstance(error, _MAY_EXIST):
+                raise
+            return (yield from self._existing_topic(name, error))
         return CreatedTopic(
             name,
             created.topic_uuid,
@@ -241,6 +254,20 @@ class AdminCalls(DeadLetterCalls):
             created.replication_factor,
             created.warnings,
         )
+
+    def _existing_topic(self, name: str, refusal: BrokerError) -> Steps[CreatedTopic]:
+        """Describe a topic once it is online. Raise `refusal` if it does not exist."""
+        try:
+            found = yield from self._topic_description(name)
+            if found.state == "creating":
+                yield from self._require_topic(name)
+                found = yield from self._topic_description(name)
+        except UnknownTopic:
+            raise refusal from None
+        if found.state != "online":
+            raise refusal
+        count, factor = len(found.partitions), found.replication_factor
+        return CreatedTopic(name, found.topic_uuid, count, factor, found.warnings)
 
     def list_topics(self) -> Steps[list[str]]:
         """Implement `Admin.list_topics`."""

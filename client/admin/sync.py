@@ -96,6 +96,8 @@ class Admin(NotCopyable):
         partitions: int = 1,
         replication_factor: int | None = None,
         config: Mapping[str, object] | None = None,
+        *,
+        exist_ok: bool = False,
     ) -> CreatedTopic:
         """Create a topic, and wait until it is online on every broker that has a replica.
 
@@ -108,13 +110,19 @@ class Admin(NotCopyable):
                 default and the maximum are 1. A factor of 2 produces a warning, because it cannot
                 tolerate the loss of either replica.
             config: Topic settings with Kafka's dotted names, such as `retention.ms`.
+            exist_ok: If the topic exists, leave it unchanged and return its actual partition count
+                and replication factor, instead of raising `TopicExists`.
 
         Raises:
             InvalidReplicationFactor: The factor is larger than the number of live brokers.
             TopicExists, InvalidTopicName, InvalidConfig, InvalidPartitions.
             DeadlineExceeded, NoBrokerReachable.
         """
-        return self._run(self._calls.create_topic(name, partitions, replication_factor, config))
+        return self._run(
+            self._calls.create_topic(
+                name, partitions, replication_factor, config, exist_ok=exist_ok
+            )
+        )
 
     def list_topics(self) -> list[str]:
         """Return the sorted names of all topics, except internal ones."""
@@ -430,6 +438,19 @@ class Admin(NotCopyable):
 
     # -- dead letters -----------------------------------------------------------------------
 
+    def create_dead_letter_topic(self, topic: str, group_id: str) -> str:
+        """Create a group's dead-letter topic for `topic` unless it exists, and return its name.
+
+        The broker creates it for the first dead letter, and so does a consumer that subscribes to
+        its default name. Call this for a monitor that starts before the group exists, or if the
+        group has chosen another name.
+
+        Raises:
+            InvalidArgument: The group has dead letters disabled.
+            UnknownTopic, InvalidGroup, DeadLetterTopicTaken.
+        """
+        return self._run(self._calls.create_dead_letter_topic(topic, group_id))
+
     def list_dead_letters(
         self, topic: str, group_id: str, max_records: int | None = None, *, pending: bool = False
     ) -> list[DeadLetter]:
@@ -439,7 +460,7 @@ class Admin(NotCopyable):
         `redriven` set, until they are purged.
 
         Args:
-            topic: The source topic, in which the records failed.
+            topic: The source topic, in which the records failed, or its dead-letter topic.
             group_id: The group that could not process the records.
             max_records: The maximum number to return. The default is 500, with a logged warning if
                 there are more.
@@ -447,8 +468,7 @@ class Admin(NotCopyable):
 
         Raises:
             UnknownTopic, UnknownGroup: The topic or group does not exist and left no dead letters.
-            InvalidArgument: The group has never read `topic`, for example because `topic` is the
-                dead-letter topic itself.
+            InvalidArgument: The group has never read `topic`.
         """
         return self._run(
             self._calls.list_dead_letters(topic, group_id, max_records, pending=pending)
@@ -479,12 +499,14 @@ class Admin(NotCopyable):
         rate: float | None = None,
         dry_run: bool = False,
         on_progress: Callable[[int, int], object] | None = None,
+        only_this_group: bool = False,
     ) -> RedriveResult:
         """Send each dead letter back to its source topic and partition, exactly once.
 
-        Every group that reads the topic receives the redriven records. A run covers only the dead
-        letters that existed when it started. A record that fails again becomes a new dead letter,
-        and its `ringlog.redrive.count` header says how often it was redriven.
+        By default, every group that reads the topic receives the redriven records. A run covers
+        only the dead letters that existed when it started. A record that fails again becomes a new
+        dead letter, and its `ringlog.redrive.count` header says how often it was redriven. A record
+        that is too large for the `ringlog.redrive.*` headers is sent without them.
 
         Progress is stored in the group `<group_id>.redrive`, so the next run picks up any dead
         letters that this one skipped or did not reach. A dead letter that the topic cannot accept
@@ -495,13 +517,15 @@ class Admin(NotCopyable):
         says how many records were redriven and which partitions remain.
 
         Args:
-            topic: The source topic, in which the records failed.
+            topic: The source topic, in which the records failed, or its dead-letter topic.
             group_id: The group that could not process the records.
             match: Called with each `DeadLetter`; returns True to redrive it. Each call must return
                 within 25 s. By default, all dead letters are redriven.
             rate: The maximum number of records per second. The default is no limit.
             dry_run: Only count the dead letters that would be redriven.
             on_progress: Called with (dead letters examined, total dead letters).
+            only_this_group: Make other groups skip the records. Consumers without a group still
+                receive them, as do Kafka clients and those of release 0.1.0.
 
         Raises:
             GroupTaken: Another redrive is running, or was killed less than 30 s ago.
@@ -517,6 +541,7 @@ class Admin(NotCopyable):
                 rate=rate,
                 dry_run=dry_run,
                 on_progress=on_progress,
+                only_this_group=only_this_group,
             )
         )
 

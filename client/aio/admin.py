@@ -137,6 +137,7 @@ class AsyncAdmin(NotCopyable):
     reset_group = _async_method(Admin.reset_group)
     delete_group = _async_method(Admin.delete_group)
 
+    create_dead_letter_topic = _async_method(Admin.create_dead_letter_topic)
     list_dead_letters = _async_method(Admin.list_dead_letters)
     count_dead_letters = _async_method(Admin.count_dead_letters)
     purge_dead_letters = _async_method(Admin.purge_dead_letters)

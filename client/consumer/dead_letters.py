@@ -6,11 +6,9 @@ makes the check free for ordinary batches. It also keeps the header from having 
 application copies it into a new record.
 """
 
-from contextlib import suppress
-
-from ringlog.client.errors import UnknownGroup, UnknownTopic
+from ringlog.client.errors import InvalidGroup, UnknownGroup, UnknownTopic
 from ringlog.client.network.operations import Steps, send_request
-from ringlog.client.network.requests import AT_CONTROLLER, AtLeader
+from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, AtLeader
 from ringlog.client.protocol.group_admin import DescribeGroupRequest, DescribeGroupResponse
 from ringlog.client.protocol.groups import (
     GROUPS_TOPIC,
@@ -18,11 +16,13 @@ from ringlog.client.protocol.groups import (
     PrepareGroupResponse,
     coordinator_partition,
 )
+from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse
 from ringlog.client.record import Record
 from ringlog.storage.records.batch import BatchHeader
 
 AUTO = "auto"
 DEAD_LETTER_SUFFIX = ".dlq"
+VISIBILITY_CHECKS = 100
 ONE_GROUP_EPOCH = 2**15 - 1
 ONE_GROUP_HEADER = "ringlog.redrive.group"
 
@@ -55,10 +55,21 @@ def create_if_dead_letter_topic(name: str, timeout_ms: int) -> Steps[bool]:
         route = AtLeader(GROUPS_TOPIC, coordinator_partition(group_id))
         body = DescribeGroupRequest(group_id)
         response = yield from send_request(route, body, timeout_ms=timeout_ms)
-        with suppress(UnknownGroup, UnknownTopic):
-            group = response.expect(DescribeGroupResponse)
-            read = {row.topic for row in group.partitions}.union(*(m.topics for m in group.members))
-            if topic in read and group.settings.dead_letter_topic in {AUTO, name}:
-                yield from prepare_dead_letter_topic(topic, group_id, name, timeout_ms)
-                return True
+        if isinstance(response.error, UnknownGroup | UnknownTopic | InvalidGroup):
+            continue
+        group = response.expect(DescribeGroupResponse)
+        read = {row.topic for row in group.partitions}.union(*(m.topics for m in group.members))
+        if topic in read and group.settings.dead_letter_topic in {AUTO, name}:
+            yield from prepare_dead_letter_topic(topic, group_id, name, timeout_ms)
+            return (yield from _becomes_visible(name, timeout_ms))
+    return False
+
+
+def _becomes_visible(name: str, timeout_ms: int) -> Steps[bool]:
+    """Wait for a new topic's metadata, which reaches other brokers just after the controller."""
+    body = MetadataRequest([name], for_use=True)
+    for _ in range(VISIBILITY_CHECKS):
+        response = yield from send_request(ANY_BROKER, body, timeout_ms=timeout_ms)
+        if response.expect(MetadataResponse).topics[0].error is None:
+            return True
     return False

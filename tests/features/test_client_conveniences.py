@@ -1,11 +1,18 @@
-"""JSON serializers, added partitions, and times given as datetimes or in the wrong unit."""
+"""JSON serializers, added partitions, and times given as datetimes or in seconds."""
 
+import asyncio
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer
-from ringlog.client.errors import DeserializationFailed, InvalidArgument, SerializationFailed
+from ringlog.client import Admin, AsyncAdmin, BatchProducer, Consumer
+from ringlog.client.errors import (
+    BrokerError,
+    DeserializationFailed,
+    InvalidArgument,
+    SerializationFailed,
+    TopicExists,
+)
 from ringlog.client.network import partition_watch
 from tests.fixtures.clients import make_topic, read
 from tests.fixtures.waiting import until
@@ -87,3 +94,18 @@ def test_timestamp_in_seconds_is_warned_about_once(broker, clients, caplog):
             producer.send("t", b"", timestamp_ms=timestamp_ms)
     (warning,) = [line for line in caplog.messages if "multiply it by 1000" in line]
     assert warning.startswith("timestamp_ms=1700000000 is")
+
+
+def test_exist_ok_returns_the_topic_as_it_is(broker):
+    async def create_again():
+        async with AsyncAdmin(broker.address) as admin:
+            return await admin.create_topic("t", 10**6, exist_ok=True)  # above max_partitions
+
+    with Admin(broker.address) as admin:
+        first = admin.create_topic("t", 2, exist_ok=True)
+        assert admin.create_topic("t", 5, exist_ok=True) == asyncio.run(create_again()) == first
+        with pytest.raises(TopicExists):
+            admin.create_topic("t")
+        admin.create_topic("a.b")
+        with pytest.raises(BrokerError, match=r"a\.b"):
+            admin.create_topic("a_b", exist_ok=True)  # collides, but is another topic

@@ -9,10 +9,19 @@ import click
 from ringlog.client import Admin, RinglogError
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
 from ringlog.client.group_info import DeadLetter
+from ringlog.client.topic_info import TopicInfo
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
 from ringlog.tools.cli.options import FiniteRange, bootstrap_option, json_option, open_admin
-from ringlog.tools.cli.output import bar, counted, is_confirmed, print_json, print_table, say
+from ringlog.tools.cli.output import (
+    bar,
+    counted,
+    is_confirmed,
+    print_json,
+    print_table,
+    say,
+    time_text,
+)
 
 _SHOWN_BYTES = 80
 """Maximum bytes of a key or value shown in a table. `--json` does not truncate."""
@@ -20,7 +29,11 @@ _SHOWN_BYTES = 80
 
 @click.group(name="dlq")
 def command() -> None:
-    """Manage dead letters: records that a group failed to process."""
+    """Manage dead letters: records that a group failed to process.
+
+    Instead of TOPIC and GROUP_ID, `show`, `redrive` and `purge` also accept the name of a
+    dead-letter topic, as printed by `list`.
+    """
 
 
 @command.command(name="list")
@@ -29,38 +42,63 @@ def command() -> None:
 def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
     """List the dead-letter topics and their record counts.
 
-    Redriven records are counted until they are purged; `dlq show --pending` omits them. The count
-    is `?` (null in JSON) while a partition is unavailable.
+    Redriven records are counted until they are purged, and pending ones have not been redriven. A
+    count is `?` (null in JSON) while a partition is unavailable.
     """
+    rows = []
     with open_admin(bootstrap_servers) as admin:
         topics = [admin.describe_topic(name) for name in admin.list_topics()]
-    names = {topic.topic_uuid.hex(): topic.name for topic in topics}
-    rows = []
-    for topic in topics:
-        source, _, group_id = topic.config.get(DEAD_LETTER_OF, "").partition(":")
-        if source:
-            count = sum(max(0, row.high_watermark - row.log_start) for row in topic.partitions)
-            is_known = all(row.error is None for row in topic.partitions)
-            rows.append((topic.name, names.get(source), group_id, count if is_known else None))
+        names = {topic.topic_uuid.hex(): topic.name for topic in topics}
+        for topic in topics:
+            source, _, group_id = topic.config.get(DEAD_LETTER_OF, "").partition(":")
+            if source:
+                counts = _counts(admin, topic, group_id)
+                rows.append((topic.name, names.get(source), group_id, *counts))
     if as_json:
-        keys = ("topic", "source", "group_id", "letters")
+        keys = ("topic", "source", "group_id", "letters", "pending")
         print_json([dict(zip(keys, row, strict=True)) for row in rows])
         return
     if not rows:
         say("no dead-letter topics; a group creates one for its first dead letter")
         return
     print_table(
-        ("dead-letter topic", "source topic", "group", "records"),
+        ("dead-letter topic", "source topic", "group", "records", "pending"),
         [
-            (name, source or "(deleted)", group, "?" if n is None else n)
-            for name, source, group, n in rows
+            (name, source or "(deleted)", group, *("?" if n is None else n for n in counts))
+            for name, source, group, *counts in rows
         ],
     )
 
 
+def _counts(admin: Admin, dlq: TopicInfo, group_id: str) -> tuple[int | None, int | None]:
+    """Return the number of dead letters and of pending ones. None means unknown."""
+    if any(row.error is not None for row in dlq.partitions):
+        return None, None
+    count = sum(max(0, row.high_watermark - row.log_start) for row in dlq.partitions)
+    try:
+        return count, count and admin.count_dead_letters(dlq.name, group_id, pending=True)
+    except RinglogError as error:
+        say(f"warning: cannot count the pending records of {dlq.name}: {error}")
+        return count, None
+
+
 @command.command()
 @click.argument("topic")
-@click.argument("group_id")
+@click.argument("group")
+@bootstrap_option
+def create(topic: str, group: str, bootstrap_servers: str | None) -> None:
+    """Create the dead-letter topic of TOPIC and GROUP before its first record, and print its name.
+
+    A monitor can then subscribe to it. If the group does not exist yet, the topic gets the default
+    name.
+    """
+    with open_admin(bootstrap_servers) as admin:
+        click.echo(admin.create_dead_letter_topic(topic, group))
+
+
+@command.command()
+@click.argument("topic")
+@click.argument("group_id", required=False)
 @click.option(
     "--max-records",
     type=click.IntRange(min=1),
@@ -73,7 +111,7 @@ def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
 @json_option
 def show(
     topic: str,
-    group_id: str,
+    group_id: str | None,
     max_records: int,
     bootstrap_servers: str | None,
     *,
@@ -86,6 +124,7 @@ def show(
     `value_base64`.
     """
     with open_admin(bootstrap_servers) as admin:
+        group_id = group_id or _group_of(admin, topic)
         letters = admin.list_dead_letters(topic, group_id, max_records, pending=pending)
         count = len(letters)
         if count == max_records:
@@ -105,9 +144,10 @@ def show(
 
 def _print_dead_letters(letters: list[DeadLetter]) -> None:
     print_table(
-        ("source", "attempts", "reason", "key", "value", "redriven"),
+        ("time", "source", "attempts", "reason", "key", "value", "redriven"),
         [
             (
+                time_text(row.parked_ms),
                 f"{row.topic}-{row.partition}@{row.offset}",
                 row.attempts,
                 row.reason,
@@ -122,28 +162,36 @@ def _print_dead_letters(letters: list[DeadLetter]) -> None:
 
 @command.command()
 @click.argument("topic")
-@click.argument("group_id")
+@click.argument("group_id", required=False)
 @click.option("--match", metavar="REGEX", help="Redrive only records whose failure reason matches.")
 @click.option("--rate", type=FiniteRange(min=0, min_open=True), help="Maximum records per second.")
 @click.option("--dry-run", is_flag=True, help="Count the records without sending them.")
+@click.option(
+    "--only-this-group",
+    is_flag=True,
+    help="Make other groups skip the records. Consumers without a group still receive them, as do "
+    "Kafka clients and those of release 0.1.0.",
+)
 @bootstrap_option
 def redrive(
     topic: str,
-    group_id: str,
+    group_id: str | None,
     match: str | None,
     rate: float | None,
     bootstrap_servers: str | None,
     *,
     dry_run: bool,
+    only_this_group: bool,
 ) -> None:
     """Send the dead letters of GROUP_ID back to TOPIC.
 
-    Each record is redriven only once, and every group that reads TOPIC receives it. Records that do
-    not match stay available for a later run. A partition without a leader is skipped and reported;
-    run the command again later.
+    Each record is redriven only once. Without --only-this-group, every group that reads TOPIC
+    receives it. Records that do not match stay available for a later run. A partition without a
+    leader is skipped and reported; run the command again later.
     """
     chosen = _matching(match)
     with open_admin(bootstrap_servers) as admin:
+        group_id = group_id or _group_of(admin, topic)
         with ExitStack() as stack:
             progress = _Progress(stack)
             found = admin.redrive(
@@ -153,6 +201,7 @@ def redrive(
                 rate=rate,
                 dry_run=dry_run,
                 on_progress=progress.update,
+                only_this_group=only_this_group,
             )
         verb = "would redrive" if dry_run else "redrove"
         say(
@@ -162,7 +211,7 @@ def redrive(
         nothing_matched = found.unmatched and not (found.redriven or found.already or found.refused)
         if nothing_matched and match and re.escape(match) != match:
             say("--match is a regular expression: escape ( ) [ ] ? with \\ to match them literally")
-        if found.redriven:
+        if found.redriven and not only_this_group:
             _warn_about_other_groups(
                 admin, topic, group_id, "would receive" if dry_run else "will receive"
             )
@@ -176,18 +225,28 @@ def redrive(
 
 @command.command()
 @click.argument("topic")
-@click.argument("group_id")
+@click.argument("group_id", required=False)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @bootstrap_option
-def purge(topic: str, group_id: str, bootstrap_servers: str | None, *, yes: bool) -> int:
+def purge(topic: str, group_id: str | None, bootstrap_servers: str | None, *, yes: bool) -> int:
     """Delete all dead letters of TOPIC and GROUP_ID, redriven or not."""
-    if not (yes or is_confirmed(f"Delete all dead letters of topic {topic} and group {group_id}?")):
-        say("nothing was changed")
-        return Exit.FAILED
     with open_admin(bootstrap_servers) as admin:
+        group_id = group_id or _group_of(admin, topic)
+        question = f"Delete all dead letters of topic {topic} and group {group_id}?"
+        if not (yes or is_confirmed(question)):
+            say("nothing was changed")
+            return Exit.FAILED
         count = admin.purge_dead_letters(topic, group_id)
     say(f"deleted {counted(count, 'record')}")
     return Exit.DONE
+
+
+def _group_of(admin: Admin, name: str) -> str:
+    """Return the group whose dead letters the topic `name` holds."""
+    group_id = admin.describe_topic(name).config.get(DEAD_LETTER_OF, "").partition(":")[2]
+    if not group_id:
+        raise click.UsageError(f"GROUP_ID is required, because {name} is not a dead-letter topic")
+    return group_id
 
 
 class _Progress:
@@ -210,6 +269,8 @@ def _warn_about_other_groups(admin: Admin, topic: str, group_id: str, verb: str)
     """Warn that other groups reading the topic will receive the redriven records again."""
     try:
         groups = admin.list_groups()
+        if DEAD_LETTER_OF in admin.describe_topic(topic).config:
+            topic = next((row.topic for row in admin.list_dead_letters(topic, group_id, 1)), topic)
     except RinglogError as error:
         # The redrive itself succeeded, so only warn.
         say(
@@ -221,7 +282,7 @@ def _warn_about_other_groups(admin: Admin, topic: str, group_id: str, verb: str)
     if others:
         say(
             f"warning: other groups that read {topic} {verb} these records again: "
-            f"{', '.join(others)}"
+            f"{', '.join(others)}; --only-this-group prevents that"
         )
 
 

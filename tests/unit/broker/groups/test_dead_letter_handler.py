@@ -244,7 +244,7 @@ def test_dead_letters_never_go_to_an_unrelated_topic() -> None:
     assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
 
 
-def test_recreated_topic_does_not_reuse_the_old_dead_letter_topic() -> None:
+def test_recreated_topic_continues_in_the_old_dead_letter_topic() -> None:
     bench, _, topic_uuid = group_broker(1)
     fill(bench, 1)
     user = ScriptedMember(bench)
@@ -261,19 +261,8 @@ def test_recreated_topic_does_not_reuse_the_old_dead_letter_topic() -> None:
     user.begin()
     user.settle(topic_uuid, [], [nack(0, 1)])
     bench.advance(2_000)
-    assert len(records_of(bench, DLQ)) == 1
-    found = described(bench)
-    mine, old = (
-        f"group '{GROUP}' and topic '{TOPIC}'",
-        f"group '{GROUP}' and a topic that was deleted",
-    )
-    assert f"dead letters of {mine} would go to '{DLQ}'" in found.why
-    assert f"topic '{DLQ}' holds the dead letters of {old}" in found.why
-    assert f"ringlog topic delete {DLQ}" in found.hint
-    bench.delete(DLQ)
-    user.heartbeat()
-    bench.advance(2 * MAX_BACKOFF_MS)
-    assert [row.value for row in records_of(bench, DLQ)] == [b"0"]
+    assert [row.value for row in records_of(bench, DLQ)] == [b"0", b"0"]
+    assert described(bench).health == "ok"
 
 
 def test_dead_letters_of_a_deleted_topic_block_nothing() -> None:

@@ -257,10 +257,21 @@ def test_dead_letter_topic_of_another_owner_is_never_used(bench: Bench) -> None:
         assert isinstance(error, DeadLetterTopicTaken)
         assert f"of group '{group_id}' and topic '{names[0]}' would go to 'letters'" in error.cause
         assert "holds the dead letters of group 'g' and topic 't'" in error.cause
-    # A recreated topic counts as a different owner.
+
+
+def test_dead_letter_topic_of_a_deleted_topic_passes_only_to_the_same_group(bench: Bench) -> None:
+    bench.create()
+    prepare(bench, "t", dead_letters="letters")
+    before = topics(bench)["letters"]
     bench.delete("t")
-    bench.create("t")
-    assert isinstance(refused(bench, "t", dead_letters="letters"), DeadLetterTopicTaken)
+    topic_uuid = bench.create("t", 3)
+    error = refused(bench, "t", group_id="h", dead_letters="letters")
+    assert isinstance(error, DeadLetterTopicTaken)
+    for _ in range(2):
+        assert prepare(bench, "t", dead_letters="letters") == ["letters"]
+    after = topics(bench)["letters"]
+    assert (after.topic_uuid, len(after.partitions)) == (before.topic_uuid, 3)
+    assert owner_of(after) == f"{topic_uuid.hex()}:g"
 
 
 def test_colliding_name_counts_as_taken(bench: Bench) -> None:

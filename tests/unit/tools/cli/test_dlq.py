@@ -75,7 +75,9 @@ class Admin:
         rate: float | None,
         dry_run: bool,
         on_progress: Callable[[int, int], object],
+        only_this_group: bool,
     ) -> RedriveResult:
+        del only_this_group
         matched = None if match is None else bool(match(LETTER))
         self.calls.append(("redrive", topic, group_id, matched, rate, dry_run))
         on_progress(1, 2)
@@ -101,12 +103,13 @@ def test_list_shows_source_topic_and_group(
     assert main(["dlq", "list", "--json"]) == Exit.DONE
     assert json.loads(capsys.readouterr().out) == [
         {"topic": "orders.billing.dlq", "source": "orders", "group_id": "billing", "letters": 3}
+        | {"pending": 1}
     ]
     monkeypatch.setattr(admin, "source_uuid", b"\xcc")
     assert main(["dlq", "list"]) == Exit.DONE
     (row,) = [line for line in capsys.readouterr().out.splitlines() if "billing.dlq" in line]
     assert [cell.strip() for cell in row.split("│")[1:-1]] == [
-        *("orders.billing.dlq", "(deleted)", "billing", "3"),
+        *("orders.billing.dlq", "(deleted)", "billing", "3", "1"),
     ]
 
 
@@ -140,7 +143,7 @@ def test_show_prints_source_and_reason(
     assert main(["dlq", "show", "orders", "billing", "--max-records", "7"]) == Exit.DONE
     out = capsys.readouterr().out
     rows = [[cell.strip() for cell in line.split("│")[1:-1]] for line in out.splitlines()]
-    assert ["orders-0@17", "4", "boom", "k", "v\\x1b", ""] in rows
+    assert ["1970-01-01 00:00:00 UTC", "orders-0@17", "4", "boom", "k", "v\\x1b", ""] in rows
     assert admin.calls == [("list", "orders", "billing", 7)]
     assert main(["dlq", "show", "orders", "billing", "--json"]) == Exit.DONE
     found = json.loads(capsys.readouterr().out)
@@ -243,7 +246,7 @@ def test_redrive_warns_about_other_groups(
     monkeypatch.setattr(admin, "groups", [*admin.groups, ("audit", "orders"), ("mail", "orders")])
     for typed, verb in (([], "will receive"), (["--dry-run"], "would receive")):
         assert main(["dlq", "redrive", "orders", "billing", *typed]) == Exit.DONE
-        assert capsys.readouterr().err.endswith(f"orders {verb} these records again: audit, mail\n")
+        assert f"orders {verb} these records again: audit, mail; --only" in capsys.readouterr().err
 
     def refuse(_self: object) -> None:
         raise Busy("no coordinator")
