@@ -4,11 +4,9 @@ Start a broker with `ringlog broker`, or set RINGLOG_BOOTSTRAP_SERVERS. The prog
 `accounts.db` in the current directory.
 """
 
-from contextlib import suppress
 from dataclasses import dataclass
 
 from ringlog.client import Admin, BatchProducer, Consumer, Record
-from ringlog.client.errors import TopicExists
 from ringlog.envelope import Envelope
 from ringlog.idempotency import SQLiteStore, idempotent
 
@@ -21,11 +19,11 @@ class Payment:
     cents: int
 
 
-with Admin() as admin, suppress(TopicExists):
-    admin.create_topic("deposits")
+with Admin() as admin:
+    admin.create_topic("deposits", exist_ok=True)
 
 sent = Envelope(source="shop", type="payment.received", payload=Payment("anna", 1250))
-with BatchProducer() as producer:
+with BatchProducer(raise_on_failure=True) as producer:
     for _ in range(2):  # as if the shop had crashed and sent it again
         producer.send("deposits", key="anna", **sent.to_message())
 

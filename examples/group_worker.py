@@ -4,10 +4,8 @@ Start a broker with `ringlog broker`, or set RINGLOG_BOOTSTRAP_SERVERS.
 """
 
 import json
-from contextlib import suppress
 
 from ringlog.client import Admin, BatchProducer, Consumer, Record
-from ringlog.client.errors import TopicExists
 
 
 def ship(record: Record) -> None:
@@ -18,10 +16,10 @@ def ship(record: Record) -> None:
     print(f"shipped the {item} on attempt {record.attempt}")
 
 
-with Admin() as admin, suppress(TopicExists):
-    admin.create_topic("shipments", partitions=4)
+with Admin() as admin:
+    admin.create_topic("shipments", partitions=4, exist_ok=True)
 
-with BatchProducer() as producer:
+with BatchProducer(raise_on_failure=True) as producer:
     for name in ("book", "lamp", "piano"):
         producer.send("shipments", json.dumps({"item": name}), key=name)
     producer.send("shipments", "this is not JSON")
@@ -29,7 +27,7 @@ with BatchProducer() as producer:
 with Consumer(
     "shipments",
     group_id="warehouse",
-    value_deserializer=json.loads,
+    value_deserializer="json",
     deserialization_errors="dead-letter",
 ) as consumer:
     # Without `until_end`, the worker waits for new records until the consumer is closed.

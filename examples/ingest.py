@@ -3,17 +3,14 @@
 Start a broker with `ringlog broker`, or set RINGLOG_BOOTSTRAP_SERVERS.
 """
 
-import json
 from collections import Counter
-from contextlib import suppress
 
 from ringlog.client import Admin, BatchProducer
-from ringlog.client.errors import TopicExists
 
-with Admin() as admin, suppress(TopicExists):
-    admin.create_topic("readings", partitions=4)
+with Admin() as admin:
+    admin.create_topic("readings", partitions=4, exist_ok=True)
 
-with BatchProducer(value_serializer=json.dumps, compression="lz4") as producer:
+with BatchProducer(value_serializer="json", compression="lz4") as producer:
     # `send` only adds the record to a batch. Records with the same key stay in order.
     deliveries = [
         producer.send("readings", {"celsius": 15 + number % 10}, key=f"sensor-{number % 50}")

@@ -3,19 +3,18 @@
 Start a broker with `ringlog broker`, or set RINGLOG_BOOTSTRAP_SERVERS.
 """
 
-from contextlib import suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 
 from ringlog.client import Admin, BatchProducer, Consumer
-from ringlog.client.errors import TopicExists
 
 MINUTE_MS = 60_000
-now_ms = int(datetime.now(UTC).timestamp() * 1000)
+now = datetime.now(UTC)
+now_ms = int(now.timestamp() * 1000)
 
-with Admin() as admin, suppress(TopicExists):
-    admin.create_topic("audit")
+with Admin() as admin:
+    admin.create_topic("audit", exist_ok=True)
 
-with BatchProducer() as producer:
+with BatchProducer(raise_on_failure=True) as producer:
     sent = [
         producer.send("audit", f"{age} minutes ago", timestamp_ms=now_ms - age * MINUTE_MS)
         for age in (50, 40, 30, 20, 10)
@@ -28,5 +27,5 @@ with Consumer(value_deserializer=bytes.decode) as consumer:
         print(f"  offset {record.offset}: {record.value}")
 
     print("From the first record of the last 25 minutes:")
-    for record in consumer.replay("audit", start=now_ms - 25 * MINUTE_MS):
+    for record in consumer.replay("audit", start=now - timedelta(minutes=25)):
         print(f"  offset {record.offset}: {record.value}")

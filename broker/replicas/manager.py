@@ -482,8 +482,8 @@ def unknown_topic(name: str) -> UnknownTopic:
     hint = f"run ringlog topic create {name}, or enable auto_create_topics on the broker"
     if name.endswith(DEAD_LETTER_SUFFIX):
         hint = (
-            "it is created with the group's first dead letter: retry then; a manually "
-            "created topic receives no dead letters"
+            "it is created with the group's first dead letter: retry then, or run ringlog dlq "
+            "create TOPIC GROUP; a manually created topic receives no dead letters"
         )
     elif name == GROUPS_TOPIC:
         hint = "it is created when the first member joins a group: retry then"

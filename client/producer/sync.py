@@ -165,8 +165,7 @@ class BatchProducer(NotCopyable):
                 records without a key go to the current sticky partition.
             timestamp_ms: Milliseconds since the Unix epoch. The default is the time when the batch
                 is sent, normally within `linger_ms`. A timestamp more than an hour ahead of the
-                broker's clock fails this record's delivery with `InvalidTimestamp`. One before
-                1974 is probably in seconds, and logs a warning.
+                broker's clock fails this record's delivery with `InvalidTimestamp`.
 
         Raises:
             BufferFull: No buffer space became free within `max_block_ms`.

@@ -72,6 +72,14 @@ def test_monitor_subscribes_before_the_first_dead_letter(broker, admin, clients)
     assert admin.list_topics() == ["a.b", "a.b.c.d.dlq"]
 
 
+@pytest.mark.parametrize("options", [(), ("--group", "monitor")])
+def test_consume_reads_a_dead_letter_topic_before_its_first_record(broker, admin, options):
+    make_topic(broker.address, "t")
+    consumer_of(broker.address, "t", group_id="g").close()
+    assert main(["consume", "t.g.dlq", "--until-end", *options, "-b", broker.address]) == 0
+    assert "t.g.dlq" in admin.list_topics()
+
+
 def test_create_uses_the_name_that_the_group_has_chosen(broker, capsys):
     make_topic(broker.address, "t")
     consumer_of(broker.address, "t", group_id="named", dead_letter_topic="letters").close()

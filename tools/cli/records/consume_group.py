@@ -15,7 +15,7 @@ from itertools import groupby
 from operator import attrgetter
 
 from ringlog.client import Admin, Consumer, Record
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
+from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DEAD_LETTER_SUFFIX
 from ringlog.client.consumer.config import GROUP_DEFAULT
 from ringlog.client.consumer.group_operations import MAX_DELAY_MS
 from ringlog.client.errors import InvalidArgument, InvalidGroup, UnknownGroup
@@ -43,6 +43,7 @@ def read_as_member(
     until_end: bool,
 ) -> None:
     """Join the group, then write and acknowledge records until `max_records` or the end."""
+    _create_dead_letter_topics(topics, bootstrap_servers)
     with Admin(bootstrap_servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS) as admin:
         found = [
             _checked_topic(
@@ -91,6 +92,14 @@ def read_as_member(
                     next_check_s = time.monotonic() + POLL_S if is_due else next_check_s
         if write_error is not None:
             raise write_error
+
+
+def _create_dead_letter_topics(topics: Sequence[str], servers: str | None) -> None:
+    """Subscribe briefly to dead-letter topics, which creates those that have no records yet."""
+    if names := [name for name in topics if name.endswith(DEAD_LETTER_SUFFIX)]:
+        Consumer(
+            names, bootstrap_servers=servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS
+        ).close()
 
 
 def _checked_topic(
