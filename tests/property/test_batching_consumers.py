@@ -204,3 +204,22 @@ def test_consumer_that_acks_on_an_empty_poll_dead_letters_only_the_poison_record
         one.parked for one in sorted(group.checker.ledgers(), key=lambda one: one.partition)
     ] == [0, 1, 0]
     assert group.deaths <= 7
+
+
+@pytest.mark.parametrize("mode", MODES)
+@pytest.mark.parametrize("iterates", [False, True])
+def test_isolation_does_not_deadlock_a_consumer_without_ack_timeouts(mode, iterates) -> None:
+    """With `ack_policy="commit"`, no timeout would end its wait for more records."""
+    group = Group(1, 100, group_mode=mode, ack_policy="commit", max_processing_ms=TIMEOUT_MS)
+
+    async def work(consumer: AsyncConsumer) -> None:
+        await group.await_expired_sessions()
+        while True:
+            records = await collect(consumer, 10, iterates=iterates)
+            assert len(set(map(position_of, records))) == 10
+            if group.deaths < 3:
+                raise Died
+            await consumer.commit()
+
+    group.run(work, 1, until=250)
+    assert (group.deaths, group.parked()) == (3, 0)
