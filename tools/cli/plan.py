@@ -11,8 +11,9 @@ from ringlog.client import Admin
 from ringlog.client.cluster_info import Plan, PlanMove
 from ringlog.client.errors import RinglogError, UnknownTopic
 from ringlog.client.protocol.groups import GROUPS_TOPIC
+from ringlog.client.runtime.units import RATE
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
+from ringlog.tools.cli.options import Amount, bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import (
     bar,
     counted,
@@ -139,7 +140,7 @@ def show(plan_id: str, bootstrap_servers: str | None, *, as_json: bool) -> None:
 @click.argument("plan_id")
 @click.option(
     "--max-bytes-per-second",
-    type=click.IntRange(min=1),
+    type=Amount(RATE, "B/s", click.IntRange(min=1)),
     help="Limit on each broker's copy rate. Default: its replica_copy_bytes_per_second.",
 )
 @click.option(

@@ -30,6 +30,9 @@ def command() -> None:
 @click.option(
     "--config", "pairs", multiple=True, metavar="NAME=VALUE", help="Topic setting. Repeatable."
 )
+@click.option(
+    "--if-not-exists", is_flag=True, help="If the topic exists, leave it unchanged and succeed."
+)
 @bootstrap_option
 def create(
     name: str,
@@ -37,15 +40,22 @@ def create(
     replication_factor: int | None,
     pairs: tuple[str, ...],
     bootstrap_servers: str | None,
+    *,
+    if_not_exists: bool,
 ) -> None:
     """Create a topic and wait until it is online.
 
-    Example: ringlog topic create orders --partitions 6 --config retention.ms=86400000
+    Example: ringlog topic create orders --partitions 6 --config retention.ms=1d
     """
     settings = parse_settings(pairs)
     with open_admin(bootstrap_servers) as admin:
-        made = admin.create_topic(name, partitions, replication_factor, settings)
-    say(f"created {name} with {_partitions(partitions, made.replication_factor)}")
+        made = admin.create_topic(
+            name, partitions, replication_factor, settings, exist_ok=if_not_exists
+        )
+    if if_not_exists:
+        say(f"{name} exists with {_partitions(made.partitions, made.replication_factor)}")
+    else:
+        say(f"created {name} with {_partitions(partitions, made.replication_factor)}")
     for text in made.warnings:
         say(f"warning: {text}")
     if name.endswith(DEAD_LETTER_SUFFIX):

@@ -62,7 +62,7 @@ class Admin:
     def transfer_leader(self, *arguments: object) -> None:
         self.calls.append(("transfer_leader", *arguments))
 
-    def create_topic(self, *arguments: object) -> CreatedTopic:
+    def create_topic(self, *arguments: object, exist_ok: bool) -> CreatedTopic:
         self.calls.append(("create_topic", *arguments))
         return self.created
 
@@ -206,3 +206,12 @@ def test_invalid_arguments_are_usage_errors(
     assert main(["topic", *typed.split()]) == Exit.USAGE
     assert text in capsys.readouterr().err
     assert admin.calls == []
+
+
+def test_create_if_not_exists_leaves_an_existing_topic_unchanged(broker, monkeypatch, capsys):
+    monkeypatch.undo()  # use the real Admin
+    create = ["topic", "create", "t", "-b", broker.address]
+    assert main([*create, "--if-not-exists", "--partitions", "2"]) == Exit.DONE
+    assert main([*create, "--if-not-exists", "--partitions", "5"]) == Exit.DONE
+    assert capsys.readouterr().err == "t exists with 2 partitions\n" * 2
+    assert main(create) == Exit.REFUSED
