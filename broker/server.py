@@ -30,6 +30,7 @@ import socket
 import sys
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from ringlog import __version__
@@ -49,6 +50,7 @@ from ringlog.broker.runtime.error_codes import is_known
 from ringlog.broker.runtime.flusher import Flusher
 from ringlog.broker.runtime.interface import Core
 from ringlog.broker.runtime.links import NoPeers
+from ringlog.broker.runtime.log_format import TEXT, JsonFormatter
 from ringlog.broker.runtime.process_limits import (
     connection_cap,
     force_exit_after,
@@ -72,6 +74,7 @@ from ringlog.storage.state.durable_marks import DurableMarks
 
 if TYPE_CHECKING:
     from ringlog.broker.kafka.listener import KafkaListener
+    from ringlog.broker.metrics.listener import MetricsListener
 
 SWITCH_INTERVAL_S = 0.0005
 """Time that another thread may hold the GIL while the reactor waits (Python's default is 5 ms)."""
@@ -138,6 +141,7 @@ class Server:
         self._flusher: Flusher | None = None
         self._core: Core | None = None
         self._dispatcher: Dispatcher | None = None
+        self._metrics: MetricsListener | None = None
         self._kafka: KafkaListener | None = None
         self._reactor = Reactor(config)
         self._workers = Workers(self._reactor.post, threads=config.worker_threads)
@@ -155,6 +159,11 @@ class Server:
     def kafka_endpoint(self) -> Endpoint | None:
         """The address of the Kafka listener, or None if there is none or it is not bound yet."""
         return None if self._kafka is None else self._kafka.endpoint
+
+    @property
+    def metrics_endpoint(self) -> Endpoint | None:
+        """The address of the metrics listener, or None if there is none or it is not bound yet."""
+        return None if self._metrics is None else self._metrics.endpoint
 
     # -- Public methods ------------------------------------------------------------------
 
@@ -236,6 +245,7 @@ class Server:
         self._reactor.limit_connections(connection_cap(config, raise_file_limit()))
         bound = self.endpoint = self._reactor.bind(config.listen_endpoint)
         self._bind_kafka()
+        self._listen_for_metrics()
         me = self._build_broker_info(data, str(config.advertise_endpoint or bound), rng)
         registry = self._registry = open_registry(config, data, me, rng, self._should_abort_startup)
         # Open the marks after the registry. Marks without a registry mean that the registry was
@@ -273,7 +283,27 @@ class Server:
         self._dispatcher = self._make_dispatcher(context, self._core)
         if self._kafka is not None:
             self._kafka.attach(context, self._core)
+        self._export_metrics(context)
         self._core.start(self._core_started)
+
+    def _listen_for_metrics(self) -> None:
+        if (endpoint := self._config.metrics_endpoint) is not None:
+            # Import late, so that a broker without metrics does not load prometheus-client.
+            from ringlog.broker.metrics.listener import MetricsListener
+
+            self._metrics = MetricsListener(endpoint, self._reactor.post, self._state)
+
+    def _export_metrics(self, context: Context) -> None:
+        core, dispatcher, flusher = self._core, self._dispatcher, self._flusher
+        if self._metrics and dispatcher and flusher and isinstance(core, BrokerCore):
+            from ringlog.broker.metrics.collector import BrokerCollector
+
+            self._metrics.export(BrokerCollector(context, core, dispatcher, flusher))
+
+    def _state(self) -> str:
+        if self._stopping or self._ended or self._stop_requested.is_set():
+            return "stopping"
+        return "serving" if self._started else "starting"
 
     def _bind_kafka(self) -> None:
         if (endpoint := self._config.kafka_listen_endpoint) is not None:
@@ -359,6 +389,8 @@ class Server:
         if self._kafka is not None:
             self._kafka.start()
             self._announce(f"Kafka clients can connect to {self._kafka.endpoint}")
+        if self._metrics is not None:
+            self._announce(f"metrics on http://{self._metrics.endpoint}/metrics")
         self._announce(f"listening on {self.endpoint}")
         self._ready_file.announce(str(self.endpoint))
         self._ready.set()
@@ -453,13 +485,9 @@ class Server:
         if self._data is not None:  # without the lock, the file may belong to another broker
             with contextlib.suppress(StorageError):
                 self._ready_file.remove()
-        if self._kafka is not None:
-            self._kafka.close()
-        self._workers.close()
-        if self._registry is not None:
-            self._registry.close()
-        if self._peers is not None:
-            self._peers.close()
+        for part in (self._kafka, self._metrics, self._workers, self._registry, self._peers):
+            if part is not None:
+                part.close()
         if self._flusher is not None:
             self._flusher.close()
             if self._flusher.failure is not None:
@@ -480,12 +508,7 @@ def run(config: BrokerConfig) -> int:
     immediately.
     """
     limit_arenas()
-    stdio.install()
-    logging.basicConfig(
-        level=config.log_level.upper(),
-        format="%(asctime)s %(levelname)s %(name)s: %(message)s",
-        stream=sys.stderr,
-    )
+    announce = _set_up_output(config)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     # Modules live as long as the process, and scanning them adds 15 ms to each full collection.
     gc.freeze()
@@ -493,7 +516,7 @@ def run(config: BrokerConfig) -> int:
     def give_up(wait_s: float) -> None:
         force_exit_after(wait_s, lambda: _print_failure(server.failure or server.first_fatal))
 
-    server = Server(config, announce=_print_line, give_up=give_up)
+    server = Server(config, announce=announce, give_up=give_up)
     numbers = [signal.SIGTERM, signal.SIGINT]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # respect `nohup`
         numbers.append(signal.SIGHUP)
@@ -507,11 +530,24 @@ def run(config: BrokerConfig) -> int:
     return code
 
 
+def _set_up_output(config: BrokerConfig) -> Callable[[str], None]:
+    """Configure the streams and the log. Return the function that prints startup messages."""
+    as_json = JsonFormatter(config.broker_id) if config.log_format == "json" else None
+    stdio.install(partial(as_json.line, logging.ERROR) if as_json else None)
+    handler = logging.StreamHandler(sys.stderr)
+    handler.setFormatter(as_json or logging.Formatter(TEXT))
+    logging.basicConfig(level=config.log_level.upper(), handlers=[handler])
+    if as_json is None:
+        return _print_line
+    logging.captureWarnings(capture=True)
+    return lambda text: _print_line(as_json.line(logging.INFO, text))
+
+
 def _print_failure(failure: Exception | None) -> None:
     if failure is not None:
         hint = getattr(failure, "hint", "")
         cause = getattr(failure, "cause", str(failure))
-        sys.stderr.write(f"ringlog broker: {cause}{f'; {hint}' if hint else ''}\n")
+        sys.stderr.write(stdio.error_line(f"{cause}; {hint}" if hint else cause))
 
 
 def _signal_handler(server: Server) -> Callable[[int], None]:

@@ -179,6 +179,16 @@ class BrokerConfig:
         "Minimum severity of the messages to log.",
         choices=("debug", "info", "warning", "error"),
     )
+    log_format: str = setting(
+        "text",
+        "Format of the broker's output. `json` writes one JSON object per line.",
+        choices=("text", "json"),
+    )
+    metrics_listen: str = setting(
+        "",
+        "Address on which to serve `/metrics`, `/healthz` and `/readyz` over HTTP, as "
+        "`HOST:PORT`. If empty, they are not served.",
+    )
 
     # Cluster settings. A standalone broker ignores them, except that it rejects `adopt`.
     zookeeper: str = setting(
@@ -457,6 +467,8 @@ class BrokerConfig:
             )
         self._check_listener()
         self._check_cluster()
+        if (metrics := self.metrics_endpoint) and not (metrics.is_loopback or self.insecure):
+            raise _insecure_listener_error("metrics_listen", str(metrics))
         self._check_kafka_listener()
         for name, other, reason in _AT_LEAST:
             if (value := getattr(self, name)) < (minimum := getattr(self, other)):
@@ -474,6 +486,12 @@ class BrokerConfig:
     def advertise_endpoint(self) -> Endpoint | None:
         """The parsed `advertise` address, or None if the bound address is to be advertised."""
         return parse_endpoint(self.advertise, listener=False) if self.advertise else None
+
+    @property
+    def metrics_endpoint(self) -> Endpoint | None:
+        """The parsed `metrics_listen` address, or None if no metrics are served."""
+        text = self.metrics_listen
+        return _parse_address("metrics_listen", text, listener=True) if text else None
 
     @property
     def zookeeper_address(self) -> ZooKeeperAddress | None:

@@ -17,6 +17,7 @@ from ringlog.broker.kafka.codec import RequestHeader
 from ringlog.broker.network.dispatch import WRITING_APIS
 from ringlog.broker.runtime.error_codes import broker_error, is_known
 from ringlog.broker.runtime.fair_queue import FairQueue
+from ringlog.broker.runtime.metrics import RequestMetrics
 from ringlog.client.errors import BrokerError, BrokerStopping, RequestTimedOut, own_copy
 from ringlog.client.network.requests import API_OF, Response, Route
 from ringlog.client.protocol.messages import Message
@@ -79,10 +80,14 @@ class Client(Protocol):
 class NativeReply(Pending[M]):
     """The `Reply` that a native handler gets. Awaiting it gives the body or raises BrokerError."""
 
-    __slots__ = ("_client", "frames")
+    __slots__ = ("_api_key", "_began_s", "_client", "_metrics", "frames")
 
-    def __init__(self, client: Client) -> None:
+    def __init__(
+        self, client: Client, metrics: RequestMetrics | None = None, api_key: int = -1
+    ) -> None:
         super().__init__()
+        self._metrics, self._api_key = metrics, api_key
+        self._began_s = metrics.clock_s() if metrics else 0.0
         self._client = client
         self.frames: Sequence[Buffer] = ()
         """The response's payload frames."""
@@ -105,10 +110,14 @@ class NativeReply(Pending[M]):
     def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:
         """Complete the request."""
         self.frames = frames
+        if self._metrics:
+            self._metrics.add(self._api_key, None, body, self._began_s)
         self.complete(cast("M", body))
 
     def fail(self, error: BrokerError) -> None:
         """Fail the request."""
+        if self._metrics:
+            self._metrics.add(self._api_key, error.info(), None, self._began_s)
         # The core may fail many requests with one instance, which must not collect tracebacks.
         self.complete(None, own_copy(error))
 
@@ -154,8 +163,8 @@ class Call:
     ) -> NativeReply[M]:
         """Start a native request on this broker. `response` is the type of its response."""
         del response
-        reply: NativeReply[M] = NativeReply(self.client)
         gateway, key = self.gateway, API_OF[type(request)]
+        reply: NativeReply[M] = NativeReply(self.client, gateway.core.metrics.requests, key)
         try:
             if gateway.is_abandoned or (gateway.stopping and key in WRITING_APIS):
                 raise BrokerStopping("the broker is shutting down", hint="try again in a moment")

@@ -27,7 +27,8 @@ class BrokerCollector(Collector):
         self._core = core
         self._reactor = ReactorCalls(context.runtime.post)
         self._groups = GroupSampler(context, core.group_contexts, self._reactor)
-        self._requests = dispatcher.metrics = RequestMetrics(time.perf_counter)
+        self._requests = RequestMetrics(time.perf_counter)
+        dispatcher.metrics = core.metrics.requests = self._requests
         self._flushes = flusher.durations = Durations(time.perf_counter)
         self._commits = core.metrics.commit_durations = Durations(time.perf_counter)
 

@@ -67,6 +67,8 @@ class RequestMetrics:
 class CoreMetrics(msgspec.Struct):
     """Metrics since startup. Fields that end in `_now` are gauges, and the others are counters."""
 
+    requests: RequestMetrics | None = None
+    """Shared by the dispatcher and the Kafka listener."""
     commit_durations: Durations | None = None
     """The time from the append of a batch with `acks=all` to its commit."""
     elections_won: int = 0

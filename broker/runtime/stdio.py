@@ -19,10 +19,13 @@ import select
 import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import TextIO
 
 MAX_BYTES = 1 << 20
 DRAIN_TIMEOUT_S = 1.0
+
+_format_error: Callable[[str], str] = "ringlog broker: {}".format
 
 
 class BackgroundWriter(io.TextIOBase):
@@ -76,7 +79,7 @@ class BackgroundWriter(io.TextIOBase):
                 # the write is atomic on a pipe shared with other processes.
                 while self._waiting and len(data) + len(self._waiting[0]) <= select.PIPE_BUF:
                     data += self._take()
-            if lost and not self._send(b"ringlog broker: %d log lines were dropped\n" % lost):
+            if lost and not self._send(error_line(f"{lost} log lines were dropped").encode()):
                 lost = 0
             lost += self._send(data).count(b"\n")
 
@@ -92,8 +95,18 @@ class BackgroundWriter(io.TextIOBase):
         return data
 
 
-def install() -> None:
-    """Permanently replace `sys.stdout` and `sys.stderr` with non-blocking streams."""
+def error_line(text: str) -> str:
+    """Return the line for an error that is printed without going through the log."""
+    return _format_error(text) + "\n"
+
+
+def install(format_error: Callable[[str], str] | None = None) -> None:
+    """Permanently replace `sys.stdout` and `sys.stderr` with non-blocking streams.
+
+    `format_error` replaces the plain-text format of `error_line`.
+    """
+    global _format_error  # noqa: PLW0603  process-wide, like the streams
+    _format_error = format_error or _format_error
     is_one_file = os.path.sameopenfile(sys.stdout.fileno(), sys.stderr.fileno())
     sys.stderr = BackgroundWriter(sys.stderr)
     sys.stdout = sys.stderr if is_one_file else BackgroundWriter(sys.stdout)

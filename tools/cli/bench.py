@@ -214,6 +214,24 @@ def ingest(data_dir: Path | None, *, flush: bool, as_json: bool, **sizes: int) -
 
 
 @command.command()
+@click.option(
+    "--batches",
+    type=click.IntRange(min=1),
+    default=2000,
+    show_default=True,
+    help="Batches per run.",
+)
+@_batch_records
+@_comparison_options
+def metrics(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+    """Measure what --metrics-listen costs in produce throughput.
+
+    Two brokers take turns accepting pre-encoded batches. One of them is scraped every second.
+    """
+    _show(ingest_bench.measure_metrics(data_dir, **sizes), as_json=as_json)
+
+
+@command.command()
 @_records(200_000)
 @_comparison_options
 def kinds(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:

@@ -90,6 +90,14 @@ Add a standalone broker to a cluster, keeping its topics:
     "--insecure", is_flag=True, help="Allow listening on an address that other machines can reach."
 )
 @click.option(
+    "--metrics-listen",
+    metavar="HOST:PORT",
+    help="Serve /metrics, /healthz and /readyz over HTTP. Default: not served.",
+)
+@click.option(
+    "--log-format", metavar="text|json", help="With json, log one object per line. Default: text."
+)
+@click.option(
     "--ready-file", metavar="FILE", help="Write HOST:PORT to this file when the broker is ready."
 )
 def command(config_file: Path | None, *, insecure: bool, adopt: bool, **flags: object) -> int:
