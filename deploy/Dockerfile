@@ -1,0 +1,20 @@
+# Build from the root of the repository:  docker build -f deploy/Dockerfile -t ringlog .
+FROM python:3.11-slim AS build
+COPY . /source
+RUN python -m venv /opt/ringlog && /opt/ringlog/bin/pip install --no-cache-dir /source
+
+FROM python:3.11-slim
+COPY --from=build /opt/ringlog /opt/ringlog
+RUN useradd --uid 10001 --no-create-home ringlog && install -d -o ringlog -g ringlog /var/lib/ringlog
+USER 10001
+# Both listeners are on loopback. compose.yaml shows how to open them to other containers.
+ENV PATH=/opt/ringlog/bin:$PATH \
+    RINGLOG_DATA_DIR=/var/lib/ringlog \
+    RINGLOG_LOG_FORMAT=json \
+    RINGLOG_METRICS_LISTEN=127.0.0.1:9555
+VOLUME /var/lib/ringlog
+EXPOSE 5555 5556 9555
+HEALTHCHECK --interval=10s --timeout=8s --start-period=60s \
+    CMD ["python", "-c", "import http.client as h; c = h.HTTPConnection('127.0.0.1', 9555); c.request('GET', '/readyz'); exit(c.getresponse().status != 200)"]
+ENTRYPOINT ["ringlog"]
+CMD ["broker"]

@@ -1,0 +1,102 @@
+# Prometheus alert rules for ringlog. docs/operations.md explains them.
+# Scrape each cluster as a job whose name starts with "ringlog".
+groups:
+  - name: ringlog-brokers
+    rules:
+      - alert: RinglogBrokerDown
+        expr: up{job=~"ringlog.*"} == 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Broker {{ $labels.instance }} is down or does not respond"
+          description: "Read its log and restart it. Run: ringlog cluster status"
+
+      - alert: RinglogPartitionsLeaderless
+        expr: max by (job) (ringlog_partitions_leaderless) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions have no leader and are unavailable"
+          description: "Start the brokers that are down. Run: ringlog cluster status"
+
+      - alert: RinglogPartitionsUnderReplicated
+        expr: sum by (job) (ringlog_partitions_under_replicated) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} partitions have a replica that is down or behind"
+          description: "Do not stop another broker. Run: ringlog cluster status"
+
+      - alert: RinglogZooKeeperDisconnected
+        expr: ringlog_zookeeper_connected == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Broker {{ $labels.instance }} has no usable ZooKeeper session"
+          description: "Records still flow, but topics cannot be changed. Run: ringlog cluster status"
+
+      - alert: RinglogDiskFull
+        expr: ringlog_disk_full == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Broker {{ $labels.instance }} has no space for records"
+          description: "Free disk space, or lower retention.ms or retention.bytes."
+
+      - alert: RinglogDiskFillingUp
+        expr: predict_linear(ringlog_disk_free_bytes[1h], 4 * 3600) < ringlog_disk_reserve_bytes
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "At this rate, the disk of broker {{ $labels.instance }} is full within four hours"
+          description: "Free disk space, or lower retention.ms or retention.bytes."
+
+      - alert: RinglogDamage
+        expr: ringlog_partitions_damaged > 0 or increase(ringlog_damage_found_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Broker {{ $labels.instance }} found damaged data"
+          description: "Check the disk, even if the data was repaired. Run: ringlog doctor"
+
+      - alert: RinglogRequestErrors
+        expr: >
+          sum by (job, instance) (rate(ringlog_requests_total{error!~"none|not_leader|not_controller"}[5m]))
+          / sum by (job, instance) (rate(ringlog_requests_total[5m])) > 0.05
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value | humanizePercentage }} of the requests to broker {{ $labels.instance }} fail"
+          description: "The api and error labels of ringlog_requests_total name the cause."
+
+      - alert: RinglogSlowCommits
+        expr: histogram_quantile(0.99, rate(ringlog_commit_duration_seconds_bucket[5m])) > 1
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Commits on broker {{ $labels.instance }} take {{ $value | humanizeDuration }}"
+          description: "If flushes are slow too, check the disks. Otherwise check the network and the CPU."
+
+  - name: ringlog-groups
+    rules:
+      - alert: RinglogGroupLagging
+        expr: max by (job, group, topic) (ringlog_group_lag_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}"
+          description: "Run: ringlog group describe {{ $labels.group }}"
+
+      - alert: RinglogDeadLettersPending
+        expr: max by (job, group, topic) (ringlog_dead_letters_pending) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} records of {{ $labels.topic }} failed in group {{ $labels.group }}"
+          description: "Run: ringlog dlq show {{ $labels.topic }} {{ $labels.group }}"
+
+      - alert: RinglogGroupLostRecords
+        expr: max by (job, group, topic) (increase(ringlog_group_lost_records_total[1h])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Records of {{ $labels.topic }} were deleted before group {{ $labels.group }} finished them"
+          description: "Add consumers, or raise retention.ms or retention.bytes."

@@ -1,0 +1,57 @@
+# Three brokers, ZooKeeper and Prometheus on one machine, for development.
+#
+#   docker compose -f deploy/compose.yaml up --build --wait
+#   docker compose -f deploy/compose.yaml exec broker1 ringlog cluster status
+#
+# The brokers have no authentication, so their ports are not published. Run clients on this
+# project's network, with RINGLOG_BOOTSTRAP_SERVERS=broker1:5555,broker2:5555,broker3:5555.
+name: ringlog
+
+x-broker: &broker
+  build:
+    context: ..
+    dockerfile: deploy/Dockerfile
+  depends_on: [zookeeper]
+  restart: on-failure
+  # Longer than stop_timeout_ms, so that a broker can transfer leadership and close its logs.
+  stop_grace_period: 30s
+  environment:
+    RINGLOG_ZOOKEEPER: zookeeper:2181
+    RINGLOG_LISTEN: 0.0.0.0:5555
+    RINGLOG_METRICS_LISTEN: 0.0.0.0:9555
+    RINGLOG_INSECURE: "true"
+
+services:
+  broker1:
+    <<: *broker
+    command: broker --id 1 --rack broker1 --advertise broker1:5555
+    volumes: ["broker1:/var/lib/ringlog"]
+  broker2:
+    <<: *broker
+    command: broker --id 2 --rack broker2 --advertise broker2:5555
+    volumes: ["broker2:/var/lib/ringlog"]
+  broker3:
+    <<: *broker
+    command: broker --id 3 --rack broker3 --advertise broker3:5555
+    volumes: ["broker3:/var/lib/ringlog"]
+
+  zookeeper:
+    image: zookeeper:3.8
+    restart: on-failure
+    environment:
+      ZOO_ADMINSERVER_ENABLED: "false"
+    volumes: ["zookeeper-data:/data", "zookeeper-log:/datalog"]
+
+  prometheus:
+    image: prom/prometheus:v2.42.0
+    ports: ["127.0.0.1:9090:9090"]
+    volumes:
+      - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro
+      - ./alerts.yml:/etc/prometheus/alerts.yml:ro
+
+volumes:
+  broker1:
+  broker2:
+  broker3:
+  zookeeper-data:
+  zookeeper-log:

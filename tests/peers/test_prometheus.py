@@ -1,0 +1,198 @@
+"""Debian's Prometheus scrapes a three-broker cluster. Run with `tools/test peers`.
+
+The package is unpacked and not installed, because installing it starts a service that listens on
+all addresses. If apt cannot locate it, run `apt-get update` first.
+"""
+
+import json
+import re
+import subprocess
+import time
+from contextlib import contextmanager, suppress
+from urllib.parse import urlencode
+
+import pytest
+
+from ringlog.client import BatchProducer, Consumer, TopicExists
+from ringlog.tools.launch.local_cluster import LocalCluster
+from ringlog.tools.launch.ports import HOST, free_port
+from ringlog.tools.launch.signals import child_preexec_fn
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.clients import make_topic, read
+from tests.fixtures.waiting import until
+from tests.metrics.scraping import get, scrape_when
+from tests.repo.source_tree import ROOT
+
+pytestmark = [pytest.mark.peers, pytest.mark.cluster]
+
+DEPLOY = ROOT / "deploy"
+
+
+def run(*words, **options):
+    done = subprocess.run(words, capture_output=True, text=True, check=False, **options)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+@pytest.fixture(scope="module")
+def programs(tmp_path_factory):
+    """The directory with `prometheus` and `promtool`."""
+    folder = tmp_path_factory.mktemp("prometheus")
+    # From Debian 13 on, promtool is a package of its own.
+    for name in ("prometheus", "promtool"):
+        if not (folder / "usr/bin" / name).exists():
+            run("apt-get", "download", name, cwd=folder)
+            run("dpkg", "--extract", *folder.glob(f"{name}_*.deb"), folder)
+    return folder / "usr/bin"
+
+
+class Prometheus:
+    def __init__(self, address):
+        self.address = address
+
+    def api(self, path, **query):
+        status, text = get(self.address, f"/api/v1/{path}?{urlencode(query)}")
+        assert status == 200, text
+        return json.loads(text)["data"]
+
+    def values(self, query):
+        return [float(row["value"][1]) for row in self.api("query", query=query)["result"]]
+
+    def wait_for(self, query, value):
+        self._until(lambda: self.values(query) == [value], lambda: (query, self.values(query)))
+
+    def firing(self):
+        alerts = self.api("alerts")["alerts"]
+        return {one["labels"]["alertname"]: one for one in alerts if one["state"] == "firing"}
+
+    def wait_for_alerts(self, firing=(), resolved=()):
+        def reached():
+            names = self.firing().keys()
+            return names >= set(firing) and names.isdisjoint(resolved)
+
+        self._until(reached, self.firing)
+        return self.firing()
+
+    def _until(self, condition, what):
+        until(lambda: condition() or time.sleep(0.2), what)
+
+
+@contextmanager
+def running_prometheus(programs, folder, targets):
+    """Run the files of deploy/ with these targets. Only the intervals and delays are shortened."""
+    rules = re.sub(r"for: \w+", "for: 2s", (DEPLOY / "alerts.yml").read_text())
+    (folder / "alerts.yml").write_text(rules)
+    config = (DEPLOY / "prometheus.yml").read_text().replace("15s", "2s")
+    config = re.sub(r"targets: .*", f"targets: {json.dumps(targets)}", config)
+    (folder / "prometheus.yml").write_text(config)
+    address = f"{HOST}:{free_port()}"
+    words = [programs / "prometheus", f"--web.listen-address={address}"]
+    words += [f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/tsdb"]
+
+    def is_ready():
+        assert process.poll() is None, "Prometheus has exited"
+        with suppress(ConnectionError):
+            return get(address, "/-/ready")[0] == 200
+
+    with subprocess.Popen(words, preexec_fn=child_preexec_fn()) as process:  # noqa: PLW1509 no locks
+        try:
+            until(is_ready, "Prometheus is ready")
+            yield Prometheus(address)
+        finally:
+            process.kill()
+
+
+def metrics_address(broker):
+    return until(lambda: re.search(r"metrics on http://(\S+)/metrics", broker.log()))[1]
+
+
+def test_promtool_accepts_the_configuration_the_rules_and_the_metrics(programs, tmp_path):
+    checked = run(programs / "promtool", "check", "config", DEPLOY / "prometheus.yml")
+    assert "12 rules found" in checked
+    with InProcessBroker(tmp_path, metrics_listen=f"{HOST}:0") as broker:
+        make_topic(broker.address, "orders", records=1)
+        Consumer("orders", group_id="billing", bootstrap_servers=broker.address).close()
+        _, text = get(broker.server.metrics_endpoint, "/metrics")
+    assert 'ringlog_group_lag_seconds{group="billing",topic="orders"}' in text
+    run(programs / "promtool", "check", "metrics", input=text)
+
+
+def test_alerts_fire_for_a_lagging_group_and_a_killed_broker(programs, tmp_path, zookeeper):
+    options = ["--metrics-listen", f"{HOST}:0"]
+    with LocalCluster(tmp_path, zookeeper.hosts, options=options) as cluster:
+        targets = [metrics_address(broker) for broker in cluster.brokers]
+        with running_prometheus(programs, tmp_path, targets) as prometheus:
+            prometheus.wait_for("sum(ringlog_zookeeper_connected)", 3)
+            with cluster.admin() as admin:
+                admin.create_topic("orders", 3, 3)
+            check_lagging_group(cluster, prometheus)
+            check_dashboard(prometheus)
+            check_killed_brokers(cluster, prometheus, targets)
+    assert all("please report it" not in broker.log() for broker in cluster.brokers)
+
+
+def check_lagging_group(cluster, prometheus):
+    settings = {"group_id": "billing", "bootstrap_servers": cluster.addresses}
+    Consumer("orders", **settings).close()
+    prometheus.wait_for("ringlog_group_lag_records", 0)
+    prometheus.wait_for("sum(ringlog_partitions_under_replicated)", 0)
+    prometheus.wait_for("sum(ringlog_controller)", 1)
+    assert {"RinglogGroupLagging", "RinglogBrokerDown"}.isdisjoint(prometheus.firing())
+
+    with BatchProducer(cluster.addresses) as producer:
+        ten_minutes_ago_ms = int(time.time() - 600) * 1000
+        for number in range(30):
+            producer.send("orders", b"x", partition=number % 3, timestamp_ms=ten_minutes_ago_ms)
+    alert = prometheus.wait_for_alerts(["RinglogGroupLagging"])["RinglogGroupLagging"]
+    assert re.fullmatch(
+        r"Group billing is 1\dm \d+s behind in orders", alert["annotations"]["summary"]
+    )
+    prometheus.wait_for("ringlog_group_lag_records", 30)
+    prometheus.wait_for('sum(ringlog_retained_records{topic="orders"})', 30)
+    prometheus.wait_for('sum(ringlog_records_in_total{topic="orders"})', 30)
+
+    with Consumer("orders", **settings) as consumer:
+        bad, *good = read(consumer, 30)
+        consumer.reject(bad, "bad")
+        for record in good:
+            consumer.ack(record)
+        consumer.commit()
+    prometheus.wait_for_alerts(["RinglogDeadLettersPending"], resolved=["RinglogGroupLagging"])
+    prometheus.wait_for("ringlog_dead_letters_pending", 1)
+    with cluster.admin() as admin, pytest.raises(TopicExists):
+        admin.create_topic("orders")  # so that the panel of errors has a series
+
+
+def check_dashboard(prometheus):
+    for panel in json.loads((DEPLOY / "grafana-dashboard.json").read_text())["panels"]:
+        for target in panel["targets"]:
+            query = target["expr"].replace("$job", "ringlog").replace("$__rate_interval", "1m")
+            prometheus.wait_for(f"count({query}) > bool 0", 1)
+
+
+def check_killed_brokers(cluster, prometheus, targets):
+    cluster.kill_broker(1)
+    alerts = prometheus.wait_for_alerts(
+        ["RinglogBrokerDown", "RinglogPartitionsUnderReplicated"],
+        resolved=["RinglogPartitionsLeaderless"],
+    )
+    prometheus.wait_for(
+        f'ALERTS{{alertstate="firing", instance="{targets[0]}", severity="critical"}}', 1
+    )
+    assert "is down" in alerts["RinglogBrokerDown"]["annotations"]["summary"]
+    prometheus.wait_for("min(ringlog_peers_unreachable)", 1)
+    prometheus.wait_for("ringlog_dead_letters_pending", 1)
+
+    cluster.kill_broker(2)
+    prometheus.wait_for_alerts(["RinglogPartitionsLeaderless"])
+    assert get(targets[2], "/metrics")[0] == 200
+    rules = [rule for group in prometheus.api("rules")["groups"] for rule in group["rules"]]
+    assert {rule["health"] for rule in rules} == {"ok"}
+
+    cluster.start()
+    prometheus.wait_for("max(ringlog_partitions_leaderless)", 0)
+    for broker in cluster.brokers:  # Prometheus does not know the restarted brokers' new ports
+        scrape_when(metrics_address(broker), "partitions_under_replicated", 0)
+    prometheus.wait_for_alerts(
+        resolved=["RinglogPartitionsLeaderless", "RinglogPartitionsUnderReplicated"]
+    )
