@@ -30,7 +30,7 @@ from ringlog.client.protocol.messages import (
     VersionsRequest,
     VersionsResponse,
 )
-from ringlog.storage.fs.local import RealDirectory
+from ringlog.storage import portable
 from ringlog.storage.types import ProducerId
 
 RANDOM_BITS = 43
@@ -89,10 +89,6 @@ def versions_handler(context: Context, served: AbstractSet[ApiKey]) -> Handler:
     return handle
 
 
-OPEN_FILES = "/proc/self/fd"
-"""The Linux directory with one entry per open file descriptor of this process."""
-
-
 class BrokerHandlers:
     """Handles InitProducerId and DescribeBroker."""
 
@@ -101,6 +97,7 @@ class BrokerHandlers:
         self._partitions = partitions
         self._scrubber = scrubber
         self._producer_ids = ProducerIds(context.rng)
+        self._file_system = portable.file_system_type(context.directory.path)
 
     def init_producer_id(
         self,
@@ -139,7 +136,7 @@ class BrokerHandlers:
                 data_directory=context.directory.path,
                 free_bytes=partitions.space.free_bytes,
                 reserve_bytes=partitions.space.reserve_bytes,
-                open_files=len(RealDirectory(OPEN_FILES).names()),
+                open_files=portable.open_file_count(open_files_limit()),
                 open_files_limit=open_files_limit(),
                 flush_policy="majority",
                 partitions=partitions.count(),
@@ -149,5 +146,6 @@ class BrokerHandlers:
                 damage_met=partitions.damage_history.entries(),
                 free_inodes=partitions.space.free_inodes,
                 reserve_inodes=partitions.space.reserve_inodes,
+                file_system=self._file_system,
             )
         )

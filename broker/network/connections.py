@@ -27,12 +27,12 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from ringlog.broker.runtime.log_throttle import LimitedLog
-from ringlog.client.network.traffic import TCP_INFO, TcpCounters
 from ringlog.client.protocol.framing import MalformedFrame, decode_body, decode_request
 from ringlog.client.protocol.messages import ApiKey, VersionsRequest
+from ringlog.storage.portable import TcpCounters, tcp_counters
 
 _NO_STATS = TcpCounters(0, 0, 0, 0, 0)
-"""The TCP statistics reported for a descriptor that is not a connection."""
+"""The TCP statistics of a descriptor that is not a connection, or on a system that keeps none."""
 
 SLOW_READER_BYTES = 16_384
 """Amount of sent data that is enough to delay pings on a slow network."""
@@ -159,8 +159,6 @@ class Connections:
             return 0
         try:
             return _read_tcp_stats(borrowed).received_bytes
-        except OSError:
-            return 0
         finally:
             borrowed.detach()
 
@@ -311,5 +309,4 @@ def _describe_traffic(size_bytes: int) -> str:
 
 
 def _read_tcp_stats(connection: socket.socket) -> TcpCounters:
-    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO.size)
-    return TcpCounters(*TCP_INFO.unpack(info))
+    return tcp_counters(connection) or _NO_STATS

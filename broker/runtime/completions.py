@@ -1,36 +1,36 @@
 """The queue through which other threads pass callbacks to the reactor.
 
 Callbacks run on the thread that calls `drain`, in the order in which they were posted. After `post`
-returns, an eventfd stays readable until the next drain begins, so the reactor never sleeps while a
-callback is queued. Posting never blocks, and callbacks posted after `close` are dropped.
+returns, a descriptor stays readable until the next drain begins, so the reactor never sleeps while
+a callback is queued. Posting never blocks, and callbacks posted after `close` are dropped.
 """
 
 import collections
-import contextlib
-import os
 import threading
 from collections.abc import Callable
 
+from ringlog.storage.portable import Wakeup
+
 
 class Completions:
-    """A callback queue with an eventfd. Only `post` and `close` are thread-safe."""
+    """A callback queue with a descriptor. Only `post` and `close` are thread-safe."""
 
     def __init__(self) -> None:
         self._calls: collections.deque[Callable[[], None]] = collections.deque()
         self._signalled = False
         # Reentrant, because a signal handler may post while its thread holds the lock.
         self._lock = threading.RLock()
-        self._fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wakeup = Wakeup()
 
     def fileno(self) -> int:
-        """Return the eventfd, which is readable when callbacks are queued."""
-        return self._fd
+        """Return the descriptor, which is readable when callbacks are queued."""
+        return self._wakeup.fileno()
 
     def post(self, call: Callable[[], None]) -> None:
         """Queue a callback and wake the reactor. Thread-safe."""
         # The lock stops `close` from freeing the descriptor for reuse while we write to it.
         with self._lock:
-            if self._fd < 0:
+            if self.fileno() < 0:
                 return
             self._calls.append(call)
             self._signal()
@@ -38,10 +38,9 @@ class Completions:
     def drain(self) -> None:
         """Run the queued callbacks. Any that they post are left for the next drain."""
         # Do not take the lock: the thread that just woke us probably still holds it. Read the
-        # eventfd, clear the flag and count the callbacks in this order, so that a callback whose
+        # descriptor, clear the flag and count the callbacks in this order, so that a callback whose
         # poster saw the flag set is included in the count.
-        with contextlib.suppress(BlockingIOError):
-            os.eventfd_read(self._fd)
+        self._wakeup.clear()
         self._signalled = False
         try:
             for _ in range(len(self._calls)):
@@ -56,11 +55,9 @@ class Completions:
     def _signal(self) -> None:
         if not self._signalled:
             self._signalled = True
-            os.eventfd_write(self._fd, 1)
+            self._wakeup.set()
 
     def close(self) -> None:
-        """Close the eventfd. Idempotent."""
+        """Close the descriptor. Idempotent."""
         with self._lock:
-            if self._fd >= 0:
-                os.close(self._fd)
-                self._fd = -1
+            self._wakeup.close()

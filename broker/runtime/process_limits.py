@@ -32,6 +32,8 @@ PEER_FILES = 192
 ARENAS = 2
 _M_ARENA_MAX = -8  # from malloc.h
 _STANDARD_ERROR = 2
+_MACOS_OPEN_MAX = 10_240
+"""A soft limit that macOS accepts. Its hard limit is infinite, but it may refuse that value."""
 
 
 def limit_arenas() -> None:
@@ -94,11 +96,11 @@ def raise_file_limit() -> int:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == hard:
         return soft
-    try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-    except (OSError, ValueError):
-        return soft  # not permitted, so the connection limit is derived from the soft limit
-    return hard
+    for wanted in (hard, _MACOS_OPEN_MAX) if soft < _MACOS_OPEN_MAX < hard else (hard,):
+        with contextlib.suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+            return wanted
+    return soft  # not permitted, so the connection limit is derived from the soft limit
 
 
 def open_files_limit() -> int:

@@ -4,34 +4,20 @@ The bytes passed to and from ZeroMQ are compared with the kernel's TCP counters.
 that a message is partly sent or received. Pings and complete messages do not count, and neither
 does a transfer that has stalled for `STALL_MS`.
 
-See `struct tcp_info` in linux/tcp.h, and ZMTP 3.1 (RFC 37) for the frame overhead.
+See ZMTP 3.1 (RFC 37) for the frame overhead.
 """
 
-import struct
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from ringlog.storage.portable import TcpCounters
 from ringlog.storage.types import Buffer
-
-TCP_INFO = struct.Struct("=44xI4xII60xQQ")
-"""The positions of the `TcpCounters` fields in `struct tcp_info` (Linux 4.1). Brokers use it too.
-"""
 
 PING_BYTES_PER_S = 256
 """The allowance for ten pings and ten pongs, at a broker's shortest `heartbeat_interval_ms`."""
 FEW_BYTES = 1_024
 STALL_MS = 3_000
 """Longer than TCP's retransmission delay after a lost packet."""
-
-
-class TcpCounters(NamedTuple):
-    """The kernel's idle times and total byte counts for a TCP connection."""
-
-    since_sent_ms: int
-    since_received_ms: int
-    since_ack_ms: int
-    acked_bytes: int
-    received_bytes: int
 
 
 class TransferState(NamedTuple):

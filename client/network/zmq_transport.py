@@ -6,8 +6,8 @@
 - Frames are copied. pyzmq releases zero-copy frames on its own thread, which stops before the last
   records are sent at exit, and whose lock a fork may copy while it is held.
 - Any received byte shows that the peer is alive, so liveness comes from the kernel's counters.
-  ZeroMQ sends the pings, but its heartbeat timeout is disabled. That timeout counts only whole
-  frames, and would drop a slow connection in the middle of a large batch.
+  ZeroMQ sends the pings, but its heartbeat timeout is disabled on Linux. That timeout counts only
+  whole frames, and would drop a slow connection in the middle of a large batch.
 - Messages received before a disconnect must stay readable, so reconnects are postponed by
   `NEVER_MS` instead of disabled. With a reconnect interval of -1, libzmq 4.3.5 discards them if the
   endpoint matches its own spelling (as with IPv6), and aborts if a message is half read.
@@ -22,8 +22,9 @@ from collections.abc import Iterator, Sequence
 import zmq
 
 from ringlog.client.network.connection import ACCEPTS, NO_THREAD
-from ringlog.client.network.traffic import TCP_INFO, TcpCounters, Traffic, TransferState
+from ringlog.client.network.traffic import Traffic, TransferState
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
+from ringlog.storage.portable import HAS_TCP_INFO, tcp_counters
 from ringlog.storage.types import Buffer
 
 # Plain integers: an operation on pyzmq's enum flags takes 1 us, which is longer than a send.
@@ -132,10 +133,10 @@ class Transport:
         """Return the transfer state, or an idle state if the kernel's counters are unavailable."""
         try:
             with self._copy() as copy:
-                info = copy.getsockopt(sockets.SOL_TCP, sockets.TCP_INFO, TCP_INFO.size)
-            return self._traffic.update(TcpCounters(*TCP_INFO.unpack(info)), now_ms)
-        except (OSError, struct.error):
-            return TransferState()
+                counters = tcp_counters(copy)
+        except OSError:
+            counters = None
+        return TransferState() if counters is None else self._traffic.update(counters, now_ms)
 
     def discard_unsent(self) -> None:
         """Make the kernel discard unsent data when the socket closes. Call before `close`."""
@@ -198,7 +199,8 @@ class TransportFactory:
         dealer.setsockopt(zmq.MAXMSGSIZE, MAX_FRAME_BYTES)
         dealer.setsockopt(zmq.HANDSHAKE_IVL, self._handshake_ms)
         dealer.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_MS)
-        dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, 0)  # disabled: it ignores partial frames
+        # ZeroMQ's timeout ignores partial frames, so it is only a fallback.
+        dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, 0 if HAS_TCP_INFO else SILENT_MS)
         mask = int(zmq.EVENT_CONNECTED)
         for event in _FAILED_EVENTS:
             mask |= event

@@ -421,6 +421,8 @@ class DescribeBrokerResponse(Message):
     free_inodes: Int64 | None = None
     """None if the file system has no inode limit."""
     reserve_inodes: Int64 = 0
+    file_system: str = ""
+    """The type of the data directory's file system, such as `ext4`, or empty if unknown."""
 
 
 class Api(NamedTuple):

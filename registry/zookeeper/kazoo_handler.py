@@ -8,7 +8,6 @@ call.
 
 import contextlib
 import logging
-import os
 import selectors
 import socket
 import ssl
@@ -19,6 +18,8 @@ from typing import Final
 
 import msgspec
 from kazoo.handlers.threading import SequentialThreadingHandler
+
+from ringlog.storage.portable import Wakeup
 
 CONNECT_TIMEOUT_S: Final = 3.0
 _UNRESPONSIVE: Final = "accepts connections but does not respond"
@@ -59,8 +60,8 @@ class Handler(SequentialThreadingHandler):
         self._avoided: tuple[str, int] | None = None
         """An address that the next connection attempt must skip."""
         with contextlib.ExitStack() as stack:
-            self._abort_fd = os.eventfd(0)
-            stack.callback(os.close, self._abort_fd)
+            self._aborted = Wakeup()
+            stack.callback(self._aborted.close)
             one, other = map(stack.enter_context, socket.socketpair())
             self._wakers = one, other
             # Close the descriptors only on garbage collection, when no kazoo thread can use them.
@@ -68,7 +69,7 @@ class Handler(SequentialThreadingHandler):
 
     def abort(self) -> None:
         """Make all current and future network waits fail."""
-        os.eventfd_write(self._abort_fd, 1)
+        self._aborted.set()
 
     def leave_server(self) -> None:
         """Break the connection, so that kazoo resumes the session on another server.
@@ -107,12 +108,12 @@ class Handler(SequentialThreadingHandler):
         A socket must not appear in more than one list.
         """
         with selectors.PollSelector() as selector:  # unlike epoll, poll needs no descriptor
-            selector.register(self._abort_fd, selectors.EVENT_READ)
+            selector.register(self._aborted, selectors.EVENT_READ)
             for sockets, event in ((rlist, selectors.EVENT_READ), (wlist, selectors.EVENT_WRITE)):
                 for one in sockets:
                     selector.register(one, event)
             ready = {key.fileobj for key, _ in selector.select(timeout)}
-        if self._abort_fd in ready:
+        if self._aborted in ready:
             raise OSError("the connection is being closed")
         return [one for one in rlist if one in ready], [one for one in wlist if one in ready], []
 

@@ -28,6 +28,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
+from ringlog.storage import portable
 from ringlog.storage.errors import AccessRefused, DiskFull, FileMissing, LogDirFailed, StorageError
 from ringlog.storage.fs.interface import COPY_SUFFIX
 
@@ -220,7 +221,7 @@ class Descriptors:
                 handle.check_not_failed()
                 handle.dirty = False  # cleared first, so that a concurrent write sets it again
                 try:
-                    os.fdatasync(fd)
+                    portable.flush_data(fd)
                     is_lost = os.fstat(fd).st_nlink == 0 and not handle.removed
                 except OSError as error:
                     handle.failure = errno_text(error)
@@ -253,7 +254,7 @@ class Descriptors:
                     position = 0
                     while data := os.pread(fd, _COPY_BYTES, position):
                         position += os.pwrite(copy, data, position)
-                    os.fsync(copy)
+                    portable.flush(copy)
                     pathlib.Path(path).replace(handle.path)
                     os.dup2(copy, fd, inheritable=False)
                 finally:

@@ -1,7 +1,7 @@
-"""The file system interface implemented on local Linux files.
+"""The file system interface implemented on local files.
 
-All operating system file calls are made here or in `storage.fs.descriptors`. In addition to the
-rules in `storage.fs.interface`:
+All operating system file calls are made here, in `storage.fs.descriptors` or in `storage.portable`.
+In addition to the rules in `storage.fs.interface`:
 
 - `pread_cached` never opens a descriptor, and uses RWF_NOWAIT to avoid waiting for the disk.
   Without `preadv2` it always returns None. If the file system rejects the flag, it falls back to a
@@ -24,6 +24,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from ringlog.storage import portable
 from ringlog.storage.errors import (
     AccessRefused,
     DirectoryInUse,
@@ -144,8 +145,7 @@ class RealFile:
         data = self.pread(size_bytes, position)
         fd = self._pin()
         try:
-            with contextlib.suppress(OSError):  # only a hint, so failure is harmless
-                os.posix_fadvise(fd, position, len(data), os.POSIX_FADV_DONTNEED)
+            portable.drop_cached(fd, position, len(data))
         finally:
             self._descriptors.unpin(self._handle)
         return data
@@ -308,10 +308,8 @@ class RealDirectory:
                 continue
             with contextlib.suppress(OSError):
                 fd = os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_CLOEXEC)
-                try:
-                    os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
-                finally:
-                    os.close(fd)
+                portable.drop_cached(fd)
+                os.close(fd)
 
     def subdirectory(self, name: str) -> "RealDirectory":
         """Return the named subdirectory, without checking that it exists."""
@@ -405,7 +403,7 @@ class RealDirectory:
         with access_errors("flushing directory", path):
             fd = self._descriptors.open_raw(path, _DIRECTORY_FLAGS)
         try:
-            os.fsync(fd)
+            portable.flush(fd)
         except OSError as error:
             poisoned.add(path)
             raise fatal_error("flushing directory", path, error) from error

@@ -1,7 +1,4 @@
-"""Describe the environment of a benchmark run: software versions, load and file system.
-
-Source: proc_pid_mountinfo(5).
-"""
+"""Describe the environment of a benchmark run: software versions, load and file system."""
 
 import os
 import platform
@@ -11,9 +8,7 @@ from pathlib import Path
 import zmq
 
 from ringlog import __version__
-
-MOUNTS = Path("/proc/self/mountinfo")
-IN_MEMORY = ("tmpfs", "ramfs")
+from ringlog.storage.portable import IN_MEMORY, file_system_type
 
 
 def facts(folder: Path | None) -> dict[str, object]:
@@ -46,13 +41,4 @@ def caveat(folder: Path | None) -> str | None:
 
 def file_system(folder: Path | None) -> str | None:
     """Return the file system type of `folder`, such as `ext4`, or None if it is unknown."""
-    try:
-        device = (folder or Path(tempfile.gettempdir())).stat().st_dev
-        mounts = MOUNTS.read_text(errors="replace").splitlines()
-    except OSError:
-        return None
-    for mount in mounts:
-        place, _, source = mount.partition(" - ")
-        if place.split(" ")[2:3] == [f"{os.major(device)}:{os.minor(device)}"]:
-            return source.split(" ")[0]
-    return None
+    return file_system_type(folder or tempfile.gettempdir()) or None

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from ringlog.client.cluster_info import BrokerInfo, BrokerStatus, ClusterStatus
 from ringlog.client.protocol.messages import DescribeBrokerResponse
+from ringlog.storage.portable import file_system_warning
 
 MAX_SKEW_MS = 1_000
 """Largest clock difference that is accepted, after allowing for the request's round trip."""
@@ -64,6 +65,7 @@ def broker_checks(asked: BrokerProbe, version: str) -> list[Check]:
         _clock(asked),
         _space(asked.answer),
         *_inodes(asked.answer),
+        *_file_system(asked.answer),
         _files(asked.answer),
         _policy(asked.answer),
         *_damage(asked.answer),
@@ -260,6 +262,11 @@ def _inodes(answer: DescribeBrokerResponse) -> Iterator[_CheckResult]:
         yield "inodes", Level.NOTE, f"{text}: produce requests may soon be rejected; {step}"
     else:
         yield "inodes", Level.OK, text
+
+
+def _file_system(answer: DescribeBrokerResponse) -> Iterator[_CheckResult]:
+    if warning := file_system_warning(answer.data_directory, answer.file_system):
+        yield "file system", Level.NOTE, warning
 
 
 def _files(answer: DescribeBrokerResponse) -> _CheckResult:

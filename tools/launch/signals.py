@@ -11,7 +11,7 @@
 - The first signal is sent again if the main thread missed it. That happens when the thread was just
   entering a blocking call, or was running a `__del__` method, which discards exceptions.
 - Children started with `child_preexec_fn` inside `children_tied` do not outlive this process, even
-  after `kill -9`.
+  after `kill -9`. This works only on Linux.
 """
 
 import os
@@ -29,6 +29,8 @@ from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
 from types import FrameType
+
+from ringlog.storage.portable import parent_pids
 
 TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGHUP)
 
@@ -226,24 +228,28 @@ def children_tied() -> Iterator[None]:
 
 def child_preexec_fn() -> Callable[[], None] | None:
     """Return the `preexec_fn` for `subprocess.Popen`, or None outside `children_tied`."""
-    if threading.get_ident() not in _tying_threads:
+    # `_prctl` loads libc now, because importing between fork and exec is unsafe.
+    if threading.get_ident() not in _tying_threads or _prctl() is None:
         return None
-    _prctl()  # load libc now, because importing between fork and exec is unsafe
     return partial(die_with_parent, os.getpid())
 
 
 def die_with_parent(parent: int) -> None:
     """Ask the kernel to kill this process when the thread of `parent` that started it ends."""
-    _prctl()(_PR_SET_PDEATHSIG, signal.SIGKILL)
+    if (prctl := _prctl()) is not None:
+        prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     if os.getppid() != parent:  # the parent exited before the prctl call
         os._exit(1)
 
 
 @cache
-def _prctl() -> Callable[[int, int], object]:
+def _prctl() -> Callable[[int, int], object] | None:
     import ctypes  # imported lazily; most commands do not need it
 
-    prctl = ctypes.CDLL(None).prctl
+    try:
+        prctl = ctypes.CDLL(None).prctl
+    except AttributeError:  # not Linux
+        return None
     prctl.argtypes = ctypes.c_int, ctypes.c_ulong
     return prctl
 
@@ -294,12 +300,8 @@ def _send(process: int, number: signal.Signals) -> None:
 def _descendants(ancestor: int) -> set[int]:
     """Return the process ids of all descendants of `ancestor`."""
     children: dict[int, list[int]] = defaultdict(list)
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        try:
-            parent = path.read_text(errors="replace").rpartition(")")[2].split()[1]
-        except OSError:  # the process has just exited
-            continue
-        children[int(parent)].append(int(path.parent.name))
+    for process, parent in parent_pids().items():
+        children[parent].append(process)
     found: set[int] = set()
     pending = [ancestor]
     while pending:

@@ -154,7 +154,7 @@ def test_warns_about_a_data_directory_on_tmpfs(
         "21 1 4095:7 / /other rw shared:1 - ramfs none rw\n"
         f"22 1 {os.major(device)}:{os.minor(device)} / /a\\040b rw shared:2 - {kind} none rw\n"
     )
-    monkeypatch.setattr("ringlog.tools.bench.machine.MOUNTS", mounts)
+    monkeypatch.setattr("ringlog.storage.portable.MOUNTS", mounts)
     assert main(["bench", "replay", "--data-dir", str(tmp_path), "--json"]) == Exit.DONE
     found = capsys.readouterr()
     assert json.loads(found.out)["file_system"] == kind

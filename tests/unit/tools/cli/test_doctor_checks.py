@@ -114,6 +114,8 @@ def test_healthy_broker_passes_every_check() -> None:
         ("inodes", {"free_inodes": 0}, Level.WRONG, "are rejected; remove"),
         ("inodes", {"free_inodes": 100, "reserve_inodes": 100}, Level.NOTE, "may soon be rejected"),
         ("inodes", {"free_inodes": 200, "reserve_inodes": 100}, Level.OK, "200 free in /data"),
+        ("file system", {"file_system": "tmpfs"}, Level.NOTE, "/data is in memory (tmpfs)"),
+        ("file system", {"file_system": "overlay"}, Level.NOTE, "/data is on overlayfs"),
         ("files", {"open_files": 3687}, Level.WRONG, "ulimit -n"),
         ("files", {"open_files": 3686}, Level.OK, "3686 open of 4096"),
         ("files", {"open_files_limit": FEW_OPEN_FILES - 1}, Level.NOTE, "ulimit -n 4096"),
