@@ -67,6 +67,7 @@ from ringlog.client.runtime.interpreter import check_runtime
 from ringlog.registry.errors import RegistryUnreachable
 from ringlog.registry.interface import Registry
 from ringlog.registry.model import BrokerInfo
+from ringlog.storage import portable
 from ringlog.storage.errors import StorageError
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.state.data_directory import DataDirectory, random_uuid
@@ -382,10 +383,7 @@ class Server:
         assert self._dispatcher is not None
         assert self._data is not None
         self._reactor.receive_from(self._dispatcher.on_message, self._dispatcher.on_oversized)
-        self._announce(f"data directory {self._data.directory.path}")
-        self._announce(
-            "flush policy majority: records are flushed to disk before they are acknowledged"
-        )
+        self._announce_data_directory(self._data.directory.path)
         if self._kafka is not None:
             self._kafka.start()
             self._announce(f"Kafka clients can connect to {self._kafka.endpoint}")
@@ -394,6 +392,16 @@ class Server:
         self._announce(f"listening on {self.endpoint}")
         self._ready_file.announce(str(self.endpoint))
         self._ready.set()
+
+    def _announce_data_directory(self, path: str) -> None:
+        self._announce(f"data directory {path}")
+        kind = portable.file_system_type(path)
+        if warning := portable.file_system_warning(path, kind):
+            _log.warning("%s", warning)
+        where = f"{kind} (memory)" if kind in portable.IN_MEMORY else "disk"
+        self._announce(
+            f"flush policy majority: records are flushed to {where} before they are acknowledged"
+        )
 
     # -- Shutdown ------------------------------------------------------------------------
 

@@ -65,7 +65,10 @@ LIBRARY_HOMES = {
 }
 """Path prefixes under which a library may be imported."""
 
-FILE_HOMES = ("storage/fs/interface.py", "storage/fs/local.py", "storage/fs/descriptors.py")
+FILE_HOMES = (
+    *("storage/fs/interface.py", "storage/fs/local.py", "storage/fs/descriptors.py"),
+    "storage/portable.py",
+)
 STREAM_HOME = "broker/runtime/stdio.py"
 """The module that writes to stdout and stderr. It uses file calls but opens no files."""
 FILE_MODULES = {"pathlib", "shutil", "tempfile", "mmap", "fcntl", "glob", "io", "fileinput"}
@@ -95,6 +98,7 @@ CLOCKS = {"datetime.now", "datetime.utcnow", "date.today"}
 IO_MODULES: dict[str, tuple[str, str]] = {
     "storage/fs/local.py": ("*", "implements the file interface on the local disk"),
     "storage/fs/descriptors.py": ("*", "cache of open files, shared between threads"),
+    "storage/portable.py": ("socket subprocess", "Linux-only calls and their fallbacks"),
     "storage/fs/libc.py": ("ctypes", "system calls that some Python builds lack"),
     "storage/fs/memory.py": ("threading", "thread-safe in-memory file interface"),
     "storage/state/durable_marks.py": (
