@@ -10,6 +10,7 @@ import pytest
 
 from ringlog.pubsub import get_pubsub
 from ringlog.tools.launch.ports import HOST
+from tests.fixtures.waiting import until
 from tests.pubsub import servers
 from tests.pubsub.conformance import Job, assert_drained, poll, receive, send, take
 from tests.pubsub.test_outside_backends import OutsideConformance
@@ -126,6 +127,21 @@ class TestKafka(OutsideConformance):
         active.close()
         assert take(standby) == [20]
 
+    def test_backlog_survives_an_idle_consumer_and_a_rebalance(self, pubsub, topic):
+        first = pubsub.create_consumer(topic, "workers", Job)
+        send(pubsub, topic, *range(200))
+        numbers = set(take(first))
+        second = pubsub.create_consumer(topic, "workers", Job)  # joins while `first` is idle
+
+        def collect():
+            for consumer in (first, second):
+                while message := poll(consumer):
+                    consumer.acknowledge(message)
+                    numbers.add(message.value().number)
+            return numbers == set(range(200))
+
+        until(collect, lambda: f"the rest after {len(numbers)} messages")
+
     def test_sasl_login(self, settings, server, topic):
         settings |= {
             "kafka_bootstrap_servers": server.sasl_address,
@@ -137,7 +153,7 @@ class TestKafka(OutsideConformance):
             assert_drained(pubsub, topic, pubsub.create_consumer(topic, "workers", Job))
         with (
             get_pubsub(**settings, kafka_sasl_password="wrong") as pubsub,
-            pytest.raises(ConnectionError, match="Authentication"),
+            pytest.raises(ConnectionError, match=r"kafka_\* settings"),
         ):
             pubsub.create_producer(topic, Job)
 

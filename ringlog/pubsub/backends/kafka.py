@@ -5,15 +5,15 @@ that of the oldest unacked message, so a later ack never skips it. A nacked mess
 and the consumer delivers it again from memory.
 
 A member that stops polling holds up its group's rebalances and is finally expelled. A thread
-therefore polls all the time, with the partitions paused unless the application wants a message.
+therefore polls all the time, with the partitions paused while fetched messages are waiting.
 """
 
 import contextlib
 import dataclasses
-import queue
+import sys
 import threading
 import warnings
-from collections import defaultdict
+from collections import deque
 from collections.abc import Iterator, Mapping
 from time import monotonic, time_ns
 from typing import Any
@@ -61,15 +61,58 @@ class _OldestMemberAssignor(range_assignor.RangePartitionAssignor):  # type: ign
         return {member.member_id: nothing for member in members} | assignments
 
 
-class _JoinListener(kafka.ConsumerRebalanceListener):  # type: ignore[misc]  # untyped base
+class _Inbox(kafka.ConsumerRebalanceListener):  # type: ignore[misc]  # untyped base
+    """The messages that a consumer has fetched and that are not acked yet. Thread-safe."""
+
     def __init__(self) -> None:
         self.joined = threading.Event()
+        self._changed = threading.Condition()
+        self._ready: deque[Delivery] = deque()
+        self._unacked: dict[Any, set[int]] = {}
+        self._next_offset: dict[Any, int] = {}
 
-    def on_partitions_assigned(self, _assigned: object) -> None:
+    def put(self, deliveries: list[Delivery]) -> None:
+        with self._changed:
+            self._ready.extend(deliveries)
+            self._changed.notify_all()
+
+    def take(self, timeout: float) -> Delivery | None:
+        with self._changed:
+            if not self._changed.wait_for(lambda: self._ready, timeout):
+                return None
+            delivery = self._ready.popleft()
+            self._changed.notify_all()
+            if delivery.attempt == 1:
+                partition, offset = delivery.token
+                self._unacked.setdefault(partition, set()).add(offset)
+                self._next_offset[partition] = offset + 1
+            return delivery
+
+    def wait_until_empty(self, timeout: float) -> bool:
+        with self._changed:
+            return self._changed.wait_for(lambda: not self._ready, timeout)
+
+    def ack(self, partition: object, offset: int) -> int | None:
+        """Return the offset to commit, or None if the partition went to another member."""
+        with self._changed:
+            if (unacked := self._unacked.get(partition)) is None:
+                return None
+            unacked.discard(offset)
+            return min(unacked | {self._next_offset[partition]})
+
+    def on_partitions_assigned(self, assigned: set[Any]) -> None:
+        with self._changed:
+            self._ready = deque(each for each in self._ready if each.token[0] in assigned)
+            self._unacked = {key: self._unacked[key] for key in self._unacked.keys() & assigned}
         self.joined.set()
 
     def on_partitions_revoked(self, _revoked: object) -> None:
         pass
+
+
+def _delivery(partition: object, record: Any) -> Delivery:
+    headers = {key: (value or b"").decode(errors="replace") for key, value in record.headers}
+    return Delivery(record.value or b"", headers, (partition, record.offset))
 
 
 class _Sender(Sender):
@@ -102,12 +145,10 @@ class _Receiver(Receiver):
     def __init__(self, backend: "KafkaBackend", subscription: Subscription) -> None:
         self._backend = backend
         self._group = None if subscription.temporary else subscription.flat
-        self._ready: queue.SimpleQueue[Delivery | Exception] = queue.SimpleQueue()
-        self._wanted, self._closing = threading.Event(), threading.Event()
-        self._listener = _JoinListener()
-        self._lock = threading.Lock()
-        self._unacked: dict[Any, set[int]] = defaultdict(set)
-        self._next_offset: dict[Any, int] = {}
+        self._inbox = _Inbox()
+        self._failure: Exception | None = None
+        self._closing = threading.Event()
+        self._committing = threading.Lock()
         shared = subscription.consumer_type == "shared"
         self._consumer = kafka.KafkaConsumer(
             **backend.settings,
@@ -129,7 +170,7 @@ class _Receiver(Receiver):
         self._poller = threading.Thread(target=self._poll, name="ringlog-pubsub-kafka", daemon=True)
         self._poller.start()
         if self._group is not None:
-            self._listener.joined.wait(_TIMEOUT_MS / 1000)
+            self._inbox.joined.wait(_TIMEOUT_MS / 1000)
 
     def _subscribe(self, subscription: Subscription) -> None:
         consumer, topic = self._consumer, subscription.topic.flat
@@ -146,7 +187,7 @@ class _Receiver(Receiver):
         # Store the start now. The group would choose it only after joining.
         if consumer.committed(partitions[0], timeout_ms=_TIMEOUT_MS) is None:
             self._commit(starts)
-        consumer.subscribe([topic], listener=self._listener)
+        consumer.subscribe([topic], listener=self._inbox)
         if subscription.consumer_type == "exclusive":
             with self._backend.admin() as admin:
                 if admin.describe_groups([self._group])[self._group]["members"]:
@@ -163,51 +204,32 @@ class _Receiver(Receiver):
             )
 
     def _poll(self) -> None:
-        consumer, wanted = self._consumer, False
+        consumer, empty = self._consumer, True
         try:
             while not self._closing.is_set():
-                # After a message, the application usually wants the next one at once.
-                wanted = self._wanted.wait(_POLL_S if wanted else 0)
-                (consumer.resume if wanted else consumer.pause)(*consumer.assignment())
-                self._fetch()
+                empty = self._inbox.wait_until_empty(_POLL_S if empty else 0)
+                (consumer.resume if empty else consumer.pause)(*consumer.assignment())
+                # Take every record. kafka-python can stall on a half-read fetch after a pause.
+                fetched = consumer.poll(_POLL_S * 1000, max_records=sys.maxsize)
+                self._inbox.put([_delivery(key, each) for key in fetched for each in fetched[key]])
         except Exception as error:  # noqa: BLE001 `receive` raises it
-            self._ready.put(error)
-
-    def _fetch(self) -> None:
-        for partition, (record,) in self._consumer.poll(_POLL_S * 1000, max_records=1).items():
-            self._wanted.clear()
-            with self._lock:
-                self._unacked[partition].add(record.offset)
-                self._next_offset[partition] = record.offset + 1
-            headers = {
-                key: (value or b"").decode(errors="replace") for key, value in record.headers
-            }
-            self._ready.put(Delivery(record.value or b"", headers, (partition, record.offset)))
+            self._failure = error
 
     @_translated_errors()
     def receive(self, timeout: float) -> Delivery | None:
-        if self._ready.empty():
-            self._wanted.set()
-        try:
-            result = self._ready.get(timeout=timeout)
-        except queue.Empty:
-            return None
-        if isinstance(result, Exception):
-            self._ready.put(result)  # the thread has ended, so every later call fails too
-            raise result
-        return result
+        if self._failure is not None:
+            raise self._failure
+        return self._inbox.take(timeout)
 
     @_translated_errors()
     def ack(self, delivery: Delivery) -> None:
-        partition, offset = delivery.token
-        with self._lock:
-            unacked = self._unacked[partition]
-            unacked.discard(offset)
-            if self._group is not None and partition in self._consumer.assignment():
-                self._commit({partition: min(unacked | {self._next_offset[partition]})})
+        with self._committing:
+            offset = self._inbox.ack(*delivery.token)
+            if self._group is not None and offset is not None:
+                self._commit({delivery.token[0]: offset})
 
     def nack(self, delivery: Delivery) -> None:
-        self._ready.put(dataclasses.replace(delivery, attempt=delivery.attempt + 1))
+        self._inbox.put([dataclasses.replace(delivery, attempt=delivery.attempt + 1)])
 
     @_translated_errors()
     def close(self, *, unsubscribe: bool) -> None:
