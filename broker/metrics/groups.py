@@ -172,7 +172,8 @@ class GroupSampler:
             for row, _ in oldest
         }
         moved = [(row, at) for row, at in oldest if known[row.labels, row.key].offset != at]
-        moved.sort(key=lambda one: known[one[0].labels, one[0].key].read_ms)
+        # Break ties by partition number, so that one large group does not use up all reads.
+        moved.sort(key=lambda one: (known[one[0].labels, one[0].key].read_ms, one[0].key[1]))
         now_ms = self._context.runtime.now_ms()
         if wanted := moved[:MAX_READS]:
             read: Mapping[int, int] = self._reactor.call(partial(self._read_timestamps, wanted))

@@ -72,6 +72,7 @@ class MetricsListener(socketserver.ThreadingTCPServer):
             reason = error.strerror or str(error)
             raise listen_failed(endpoint, error.errno, reason, "--metrics-listen") from error
         self.endpoint = Endpoint(endpoint.address, self.server_address[1])
+        self.socket.settimeout(1)  # only on Linux can `close` interrupt an accept
         self._reactor = ReactorCalls(post)
         self._state = state
         self._registry = CollectorRegistry()
@@ -123,6 +124,8 @@ class MetricsListener(socketserver.ThreadingTCPServer):
         while not self._closed.is_set():
             try:
                 connection, address = self.get_request()
+            except TimeoutError:
+                continue
             except OSError:  # closed, or out of file descriptors
                 self._closed.wait(ACCEPT_PAUSE_S)
                 continue

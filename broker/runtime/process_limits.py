@@ -85,7 +85,7 @@ def force_exit_after(wait_s: float, before_exit: Callable[[], None] = lambda: No
 
 
 def _force_exit(before_exit: Callable[[], None]) -> None:
-    sys.stderr.write("ringlog broker: the stop took longer than stop_timeout_ms; ended by force\n")
+    sys.stderr.write(stdio.error_line("the stop took longer than stop_timeout_ms; ended by force"))
     before_exit()
     stdio.drain()
     os._exit(1)

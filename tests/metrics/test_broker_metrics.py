@@ -132,6 +132,18 @@ def test_partitions_take_turns_at_the_limit_on_reads(broker, listener, monkeypat
     assert 2000 <= Scrape(listener)("group_lag_seconds", **BILLING) < 2500
 
 
+def test_groups_share_the_limit_on_reads(broker, listener, monkeypatch):
+    make_topic(broker.address, "orders", records=3, partitions=3)
+    for group_id in ("audit", "billing"):
+        member(broker, group_id).close()
+    monkeypatch.setattr(groups, "MAX_READS", 0)
+    scrape_when(listener, "group_lag_records", 3, **BILLING)
+    monkeypatch.setattr(groups, "MAX_READS", 2)
+    scrape = Scrape(listener)
+    assert scrape("group_lag_seconds", **BILLING) > 0
+    assert scrape("group_lag_seconds", group="audit", topic="orders") > 0
+
+
 def test_dead_letters_are_pending_until_redriven_or_purged(broker, listener):
     make_topic(broker.address, "orders", records=3)
     with member(broker) as consumer:
