@@ -41,6 +41,10 @@ class Ring(Generic[Owner]):
         """Return the owner of `key`, or None if the ring is empty."""
         return next(self.walk(key), None)
 
+    def points(self) -> list[tuple[int, Owner]]:
+        """Return each point with its owner, in clockwise order."""
+        return list(zip(self._points, self._owners, strict=True))
+
     def walk(self, key: str) -> Iterator[Owner]:
         """Yield each owner once, in clockwise order starting from `key`."""
         owners = self._owners

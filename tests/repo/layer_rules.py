@@ -34,7 +34,7 @@ PACKAGE_ORDER = {
         *("config", "runtime", "network", "peers", "replicas"),
         *("cluster", "groups.state", "groups", "handlers", "kafka", "metrics"),
     ),
-    "tools": ("launch", "history", "simulator", "soak", "bench", "cli", "pages"),
+    "tools": ("launch", "history", "simulator", "soak", "bench", "console", "cli", "pages"),
 }
 """The packages of each layer, lowest first. A package may import only those before it."""
 
@@ -60,6 +60,9 @@ LIBRARY_HOMES = {
     "crc32c": ("storage/", "client/protocol/framing.py", "replication/messages.py", "tests/"),
     "prometheus_client": ("broker/metrics/", "tests/"),
     "opentelemetry": ("client/tracing.py", "tests/"),
+    "starlette": ("tools/console/",),
+    "uvicorn": ("tools/console/",),
+    "jinja2": ("tools/console/",),
     "rich": ("tools/", "tests/"),
     "click": ("tools/", "tests/"),
 }

@@ -52,6 +52,7 @@ def expected_in_wheel() -> set[str]:
         if name.split("/")[0] in LINKS and name.endswith(".py") and "/stubs/" not in name
     }
     others = {name for name in files() if name.startswith("ringlog/")}
+    modules |= {f"ringlog/{name}" for name in files() if name.startswith("tools/console/")}
     return modules | {name for name in others if not name.endswith((".c", ".h"))} | {EXTENSION}
 
 

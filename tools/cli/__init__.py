@@ -31,6 +31,8 @@ COMMANDS = {
     "consume": "records.consume",
     "group": "group",
     "dlq": "dlq",
+    "console": "console",
+    "top": "top",
     "log": "log",
     "doctor": "doctor",
     "bench": "bench",

@@ -1,0 +1,126 @@
+"""Tests of the console's pages for groups and dead letters."""
+
+import pytest
+
+from ringlog.client import BatchProducer, Consumer
+from ringlog.tools.console import dead_letters
+from tests.fixtures.console import MARKUP, fail_records
+
+FAILURES = {b"one": "card declined", b"two": "card declined", b"three": "", b"four": "a\nb"}
+
+
+def pending(admin):
+    return [one.record.value for one in admin.list_dead_letters("orders", "billing", pending=True)]
+
+
+def test_group_page_explains_lag_and_reset_applies_the_preview(broker, browser, admin):
+    fail_records(broker.address, FAILURES)
+    with BatchProducer(broker.address) as producer:
+        producer.send("orders", b"waiting", key=b"anna").result()
+        page = browser.wait_for("/groups/billing", "has no consumers and is 1 record behind")
+        assert "waiting" in page.follow("Oldest unfinished record").text
+
+        path = "/groups/billing/reset"
+        assert "4 records again" in browser.open(path, topic="orders", to="earliest").text
+        assert (
+            "beyond the end" in browser.open(path, topic="orders", to="offsets", offsets="0=9").text
+        )
+        preview = browser.open(path, topic="orders", to="latest")
+        assert "skip 1 record" in preview.text
+        assert admin.describe_group("billing").lag == 1
+        producer.send("orders", b"after the preview", key=b"anna").result()
+    assert "Reset group billing" in preview.submit().text
+    assert admin.describe_group("billing").lag == 1
+
+    assert "Deleted group" in page.follow("Delete").submit(confirm="billing").text
+    assert admin.list_groups() == []
+
+
+def test_a_stuck_group_shows_its_reason_and_members(broker, browser, admin):
+    with Consumer("orders", group_id="billing", client_id=MARKUP, bootstrap_servers=broker.address):
+        assert "<img src=x" not in browser.wait_for("/groups/billing", MARKUP).html
+        preview = browser.open("/groups/billing/reset", topic="orders", to="earliest")
+        assert preview.submit().status == 400
+        assert "Reset group billing" in preview.submit(force="on").text
+        admin.delete_topic("orders")
+        browser.wait_for("/groups/billing", "is stuck: subscribed topic 'orders' does not exist")
+        assert "Not healthy" in browser.open("/").text
+
+
+def test_redrive_by_reason_by_record_and_of_everything(broker, browser, admin):
+    fail_records(broker.address, FAILURES)
+    page = browser.wait_for("/", "could not process 4 records").follow("See why they failed")
+    assert "card declined 2" in page.text
+    assert "No reason was given 1" in page.text
+
+    preview = page.follow("Redrive these")
+    assert "Redrive 2 records" in preview.text
+    assert len(pending(admin)) == 4
+    page = preview.submit()
+    assert "Redrove 2 records" in page.text
+    assert pending(admin) == [b"three", b"four"]
+
+    page = page.follow("Redrive this record", 1).submit()
+    assert pending(admin) == [b"three"]
+
+    preview = page.follow("Redrive all")
+    fail_records(broker.address, {b"late": "after the preview"})
+    page = preview.submit()
+    assert pending(admin) == [b"late"]
+    assert page.follow("All, including redriven").html.count(">redriven<") == 4
+    assert "billing.redrive" not in browser.open("/groups").text
+
+
+@pytest.mark.parametrize(("receivers", "copies"), [("group", 1), ("all", 2)])
+def test_redrive_reaches_the_chosen_groups(broker, browser, receivers, copies):
+    fail_records(broker.address, {b"one": "no"})
+    browser.open("/dead-letters/orders/billing/redrive").submit(receivers=receivers)
+    for group_id, expected in [("billing", 1), ("shipping", copies)]:
+        seen = []
+        with Consumer("orders", group_id=group_id, bootstrap_servers=broker.address) as consumer:
+            consumer.run(seen.append, until_end=True)
+        assert [record.value for record in seen] == [b"one"] * expected
+
+
+def test_a_long_list_and_the_letters_of_a_deleted_topic(broker, browser, admin, monkeypatch):
+    monkeypatch.setattr(dead_letters, "MAX_LISTED", 30)
+    fail_records(broker.address, {b"%d" % n: f"order {n} not found" for n in range(35)})
+    page = browser.open("/dead-letters/orders/billing")
+    assert "the oldest 30 of 35" in page.text
+    assert "order 29 not found" in page.follow("Last", 1).text
+    matches = browser.open("/dead-letters/orders/billing", search="ORDER 3")
+    assert "Redrive 6 records" in matches.follow("Redrive the matches").text
+
+    admin.delete_topic("orders")
+    page = browser.wait_for("/dead-letters", "source deleted").follow("See why they failed")
+    assert "order 0 not found" in page.text
+    assert "Purged 35" in page.follow("Purge").submit(confirm="billing").text
+
+
+def test_purge_needs_confirmation(broker, browser, admin):
+    fail_records(broker.address, FAILURES)
+    form = browser.open("/dead-letters/orders/billing").follow("Purge")
+    assert "4 have not been redriven" in form.text
+    assert "type billing to confirm" in form.submit(confirm="").text
+    assert len(pending(admin)) == 4
+    assert "Purged 4 dead letters" in form.submit(confirm="billing").text
+    assert pending(admin) == []
+
+
+def test_markup_in_records_reasons_and_addresses_stays_text(broker, browser):
+    fail_records(broker.address, {f'{{"a": "{MARKUP}"}}'.encode(): MARKUP})
+    with BatchProducer(broker.address) as producer:
+        producer.send("orders", MARKUP, MARKUP, {MARKUP: MARKUP})
+    letters = browser.open("/dead-letters/orders/billing")
+    records = browser.open("/topics/orders")
+    for page in (
+        letters,
+        letters.follow("Redrive all"),
+        letters.follow("Open the whole record"),
+        records,
+        records.follow("Open the whole record"),
+        browser.open("/topics/orders", start=MARKUP, key=f'">{MARKUP}'),
+    ):
+        assert MARKUP in page.text
+        assert "<script>" not in page.html
+        assert "<img src=x" not in page.html

@@ -1,0 +1,143 @@
+"""`ringlog top`: the console's overview in the terminal."""
+
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import closing
+
+import click
+from rich import box
+from rich.console import Console, Group, RenderableType
+from rich.live import Live
+from rich.table import Table
+from rich.text import Text
+
+from ringlog.client import RinglogError
+from ringlog.client.runtime.units import DURATION
+from ringlog.tools.cli.exits import one_line
+from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option
+from ringlog.tools.cli.output import escape_text, time_text, without_warnings
+from ringlog.tools.console.charts import ring_shares
+from ringlog.tools.console.clients import Clients
+from ringlog.tools.console.overview import (
+    REFRESH_S,
+    Monitor,
+    Overview,
+    broker_state,
+    compact,
+    size_text,
+)
+
+_COLOURS = {"ok": "green", "warn": "yellow", "bad": "red"}
+_BARS = "▁▂▃▄▅▆▇█"
+_FIXED_LINES = 14
+"""The lines of the screen that are not rows of a table or findings."""
+
+
+@click.command(name="top")
+@click.option(
+    "--interval",
+    type=Amount(DURATION, "s", FiniteRange(0.5, 3600)),
+    default=REFRESH_S,
+    show_default=True,
+    metavar="SECONDS",
+    help="Time between refreshes.",
+)
+@click.option("--once", is_flag=True, help="Measure for one interval, print everything and exit.")
+@bootstrap_option
+def command(interval: float, bootstrap_servers: str | None, *, once: bool) -> None:
+    """Show health, throughput and lag, live, until Ctrl-C.
+
+    The busiest topics and the groups with the most lag come first. If standard output is not a
+    terminal, --once is implied.
+    """
+    console = Console(highlight=False, width=None if sys.stdout.isatty() else 400)
+    with without_warnings(), closing(Clients(bootstrap_servers)) as clients:
+        monitor = Monitor(clients.admin)
+        monitor.latest()  # fail if no broker is reachable at the start
+        if once or not console.is_terminal:
+            time.sleep(interval)
+            monitor.refresh()
+            console.print(Group(*_screen(monitor.latest(), console.width, sys.maxsize)))
+            return
+        with Live(console=console, screen=True, auto_refresh=False) as live:
+            while True:
+                try:
+                    parts = list(_screen(monitor.latest(), console.width, console.height))
+                except RinglogError as error:
+                    parts = [
+                        Text("The cluster is not responding", "bold red"),
+                        Text(one_line(error)),
+                    ]
+                live.update(Group(*parts), refresh=True)
+                time.sleep(interval)
+                monitor.refresh()
+
+
+def _screen(overview: Overview, width: int, height: int) -> Iterator[RenderableType]:
+    """Yield the parts of the screen, with as many rows as fit."""
+    health, brokers = overview.health, overview.status.brokers
+    rows = max(1, (height - _FIXED_LINES - len(brokers)) // 3)
+    yield Text.assemble(
+        (health.text, f"bold {_COLOURS[health.level]}"), (f"  {time_text(overview.time_ms)}", "dim")
+    )
+    for finding in overview.findings[:rows]:
+        text = escape_text(f"  {finding.text}")
+        yield Text(text, _COLOURS[finding.level], no_wrap=True, overflow="ellipsis")
+    yield Text()
+    for field, unit in (("produced", "records/s"), ("consumed", "records/s"), ("lag", "records")):
+        values = [getattr(point, field) for point in overview.history[-max(1, width - 28) :]]
+        top = max(values) or 1
+        bars = "".join(_BARS[round(value / top * (len(_BARS) - 1))] for value in values)
+        yield Text.assemble(f"{field:9}{compact(values[-1]):>6} {unit:11}", (bars, "cyan"))
+    shares = {number: f"{one.percent:.0f}%" for number, one in ring_shares(brokers).items()}
+    yield _table(
+        ("broker", "state", "ring share", "replicas", "leading"),
+        [
+            (
+                f"{b.broker_id} {b.endpoint}",
+                broker_state(b),
+                shares.get(b.broker_id, "-"),
+                b.replicas,
+                b.leading,
+            )
+            for b in brokers
+        ],
+        len(brokers),
+    )
+    topics = sorted(overview.topics.values(), key=lambda row: -row.rate)
+    yield _table(
+        ("topic", "partitions", "records", "size", "records/s"),
+        [
+            (
+                t.info.name,
+                len(t.info.partitions),
+                t.records,
+                size_text(t.size_bytes),
+                compact(t.rate),
+            )
+            for t in topics
+        ],
+        rows,
+    )
+    groups = sorted(overview.groups.values(), key=lambda row: -row.info.lag)
+    yield _table(
+        ("group", "state", "members", "lag", "records/s"),
+        [
+            (g.info.group_id, g.state, len(g.info.members), g.info.lag, compact(g.rate))
+            for g in groups
+        ],
+        rows,
+    )
+
+
+def _table(columns: Sequence[str], rows: Sequence[Sequence[object]], limit: int) -> Group:
+    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False)
+    more = f" ({limit} of {len(rows)})" if len(rows) > limit else ""
+    table.add_column(columns[0] + more, min_width=24, no_wrap=True)
+    for column in columns[1:]:
+        table.add_column(column, justify="right", min_width=10, no_wrap=True)
+    for row in rows[:limit]:
+        cells = (f"{cell:,}" if isinstance(cell, int) else escape_text(str(cell)) for cell in row)
+        table.add_row(*map(Text, cells))
+    return Group(Text(), table)

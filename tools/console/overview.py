@@ -1,0 +1,399 @@
+"""The overview of a cluster that the console and `ringlog top` display.
+
+A `Monitor` describes every topic and group at intervals. Rates are the differences between the
+offsets of two such samples, so they need nothing from the brokers beyond the admin API.
+"""
+
+import logging
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cached_property
+from typing import Literal, NamedTuple, TypeVar
+
+from ringlog.client import Admin, RinglogError, UnknownGroup, UnknownTopic
+from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, REDRIVE_SUFFIX
+from ringlog.client.cluster_info import BrokerStatus, ClusterStatus
+from ringlog.client.errors import own_copy
+from ringlog.client.group_info import GroupInfo
+from ringlog.client.topic_info import TopicInfo
+
+log = logging.getLogger("ringlog.console")
+
+K = TypeVar("K")
+T = TypeVar("T")
+Level = Literal["bad", "warn", "ok"]
+
+REFRESH_S = 2.0
+HISTORY_S = 15 * 60
+STALLED_AFTER_S = 60
+_PARALLEL_REQUESTS = 8
+_MIN_RATE_INTERVAL_S = 0.5
+"""Samples that are closer together keep the previous rates, which would otherwise jump."""
+
+
+class Finding(NamedTuple):
+    """A problem in words, with the next step and what it concerns."""
+
+    level: Level
+    text: str
+    hint: str = ""
+    topic: str = ""
+    group_id: str = ""
+
+
+class TopicRow(NamedTuple):
+    """A topic's totals. Partitions without a leader are counted only in `unavailable`."""
+
+    info: TopicInfo
+    records: int
+    size_bytes: int
+    unavailable: int
+    rate: float
+    is_dead_letter_topic: bool
+
+
+class GroupRow(NamedTuple):
+    """A group, the records that it finishes per second, and its problem if it has one."""
+
+    info: GroupInfo
+    rate: float
+    state: str
+    problem: Finding | None
+
+
+class DeadLetterRow(NamedTuple):
+    """A dead-letter topic. `topic` is its source, or its own name if the source was deleted."""
+
+    topic: str
+    group_id: str
+    stored_in: TopicRow
+    pending: int | None
+
+
+class Point(NamedTuple):
+    """Cluster totals at one time, in seconds on the monotonic clock."""
+
+    time_s: float
+    produced: float
+    consumed: float
+    lag: int
+
+
+@dataclass(frozen=True)
+class Overview:
+    """The state of a cluster at `time_ms`, and its recent history."""
+
+    time_ms: int
+    status: ClusterStatus
+    topics: Mapping[str, TopicRow]
+    groups: Mapping[str, GroupRow]
+    dead_letters: list[DeadLetterRow]
+    history: list[Point]
+    gaps: list[Finding]
+    """What could not be described, and is therefore missing from the totals."""
+
+    @property
+    def pending(self) -> int:
+        """The number of dead letters that have not been redriven."""
+        return sum(row.pending or 0 for row in self.dead_letters)
+
+    @cached_property
+    def findings(self) -> list[Finding]:
+        """All problems, the severe ones first."""
+        found = [*_cluster_findings(self.status), *self.gaps]
+        found += [row.problem for row in self.groups.values() if row.problem]
+        found += [
+            Finding(
+                "warn",
+                f"Group {row.group_id} could not process {plural(row.pending, 'record')} "
+                f"of {row.topic}",
+                topic=row.topic,
+                group_id=row.group_id,
+            )
+            for row in self.dead_letters
+            if row.pending
+        ]
+        return sorted(found, key=lambda finding: finding.level != "bad")
+
+    @property
+    def health(self) -> Finding:
+        """The state of the whole cluster in one sentence."""
+        if severe := sum(finding.level == "bad" for finding in self.findings):
+            return Finding("bad", f"Not healthy: {plural(severe, 'problem')} to resolve")
+        if self.findings:
+            return Finding("warn", f"Healthy, with {plural(len(self.findings), 'warning')}")
+        return Finding("ok", "Healthy", "All brokers are up and every partition has a leader.")
+
+
+class _Progress:
+    """Derives rates from offsets that are observed repeatedly."""
+
+    def __init__(self) -> None:
+        self._time_s = 0.0
+        self._offsets: Mapping[str, Mapping[object, int]] = {}
+        self.rates: dict[str, float] = {}
+
+    def observe(self, offsets: Mapping[str, Mapping[object, int]], now_s: float) -> None:
+        """Update `rates`. Partitions whose offset is unknown in either sample do not count."""
+        if now_s - self._time_s < _MIN_RATE_INTERVAL_S:
+            return
+        self.rates = {}
+        for name, after in offsets.items():
+            before = self._offsets.get(name, {})
+            gained = (max(0, at - before[k]) for k, at in after.items() if before.get(k, -1) >= 0)
+            self.rates[name] = sum(gained) / (now_s - self._time_s)
+        self._time_s, self._offsets = now_s, offsets
+
+
+class Monitor:
+    """Samples a cluster and keeps the latest `Overview`. It is thread-safe."""
+
+    def __init__(self, admin: Admin, clock: Callable[[], float] = time.monotonic) -> None:
+        self._admin, self._clock = admin, clock
+        self._lock = threading.Lock()
+        self._latest: Overview | RinglogError | None = None
+        self._history: deque[Point] = deque()
+        self._produced, self._consumed = _Progress(), _Progress()
+        self._advanced_s: dict[str, float] = {}
+        """When each group last advanced, had nothing to do or had no members."""
+
+    def latest(self) -> Overview:
+        """Return the last sample, or raise the error that prevented it."""
+        if self._latest is None:
+            self.refresh(if_missing=True)
+        found = self._latest
+        assert found is not None
+        if isinstance(found, RinglogError):
+            raise own_copy(found)
+        return found
+
+    def refresh(self, *, if_missing: bool = False) -> None:
+        """Take a sample now."""
+        with self._lock:
+            try:
+                if self._latest is None or not if_missing:
+                    self._latest = self._sample()
+            except RinglogError as error:
+                self._latest = error
+
+    @contextmanager
+    def refreshing(self, interval_s: float) -> Iterator[None]:
+        """Take samples on a background thread, which pauses for longer after a slow sample."""
+        stop = threading.Event()
+
+        def run() -> None:
+            while not stop.is_set():
+                began_s = self._clock()
+                try:
+                    self.refresh()
+                except Exception:
+                    if not stop.is_set():  # no thread pool can start while the process exits
+                        log.exception("cannot sample the cluster")
+                took_s = self._clock() - began_s if isinstance(self._latest, Overview) else 0
+                stop.wait(max(interval_s, min(3 * took_s, 15)))
+
+        threading.Thread(target=run, name="monitor", daemon=True).start()
+        try:
+            yield
+        finally:
+            stop.set()
+
+    def _sample(self) -> Overview:
+        admin, gaps = self._admin, list[Finding]()
+        status = admin.cluster_status()
+        described = _describe_all("topic", admin.list_topics, admin.describe_topic, gaps)
+        now_s = self._clock()
+        topics = self._topic_rows(described, now_s)
+        described_groups = _describe_all(
+            "group",
+            lambda: [row.group_id for row in admin.list_groups()],
+            admin.describe_group,
+            gaps,
+        )
+        groups = self._group_rows(
+            [info for info in described_groups if not _tracks_redrives(info, topics)], now_s
+        )
+        self._history.append(
+            Point(
+                now_s,
+                sum(row.rate for row in topics.values()),
+                sum(row.rate for row in groups.values()),
+                sum(row.info.lag for row in groups.values()),
+            )
+        )
+        while self._history[0].time_s < now_s - HISTORY_S:
+            self._history.popleft()
+        dead_letters = _dead_letter_rows(admin, topics)
+        time_ms = int(time.time() * 1000)
+        return Overview(time_ms, status, topics, groups, dead_letters, list(self._history), gaps)
+
+    def _topic_rows(self, topics: list[TopicInfo], now_s: float) -> dict[str, TopicRow]:
+        self._produced.observe(
+            {
+                info.name: {
+                    (info.topic_uuid, p.partition): p.high_watermark for p in info.partitions
+                }
+                for info in topics
+            },
+            now_s,
+        )
+        rates = self._produced.rates
+        return {info.name: topic_row(info, rates.get(info.name, 0)) for info in topics}
+
+    def _group_rows(self, groups: list[GroupInfo], now_s: float) -> dict[str, GroupRow]:
+        self._consumed.observe(
+            {
+                info.group_id: {(p.topic, p.partition): p.committed for p in info.partitions}
+                for info in groups
+            },
+            now_s,
+        )
+        rows, advanced_s = {}, {}
+        for info in groups:
+            name = info.group_id
+            rate = self._consumed.rates.get(name, 0)
+            is_waiting = info.lag and info.members and not rate
+            advanced_s[name] = self._advanced_s.get(name, now_s) if is_waiting else now_s
+            rows[name] = GroupRow(info, rate, *diagnose(info, now_s - advanced_s[name]))
+        self._advanced_s = advanced_s
+        return rows
+
+
+def in_parallel(call: Callable[[K], T], keys: Iterable[K]) -> dict[K, T | RinglogError]:
+    """Return the result or the error of `call` for each key."""
+
+    def attempt(key: K) -> tuple[K, T | RinglogError]:
+        try:
+            return key, call(key)
+        except RinglogError as error:
+            return key, error
+
+    with ThreadPoolExecutor(_PARALLEL_REQUESTS) as pool:
+        return dict(pool.map(attempt, keys))
+
+
+def topic_row(info: TopicInfo, rate: float = 0) -> TopicRow:
+    """Add up the partitions of a topic."""
+    known = [row for row in info.partitions if row.high_watermark >= 0]
+    return TopicRow(
+        info,
+        sum(row.high_watermark - row.log_start for row in known),
+        sum(row.size_bytes for row in known),
+        len(info.partitions) - len(known),
+        rate,
+        bool(info.config.get(DEAD_LETTER_OF)),
+    )
+
+
+def broker_state(broker: BrokerStatus) -> str:
+    """Return `up`, `down`, `unreachable` or `not registered`."""
+    if broker.registered:
+        return "up" if broker.connected else "unreachable"
+    return "not registered" if broker.connected else "down"
+
+
+def plural(count: int, noun: str) -> str:
+    """Return a count with its noun: `1 topic`, `2,000 topics`."""
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def compact(number: float) -> str:
+    """Format a number in a few characters: `0.5`, `950`, `12.3k`, `4M`."""
+    for suffix in ("", "k", "M"):
+        if number < 999.5:
+            return f"{number:.3g}{suffix}" if number >= 10 or suffix else f"{round(number, 1):g}"
+        number /= 1000
+    return f"{number:,.1f}G"
+
+
+def size_text(size_bytes: float) -> str:
+    """Format a size with a binary unit: `512 B`, `1.5 MiB`."""
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if size_bytes < 1024:
+            return f"{round(size_bytes, 1):g} {unit}"
+        size_bytes /= 1024
+    return f"{size_bytes:,.1f} TiB"
+
+
+def _describe_all(
+    kind: str, names: Callable[[], list[str]], describe: Callable[[str], T], gaps: list[Finding]
+) -> list[T]:
+    """Describe all topics or groups, and add those that fail to `gaps`."""
+    try:
+        results = in_parallel(describe, names())
+    except RinglogError as error:
+        gaps.append(Finding("bad", f"Cannot list the {kind}s: {error.cause}", error.hint))
+        return []
+    found = []
+    for name, result in results.items():
+        if not isinstance(result, RinglogError):
+            found.append(result)
+        elif not isinstance(result, UnknownTopic | UnknownGroup):  # deleted since it was listed
+            text = f"Cannot describe {kind} {name}: {result.cause}"
+            gaps.append(Finding("bad", text, result.hint))
+    return found
+
+
+def _tracks_redrives(group: GroupInfo, topics: Mapping[str, TopicRow]) -> bool:
+    """Return True for the group that stores redrive progress. Its lag is not consumer lag."""
+    read = (topics[row.topic] for row in group.partitions if row.topic in topics)
+    return group.group_id.endswith(REDRIVE_SUFFIX) and all(t.is_dead_letter_topic for t in read)
+
+
+def _dead_letter_rows(admin: Admin, topics: Mapping[str, TopicRow]) -> list[DeadLetterRow]:
+    names = {row.info.topic_uuid.hex(): name for name, row in topics.items()}
+    owners = {
+        name: row.info.config[DEAD_LETTER_OF].split(":", 1)
+        for name, row in topics.items()
+        if row.is_dead_letter_topic
+    }
+    counts = in_parallel(
+        lambda name: admin.count_dead_letters(name, owners[name][1], pending=True), owners
+    )
+    known = {name: count for name, count in counts.items() if isinstance(count, int)}
+    return [
+        DeadLetterRow(names.get(source, name), group_id, topics[name], known.get(name))
+        for name, (source, group_id) in owners.items()
+    ]
+
+
+def diagnose(group: GroupInfo, stalled_s: float = 0) -> tuple[str, Finding | None]:
+    """Return a group's state in a word or two, and why it does not advance."""
+    name, lag = group.group_id, plural(group.lag, "record")
+    if group.health != "ok":
+        level: Level = "bad" if group.health == "stuck" else "warn"
+        text = f"Group {name} is {group.health}: {group.why}"
+        return group.health, Finding(level, text, group.hint, group_id=name)
+    if not group.members:
+        text = f"Group {name} has no consumers and is {lag} behind"
+        hint = "Start a consumer, or delete the group if it is no longer used."
+        return "no consumers", Finding("warn", text, hint, group_id=name) if group.lag else None
+    if stalled_s >= STALLED_AFTER_S:
+        text = f"Group {name} is {lag} behind and has not advanced for {stalled_s:,.0f} s"
+        hint = "Its consumers have not acknowledged the records at the committed offsets."
+        if retrying := sum(row.retrying for row in group.partitions):
+            hint = f"It is waiting to retry {plural(retrying, 'failed record')}."
+        return "stalled", Finding("warn", text, hint, group_id=name)
+    return "consuming", None
+
+
+def _cluster_findings(status: ClusterStatus) -> Iterator[Finding]:
+    if status.registry_trouble or not status.registry_connected:
+        why = status.registry_trouble or "it is not connected"
+        yield Finding("bad", f"The registry has a problem: {why}", status.registry_hint)
+    if status.controller < 0:
+        yield Finding("bad", "There is no controller", "Topics cannot be created or changed.")
+    for broker in status.brokers:
+        if (state := broker_state(broker)) != "up":
+            hint = f"It holds {plural(broker.replicas, 'replica')}. Check {broker.endpoint}."
+            yield Finding("warn", f"Broker {broker.broker_id} is {state}", hint)
+    for row in status.troubles:
+        name = row.topic if row.partition < 0 else f"{row.topic}-{row.partition}"
+        yield Finding("bad", f"{name}: {row.trouble}", topic=row.topic)
+    for warning in status.warnings:
+        yield Finding("warn", warning)
