@@ -45,6 +45,7 @@ from ringlog.client.producer.batch import (
     Batch,
     Owner,
     objects_bytes,
+    slot_content,
 )
 from ringlog.client.producer.buffer_pool import BufferPool, Ticket
 from ringlog.client.producer.config import ProducerConfig
@@ -103,7 +104,16 @@ class Topic:
 class Record:
     """A serialized record that has not been added to a batch yet."""
 
-    __slots__ = ("headers", "key", "partition", "size_bytes", "timestamp_ms", "value", "wire_bytes")
+    __slots__ = (
+        "_content",
+        "headers",
+        "key",
+        "partition",
+        "size_bytes",
+        "timestamp_ms",
+        "value",
+        "wire_bytes",
+    )
 
     def __init__(
         self,
@@ -123,6 +133,13 @@ class Record:
         """Bytes charged against `buffer_memory` until the record is encoded."""
         self.partition = ANY_PARTITION
         """The partitioner's result, or `ANY_PARTITION` if it has not been called yet."""
+        self._content: tuple[bytes | None, int] | None = None
+
+    def content(self) -> tuple[bytes | None, int]:
+        """Return the result of `slot_content`, which is computed only once."""
+        if self._content is None:
+            self._content = slot_content(self.value, self.key, self.headers)
+        return self._content
 
 
 class Accumulator:
@@ -226,6 +243,7 @@ class Accumulator:
             The delivery, or None if there is no space. In that case `ticket`, if given, is queued.
                 Call again when its waiter is released, and always call `leave` at the end.
         """
+        record.content()  # encode before taking the lock and a slot
         if not self._is_io_thread():
             with self._lock:
                 return self._try_add(topic, partition, record, ticket)
@@ -520,10 +538,9 @@ class Accumulator:
 
 def _fill(batch: Batch, index: int, record: Record) -> bool:
     """Write a record into its slot. Return False if the batch was already sent without it."""
-    if record.key is not None:
-        batch.ensure_column("keys")
-    if record.headers:
-        batch.ensure_column("headers")
+    content, packed = record.content()
+    if packed:
+        batch.ensure_column("packed")
     if record.timestamp_ms != NO_TIMESTAMP:
         batch.ensure_column("timestamps")
-    return batch.write(index, record.value, record.key, record.headers, record.timestamp_ms)
+    return batch.write(index, content, packed, record.timestamp_ms)

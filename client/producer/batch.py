@@ -1,11 +1,12 @@
 """A producer batch: its records, its send state and its result.
 
 Threads fill a batch without a lock. Each record occupies a *slot*, which is an index into the
-columns `values`, `keys`, `headers` and `timestamps`:
+columns `values`, `packed` and `timestamps`. A record with a key or headers is *packed*: its entry
+in `values` holds all three, already encoded, so that it costs one object instead of five or more.
 
 1. A writer claims a slot by taking the next index from the iterator `slots`. That is a single
-   interpreter step, so two threads never get the same index. Any record whose key, value and
-   headers total at most `slot_bytes` may claim one. `extend` allocates more slots on demand.
+   interpreter step, so two threads never get the same index. Any record whose content
+   is at most `slot_bytes` may claim one. `extend` allocates more slots on demand.
 2. The writer fills the columns, the value last. A record belongs to the batch if and only if its
    value was written.
 3. `close` exhausts the iterator in one step, after which `count` is final.
@@ -26,13 +27,10 @@ import functools
 import sys
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
-from itertools import chain
-from operator import itemgetter
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from msgspec import structs
 
-from ringlog import speedups
 from ringlog.client.errors import RinglogError
 from ringlog.client.network.requests import Request
 from ringlog.client.producer.callback_watch import CallbackWatch
@@ -41,28 +39,36 @@ from ringlog.client.runtime.future import Completion
 from ringlog.client.runtime.timers import TimedCall
 from ringlog.storage.records.batch import HEADER_SIZE
 from ringlog.storage.records.codec import EncodedRecords, encode_body, record_size_bound
+from ringlog.storage.records.encoder import pack_record
 from ringlog.storage.types import NO_TIMESTAMP
-
-T = TypeVar("T")
 
 NO_OFFSET = -1
 
 _BYTES_OVERHEAD = sys.getsizeof(b"") + 8
-"""Memory overhead of a key or value: the `bytes` object and its list entry."""
-_FRAME_BYTES = record_size_bound(None)
-_PAIR_BYTES = sys.getsizeof(("", b"")) + _BYTES_OVERHEAD
-"""Memory overhead of one header, excluding the name object, which records usually share."""
-TUPLE_BYTES = sys.getsizeof(()) + 8
+"""Memory overhead of a record's content: the `bytes` object and its list entry."""
 TIMESTAMP_BYTES = sys.getsizeof(1 << 40) + 8
-HEADER_BYTES = record_size_bound(None, headers=[("", None)]) - _FRAME_BYTES + _PAIR_BYTES
-SLOT_OVERHEAD_BYTES = 2 * _BYTES_OVERHEAD + _FRAME_BYTES
+PACKED_BYTES = 8
+"""The charge for an entry in `packed`, and for each header.
+
+Since a batch stays below twice `batch_bytes`, this keeps it within `MAX_HEADER_COUNT`.
+"""
+SLOT_OVERHEAD_BYTES = 2 * _BYTES_OVERHEAD + record_size_bound(None)
 """Upper bound on the bytes charged for a record beyond its key, value and headers."""
 
 
 def objects_bytes(headers: Headers, timestamp_ms: int) -> int:
-    """Return the memory overhead of the Python objects for a record's headers and timestamp."""
-    size_bytes = TUPLE_BYTES + len(headers) * _PAIR_BYTES if headers else 0
+    """Return the bytes charged for a record's headers and timestamp beyond their encoded size."""
+    size_bytes = len(headers) * PACKED_BYTES
     return size_bytes if timestamp_ms == NO_TIMESTAMP else size_bytes + TIMESTAMP_BYTES
+
+
+def slot_content(
+    value: bytes | None, key: bytes | None, headers: Headers
+) -> tuple[bytes | None, int]:
+    """Return a record's entries in the columns `values` and `packed`."""
+    if key is None and not headers:
+        return value, 0
+    return pack_record(value, key, headers), 1 + len(headers)
 
 
 class _Empty:
@@ -81,26 +87,19 @@ def _indexes(capacity: int) -> tuple[int, ...]:
     return tuple(range(capacity))
 
 
-def _select(column: list[T], indexes: "range | list[int]") -> list[T]:
-    """Return the items at `indexes`. A range must start at 0."""
-    return column[: len(indexes)] if type(indexes) is range else [column[i] for i in indexes]
-
-
 class Columns:
     """The records of a closed batch, in the columnar form that the encoder expects."""
 
-    __slots__ = ("headers", "keys", "timestamps", "values")
+    __slots__ = ("packed", "timestamps", "values")
 
     def __init__(
         self,
         values: list[bytes | None],
-        keys: list[bytes | None] | None,
-        headers: list[Headers] | None,
+        packed: list[int] | None,
         timestamps: list[int] | int,
     ) -> None:
         self.values = values
-        self.keys = keys
-        self.headers = headers
+        self.packed = packed
         self.timestamps = timestamps
 
 
@@ -129,9 +128,7 @@ class Batch(Completion):
         "empty_since_ms",
         "error",
         "expedited",
-        "headers",
         "holes",
-        "keys",
         "measured_bytes",
         "measured_slots",
         "object_bytes",
@@ -140,6 +137,7 @@ class Batch(Completion):
         "outstanding",
         "overtaken",
         "owner",
+        "packed",
         "parent",
         "partition",
         "parts",
@@ -184,8 +182,8 @@ class Batch(Completion):
         self.allocated = capacity if ready is None else ready  # slots allocated so far
         self.slots: Iterator[int] = iter(_indexes(capacity)[: self.allocated])
         self.values: list[bytes | _Empty | None] = [EMPTY] * self.allocated
-        self.keys: list[bytes | None] | None = None
-        self.headers: list[Headers] | None = None
+        self.packed: list[int] | None = None
+        """For a packed record, 1 plus its number of headers. Otherwise 0."""
         self.timestamps: list[int] | None = None
         self.closed, self.count = False, -1
         self.holes: tuple[int, ...] = ()
@@ -238,55 +236,35 @@ class Batch(Completion):
             The slot index, or None if no slot is free, the record is too large for a slot, or it
                 needs a column that the batch does not have.
         """
-        size_bytes = len(value) if value else 0
-        if key is not None:
-            if self.keys is None:
-                return None
-            size_bytes += len(key)
-        if headers:
-            if self.headers is None:
-                return None
-            size_bytes += TUPLE_BYTES
-            for name, content in headers:
-                size_bytes += HEADER_BYTES + len(name.encode()) + len(content or b"")
-        if timestamp_ms >= 0:
-            if self.timestamps is None:
-                return None
-            size_bytes += TIMESTAMP_BYTES
-        if size_bytes > self.slot_bytes:
+        if value and len(value) > self.slot_bytes:
+            return None  # do not copy a large value in vain
+        content, packed = slot_content(value, key, headers)
+        if (packed and self.packed is None) or (timestamp_ms >= 0 and self.timestamps is None):
+            return None
+        size_bytes = len(content or b"") + packed * PACKED_BYTES
+        if size_bytes + (TIMESTAMP_BYTES if timestamp_ms >= 0 else 0) > self.slot_bytes:
             return None
         for index in self.slots:
-            return index if self.write(index, value, key, headers, timestamp_ms) else None
+            return index if self.write(index, content, packed, timestamp_ms) else None
         return None
 
-    def write(
-        self,
-        index: int,
-        value: bytes | None,
-        key: bytes | None,
-        headers: Headers,
-        timestamp_ms: int,
-    ) -> bool:
+    def write(self, index: int, content: bytes | None, packed: int, timestamp_ms: int) -> bool:
         """Fill a claimed slot. Return False if the batch was already sent without it."""
         try:
-            if (keys := self.keys) is not None:
-                keys[index] = key
-            if (all_headers := self.headers) is not None:
-                all_headers[index] = headers
-            if (timestamps := self.timestamps) is not None:
-                timestamps[index] = timestamp_ms
-            # Write the value last, because it marks the slot as filled.
-            self.values[index] = value
+            if (column := self.packed) is not None:
+                column[index] = packed
+            if (column := self.timestamps) is not None:
+                column[index] = timestamp_ms
+            # Write the content last, because it marks the slot as filled.
+            self.values[index] = content
         except IndexError:
             return False
         return True
 
     def ensure_column(self, name: str) -> None:
-        """Create the column `keys`, `headers` or `timestamps` if needed. Not thread-safe."""
-        if name == "keys" and self.keys is None:
-            self.keys = [None] * self.allocated
-        elif name == "headers" and self.headers is None:
-            self.headers = [()] * self.allocated
+        """Create the column `packed` or `timestamps` if needed. Not thread-safe."""
+        if name == "packed" and self.packed is None:
+            self.packed = [0] * self.allocated
         elif name == "timestamps" and self.timestamps is None:
             self.timestamps = [NO_TIMESTAMP] * self.allocated
 
@@ -305,17 +283,13 @@ class Batch(Completion):
         new = end - index
         slots = iter(_indexes(self.capacity)[index + 1 : end])
         values: list[bytes | _Empty | None] = [EMPTY] * new
-        keys: list[bytes | None] = [None] * new
-        headers: list[Headers] = [()] * new
-        timestamps = [NO_TIMESTAMP] * new
+        packed, timestamps = [0] * new, [NO_TIMESTAMP] * new
         # Atomic section from here on: a concurrent `close` sees all of the new slots or none.
         if self.closed:
             return None
         self.values += values
-        if self.keys is not None:
-            self.keys += keys
-        if self.headers is not None:
-            self.headers += headers
+        if self.packed is not None:
+            self.packed += packed
         if self.timestamps is not None:
             self.timestamps += timestamps
         self.allocated = end
@@ -334,30 +308,21 @@ class Batch(Completion):
         return self.measured_bytes
 
     def _measure(self, part: slice) -> int:
-        values, keys, headers = self.values[part], self.keys, self.headers
-        columns = values, keys and keys[part], headers and headers[part]
-        size, with_headers, pairs = speedups.measure(*columns) or self._add_up(*columns)
-        size += len(values) * _BYTES_OVERHEAD * (1 if keys is None else 2)
-        if headers is not None:
-            size += len(values) * _FRAME_BYTES + with_headers * TUPLE_BYTES + pairs * HEADER_BYTES
+        values, packed = self.values[part], self.packed
+        try:
+            size = sum(map(len, values))  # type: ignore[arg-type]  # None and EMPTY raise TypeError
+        except TypeError:
+            size = sum(
+                self.slot_bytes if isinstance(value, _Empty) else len(value or b"")
+                for value in values
+            )
+        size += len(values) * _BYTES_OVERHEAD
+        if packed is not None:
+            size += sum(packed[part]) * PACKED_BYTES
         if self.timestamps is not None:
             times = self.timestamps[part]
             size += (len(times) - times.count(NO_TIMESTAMP)) * TIMESTAMP_BYTES
         return size
-
-    def _add_up(
-        self,
-        values: list[bytes | _Empty | None],
-        keys: list[bytes | None] | None,
-        headers: list[Headers] | None,
-    ) -> tuple[int, int, int]:
-        """Count the bytes of content, the records that have headers, and the headers."""
-        given = list(filter(None, headers or ()))
-        pairs = list(chain.from_iterable(given))
-        contents = chain(values, keys or (), map(itemgetter(1), pairs))
-        size = sum(map(len, filter(None, contents)))  # EMPTY is falsy
-        size += values.count(EMPTY) * self.slot_bytes
-        return size + len("".join(map(itemgetter(0), pairs)).encode()), len(given), len(pairs)
 
     def close(self) -> None:
         """Stop accepting records. Idempotent."""
@@ -394,7 +359,7 @@ class Batch(Completion):
     def _columns(
         self, indexes: "range | list[int]", values: list[bytes | _Empty | None], now_ms: int
     ) -> Columns:
-        keys, headers, timestamps = self.keys, self.headers, self.timestamps
+        packed, timestamps = self.packed, self.timestamps
         times: list[int] | int = now_ms
         if timestamps is not None:
             times = [
@@ -406,8 +371,7 @@ class Batch(Completion):
                 timestamps[index] = timestamp
         return Columns(
             values,  # type: ignore[arg-type]  # none of them is EMPTY
-            None if keys is None else _select(keys, indexes),
-            None if headers is None else _select(headers, indexes),
+            packed and (packed[: len(values)] if not self.holes else [packed[i] for i in indexes]),
             times,
         )
 
@@ -415,8 +379,7 @@ class Batch(Completion):
         """Encode the records and return the size of the whole batch in bytes."""
         self.body = encode_body(
             columns.values,
-            keys=columns.keys,
-            headers=columns.headers,
+            packed=columns.packed,
             timestamps=columns.timestamps,
             compression=compression,
         )
@@ -436,10 +399,9 @@ class Batch(Completion):
         self.body = structs.replace(self.body, data=b"")
 
     def free_records(self) -> None:
-        """Release the unencoded keys, values and headers."""
+        """Release the unencoded records."""
         self.values = []
-        self.keys = None
-        self.headers = None
+        self.packed = None
 
     def on_wait(self) -> None:
         """Skip the linger time, because a caller is about to wait for this batch."""

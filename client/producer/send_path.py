@@ -32,7 +32,7 @@ from ringlog.client.network.engine import Driver, monotonic_ms
 from ringlog.client.network.partition_watch import PartitionWatch
 from ringlog.client.network.requests import Response
 from ringlog.client.producer.accumulator import ANY_PARTITION, Accumulator, Record, Topic
-from ringlog.client.producer.batch import HEADER_BYTES, TIMESTAMP_BYTES, TUPLE_BYTES
+from ringlog.client.producer.batch import PACKED_BYTES, TIMESTAMP_BYTES
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.io_driver import ProducerAgent
@@ -177,7 +177,7 @@ class SendPath:
         return speedups.make_appender(
             (
                 *(self.topics, self.accumulator, self.accumulator.sticky, Delivery, kind),
-                *(TUPLE_BYTES, HEADER_BYTES, TIMESTAMP_BYTES, MIN_TIMESTAMP_MS, MAX_TIMESTAMP),
+                *(PACKED_BYTES, TIMESTAMP_BYTES, MIN_TIMESTAMP_MS, MAX_TIMESTAMP),
             )
         )
 

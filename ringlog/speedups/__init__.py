@@ -12,7 +12,7 @@ EXTENSION_LOADED = False
 
 if os.environ.get("RINGLOG_PURE_PYTHON", "") in {"", "0"}:
     try:
-        from ringlog.speedups._c import decode, encode, make_appender, measure
+        from ringlog.speedups._c import decode, encode, make_appender
     except ImportError:
         _reason = "the C extension was not built"
     else:
@@ -25,9 +25,9 @@ if not EXTENSION_LOADED:
     def _decline(*_arguments: object) -> None:
         return None
 
-    decode = encode = make_appender = measure = _decline
+    decode = encode = make_appender = _decline
 
-__all__ = ["EXTENSION_LOADED", "decode", "describe", "encode", "make_appender", "measure"]
+__all__ = ["EXTENSION_LOADED", "decode", "describe", "encode", "make_appender"]
 
 
 def describe() -> str:

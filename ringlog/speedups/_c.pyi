@@ -4,7 +4,7 @@ from typing import Any, TypeVar
 _R = TypeVar("_R")
 
 def encode(
-    values: object, keys: object, headers: object, time_deltas: object, offset_deltas: object, /
+    contents: object, packed: object, time_deltas: object, offset_deltas: object, /
 ) -> bytes | None: ...
 def decode(
     data: bytes,
@@ -14,5 +14,4 @@ def decode(
     max_headers: int,
     /,
 ) -> list[_R] | None: ...
-def measure(values: object, keys: object, headers: object, /) -> tuple[int, int, int] | None: ...
 def make_appender(context: tuple[object, ...], /) -> Callable[..., Any] | None: ...

@@ -1,23 +1,24 @@
 /* The compiled form of `SendPath.try_append`: convert a record, choose its partition, and put it
  * into a free slot of an open batch. `client.producer.batch` explains slots.
  *
- * Allocating a tuple can start the garbage collector, and with it any Python code. The record is
- * therefore converted first. The steps from finding the batch to filling the slot allocate nothing
- * that the collector tracks, so no other thread or signal handler can run between them. */
+ * Until the slot is filled, nothing here runs Python code or allocates an object that the garbage
+ * collector tracks. No other thread or signal handler can therefore run in between, and the
+ * borrowed bytes of the arguments stay valid. */
 
 #include "speedups.h"
+
+#define MAX_HEADERS 32
 
 /* The items of the context tuple, which `SendPath` builds. */
 enum {
     TOPICS, ACCUMULATOR, STICKY, DELIVERY, PARTITIONER,
-    TUPLE_BYTES, HEADER_BYTES, TIMESTAMP_BYTES, MIN_TIMESTAMP, MAX_TIMESTAMP, CONTEXT_SIZE,
+    PACKED_BYTES, TIMESTAMP_BYTES, MIN_TIMESTAMP, MAX_TIMESTAMP, CONTEXT_SIZE,
 };
 enum { OTHER_PARTITIONER, CRC32, MURMUR2 };
 
-enum { CLOSED_ERROR, OPEN, PARTITIONS, SLOT_BYTES, SLOTS, KEYS, HEADERS, TIMESTAMPS, VALUES, NAMES };
+enum { CLOSED_ERROR, OPEN, PARTITIONS, SLOT_BYTES, SLOTS, PACKED, TIMESTAMPS, VALUES, NAMES };
 static const char *const spellings[NAMES] = {
-    "closed_error", "open", "partitions", "slot_bytes", "slots",
-    "keys", "headers", "timestamps", "values",
+    "closed_error", "open", "partitions", "slot_bytes", "slots", "packed", "timestamps", "values",
 };
 static PyObject *names[NAMES];
 static uint32_t crc_table[256];
@@ -78,77 +79,80 @@ static inline bool read_integer(PyObject *owner, int name, int64_t low, int64_t 
     return is_valid;
 }
 
-/* Convert a key, value or header value to bytes or None, and add its length to `size`. */
-static inline PyObject *to_bytes(PyObject *object, int64_t *size)
-{
-    if (object == Py_None)
-        return Py_NewRef(object);
-    PyObject *bytes = PyBytes_CheckExact(object)     ? Py_NewRef(object)
-                      : PyUnicode_CheckExact(object) ? PyUnicode_AsUTF8String(object)
-                                                     : NULL;
-    if (bytes != NULL)
-        *size += Py_SIZE(bytes);
-    return bytes;
-}
+/* A record's key, value, and each header's name and value. */
+typedef struct {
+    Field key, value, headers[2 * MAX_HEADERS];
+    Py_ssize_t header_count;
+    /* UTF-8 copies of str objects. Borrowing would leave a copy in each non-ASCII str for good. */
+    PyObject *copies[2 + MAX_HEADERS];
+    int copy_count;
+} Record;
 
-/* Borrow the next header of a dict, list or tuple. The garbage collector may have changed it. */
-static inline bool next_header(PyObject *headers, Py_ssize_t *at, PyObject **name, PyObject **value)
+/* Read None, bytes or str. */
+static inline bool read_content(Record *record, PyObject *object, Field *field)
 {
-    if (PyDict_CheckExact(headers))
-        return PyDict_Next(headers, at, name, value);
-    if (*at >= Py_SIZE(headers))
-        return false;
-    Py_ssize_t index = (*at)++;
-    return pair_of(PyList_CheckExact(headers) ? PyList_GetItem(headers, index)
-                                              : PyTuple_GetItem(headers, index),
-                   name, value);
-}
-
-/* Convert headers to a tuple of pairs, and add the bytes that `Batch.put` charges to `size`. */
-static inline PyObject *to_headers(PyObject *context, PyObject *headers, int64_t *size)
-{
-    Py_ssize_t count = 0, at = 0;
-    if (PyDict_CheckExact(headers))
-        count = PyDict_Size(headers);
-    else if (PyList_CheckExact(headers) || PyTuple_CheckExact(headers))
-        count = Py_SIZE(headers);
-    else if (headers != Py_None)
-        return NULL;
-    PyObject *pairs = PyTuple_New(count);
-    if (pairs == NULL || count == 0)
-        return pairs;
-    PyObject_GC_UnTrack(pairs);
-    *size += constant(context, TUPLE_BYTES) + count * constant(context, HEADER_BYTES);
-    for (Py_ssize_t i = 0; i < count; i++) {
-        PyObject *name, *value, *pair = NULL;
-        Field text;
-        if (next_header(headers, &at, &name, &value) && name_of(name, &text)) {
-            *size += text.size;
-            Py_INCREF(name);
-            pair = new_pair(name, to_bytes(value, size));
-        }
-        if (pair == NULL) {
-            Py_DECREF(pairs);
-            return NULL;
-        }
-        PyTuple_SetItem(pairs, i, pair);
+    if (PyUnicode_CheckExact(object)) {
+        if ((object = PyUnicode_AsUTF8String(object)) == NULL)
+            return false;
+        record->copies[record->copy_count++] = object;
     }
-    return pairs;
+    return field_of(object, field);
+}
+
+static inline bool read_header(Record *record, PyObject *name, PyObject *value)
+{
+    if (record->header_count == MAX_HEADERS || !PyUnicode_CheckExact(name))
+        return false;
+    Field *pair = &record->headers[2 * record->header_count++];
+    return (pair->data = PyUnicode_AsUTF8AndSize(name, &pair->size)) != NULL &&
+           read_content(record, value, pair + 1);
+}
+
+/* Read None, a dict, or a list or tuple of pairs. */
+static inline bool read_headers(Record *record, PyObject *headers)
+{
+    Py_ssize_t at = 0;
+    PyObject *name, *value;
+    if (PyDict_CheckExact(headers)) {
+        while (PyDict_Next(headers, &at, &name, &value)) {
+            if (!read_header(record, name, value))
+                return false;
+        }
+        return true;
+    }
+    if (!is_sequence(headers))
+        return headers == Py_None;
+    for (; at < Py_SIZE(headers); at++) {
+        PyObject *pair = item_of(headers, at);
+        if (!is_sequence(pair) || Py_SIZE(pair) != 2 ||
+            !read_header(record, item_of(pair, 0), item_of(pair, 1)))
+            return false;
+    }
+    return true;
+}
+
+/* `encoder.pack_record` */
+static inline void put_record(Output *out, const Record *record)
+{
+    put_field(out, record->key);
+    put_field(out, record->value);
+    put_varint(out, record->header_count);
+    for (Py_ssize_t i = 0; i < 2 * record->header_count; i++)
+        put_field(out, record->headers[i]);
 }
 
 /* Return the partition number that the producer's partitioner gives to a key. */
-static inline PyObject *partition_of(PyObject *context, PyObject *topic, PyObject *key)
+static inline PyObject *partition_of(PyObject *context, PyObject *topic, Field key)
 {
     int64_t partitioner = constant(context, PARTITIONER), partitions;
     if (partitioner == OTHER_PARTITIONER || !read_integer(topic, PARTITIONS, 1, &partitions))
         return NULL;
-    const uint8_t *data = (const uint8_t *)PyBytes_AsString(key);
-    uint32_t hash = (partitioner == CRC32 ? crc32_of : murmur2_of)(data, Py_SIZE(key));
+    uint32_t hash = (partitioner == CRC32 ? crc32_of : murmur2_of)((uint8_t *)key.data, key.size);
     return PyLong_FromLongLong(hash % partitions);
 }
 
 /* Return the open batch that a record belongs in, or NULL. */
-static inline PyObject *find_batch(PyObject *context, PyObject *name, PyObject *key, PyObject *given)
+static inline PyObject *find_batch(PyObject *context, PyObject *name, Field key, PyObject *given)
 {
     PyObject *topic = PyDict_GetItemWithError(PyTuple_GetItem(context, TOPICS), name);
     if (topic == NULL)
@@ -158,7 +162,7 @@ static inline PyObject *find_batch(PyObject *context, PyObject *name, PyObject *
     Py_XDECREF(error);
     if (!is_open)
         return NULL;
-    if (given == Py_None && key == Py_None)
+    if (given == Py_None && key.size < 0)
         return Py_XNewRef(PyDict_GetItemWithError(PyTuple_GetItem(context, STICKY), name));
     PyObject *number = given == Py_None ? partition_of(context, topic, key) : Py_NewRef(given);
     PyObject *open = number ? PyObject_GetAttr(topic, names[OPEN]) : NULL;
@@ -168,25 +172,25 @@ static inline PyObject *find_batch(PyObject *context, PyObject *name, PyObject *
     return batch;
 }
 
-/* `Batch.put`. `fields` follows the order of KEYS to VALUES, with NULL for an unused field. Return
- * the slot's index, or NULL. */
-static inline PyObject *put(PyObject *batch, PyObject *const fields[4], int64_t size)
+/* Claim a slot and fill it. `cells` has the entries for the columns PACKED, TIMESTAMPS and VALUES,
+ * with NULL to leave a default. Return the slot's index, or NULL. */
+static inline PyObject *fill_slot(PyObject *batch, PyObject *const cells[3])
 {
-    PyObject *columns[4] = {NULL}, *slots = NULL, *index = NULL;
-    int64_t slot_bytes, place = 0;
-    bool fits = read_integer(batch, SLOT_BYTES, 0, &slot_bytes) && size <= slot_bytes;
-    for (int i = 0; fits && i < 4; i++) {
-        if (fields[i] != NULL) {
-            columns[i] = PyObject_GetAttr(batch, names[KEYS + i]);
+    PyObject *columns[3] = {NULL}, *slots = NULL, *index = NULL;
+    int64_t place = 0;
+    bool fits = true;
+    for (int i = 0; fits && i < 3; i++) {
+        if (cells[i] != NULL) {
+            columns[i] = PyObject_GetAttr(batch, names[PACKED + i]);
             fits = columns[i] != NULL && PyList_CheckExact(columns[i]);
         }
     }
     fits = fits && (slots = PyObject_GetAttr(batch, names[SLOTS])) != NULL && PyIter_Check(slots) &&
            (index = PyIter_Next(slots)) != NULL && integer_of(index, 0, INT32_MAX, &place);
-    for (int i = 0; i < 4; i++) {
+    for (int i = 0; i < 3; i++) {
         if (fits && columns[i] != NULL) {
             fits = place < Py_SIZE(columns[i]) &&
-                   PyList_SetItem(columns[i], (Py_ssize_t)place, Py_NewRef(fields[i])) == 0;
+                   PyList_SetItem(columns[i], (Py_ssize_t)place, Py_NewRef(cells[i])) == 0;
         }
         Py_XDECREF(columns[i]);
     }
@@ -196,36 +200,57 @@ static inline PyObject *put(PyObject *batch, PyObject *const fields[4], int64_t 
     return index;
 }
 
+/* `Batch.put`. `value` is the value as None or bytes, and `timestamp` may be NULL. */
+static inline PyObject *put(PyObject *context, PyObject *batch, const Record *record,
+                            PyObject *value, PyObject *timestamp)
+{
+    long packed = record->key.size < 0 && !record->header_count ? 0 : 1 + record->header_count;
+    Output content = {NULL, 0};
+    if (packed)
+        put_record(&content, record);
+    else
+        put_bytes(&content, record->value);
+    int64_t slot_bytes, size = content.size + packed * constant(context, PACKED_BYTES) +
+                               (timestamp ? constant(context, TIMESTAMP_BYTES) : 0);
+    if (!read_integer(batch, SLOT_BYTES, 0, &slot_bytes) || size > slot_bytes)
+        return NULL;
+    if (!packed)
+        return fill_slot(batch, (PyObject *[]){NULL, timestamp, value});
+    PyObject *bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)content.size), *index = NULL;
+    PyObject *number = bytes ? PyLong_FromLong(packed) : NULL;
+    if (number != NULL) {
+        put_record(&(Output){PyBytes_AsString(bytes), 0}, record);
+        index = fill_slot(batch, (PyObject *[]){number, timestamp, bytes});
+    }
+    Py_XDECREF(bytes);
+    Py_XDECREF(number);
+    return index;
+}
+
 /* append(topic, value, key, headers, partition, timestamp_ms) -> Delivery or None */
 static PyObject *append(PyObject *context, PyObject *const *args, Py_ssize_t nargs)
 {
-    int64_t size = 0, time;
+    int64_t time;
     if (!check_argument_count(nargs, 6) || !PyUnicode_CheckExact(args[0]) ||
         (args[4] != Py_None && !PyLong_CheckExact(args[4])))
         return decline();
     PyObject *timestamp = args[5] == Py_None ? NULL : args[5];
-    if (timestamp != NULL) {
-        if (!integer_of(timestamp, constant(context, MIN_TIMESTAMP),
-                        constant(context, MAX_TIMESTAMP), &time))
-            return decline();
-        size += constant(context, TIMESTAMP_BYTES);
-    }
-    PyObject *value = to_bytes(args[1], &size);
-    PyObject *key = value ? to_bytes(args[2], &size) : NULL;
-    PyObject *headers = key ? to_headers(context, args[3], &size) : NULL;
-    PyObject *batch = headers ? find_batch(context, args[0], key, args[4]) : NULL;
-    PyObject *index = NULL, *delivery = NULL;
-    if (batch != NULL) {
-        PyObject *fields[4] = {
-            key == Py_None ? NULL : key, Py_SIZE(headers) ? headers : NULL, timestamp, value,
-        };
-        index = put(batch, fields, size);
+    if (timestamp && !integer_of(timestamp, constant(context, MIN_TIMESTAMP),
+                                 constant(context, MAX_TIMESTAMP), &time))
+        return decline();
+    Record record;
+    record.header_count = record.copy_count = 0;
+    PyObject *batch = NULL, *index = NULL, *delivery = NULL;
+    if (read_content(&record, args[1], &record.value) &&
+        read_content(&record, args[2], &record.key) && read_headers(&record, args[3]) &&
+        (batch = find_batch(context, args[0], record.key, args[4])) != NULL) {
+        PyObject *value = PyUnicode_CheckExact(args[1]) ? record.copies[0] : args[1];
+        index = put(context, batch, &record, value, timestamp);
     }
     if (index != NULL)
         delivery = PyObject_CallFunctionObjArgs(PyTuple_GetItem(context, DELIVERY), batch, index, NULL);
-    Py_XDECREF(value);
-    Py_XDECREF(key);
-    Py_XDECREF(headers);
+    while (record.copy_count > 0)
+        Py_DECREF(record.copies[--record.copy_count]);
     Py_XDECREF(batch);
     Py_XDECREF(index);
     return delivery ? delivery : decline();

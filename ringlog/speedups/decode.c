@@ -73,6 +73,21 @@ static inline PyObject *new_bytes(Field field)
     return field.size < 0 ? Py_NewRef(Py_None) : PyBytes_FromStringAndSize(field.data, field.size);
 }
 
+/* Build a (name, value) tuple, stealing both references. Either may be NULL after a failure. */
+static inline PyObject *new_pair(PyObject *name, PyObject *value)
+{
+    PyObject *pair = name && value ? PyTuple_New(2) : NULL;
+    if (pair == NULL) {
+        Py_XDECREF(name);
+        Py_XDECREF(value);
+        return NULL;
+    }
+    PyTuple_SetItem(pair, 0, name);
+    PyTuple_SetItem(pair, 1, value);
+    PyObject_GC_UnTrack(pair); /* str and bytes cannot be part of a cycle */
+    return pair;
+}
+
 static inline PyObject *new_name(Decoder *decoder, Py_ssize_t index, Field name)
 {
     Py_ssize_t slot = index % CACHED_NAMES;

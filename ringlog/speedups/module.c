@@ -6,7 +6,6 @@
 
 static PyMethodDef functions[] = {
     {"encode", FASTCALL(ringlog_encode), "Encode records, or return None."},
-    {"measure", FASTCALL(ringlog_measure), "Add up the sizes of records, or return None."},
     {"decode", FASTCALL(ringlog_decode), "Decode records, or return None."},
     {"make_appender", ringlog_make_appender, METH_O, "Build a producer's fast path."},
     {NULL, NULL, 0, NULL},

@@ -25,14 +25,48 @@ static inline bool field_of(PyObject *object, Field *field)
             PyBytes_AsStringAndSize(object, (char **)&field->data, &field->size) == 0);
 }
 
-/* Borrow the UTF-8 form of an exact str. */
-static inline bool name_of(PyObject *object, Field *field)
+/* Counts bytes, and also writes them if `data` is not NULL. */
+typedef struct {
+    char *data;
+    int64_t size;
+} Output;
+
+static inline void put_varint(Output *out, int64_t number)
 {
-    return PyUnicode_CheckExact(object) &&
-           (field->data = PyUnicode_AsUTF8AndSize(object, &field->size)) != NULL;
+    uint64_t raw = number < 0 ? ~((uint64_t)number << 1) : (uint64_t)number << 1;
+    do {
+        if (out->data)
+            out->data[out->size] = (char)((raw & 0x7F) | (raw > 0x7F ? 0x80 : 0));
+        out->size++;
+    } while (raw >>= 7);
 }
 
-static inline Py_ssize_t content_size(Field field) { return field.size < 0 ? 0 : field.size; }
+static inline void put_bytes(Output *out, Field field)
+{
+    if (field.size <= 0)
+        return;
+    if (out->data)
+        memcpy(out->data + out->size, field.data, (size_t)field.size);
+    out->size += field.size;
+}
+
+static inline void put_field(Output *out, Field field)
+{
+    put_varint(out, field.size);
+    put_bytes(out, field);
+}
+
+static inline bool is_sequence(PyObject *object)
+{
+    return PyTuple_CheckExact(object) || PyList_CheckExact(object);
+}
+
+/* Borrow an item of an exact list or tuple. */
+static inline PyObject *item_of(PyObject *sequence, Py_ssize_t index)
+{
+    return PyTuple_CheckExact(sequence) ? PyTuple_GetItem(sequence, index)
+                                        : PyList_GetItem(sequence, index);
+}
 
 /* Read an exact int that lies in [low, high]. */
 static inline bool integer_of(PyObject *object, int64_t low, int64_t high, int64_t *number)
@@ -42,31 +76,6 @@ static inline bool integer_of(PyObject *object, int64_t low, int64_t high, int64
         return false;
     *number = PyLong_AsLongLongAndOverflow(object, &overflow);
     return !overflow && low <= *number && *number <= high;
-}
-
-/* Borrow the two items of an exact (name, value) tuple. */
-static inline bool pair_of(PyObject *pair, PyObject **name, PyObject **value)
-{
-    if (!PyTuple_CheckExact(pair) || Py_SIZE(pair) != 2)
-        return false;
-    *name = PyTuple_GetItem(pair, 0);
-    *value = PyTuple_GetItem(pair, 1);
-    return true;
-}
-
-/* Build a (name, value) tuple, stealing both references. Either may be NULL after a failure. */
-static inline PyObject *new_pair(PyObject *name, PyObject *value)
-{
-    PyObject *pair = name && value ? PyTuple_New(2) : NULL;
-    if (pair == NULL) {
-        Py_XDECREF(name);
-        Py_XDECREF(value);
-        return NULL;
-    }
-    PyTuple_SetItem(pair, 0, name);
-    PyTuple_SetItem(pair, 1, value);
-    PyObject_GC_UnTrack(pair); /* str and bytes cannot be part of a cycle */
-    return pair;
 }
 
 /* Leave the input to the Python code, which also raises the error for invalid Unicode. Other
@@ -89,7 +98,6 @@ static inline bool check_argument_count(Py_ssize_t given, Py_ssize_t wanted)
 }
 
 PyObject *ringlog_encode(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
-PyObject *ringlog_measure(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_decode(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_make_appender(PyObject *module, PyObject *context);
 bool ringlog_init_append(void);

@@ -21,7 +21,7 @@ The per-record work is done by `ringlog.speedups` if possible, and otherwise by 
 """
 
 from collections.abc import Callable, Sequence
-from itertools import pairwise
+from itertools import pairwise, starmap
 from typing import TypeVar
 
 import msgspec
@@ -47,7 +47,7 @@ from ringlog.storage.records.compression import (
     try_compress,
 )
 from ringlog.storage.records.decoder import read_records
-from ringlog.storage.records.encoder import Header, write_records
+from ringlog.storage.records.encoder import Header, pack_record, write_records
 from ringlog.storage.records.varint import encode_varint
 from ringlog.storage.types import (
     NO_PRODUCER_ID,
@@ -122,7 +122,7 @@ def record_size(value: bytes | None, key: bytes | None, headers: Sequence[Header
 
     This is slower than `record_size_bound`.
     """
-    return len(write_records([value], [key], [headers], None, None))
+    return len(write_records([pack_record(value, key, headers)], [1], None, None))
 
 
 def encode_batch(  # noqa: PLR0913  # one argument per field of the format
@@ -198,6 +198,7 @@ def encode_body(
     timestamps: Sequence[int] | int = NO_TIMESTAMP,
     compression: str | None = None,
     offset_deltas: Sequence[int] | None = None,
+    packed: Sequence[int] | None = None,
 ) -> EncodedRecords:
     """Encode records that are given as parallel sequences.
 
@@ -210,6 +211,8 @@ def encode_body(
         compression: None, "gzip", "snappy", "lz4" or "zstd". The records stay uncompressed if the
             codec does not help.
         offset_deltas: Increasing deltas that start at 0, or None for consecutive offsets.
+        packed: Instead of `keys` and `headers`, one number per record. If it is not 0, the record's
+            entry in `values` is the result of `encoder.pack_record`.
 
     Raises:
         ValueError: There are no records, the sequences differ in length, the compression is
@@ -220,7 +223,11 @@ def encode_body(
     count = len(values)
     _check_columns(count, headers, compression)
     base, newest, deltas = _time_columns(timestamps, count)
-    columns = values, keys, headers, deltas, offset_deltas
+    if keys is not None or headers is not None:
+        keys = [None] * count if keys is None else keys
+        rows = zip(values, keys, [()] * count if headers is None else headers, strict=True)
+        values, packed = list(starmap(pack_record, rows)), [1] * count
+    columns = values, packed, deltas, offset_deltas
     data = speedups.encode(*columns) or write_records(*columns)
     codec = CODEC_NONE
     if compression is not None:

@@ -1,6 +1,6 @@
 """Encoding of records, whose format is in `storage.records.codec`. That module checks the limits.
 
-This is the reference for `ringlog/speedups/encode.c`.
+This is the reference for `encode.c` and `append.c` in `ringlog/speedups`.
 """
 
 from collections.abc import Sequence
@@ -17,63 +17,50 @@ _NO_HEADERS = b"\x00"
 _TABLE_SIZE = len(VARINTS)
 
 
+def pack_record(value: bytes | None, key: bytes | None, headers: Sequence[Header]) -> bytes:
+    """Encode the key, value and headers: the part of a record that does not depend on its batch."""
+    # Use a bytearray, because joining millions of parts would hold the GIL for most of a second.
+    tail = bytearray(_varint(len(headers)))
+    for name, content in headers:
+        raw_name = name.encode()
+        tail += _varint(len(raw_name))
+        tail += raw_name
+        tail += _NULL if content is None else _varint(len(content)) + content
+    key_size = _NULL if key is None else _varint(len(key))
+    value_size = _NULL if value is None else _varint(len(value))
+    return b"".join((key_size, key or b"", value_size, value or b"", tail))
+
+
 def write_records(
-    values: Sequence[bytes | None],
-    keys: Sequence[bytes | None] | None,
-    headers: Sequence[Sequence[Header]] | None,
+    contents: Sequence[bytes | None],
+    packed: Sequence[int] | None,
     time_deltas: Sequence[int] | None,
     offset_deltas: Sequence[int] | None,
 ) -> bytes:
     """Encode records that are given as parallel sequences.
 
-    Passing None selects null keys, no headers, zero timestamp deltas or consecutive offsets,
-    respectively.
+    A record's content is the result of `pack_record` if its entry in `packed` is not 0. Otherwise
+    it is the value of a record without key or headers. Passing None selects no packed records, zero
+    timestamp deltas or consecutive offsets, respectively.
     """
-    count = len(values)
+    count = len(contents)
     parts: list[bytes] = []
-    for value, key, record_headers, time_delta, offset_delta in zip(
-        values,
-        repeat(None, count) if keys is None else keys,
-        repeat((), count) if headers is None else headers,
+    for content, is_packed, time_delta, offset_delta in zip(
+        contents,
+        repeat(0, count) if packed is None else packed,
         repeat(0, count) if time_deltas is None else time_deltas,
         range(count) if offset_deltas is None else offset_deltas,
         strict=True,
     ):
-        time = VARINTS[time_delta] if 0 <= time_delta < _TABLE_SIZE else encode_varint(time_delta)
-        offset = (
-            VARINTS[offset_delta] if offset_delta < _TABLE_SIZE else encode_varint(offset_delta)
-        )
-        key_bytes = value_bytes = b""
-        if key is None:
-            key_size = _NULL
-        else:
-            key_bytes, size = key, len(key)
-            key_size = VARINTS[size] if size < _TABLE_SIZE else encode_varint(size)
-        if value is None:
-            value_size = _NULL
-        else:
-            value_bytes, size = value, len(value)
-            value_size = VARINTS[size] if size < _TABLE_SIZE else encode_varint(size)
-        tail = _encode_headers(record_headers) if record_headers else _NO_HEADERS
-        body = (_ATTRIBUTES, time, offset, key_size, key_bytes, value_size, value_bytes, tail)
-        size = sum(map(len, body))
-        parts.append(VARINTS[size] if size < _TABLE_SIZE else encode_varint(size))
-        parts += body
+        head = _ATTRIBUTES + _varint(time_delta) + _varint(offset_delta)
+        tail = b""
+        if not is_packed:
+            head += _NULL + (_NULL if content is None else _varint(len(content)))
+            tail = _NO_HEADERS
+        data = content or b""
+        parts += (_varint(len(head) + len(data) + len(tail)), head, data, tail)
     return b"".join(parts)
 
 
-def _encode_headers(headers: Sequence[Header]) -> bytes:
-    # Use a bytearray, because joining millions of parts would hold the GIL for most of a second.
-    data = bytearray(encode_varint(len(headers)))
-    for name, content in headers:
-        raw_name = name.encode()
-        size = len(raw_name)
-        data += VARINTS[size] if size < _TABLE_SIZE else encode_varint(size)
-        data += raw_name
-        if content is None:
-            data += _NULL
-        else:
-            size = len(content)
-            data += VARINTS[size] if size < _TABLE_SIZE else encode_varint(size)
-            data += content
-    return bytes(data)
+def _varint(number: int) -> bytes:
+    return VARINTS[number] if 0 <= number < _TABLE_SIZE else encode_varint(number)

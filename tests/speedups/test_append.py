@@ -17,11 +17,12 @@ from ringlog.client.producer.send_path import SendPath, closed_error
 from ringlog.client.runtime.config import ClientConfig
 
 NOW_MS = 1_700_000_000_000
+ODD_HEADERS = [["ab"], 7, [["a", "b"]], [("a", "b")] * 32, [("a", "b")] * 33]
 
 texts = st.text(st.characters(), max_size=6)  # includes lone surrogates
 fields = st.none() | st.binary(max_size=9) | texts | st.sampled_from([b"x" * 900, bytearray(2), 7])
 pairs = st.lists(st.tuples(texts | st.just(b"name"), fields), max_size=3)
-headers = st.none() | pairs | pairs.map(tuple) | pairs.map(dict) | st.sampled_from([["ab"], 7])
+headers = st.none() | pairs | pairs.map(tuple) | pairs.map(dict) | st.sampled_from(ODD_HEADERS)
 sends = st.tuples(
     st.sampled_from(["t"] * 9 + [7]),
     fields,
@@ -68,7 +69,7 @@ def run(partitioner, calls):
         except RinglogError as error:
             outcomes.append(str(error))
     batches = [
-        (batch.values, batch.keys, batch.headers, batch.timestamps, batch.measure())
+        (batch.values, batch.packed, batch.timestamps, batch.measure())
         for batch in send_path.accumulator.live
     ]
     return outcomes, batches, send_path.accumulator.pool.used_bytes
@@ -76,7 +77,7 @@ def run(partitioner, calls):
 
 @given(st.sampled_from(["crc32", "murmur2", "md5"]), st.lists(sends, max_size=25))
 def test_both_paths_fill_the_same_batches(partitioner, calls):
-    with mock.patch.multiple(speedups, make_appender=lambda _: None, measure=lambda *_: None):
+    with mock.patch.multiple(speedups, make_appender=lambda _: None):
         expected = run(partitioner, calls)
     assert run(partitioner, calls) == expected
 

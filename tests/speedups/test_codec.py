@@ -35,11 +35,10 @@ def test_variable_forces_the_python_code():
     assert "pure Python: RINGLOG_PURE_PYTHON is set" in shown.stdout
 
 
-@given(record_lists(gaps=True), st.lists(st.booleans(), min_size=4, max_size=4))
+@given(record_lists(gaps=True), st.lists(st.booleans(), min_size=3, max_size=3))
 def test_encoders_write_the_same_bytes(records, used):
     optional = (
-        [record.key for record in records],
-        [record.headers for record in records],
+        [len(record.headers) for record in records],
         [record.timestamp - records[0].timestamp for record in records],
         [record.offset - records[0].offset for record in records],
     )
@@ -51,15 +50,12 @@ def test_encoders_write_the_same_bytes(records, used):
 @pytest.mark.parametrize(
     "columns",
     [
-        ([bytearray(b"v")], None, None, None, None),
-        ([b"v"], [b"k", b"k"], None, None, None),
-        ([b"v"], ["k"], None, None, None),
-        ([b"v"], None, [[("\ud800", None)]], None, None),
-        ([b"v"], None, [[("a", b"b", b"c")]], None, None),
-        ([b"v"], None, [None], None, None),
-        ([b"v"], None, None, [2**63], None),
-        ([b"v"], None, None, None, range(1)),
-        (None, None, None, None, None),
+        ([bytearray(b"v")], None, None, None),
+        ([b"v"], [1, 1], None, None),
+        ([b"v"], ["1"], None, None),
+        ([b"v"], None, [2**63], None),
+        ([b"v"], None, None, range(1)),
+        (None, None, None, None),
     ],
 )
 def test_encoder_declines_unusual_input(columns):

@@ -25,9 +25,7 @@ def decode(rng):
 
 def encode(_rng):
     for last in (VALUE, "not bytes") * ROUNDS:
-        columns = [VALUE, VALUE], [None, VALUE], [[(NAME, None)], ((NAME, last),)]
-        speedups.encode(*columns, None, None)
-        speedups.measure(*columns)
+        speedups.encode([VALUE, None, last], [1, 0, 0], None, None)
 
 
 def append(rng):

@@ -122,8 +122,8 @@ def test_columns_are_created_on_demand() -> None:
     world.add(b"b", key=b"k", headers=(("h", b"x"),), timestamp_ms=9)
     columns = world.opened[0].take_columns(5)
     assert columns is not None
-    assert columns.keys == [None, b"k"]
-    assert columns.headers == [(), (("h", b"x"),)]
+    assert columns.values == [b"a", b"\x02k\x02b\x02\x02h\x02x"]
+    assert columns.packed == [0, 2]
     assert columns.timestamps == [5, 9]
 
 

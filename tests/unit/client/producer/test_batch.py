@@ -60,7 +60,7 @@ def test_concurrent_claims_are_unique_and_survive_a_close() -> None:
 
 def test_slots_are_allocated_on_demand() -> None:
     batch = Batch("t", 0, 8, 0, ready=2)
-    for name in ("keys", "headers", "timestamps"):
+    for name in ("packed", "timestamps"):
         batch.ensure_column(name)
     fill(batch, b"a", b"b", b"nowhere")
     assert (batch.claimed(), len(batch.values)) == (2, 2)
@@ -69,7 +69,7 @@ def test_slots_are_allocated_on_demand() -> None:
     assert list(batch.slots) == [3]
     assert batch.extend(100) == 4
     assert batch.claimed() == 5
-    assert {len(batch.values), len(batch.keys or ()), len(batch.headers or ())} == {8}
+    assert {len(batch.values), len(batch.packed)} == {8}
     assert len(batch.timestamps or ()) == 8
     assert list(batch.slots) == [5, 6, 7]
     assert batch.extend(1) is None
@@ -92,21 +92,17 @@ def test_size_includes_an_estimate_for_unwritten_slots() -> None:
     assert 100 < plain < 250
     next(batch.slots)
     assert 1000 < batch.measure() - plain < 1100
-    batch.ensure_column("keys")
-    batch.ensure_column("headers")
-    assert batch.keys is not None
-    assert batch.headers is not None
-    batch.keys[3], batch.headers[3] = b"k" * 300, (("name", b"h" * 500),)
+    batch.ensure_column("packed")
     before = batch.measure()
-    fill(batch, b"y" * 200)
-    assert 1150 < batch.measure() - before < 1300
+    assert batch.put(b"y" * 200, b"k" * 200, (("name", b"h" * 500),), -1) == 3
+    assert 950 < batch.measure() - before < 1000
 
 
 def test_records_without_timestamps_share_the_send_time() -> None:
     batch = batch_of(b"a", None, b"c")
     columns = batch.take_columns(1234)
     assert columns is not None
-    assert (columns.values, columns.keys, columns.headers) == ([b"a", None, b"c"], None, None)
+    assert (columns.values, columns.packed) == ([b"a", None, b"c"], None)
     assert columns.timestamps == 1234
     assert batch.timestamp_of(1) == 1234
     assert list(batch.slots) == []
@@ -114,19 +110,19 @@ def test_records_without_timestamps_share_the_send_time() -> None:
 
 def test_columns_include_keys_headers_and_timestamps() -> None:
     batch = Batch("t", 0, 8, 0)
-    for name in ("keys", "headers", "timestamps"):
+    for name in ("packed", "timestamps"):
         batch.ensure_column(name)
-    assert batch.keys is not None
-    assert batch.headers is not None
-    assert batch.timestamps is not None
-    fill(batch, b"a", b"b")
-    batch.keys[1] = b"k"
-    batch.headers[1] = (("h", b"v"),)
-    batch.timestamps[1] = 77
+    batch.slot_bytes = 1000
+    batch.put(b"a", None, (), -1)
+    batch.put(b"b", b"k", (("h", b"v"),), 77)
     columns = batch.take_columns(1234)
-    assert columns is not None
-    assert columns.keys == [None, b"k"]
-    assert columns.headers == [(), (("h", b"v"),)]
+    batch.encode(columns, None)
+    assert [
+        (one.key, one.value, one.headers) for one in decode_records(seal_batch(batch.body))
+    ] == [
+        (None, b"a", ()),
+        (b"k", b"b", (("h", b"v"),)),
+    ]
     assert columns.timestamps == [1234, 77]
     assert [batch.timestamp_of(index) for index in (0, 1)] == [1234, 77]
 

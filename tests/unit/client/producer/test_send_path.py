@@ -128,7 +128,7 @@ def test_similar_record_takes_a_spare_slot(given: dict[str, Any]) -> None:
     assert isinstance(second, Delivery)
     batch = first.batch
     assert (second.batch, second.index) == (batch, 1)
-    for column in (batch.values, batch.keys, batch.headers, batch.timestamps):
+    for column in (batch.values, batch.packed, batch.timestamps):
         assert column is None or column[1] == column[0]
     batch.values = []
     assert isinstance(take(send_path, given), Record), "the batch was already sent"

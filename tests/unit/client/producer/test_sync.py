@@ -87,7 +87,7 @@ def test_late_writer_falls_back_to_another_batch(
     for index, key in enumerate((None, b"k")):
         left = producer.send("t", b"x", key=b"k").batch
         assert left.wait(5)
-        left.slots, left.keys = iter([1]), []
+        left.slots, left.packed = iter([1]), []
         producer._accumulator.sticky["t"] = left
         producer._send_path.topics["t"].open[0] = left
         assert producer.send("t", b"late", key=key).result(5).offset == 2 * index + 1
