@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from ringlog import __version__
+from ringlog import __version__, speedups
 from ringlog.client import Admin
 from ringlog.client.cluster_info import BrokerInfo
 from ringlog.client.errors import NoBrokerReachable, RinglogError
@@ -46,6 +46,7 @@ def command(bootstrap_servers: str | None, *, as_json: bool) -> int:
         print_json([check._asdict() for check in checks])
     else:
         print_table(("address", "check", "status", "details"), [tuple(check) for check in checks])
+        click.echo(f"Record codec of this installation: {speedups.describe()}")
     levels = {check.level for check in checks}
     if Level.DAMAGE in levels:
         return Exit.DAMAGED

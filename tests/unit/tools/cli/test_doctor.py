@@ -6,7 +6,7 @@ from collections.abc import Sequence
 import msgspec
 import pytest
 
-from ringlog import __version__
+from ringlog import __version__, speedups
 from ringlog.client.cluster_info import BrokerInfo, TopicTrouble
 from ringlog.client.errors import NoBrokerReachable
 from ringlog.tools.cli import doctor, main
@@ -144,3 +144,8 @@ def test_default_output_is_a_table(cluster: Cluster, capsys: pytest.CaptureFixtu
 def test_invalid_address_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["doctor", "-b", "nowhere"]) == Exit.USAGE
     assert "it has no port; write nowhere:5555" in capsys.readouterr().err
+
+
+def test_report_names_the_codec(capsys, broker):
+    main(["doctor", "-b", broker.address])
+    assert capsys.readouterr().out.endswith(f"installation: {speedups.describe()}\n")
