@@ -252,6 +252,8 @@ class LeadershipManager:
         """
         group = partition.group
         voters = group.configuration.voters
+        if len(voters) == 1:
+            return None
         reachable = [self._links.broker_of(voter) for voter in voters if group.is_up(voter)]
         is_internal = partition.key.topic.startswith(INTERNAL_PREFIX)
         is_full = self.is_full_for_groups if is_internal else self.is_full

@@ -236,8 +236,8 @@ class Batch(Completion):
             The slot index, or None if no slot is free, the record is too large for a slot, or it
                 needs a column that the batch does not have.
         """
-        if value and len(value) > self.slot_bytes:
-            return None  # do not copy a large value in vain
+        if self.count >= 0 or (value and len(value) > self.slot_bytes):
+            return None  # do not pack the record in vain
         content, packed = slot_content(value, key, headers)
         if (packed and self.packed is None) or (timestamp_ms >= 0 and self.timestamps is None):
             return None

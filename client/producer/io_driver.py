@@ -123,6 +123,8 @@ class ProducerAgent:
     def expedite(self, batch: Batch) -> None:
         """Send `batch` without lingering, because a thread is about to wait for it."""
         self._client.check_not_io_thread("waiting for a delivery")
+        if batch.sent_ms >= 0 and not self.forked:
+            return  # do not wake the I/O thread for a batch that is already on its way
         # A closing client still completes the batch, after the callbacks of earlier batches.
         # Raising here would report a failure for a record that may be stored.
         with contextlib.suppress(ClientClosed):

@@ -88,6 +88,8 @@ class BrokerChannel:
             now_ms: Monotonic time.
             max_message_bytes: The brokers' message size limit, if known.
         """
+        if not (self._outgoing or self.waiting):
+            return []
         batches, self._outgoing, self._outgoing_bytes = self._outgoing, [], 0
         most_bytes = self._flow.request_bytes
         if max_message_bytes:
