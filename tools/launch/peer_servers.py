@@ -1,0 +1,284 @@
+"""Run other brokers on loopback, for `ringlog bench peers` and for tests.
+
+    with kafka(folder, {"log.flush.interval.messages": 1}) as server:
+        Producer({"bootstrap.servers": server.address})
+
+Kafka and RabbitMQ are installed into the user's cache directory on first use: Kafka with Maven, and
+RabbitMQ with micromamba.
+"""
+
+import fcntl
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Self
+
+from ringlog.tools.launch.errors import ProcessFailed
+from ringlog.tools.launch.ports import HOST, free_port
+from ringlog.tools.launch.signals import child_preexec_fn
+
+CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ringlog" / "servers"
+KAFKA_VERSION = "4.1.1"
+RABBITMQ_VERSION = "4.2"
+KAFKA_PACKAGE = f"kafka_2.13-{KAFKA_VERSION}"
+RABBITMQ_PACKAGE = f"rabbitmq-{RABBITMQ_VERSION}"
+
+QUICK_JAVA = ("java", "-Xmx512m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
+"""A JVM that starts quickly but never reaches full speed. Do not measure with it."""
+FULL_SPEED_JAVA = ("java", "-Xmx512m", "-XX:+UseG1GC")
+"""A JVM with the optimizing compiler and the garbage collector of Kafka's start script."""
+
+TIMEOUT_S = 300
+_POLL_S = 0.01
+_SHOWN_LOG_CHARACTERS = 3000
+
+
+class Server:
+    """A server process that runs inside a `with` block and is killed at its end."""
+
+    def __init__(
+        self,
+        folder: Path,
+        command: Sequence[object],
+        port: int,
+        *,
+        variables: Mapping[str, str] | None = None,
+        is_ready: Callable[[], bool] | None = None,
+    ) -> None:
+        """Configure the server. By default it counts as ready once it listens on `port`."""
+        self.port = port
+        self.address = f"{HOST}:{port}"
+        self.log_path = folder / f"server-{port}.log"
+        self.started_at = 0.0
+        """The value of `time.monotonic()` when the process was last started."""
+        self._folder = folder
+        self._command = [str(part) for part in command]
+        self._name = Path(self._command[0]).name
+        self._environment = {**os.environ, **(variables or {})}
+        self._is_ready = is_ready or (lambda: _is_listening(port))
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.stop(signal.SIGKILL)
+
+    @property
+    def pid(self) -> int:
+        """The process id. The server must have been started."""
+        return self._process.pid
+
+    def start(self) -> None:
+        """Start the server and wait until it is ready, or raise ProcessFailed."""
+        self.started_at = time.monotonic()
+        with self.log_path.open("ab") as log:
+            self._process = subprocess.Popen(
+                self._command,
+                cwd=self._folder,
+                env=self._environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+                preexec_fn=child_preexec_fn(),  # noqa: PLW1509 the function takes no locks
+            )
+        try:
+            self._wait(self._has_started, "become ready")
+        except BaseException:
+            self.stop(signal.SIGKILL)
+            raise
+
+    def stop(self, number: int = signal.SIGTERM) -> None:
+        """Signal the server and its child processes, and wait for the server to exit."""
+        if self._process.returncode is None:
+            os.killpg(self._process.pid, number)
+            self._process.wait()
+        self._wait(lambda: not _is_listening(self.port), "close its port")
+
+    @contextmanager
+    def stopped(self) -> Iterator[None]:
+        """Stop the server for the duration of a block. It keeps its ports and data."""
+        self.stop()
+        try:
+            yield
+        finally:
+            self.start()
+
+    def log(self) -> str:
+        """Return everything that the server has printed."""
+        return self.log_path.read_text(errors="replace")
+
+    def _has_started(self) -> bool:
+        if (code := self._process.poll()) is not None:
+            raise self._failed(f"exited with code {code}")
+        return self._is_ready()
+
+    def _wait(self, condition: Callable[[], bool], what: str) -> None:
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while not condition():
+            if time.monotonic() > deadline_s:
+                raise self._failed(f"did not {what} within {TIMEOUT_S} s")
+            time.sleep(_POLL_S)
+
+    def _failed(self, what: str) -> ProcessFailed:
+        log = self.log()[-_SHOWN_LOG_CHARACTERS:].strip()
+        last = log.rpartition("\n")[2]
+        hint = f"last log line: {last}" if last else "its log is empty"
+        return ProcessFailed(f"{self._name} {what}", hint=hint, log=log)
+
+
+def _is_listening(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex((HOST, port)) == 0
+
+
+def find(name: str) -> str | None:
+    """Find a program in this interpreter's environment (activated or not), and then on PATH."""
+    # Do not resolve symlinks: a virtual environment's Python links to a file outside it.
+    own = str(Path(sys.executable).parent)
+    return shutil.which(name, path=os.pathsep.join([own, *os.get_exec_path()]))
+
+
+def write_settings(path: Path, settings: Mapping[str, object], separator: str = "=") -> Path:
+    """Write one setting on each line of a file, and return its path."""
+    path.write_text("".join(f"{name}{separator}{value}\n" for name, value in settings.items()))
+    return path
+
+
+def run(program: str, *arguments: object, cwd: Path | None = None) -> None:
+    """Run a program to its end. Raise ProcessFailed if it is missing or fails."""
+    if (path := find(program)) is None:
+        raise ProcessFailed(f"{program} is not on PATH", hint=f"install {program}")
+    command = [path, *map(str, arguments)]
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
+    if done.returncode:
+        log = (done.stdout + done.stderr)[-_SHOWN_LOG_CHARACTERS:].strip()
+        last = log.rpartition("\n")[2]
+        raise ProcessFailed(
+            f"{program} exited with code {done.returncode}", hint=f"last output: {last}", log=log
+        )
+
+
+def is_cached(name: str) -> bool:
+    """Return True if a package, such as `KAFKA_PACKAGE`, is completely installed in the cache."""
+    return (CACHE / f"{name}.complete").exists()
+
+
+def cached(name: str, install: Callable[[Path], None]) -> Path:
+    """Return a cache directory, after calling `install(directory)` unless it is complete."""
+    folder = CACHE / name
+    if not is_cached(name):
+        CACHE.mkdir(parents=True, exist_ok=True)
+        with (CACHE / "lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if not is_cached(name):
+                shutil.rmtree(folder, ignore_errors=True)
+                install(folder)
+                (CACHE / f"{name}.complete").touch()
+    return folder
+
+
+def class_path(group: str, artifact: str, version: str) -> str:
+    """Return the Java class path of a Maven artifact and its dependencies, installing them once."""
+
+    def install(folder: Path) -> None:
+        folder.mkdir()
+        (folder / "pom.xml").write_text(
+            "<project><modelVersion>4.0.0</modelVersion><groupId>ringlog</groupId>"
+            "<artifactId>server</artifactId><version>1</version><dependencies><dependency>"
+            f"<groupId>{group}</groupId><artifactId>{artifact}</artifactId>"
+            f"<version>{version}</version></dependency></dependencies></project>"
+        )
+        options = ("-DoutputDirectory=lib", "-DincludeScope=runtime")
+        run("mvn", "-B", "-q", "dependency:copy-dependencies", *options, cwd=folder)
+
+    return f"{cached(f'{artifact}-{version}', install)}/lib/*"
+
+
+def kafka_class_path() -> str:
+    """Return the class path of the Kafka broker, installing it once."""
+    return class_path("org.apache.kafka", "kafka_2.13", KAFKA_VERSION)
+
+
+def rabbitmq_prefix() -> Path:
+    """Return the directory that holds RabbitMQ and Erlang, installing them once."""
+
+    def install(folder: Path) -> None:
+        package = f"rabbitmq-server={RABBITMQ_VERSION}"
+        run("micromamba", "create", "-qy", "-p", folder, "-cconda-forge", package)
+
+    return cached(RABBITMQ_PACKAGE, install)
+
+
+def kafka(
+    folder: Path,
+    settings: Mapping[str, object] | None = None,
+    *,
+    listeners: Mapping[str, int] | None = None,
+    java: Sequence[str] = FULL_SPEED_JAVA,
+) -> Server:
+    """Format `folder` for a one-node Kafka, and return the server without starting it.
+
+    `listeners` maps further security protocols, such as `SASL_PLAINTEXT`, to their ports.
+    """
+    port, controller_port = free_port(), free_port()
+    for_clients = {"PLAINTEXT": port, **(listeners or {})}
+    ports = {**for_clients, "CONTROLLER": controller_port}
+    protocols = [f"{name}:{name}" for name in for_clients]
+    defaults = {
+        "process.roles": "broker,controller",
+        "node.id": 1,
+        "listeners": ",".join(f"{name}://{HOST}:{number}" for name, number in ports.items()),
+        "listener.security.protocol.map": ",".join([*protocols, "CONTROLLER:PLAINTEXT"]),
+        "controller.listener.names": "CONTROLLER",
+        "controller.quorum.voters": f"1@{HOST}:{controller_port}",
+        "log.dirs": folder.absolute() / "data",
+        "log.cleaner.enable": "false",
+        "auto.create.topics.enable": "false",
+        "group.initial.rebalance.delay.ms": 0,
+        "offsets.topic.num.partitions": 1,
+        "offsets.topic.replication.factor": 1,
+    }
+    file = write_settings(folder.absolute() / "server.properties", {**defaults, **(settings or {})})
+    jars = ("-cp", kafka_class_path())
+    formatting = ("kafka.tools.StorageTool", "format", "-t", "ringlogTestClusterId0A", "-c", file)
+    run(*QUICK_JAVA, *jars, *formatting)
+    return Server(folder, [*java, *jars, "kafka.Kafka", file], port)
+
+
+@contextmanager
+def rabbitmq(folder: Path, settings: Mapping[str, object] | None = None) -> Iterator[Server]:
+    """Run RabbitMQ and its Erlang port mapper during the block, with their files in `folder`."""
+    prefix, folder = rabbitmq_prefix(), folder.absolute()
+    port, epmd_port = free_port(), free_port()
+    loopback = {"listeners.tcp.1": f"{HOST}:{port}", "distribution.listener.interface": HOST}
+    file = write_settings(folder / "rabbitmq.conf", {**loopback, **(settings or {})})
+    variables = {
+        "PATH": f"{prefix}/bin:{os.environ['PATH']}",
+        "HOME": str(folder),
+        "ERL_EPMD_ADDRESS": HOST,
+        "ERL_EPMD_PORT": str(epmd_port),
+        "RABBITMQ_ALLOW_INPUT": "true",  # Makes the start script exec Erlang instead of forking.
+        "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": "-noinput +sbwt none +sbwtdcpu none +sbwtdio none",
+        "RABBITMQ_NODENAME": "test@localhost",
+        "RABBITMQ_DIST_PORT": str(free_port()),
+        "RABBITMQ_CONFIG_FILE": str(file),
+        "RABBITMQ_ENABLED_PLUGINS_FILE": str(folder / "plugins"),
+        "RABBITMQ_MNESIA_BASE": str(folder / "data"),
+        "RABBITMQ_LOG_BASE": str(folder / "logs"),
+    }
+    epmd = [prefix / "bin/epmd", "-address", HOST, "-port", epmd_port]
+    command = [prefix / "lib/rabbitmq/sbin/rabbitmq-server"]
+    with (
+        Server(folder, epmd, epmd_port, variables=variables),
+        Server(folder, command, port, variables=variables) as server,
+    ):
+        yield server
