@@ -275,6 +275,7 @@ class Server:
             started_ms=self._reactor.now_ms(),
             rng=rng,
             boot_id=me.boot_id,
+            silence=self._reactor.connections.silent_ms,
             links=self._peers or NoPeers(),
             internal_client=NetworkInternalClient(
                 runtime, lambda: [own_address(str(bound), me.endpoint)]

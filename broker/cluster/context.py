@@ -2,6 +2,7 @@
 
 import dataclasses
 import random
+from collections.abc import Callable
 
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.network.internal_client import InternalClient
@@ -11,6 +12,9 @@ from ringlog.registry.interface import Registry
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import BrokerId
+
+Silence = Callable[[bytes], int | None]
+"""Maps a `Reply.sender` to the ms since its connection received anything, or None if unknown."""
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -40,3 +44,4 @@ class Context:
     """The transport to other brokers."""
     internal_client: InternalClient
     """The client that group coordinators use to send ordinary requests to brokers."""
+    silence: Silence = lambda _sender: None

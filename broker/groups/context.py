@@ -16,6 +16,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Protocol
 
+from ringlog.broker.cluster.context import Silence
 from ringlog.broker.groups.dead_letter_writer import DeadLetterWriter
 from ringlog.broker.groups.log import GroupLog
 from ringlog.broker.groups.log_ends import Ends, LogEndTracker
@@ -64,6 +65,7 @@ class CoordinatorContext:
         parker: DeadLetterWriter,
         rng: random.Random,
         broker_id: int,
+        silence: Silence = lambda _sender: None,
     ) -> None:
         """Create the context.
 
@@ -76,6 +78,7 @@ class CoordinatorContext:
             parker: Writes dead letters.
             rng: Source of backoff jitter and producer ids.
             broker_id: This broker's id.
+            silence: Tells how long a member's connection has been silent.
         """
         self.log = log
         self.groups = groups
@@ -88,6 +91,7 @@ class CoordinatorContext:
         self.dead_letter_writer = parker
         self.rng = rng
         self.broker_id = broker_id
+        self.silence = silence
         self.is_dropped = False
 
     def ends_for(self, ledger: Ledger) -> Ends | None:

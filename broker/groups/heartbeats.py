@@ -7,6 +7,9 @@ assignment again.
   one arrives, when the member's assignment changes, or at its deadline.
 - A member is expelled only if it is silent for a whole session, or keeps a revoked partition for
   longer than a record may take to process.
+- A member is not silent while its connection still carries ZeroMQ's pings. A native thread sends
+  them, so they continue while a job holds the GIL, but not in a dead or frozen process. They keep a
+  session alive for `max_processing_ms` at most.
 - The broker's own delays do not expire members. After a stall, all sessions are renewed. While the
   broker has a backlog of unread requests, expiry is postponed by up to one more session.
 - A granted partition is sent with its ledger until the member's heartbeat carries the epoch of the
@@ -19,6 +22,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from ringlog.broker.cluster.context import Silence
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.health import Health, group_health
 from ringlog.broker.groups.log_ends import OnEnds
@@ -62,6 +66,8 @@ class _Session(msgspec.Struct, gc=False):
     deadline_ms: int
     listed_ms: int
     """The time of this session's entry in the heap."""
+    sender: bytes | None = None
+    """The connection of the member's last heartbeat."""
 
 
 class Sessions:
@@ -93,6 +99,26 @@ class Sessions:
         if deadline_ms < session.listed_ms:
             session.listed_ms = deadline_ms
             heapq.heappush(self._heap, (deadline_ms, member_id))
+
+    def bind(self, member_id: str, sender: bytes | None) -> None:
+        """Note the connection that a member uses. A member that joins on it replaces the last."""
+        session = self._sessions[member_id]
+        if session.sender != sender:
+            for other in self._sessions.values():
+                if other.sender == sender:
+                    other.sender = None
+            session.sender = sender
+
+    def prolong(self, member_id: str, now_ms: int, settings: Settings, silence: Silence) -> bool:
+        """Prolong an expired session if its connection is alive, and return True if so."""
+        session = self._sessions[member_id]
+        silent_ms = None if session.sender is None else silence(session.sender)
+        if silent_ms is not None:
+            session.deadline_ms = min(
+                now_ms - silent_ms + settings.session_timeout_ms,
+                session.heard_ms + settings.max_processing_ms,
+            )
+        return silent_ms is not None and session.deadline_ms > now_ms
 
     def forget(self, member_id: str) -> None:
         """Remove a member's session."""
@@ -218,6 +244,7 @@ class HeartbeatHandler:
         )
         self._context.change(self.group_id, commands)
         self._touch(member_id, now_ms)
+        self._sessions.bind(member_id, reply.sender)
         if commands:
             self._note_change(now_ms)
         self._note_extents(member_id, request.extents)
@@ -230,6 +257,7 @@ class HeartbeatHandler:
         member_id, epoch = request.member_id, request.member_epoch
         group.membership.check(member_id, epoch)
         self._touch(member_id, now_ms)
+        self._sessions.bind(member_id, reply.sender)
         self._note_extents(member_id, request.extents)
         if request.topics is not None:
             commands = group.membership.subscribe(member_id, request.topics)
@@ -251,6 +279,8 @@ class HeartbeatHandler:
     def leave(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
         """Remove a member. The request also succeeds if the member has already left."""
         member_id = request.member_id
+        if member_id in self.group.membership:
+            self._sessions.bind(member_id, None)  # so that it expires if the append fails
         if member_id in self.group.membership and request.member_epoch == FAILING:
             self._handle_crash(member_id, FAILED)
             self.step()
@@ -351,9 +381,11 @@ class HeartbeatHandler:
             # The broker stalled, so heartbeats sent during the stall may still be unread.
             for member_id in self.group.membership.members:
                 self._touch(member_id, now_ms)
+        settings, silence = self.group.settings, self._context.silence
         try:
             for member_id in self._sessions.expired(self._expiry_cutoff_ms(now_ms)):
-                self._handle_crash(member_id, SESSION_ENDED)
+                if not self._sessions.prolong(member_id, now_ms, settings, silence):
+                    self._handle_crash(member_id, SESSION_ENDED)
             for member_id in self.reconciler.overdue(now_ms):
                 self._handle_crash(member_id, REVOCATION_OVERDUE)
             self.step()

@@ -95,6 +95,7 @@ class GroupService:
             ),
             rng=context.rng,
             broker_id=context.broker_id,
+            silence=context.silence,
         )
         return GroupCoordinator(
             coordinator_context,

@@ -146,6 +146,11 @@ class Connections:
         """Return True if the routing ID `peer` belongs to an open connection."""
         return peer in self._descriptors
 
+    def silent_ms(self, peer: bytes) -> int | None:
+        """Return the time since any byte arrived from `peer`, or None if closed or unknown."""
+        stats = self._tcp_stats(self._descriptors.get(peer, -1))
+        return stats.since_received_ms if stats.received_bytes else None
+
     def received_bytes(self, descriptor: int) -> int:
         """Return the bytes received on a connection, or 0 if the descriptor is not a connection.
 

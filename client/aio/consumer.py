@@ -439,7 +439,7 @@ class AsyncConsumer(ConsumerCore):
         are cancelled if this call is cancelled, or if `close` stops waiting for them. Their records
         are then redelivered without counting as a failed attempt.
 
-        If the handlers together block the event loop for longer than `session_timeout_ms`, the
+        If the handlers together block the event loop for longer than `max_processing_ms`, the
         session expires and their records are reassigned.
 
         Raises:

@@ -419,7 +419,7 @@ class AsyncClient(Engine):
             self._drop(address)
         maker, self._transport_factory = (
             self._transport_factory,
-            TransportFactory(self.config.connect_timeout_ms),
+            TransportFactory(self.config.connect_timeout_ms, self.config.ping_ms),
         )
         if maker.is_open and self._loop is not None:
             # Close in a daemon thread: a half-created or half-closed socket can block its ZeroMQ

@@ -3,7 +3,7 @@
 import os
 import random
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Any, Literal
 
 from ringlog.client.errors import InvalidArgument
@@ -11,6 +11,7 @@ from ringlog.client.fetch import deserializing
 from ringlog.client.fetch.fetcher import RESET_BY_OWNER, RESETS, Fetcher
 from ringlog.client.fetch.requests import FetchLimits
 from ringlog.client.group.config import OPTIONS, GroupConfig, group_settings, reject_group_settings
+from ringlog.client.group.membership import SESSION_TIMEOUT_MS
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.protocol.messages import LATEST
 from ringlog.client.runtime.backoff import Backoff
@@ -22,6 +23,7 @@ from ringlog.client.runtime.config import (
 )
 
 MIB = 1024 * 1024
+MEMBER_PING_MS = 1_000
 RANGES_BYTES = 16 * MIB
 """The maximum buffer size of the fetcher that reads retries and leases."""
 OffsetReset = Literal["earliest", "latest", "none"]
@@ -191,6 +193,10 @@ def configure(arguments: Mapping[str, Any]) -> tuple[ConsumerConfig, ClientConfi
         retry_backoff_max_ms=arguments["reconnect_backoff_max_ms"],
         **{name: arguments[name] for name in _CLIENT_SETTINGS},
     )
+    if group is not None:
+        # Pings keep the session alive while a job holds the GIL, so each session needs several.
+        session_ms = group.settings.session_timeout_ms or SESSION_TIMEOUT_MS
+        io_config = replace(io_config, ping_ms=min(session_ms // 4, MEMBER_PING_MS))
     return ConsumerConfig(group=group, **values), io_config
 
 

@@ -61,9 +61,9 @@ GRANT_RETRY_MS = 1_000
 
 _STALLED = (
     "group %s: this member was stalled for %d ms, longer than its session timeout of "
-    "%d ms. The group treats this as a crash and redelivers its records, including "
-    "finished ones. If a coroutine blocks the event loop, move that work to "
-    "asyncio.to_thread, or raise session_timeout_ms"
+    "%d ms. The group waits up to max_processing_ms for a member whose connection stays "
+    "alive, and otherwise redelivers its records. If a coroutine blocks the event loop, "
+    "move that work to asyncio.to_thread"
 )
 
 

@@ -166,7 +166,7 @@ class Engine:
         """The effects that have not been executed yet."""
         self._failure: RinglogError | None = None
         """The error with which the client stopped, or None if it has not."""
-        self._transport_factory = TransportFactory(config.connect_timeout_ms)
+        self._transport_factory = TransportFactory(config.connect_timeout_ms, config.ping_ms)
         self._transports: dict[str, Transport] = {}
         self._late_probes: dict[str, ProbeResult] = {}
         """Address -> result of a probe that outlasted its attempt, for the next attempt to use."""

@@ -159,10 +159,11 @@ class Transport:
 class TransportFactory:
     """Creates a client's transports in one shared ZeroMQ context."""
 
-    __slots__ = ("_context", "_handshake_ms")
+    __slots__ = ("_context", "_handshake_ms", "_ping_ms")
 
-    def __init__(self, handshake_ms: int) -> None:
-        """`handshake_ms` is the timeout for the ZMTP handshake."""
+    def __init__(self, handshake_ms: int, ping_ms: int = HEARTBEAT_MS) -> None:
+        """`handshake_ms` is the timeout for the ZMTP handshake, and `ping_ms` the ping interval."""
+        self._ping_ms = min(ping_ms, HEARTBEAT_MS)
         self._handshake_ms = handshake_ms
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
 
@@ -198,7 +199,7 @@ class TransportFactory:
         dealer.setsockopt(zmq.RCVHWM, 0)
         dealer.setsockopt(zmq.MAXMSGSIZE, MAX_FRAME_BYTES)
         dealer.setsockopt(zmq.HANDSHAKE_IVL, self._handshake_ms)
-        dealer.setsockopt(zmq.HEARTBEAT_IVL, HEARTBEAT_MS)
+        dealer.setsockopt(zmq.HEARTBEAT_IVL, self._ping_ms)
         # ZeroMQ's timeout ignores partial frames, so it is only a fallback.
         dealer.setsockopt(zmq.HEARTBEAT_TIMEOUT, 0 if HAS_TCP_INFO else SILENT_MS)
         mask = int(zmq.EVENT_CONNECTED)

@@ -126,7 +126,7 @@ def configure(arguments: Mapping[str, Any]) -> tuple[ProducerConfig, ClientConfi
         InvalidArgument: A setting is invalid.
     """
     own = {field.name for field in fields(ProducerConfig)}
-    of_client = {field.name for field in fields(ClientConfig)} - {"bootstrap"}
+    of_client = {field.name for field in fields(ClientConfig)} - {"bootstrap", "ping_ms"}
     connections = ClientConfig(
         bootstrap_addresses(arguments["bootstrap_servers"], os.environ),
         **{name: arguments[name] for name in of_client},

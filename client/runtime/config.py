@@ -58,6 +58,8 @@ class ClientConfig:
     """The interval for refreshing the metadata of every topic that the client has used and that
     still exists. A producer notices added partitions within 5 s regardless.
     """
+    ping_ms: int = 5_000
+    """The interval between ZeroMQ's pings. It is not an argument of any client."""
 
     def __post_init__(self) -> None:
         """Validate all settings. Raises InvalidArgument."""

@@ -332,6 +332,8 @@ def _settings(settings: type, *owners: Callable[..., object]) -> list[str]:
     for field, meaning in _fields(_node(settings)):
         name = ast.unparse(field.target)
         name = _ARGUMENTS.get(name, name)
+        if name == "ping_ms":
+            continue  # not an argument
         defaults = [_default(owner, name) for owner in owners]
         lines.append(f"| `{name}` | {' | '.join(defaults)} | {unit_of(name)} | {meaning} |")
     return [*lines, ""]

@@ -63,8 +63,11 @@ class Settings(msgspec.Struct, frozen=True, array_like=True):
     afterwards.
     """
     session_timeout_ms: int = 10_000
-    """A member that sends no heartbeat for this long is treated as crashed, and other members take
-    over its partitions and records.
+    """A member that is silent for this long is treated as crashed, and other members take over its
+    partitions and records.
+
+    A process that only holds the GIL or blocks its event loop still sends pings on its connection,
+    and has `max_processing_ms` instead.
     """
     dead_letter_topic: str = AUTO
     """Name of the dead-letter topic.

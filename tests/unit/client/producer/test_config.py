@@ -52,7 +52,7 @@ def test_one_batch_in_flight_without_idempotence() -> None:
 def test_arguments_are_split_into_producer_and_client_settings() -> None:
     named = {field.name for field in [*fields(ProducerConfig), *fields(ClientConfig)]}
     parameters = inspect.signature(BatchProducer).parameters
-    arguments = {name: parameters[name].default for name in named - {"bootstrap"}}
+    arguments = {name: parameters[name].default for name in named - {"bootstrap", "ping_ms"}}
     arguments |= {"bootstrap_servers": "a:1,b:2", "batch_size": 7, "client_id": "me"}
     config, connections = configure(arguments)
     assert (config, config.batch_size) == (ProducerConfig(batch_size=7), 7)
