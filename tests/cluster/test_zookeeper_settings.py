@@ -110,7 +110,7 @@ def test_frozen_server_is_left_before_the_registration_expires(ensemble, caplog)
     follower = next(one for one in ensemble if "Mode: follower" in one.four_letter("srvr"))
     others = [one for one in ensemble if one is not follower]
     hosts = ",".join(server.address for server in ensemble)
-    with Registries(hosts, session_timeout_ms=9000) as world:
+    with Registries(hosts, session_timeout_ms=12_000) as world:
         world.fetch()
 
         def open_on_the_follower():
@@ -119,6 +119,9 @@ def test_frozen_server_is_left_before_the_registration_expires(ensemble, caplog)
 
         registry = controller_of(until(open_on_the_follower))
         epoch = registry.membership().controller_epoch
+        # The worst moment to freeze is at a heartbeat, since the next one is furthest away.
+        next_heartbeat_ms = registry._thread._heartbeat_ms
+        until(lambda: registry._thread._heartbeat_ms > next_heartbeat_ms)
         os.kill(follower.pid, signal.SIGSTOP)
         until(lambda: any("sid=" in server.four_letter("cons") for server in others))
         registry.create_topic(topic())
