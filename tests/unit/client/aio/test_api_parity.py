@@ -26,9 +26,10 @@ PROTOCOLS = {
 
 NEVER_AWAITED: dict[type, set[str]] = {
     AsyncDelivery: {"done", "add_done_callback"},
-    AsyncBatchProducer: {"health"},
+    AsyncBatchProducer: {"health", "metrics"},
     AsyncConsumer: {
         *("ack", "nack", "reject", "extend", "seek", "pause", "resume", "health", "replay"),
+        "metrics",
     },
 }
 """Methods that never wait, and so are not coroutines in the asyncio class."""
