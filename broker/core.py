@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
+from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.service import GroupService
 from ringlog.broker.handlers.broker import BrokerHandlers
 from ringlog.broker.handlers.cluster import ClusterHandlers
@@ -150,6 +151,10 @@ class BrokerCore:
             partitions=self._open_partitions,
             on_damage=self.partitions.damage,
         )
+
+    def group_coordinator(self, number: int) -> GroupCoordinator:
+        """Return the coordinator of a `__groups` partition, or raise BrokerError."""
+        return self._groups.coordinator(number)
 
     def handlers(self) -> Mapping[ApiKey, Handler]:
         """Return the handler of each API except Versions, which the server handles itself."""

@@ -17,7 +17,7 @@ from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.health import Health
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
-from ringlog.broker.groups.state.commands import Command, GroupAltered
+from ringlog.broker.groups.state.commands import NATIVE, Command, GroupAltered
 from ringlog.broker.groups.state.group import Group, Groups
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.state.membership import Member
@@ -246,11 +246,13 @@ def reset(
     `epoch_of` returns the leader epoch of the log that a partition's new offset refers to.
 
     Raises:
-        GroupNotEmpty: The group has members and `force` is not set.
+        GroupNotEmpty: The group has Kafka members, or has members and `force` is not set.
         StaleTopic: The topic was deleted or recreated.
         UnknownPartition: A partition does not exist.
         InvalidRequest: A partition is listed twice, or an offset is invalid.
     """
+    if group.membership.protocol != NATIVE:
+        check_empty(request.group_id, group, "be reset: Kafka clients would commit over the reset")
     if not request.force:
         check_empty(request.group_id, group, "be reset without force (--force)")
     shape = context.topics().get(request.topic)

@@ -27,7 +27,12 @@ from ringlog.broker.groups.dead_letter_writer import DeadLetter
 from ringlog.broker.groups.heartbeats import RETRY_MS, HeartbeatHandler
 from ringlog.broker.groups.offset_commits import OffsetCommitHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
-from ringlog.broker.groups.state.commands import GroupDeleted, GroupMade, TopicForgotten
+from ringlog.broker.groups.state.commands import (
+    GroupDeleted,
+    GroupEmptied,
+    GroupMade,
+    TopicForgotten,
+)
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.settings import AUTO, OFF, Settings, altered
 from ringlog.broker.groups.truncation import TruncationHandler
@@ -63,7 +68,7 @@ MAX_GROUPS = 10_000
 EXPIRY_INTERVAL_MS = 600_000
 
 
-class _GroupHandlers:
+class GroupHandlers:
     """The request handlers of one group. Their state is not persisted."""
 
     __slots__ = ("_is_dropped", "acks", "commits", "heartbeats", "truncation")
@@ -124,7 +129,7 @@ class GroupCoordinator:
             self._on_read_failed,
         )
         self._offsets_retention_ms = offsets_retention_ms
-        self._handlers: dict[str, _GroupHandlers] = {}
+        self._handlers: dict[str, GroupHandlers] = {}
         self._expiry: Timer | None = None
         for group_id in context.groups:
             group = context.groups.get(group_id)
@@ -170,6 +175,15 @@ class GroupCoordinator:
         self._handlers_for_member(request.group_id, request.member_id).commits.commit(
             request, reply
         )
+
+    def for_kafka(self, group_id: str, *, create: bool = False) -> GroupHandlers:
+        """Return a group's handlers to the Kafka listener. Raises UnknownGroup unless `create`."""
+        if create and self.context.groups.get(group_id) is None:
+            self._check_group_count()
+            # It may never get a member, and must expire all the same.
+            emptied = GroupEmptied(self.context.log.now_ms())
+            self.context.change(group_id, [GroupMade(Settings()), emptied])
+        return self._handlers_for(group_id)
 
     # -- administration --------------------------------------------------------------------
 
@@ -258,12 +272,15 @@ class GroupCoordinator:
 
     # -- groups ----------------------------------------------------------------------------
 
-    def _create_group(self, request: GroupHeartbeatRequest) -> None:
+    def _check_group_count(self) -> None:
         if len(self.context.groups) >= MAX_GROUPS:
             raise LimitExceeded(
                 f"this coordinator has reached the limit of {MAX_GROUPS} groups",
                 hint="delete unused groups with ringlog group list and ringlog group delete",
             )
+
+    def _create_group(self, request: GroupHeartbeatRequest) -> None:
+        self._check_group_count()
         settings = altered(Settings(), request.settings)
         self.context.change(request.group_id, [GroupMade(settings)])
 
@@ -294,7 +311,7 @@ class GroupCoordinator:
             )
         return group
 
-    def _handlers_for_member(self, group_id: str, member_id: str) -> _GroupHandlers:
+    def _handlers_for_member(self, group_id: str, member_id: str) -> GroupHandlers:
         if self.context.groups.get(group_id) is None:
             raise UnknownMember(
                 f"group {group_id!r} does not exist, so member {member_id} is unknown",
@@ -302,10 +319,10 @@ class GroupCoordinator:
             )
         return self._handlers_for(group_id)
 
-    def _handlers_for(self, group_id: str) -> _GroupHandlers:
+    def _handlers_for(self, group_id: str) -> GroupHandlers:
         handlers = self._handlers.get(group_id)
         if handlers is None:
-            handlers = self._handlers[group_id] = _GroupHandlers(
+            handlers = self._handlers[group_id] = GroupHandlers(
                 self, group_id, self._group(group_id)
             )
         return handlers

@@ -15,10 +15,13 @@ assignment again.
 - A granted partition is sent with its ledger until the member's heartbeat carries the epoch of the
   grant. In shared mode, where epochs do not grow, ledgers are sent until the member reports holding
   its whole assignment.
+- A Kafka member has its own session timeout. Its loss costs no record an attempt, and its offsets do
+  not follow the log start, because its own `auto.offset.reset` decides where it continues.
 """
 
 import heapq
 from collections.abc import Callable, Sequence
+from typing import Protocol
 
 import msgspec
 
@@ -30,13 +33,16 @@ from ringlog.broker.groups.reconciler import Reconciler
 from ringlog.broker.groups.state.acks import AckContext
 from ringlog.broker.groups.state.assignors import PartitionKey, Topics
 from ringlog.broker.groups.state.commands import (
+    CLASSIC,
     FAILED,
     LEFT,
+    NATIVE,
     REVOCATION_OVERDUE,
     SESSION_ENDED,
     Command,
     GroupEmptied,
     LetGo,
+    MemberJoined,
     ParkingStarted,
     PartitionsReleased,
 )
@@ -179,6 +185,19 @@ class _WaitingHeartbeat(msgspec.Struct):
     timer: Timer
 
 
+class ClassicRebalances(Protocol):
+    """The state machine of a classic Kafka group, which the Kafka listener provides."""
+
+    def is_waiting(self, member_id: str) -> bool:
+        """Return True if the member waits for a response, and so sends no heartbeats."""
+
+    def on_removed(self, member_id: str) -> None:
+        """Rebalance after a classic member left or was expelled."""
+
+    def drop(self, error: BrokerError) -> None:
+        """Fail all waiting requests with `error` and cancel all timers."""
+
+
 class HeartbeatHandler:
     """Tracks the members of one group and sends them their assignments."""
 
@@ -198,6 +217,7 @@ class HeartbeatHandler:
         self.group_id = group_id
         self.group = group
         self.reconciler = Reconciler(group.membership)
+        self.classic: ClassicRebalances | None = None
         self.batch_sizer = IsolationBatchSizer()
         self.paused: dict[str, str] = {}
         """The members that have paused after failures, each with its explanation."""
@@ -233,11 +253,7 @@ class HeartbeatHandler:
         if request.topics is None:  # an empty list is a pattern that matches nothing yet
             raise InvalidRequest("a join request must list the topics to subscribe to")
         check_same_settings(self.group_id, group.settings, request.settings)
-        if len(group.membership) >= MAX_MEMBERS and member_id not in group.membership:
-            raise LimitExceeded(
-                f"group {self.group_id!r} has reached the limit of {MAX_MEMBERS} members",
-                hint="use fewer, larger consumers",
-            )
+        self._check_room_for(member_id)
         is_exclusive = group.settings.group_mode == "exclusive"
         commands = group.membership.join(
             member_id, request.client_id, request.topics, exclusive=is_exclusive
@@ -250,6 +266,27 @@ class HeartbeatHandler:
         self._note_extents(member_id, request.extents)
         self.step()
         self._reply_or_wait(request, reply, wait_ms=0)
+
+    def put_kafka_member(self, joined: MemberJoined, *, replaces: str = "") -> None:
+        """Add or update a Kafka member and renew its session. See `Membership.put_kafka`."""
+        now_ms = self._context.runtime.monotonic_ms()
+        self._check_room_for(replaces or joined.member_id)
+        commands = self.group.membership.put_kafka(joined, replaces)
+        self._context.change(self.group_id, commands)
+        if replaces:
+            self._sessions.forget(replaces)
+            self.reconciler.hand_over(replaces, joined.member_id)
+        self._touch(joined.member_id, now_ms)
+        if commands:
+            self._note_change(now_ms)
+            self.step()
+
+    def _check_room_for(self, member_id: str) -> None:
+        if len(self.group.membership) >= MAX_MEMBERS and member_id not in self.group.membership:
+            raise LimitExceeded(
+                f"group {self.group_id!r} has reached the limit of {MAX_MEMBERS} members",
+                hint="use fewer, larger consumers",
+            )
 
     def heartbeat(self, request: GroupHeartbeatRequest, reply: Reply) -> None:
         """Process a heartbeat, and reply when the assignment changes or the wait ends."""
@@ -352,7 +389,7 @@ class HeartbeatHandler:
         Raises:
             BrokerError: The append failed, and the state is unchanged.
         """
-        owners = self.group.membership.owners
+        owners = self.group.membership.owners if self._is_native else {}
         released = [
             PartitionsReleased(owners[key], by_topic([key])) for key in keys if key in owners
         ]
@@ -365,6 +402,8 @@ class HeartbeatHandler:
         for timer in (self._timer, self._health_timer):
             if timer is not None:
                 timer.cancel()
+        if self.classic is not None:
+            self.classic.drop(error)
         left, self._waiting = self._waiting, {}
         for waiting in left.values():
             waiting.timer.cancel()
@@ -400,6 +439,12 @@ class HeartbeatHandler:
         )
 
     def _handle_crash(self, member_id: str, reason: int) -> None:
+        if self.classic is not None and self.classic.is_waiting(member_id):
+            self._touch(member_id, self._context.runtime.monotonic_ms())
+            return
+        if not self._is_native:
+            self._remove(member_id, [], reason)
+            return
         group = self.group
         ack_context = AckContext(group.settings, self._context.log.now_ms(), self._context.rng)
         held = [
@@ -431,6 +476,7 @@ class HeartbeatHandler:
 
     def _remove(self, member_id: str, first: Sequence[Command], reason: int) -> None:
         membership = self.group.membership
+        classic = self.classic if membership.protocol == CLASSIC else None
         commands: list[Command] = [*first, *membership.leave(member_id, reason)]
         if len(membership) == 1:
             commands.append(GroupEmptied(self._context.log.now_ms()))
@@ -454,6 +500,8 @@ class HeartbeatHandler:
             waiting.reply.fail(
                 UnknownMember(f"member {member_id} left the group", hint="join again")
             )
+        if classic is not None:
+            classic.on_removed(member_id)
 
     def _release_unlisted(self, member_id: str, epoch: int, owned: set[PartitionKey]) -> None:
         group = self.group
@@ -522,8 +570,8 @@ class HeartbeatHandler:
         )
 
     def is_owner_notified(self, key: PartitionKey) -> bool:
-        """Return True if the partition has an owner that has been sent its current assignment."""
-        owner = self.group.membership.owners.get(key)
+        """Return True if the partition has a native owner that was sent its current assignment."""
+        owner = self.group.membership.owners.get(key) if self._is_native else None
         return owner is not None and not self.reconciler.has_unsent_assignment(owner)
 
     def _check_retention(self, key: PartitionKey) -> None:
@@ -566,12 +614,17 @@ class HeartbeatHandler:
     def _is_shared(self) -> bool:
         return self.group.settings.group_mode == "shared"
 
+    @property
+    def _is_native(self) -> bool:
+        return self.group.membership.protocol == NATIVE
+
     def _note_change(self, now_ms: int) -> None:
         self.reconciler.note_change(now_ms)
         self._is_changed = True
 
     def _touch(self, member_id: str, now_ms: int) -> None:
-        self._sessions.touch(member_id, now_ms, self.group.settings.session_timeout_ms)
+        timeouts = self.group.membership.members[member_id].kafka or self.group.settings
+        self._sessions.touch(member_id, now_ms, timeouts.session_timeout_ms)
 
     def _note_extents(self, member_id: str, extents: Sequence[Extent] | None) -> None:
         for extent in extents or ():

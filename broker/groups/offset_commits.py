@@ -36,6 +36,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.protocol.group_admin import ResetGroupRequest
 from ringlog.client.protocol.groups import (
+    JOINING,
     CommitOffsetsRequest,
     CommitOffsetsResponse,
     CommitPartition,
@@ -43,6 +44,9 @@ from ringlog.client.protocol.groups import (
 )
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.messages import Done
+
+_NO_MEMBER = JOINING
+"""The member epoch of a Kafka client's commit. A native commit with it fails its member check."""
 
 
 class OffsetCommitHandler:
@@ -66,15 +70,34 @@ class OffsetCommitHandler:
     def commit(self, request: CommitOffsetsRequest, reply: Reply) -> None:
         """Commit a member's offsets, or set initial offsets if `only_first` is set."""
         self._heartbeats.check(request.member_id, request.member_epoch)
-        asked = {
-            (row.topic_uuid, row.partition): row.topic
-            for row in request.partitions
-            if self._needs_latest_end(request, row)
-        }
+        asked = self._ends_to_ask(request)
         # Initial offsets fail per partition and a redrive does not retry them, so wait for an
         # election.
         proceed = partial(self._commit, request, reply)
         self._with_ends(reply, asked, proceed, wait_for_election=request.only_first)
+
+    def commit_for_kafka(
+        self, rows: list[CommitPartition], reply: Reply, check: Callable[[], None]
+    ) -> None:
+        """Commit offsets for a Kafka client, which need not own the partitions or be a member.
+
+        `check` runs just before the offsets are stored, and may raise BrokerError to prevent that.
+        """
+        request = CommitOffsetsRequest(self._heartbeats.group_id, "", _NO_MEMBER, rows)
+        keys = [(row.topic_uuid, row.partition) for row in rows]
+
+        def store(ends: LatestEnds) -> None:
+            check()
+            for key in keys:
+                self._truncation.follow_epoch(key)
+            self._store(request, reply, ends)
+
+        def look_up_ends() -> None:
+            self._with_ends(reply, self._ends_to_ask(request), store, wait_for_election=False)
+
+        # Without members, nobody has watched these partitions for leader changes.
+        self._waiting.add(reply)
+        self._truncation.catch_up(keys, partial(self._resume, reply, look_up_ends))
 
     def reset(self, request: ResetGroupRequest, reply: Reply) -> None:
         """Reset the group's offsets in one topic and notify the affected members."""
@@ -104,18 +127,29 @@ class OffsetCommitHandler:
         """Fetch the end offsets of the partitions in `asked`, then call `proceed` with them."""
 
         def on_result(ends: LatestEnds) -> None:
-            if reply in self._waiting:
-                self._waiting.remove(reply)
-                try:
-                    proceed(ends)
-                except BrokerError as error:
-                    reply.fail(error)
+            self._resume(reply, partial(proceed, ends))
 
         if not asked:
             proceed({})
             return
         self._waiting.add(reply)
         self._context.ends.fetch_latest(asked, on_result, wait_for_election=wait_for_election)
+
+    def _resume(self, reply: Reply, proceed: Callable[[], None]) -> None:
+        """Continue a waiting request, unless `drop` has failed it."""
+        if reply in self._waiting:
+            self._waiting.remove(reply)
+            try:
+                proceed()
+            except BrokerError as error:
+                reply.fail(error)
+
+    def _ends_to_ask(self, request: CommitOffsetsRequest) -> dict[PartitionKey, str]:
+        return {
+            (row.topic_uuid, row.partition): row.topic
+            for row in request.partitions
+            if self._needs_latest_end(request, row)
+        }
 
     def _is_beyond(self, key: PartitionKey, offset: int) -> bool:
         """Return True if `offset` is beyond the partition's cached high watermark."""
@@ -158,6 +192,9 @@ class OffsetCommitHandler:
             request.member_id, request.member_epoch, request.partitions
         )
         self._heartbeats.check(request.member_id, request.member_epoch)
+        self._store(request, reply, ends)
+
+    def _store(self, request: CommitOffsetsRequest, reply: Reply, ends: LatestEnds) -> None:
         if not request.only_first:
             # Nothing is stored yet, so it is safe to make the client retry the whole request.
             for row in request.partitions:
@@ -216,11 +253,12 @@ class OffsetCommitHandler:
 
     def _check(self, request: CommitOffsetsRequest, row: CommitPartition) -> None:
         """Raise an error if the partition does not exist or the member may not commit for it."""
-        if self._group.settings.group_mode != "shared":
+        is_native = request.member_epoch != _NO_MEMBER
+        if is_native and self._group.settings.group_mode != "shared":
             key, name = (row.topic_uuid, row.partition), f"{row.topic}-{row.partition}"
             member_id, epoch = request.member_id, request.member_epoch
             self._group.membership.check_owner(member_id, epoch, key, name=name)
-        elif not request.only_first:
+        elif is_native and not request.only_first:
             raise InvalidRequest(
                 "offsets cannot be committed in shared mode, because other members may "
                 "hold earlier records",

@@ -12,6 +12,7 @@ reaches the target once all revocations are complete.
 - A member with hung handlers keeps the partitions that they are processing, and loses every
   partition that another member can take.
 - In shared mode, partitions have no owners and each member is assigned all that it subscribes to.
+- A classic Kafka group has no target, because one of its members computes the assignment.
 
 The caller drives the reconciler as follows:
 
@@ -22,8 +23,9 @@ The caller drives the reconciler as follows:
 
 from collections.abc import Collection
 
-from ringlog.broker.groups.state.assignors import ASSIGNORS, PartitionKey, Target, Topics
+from ringlog.broker.groups.state.assignors import ASSIGNORS, PartitionKey, Target, Topics, in_ranges
 from ringlog.broker.groups.state.commands import (
+    CLASSIC,
     MembershipCommand,
     PartitionsGranted,
     PartitionsReleased,
@@ -106,6 +108,11 @@ class Reconciler:
         for noted in (self._change_counts, self._sent, self._confirmed):
             noted.pop(member_id, None)
 
+    def hand_over(self, old_id: str, new_id: str) -> None:
+        """Give a replaced member's share of the target to its successor."""
+        if self._target is not None:
+            self._target.update({key: new_id for key, one in self._target.items() if one == old_id})
+
     def note_hanging(self, member_id: str, hanging: Hanging | None) -> bool:
         """Record a member's report of hung handlers, and return True if the report changed."""
         if self.hanging.get(member_id) == hanging:
@@ -127,6 +134,9 @@ class Reconciler:
         `topics` must include every existing topic that a member subscribes to. A missing topic is
         treated as deleted, so never pass an incomplete view.
         """
+        if self._membership.protocol == CLASSIC:
+            self._target = self._due_ms = self._overdue_ms = None
+            return
         if self._overdue_ms is not None and now_ms >= self._overdue_ms:
             self._set_revocations(
                 {
@@ -169,7 +179,8 @@ class Reconciler:
         current = kept | promised
         subscriptions = {member_id: member.topics for member_id, member in members.items()}
         able = {one: names for one, names in subscriptions.items() if one not in self.hanging}
-        assign = ASSIGNORS[self._settings.assignor]
+        wants_ranges = any(one.kafka and one.kafka.assignor == "range" for one in members.values())
+        assign = in_ranges if wants_ranges else ASSIGNORS[self._settings.assignor]
         target = assign(able or subscriptions, self._topics, current)
         for member_id, row in self.hanging.items():
             busy_with = (key for key in reported(row.keeps) if owners.get(key) == member_id)
@@ -187,9 +198,7 @@ class Reconciler:
 
     def _set_revocations(self, revocations: dict[_Revocation, int]) -> None:
         self._revocations = revocations
-        self._overdue_ms = (
-            min(revocations.values()) + self._revocation_timeout_ms if revocations else None
-        )
+        self._overdue_ms = min(map(self._deadline_ms, revocations), default=None)
 
     # -- Reconciliation --------------------------------------------------------------------
 
@@ -221,11 +230,7 @@ class Reconciler:
         """Return the members that have kept a revoked partition past the revocation timeout."""
         if self._overdue_ms is None or now_ms < self._overdue_ms:
             return []
-        late = (
-            revocation
-            for revocation, since in self._revocations.items()
-            if since + self._revocation_timeout_ms <= now_ms
-        )
+        late = (one for one in self._revocations if self._deadline_ms(one) <= now_ms)
         return sorted({revocation[0] for revocation in late if self._is_pending(revocation)})
 
     # -- Member assignments ----------------------------------------------------------------
@@ -282,6 +287,8 @@ class Reconciler:
         """The group's state: `empty`, `stable` or `reconciling`."""
         if not self._membership.members:
             return "empty"
+        if self._membership.protocol == CLASSIC:
+            return "stable" if self._membership.is_one_generation else "reconciling"
         settled = self._due_ms is None and self._target == self._membership.owners
         return "stable" if settled else "reconciling"
 
@@ -291,10 +298,15 @@ class Reconciler:
     def _is_shared(self) -> bool:
         return self._settings.group_mode == "shared"
 
-    @property
-    def _revocation_timeout_ms(self) -> int:
-        """The revocation timeout: the maximum processing time plus one session timeout."""
-        return self._settings.max_processing_ms + self._settings.session_timeout_ms
+    def _deadline_ms(self, revocation: _Revocation) -> int:
+        """Return when a revocation is overdue. Kafka members have a timeout of their own."""
+        since_ms, member = (
+            self._revocations[revocation],
+            self._membership.members.get(revocation[0]),
+        )
+        if member is not None and member.kafka is not None:
+            return since_ms + member.kafka.rebalance_timeout_ms
+        return since_ms + self._settings.max_processing_ms + self._settings.session_timeout_ms
 
     def _version(self, member_id: str) -> _Version:
         member = self._membership.members[member_id]

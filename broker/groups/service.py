@@ -69,6 +69,12 @@ class GroupService:
             if isinstance(coordinator, GroupCoordinator)
         }
 
+    def coordinator(self, number: int) -> GroupCoordinator:
+        """Return the coordinator of a `__groups` partition, or raise BrokerError."""
+        coordinator = self._shards.find(number)
+        assert isinstance(coordinator, GroupCoordinator)
+        return coordinator
+
     def on_cluster_change(self) -> None:
         """Handle a change of topics or partition leaders."""
         self._ends.on_leaders_changed()

@@ -121,6 +121,22 @@ _CALLS: Mapping[ApiKey, Callable[[Coordinator], Callable[[Any, Reply], None]]] =
 }
 """The coordinator method for each request that has a group id."""
 
+_FOR_ANY_ID = (
+    FetchCommittedRequest,
+    DescribeGroupRequest,
+    AlterGroupRequest,
+    ResetGroupRequest,
+    DeleteGroupRequest,
+)
+"""The requests that also accept the group ids that only Kafka clients can create."""
+
+MAX_KAFKA_ID_BYTES = 255
+
+
+def is_kafka_group_id(group_id: str) -> bool:
+    """Return True if a Kafka client may use this group id. It may contain any characters."""
+    return 0 < len(group_id.encode()) <= MAX_KAFKA_ID_BYTES
+
 
 class _Shard:
     """The log and coordinator of one partition during one leadership term."""
@@ -203,10 +219,11 @@ class CoordinatorShards(Generic[S]):
     ) -> None:
         del now_ms
         _reject_frames(frames)
-        check_group_id(request.group_id)
+        if not isinstance(request, _FOR_ANY_ID) or not is_kafka_group_id(request.group_id):
+            check_group_id(request.group_id)
         number = coordinator_partition(request.group_id)
         try:
-            call(self._find(number))(request, reply)
+            call(self.find(number))(request, reply)
         except UnknownGroup as error:
             log, refusal = self._shards[number].log, error
             log.before_reply(log.end, lambda unknown: reply.fail(unknown or refusal))
@@ -216,9 +233,10 @@ class CoordinatorShards(Generic[S]):
     ) -> None:
         del now_ms
         _reject_frames(frames)
-        self._find(request.partition).list_groups(request, reply)
+        self.find(request.partition).list_groups(request, reply)
 
-    def _find(self, number: int) -> Coordinator:
+    def find(self, number: int) -> Coordinator:
+        """Return the coordinator of a `__groups` partition, or raise the error in the table."""
         if self._stopped is not None:
             raise self._stopped
         partition = self._partitions.find(GROUPS_TOPIC, b"", number)

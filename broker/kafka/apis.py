@@ -6,6 +6,7 @@ To serve more APIs, add a module with a `Handlers` mapping to `served_handlers`.
 from ringlog.broker.kafka import configs, fetch, metadata, produce, topics
 from ringlog.broker.kafka.calls import Call, Gateway, Handlers
 from ringlog.broker.kafka.errors import Code
+from ringlog.broker.kafka.groups import admin, classic, consumer, coordinators, offsets
 from ringlog.broker.kafka.messages.core import ApiVersion, ApiVersionsRequest, ApiVersionsResponse
 
 
@@ -18,6 +19,11 @@ def served_handlers(gateway: Gateway) -> Handlers:
         **metadata.HANDLERS,
         **topics.HANDLERS,
         **configs.HANDLERS,
+        **coordinators.HANDLERS,
+        **offsets.HANDLERS,
+        **classic.HANDLERS,
+        **consumer.HANDLERS,
+        **admin.HANDLERS,
     }
 
 

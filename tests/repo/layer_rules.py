@@ -58,6 +58,7 @@ LIBRARY_HOMES = {
     "cramjam": ("storage/", "tests/"),
     "backports": ("storage/", "tests/"),
     "crc32c": ("storage/", "client/protocol/framing.py", "replication/messages.py", "tests/"),
+    "re2": ("broker/kafka/groups/", "tools/stubs/"),
     "prometheus_client": ("broker/metrics/", "tests/"),
     "opentelemetry": ("client/tracing.py", "tests/"),
     "starlette": ("tools/console/",),

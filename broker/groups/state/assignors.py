@@ -1,6 +1,6 @@
-"""The `sticky` (KIP-54) and `roundrobin` partition assignors, as pure functions.
+"""The `sticky` (KIP-54), `roundrobin` and `range` partition assignors, as pure functions.
 
-Both assign every partition of a subscribed topic to one of its subscribers. The result does not
+All assign every partition of a subscribed topic to one of its subscribers. The result does not
 depend on the iteration order of the arguments.
 
 `sticky` balances the members as evenly as their subscriptions allow, and members with equal
@@ -286,6 +286,21 @@ def roundrobin(
                 turn += 1
             target[key] = members[turn % len(members)]
             turn += 1
+    return target
+
+
+def in_ranges(
+    subscriptions: Subscriptions, topics: Topics, _current: Mapping[PartitionKey, str]
+) -> Target:
+    """Give each subscriber one range of each topic, so that topics of equal size stay aligned.
+
+    This is Kafka's `range`. Only KIP-848 members can ask for it.
+    """
+    target: Target = {}
+    for name in _wanted_topics(subscriptions, topics):
+        members = sorted(one for one, names in subscriptions.items() if name in names)
+        keys = _keys(topics[name])
+        target.update((key, members[key[1] * len(members) // len(keys)]) for key in keys)
     return target
 
 

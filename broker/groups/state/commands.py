@@ -2,7 +2,8 @@
 
 A record value is a format byte followed by a MessagePack array of commands. Each command is an
 array that starts with its tag: 1-19 for membership, 20-59 for ledgers, 60 and up for the group
-itself. Never reuse a tag, and add new fields only at the end, with defaults.
+itself. Never reuse a tag, and add new fields only at the end, with defaults. An older broker
+ignores new fields, but cannot replay a new tag.
 
 A command contains the complete result of a decision, so applying it needs no clock, randomness or
 topic metadata. Decoding invalid bytes raises only `UnreadableCommands`.
@@ -40,6 +41,44 @@ class Partitions(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Partition numbers in ascending order."""
 
 
+NATIVE, CLASSIC, CONSUMER = "native", "classic", "consumer"
+"""The protocols that members speak: ringlog's own, and Kafka's two (`consumer` is KIP-848)."""
+
+
+class KafkaMember(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """What is stored about a member that is a Kafka client.
+
+    An older broker ignores this, and sees a native member whose session soon expires.
+    """
+
+    protocol: str
+    host: str = ""
+    instance_id: str | None = None
+    """The `group.instance.id` of a static member."""
+    session_timeout_ms: int = 0
+    rebalance_timeout_ms: int = 0
+    assignor: str = ""
+    """The classic protocol that its generation chose, or the server-side assignor that it wants."""
+
+    # Classic members only
+    protocol_type: str = ""
+    protocols: tuple[tuple[str, bytes], ...] = ()
+    """The names and metadata that it offered, in order of preference."""
+    generation: int = 0
+    """The generation of `assignment`."""
+    generation_size: int = 0
+    """The number of members in that generation, or 0 if this member waits for the next."""
+    is_leader: bool = False
+    assignment: bytes = b""
+
+    # KIP-848 members only
+    rack_id: str | None = None
+    named_topics: tuple[str, ...] = ()
+    pattern: str = ""
+    is_away: bool = False
+    """True if this static member has stopped, and its partitions wait for its successor."""
+
+
 class MemberJoined(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1):
     """Adds a member with epoch 1 and no partitions."""
 
@@ -47,6 +86,7 @@ class MemberJoined(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=1
     client_id: str
     topics: tuple[str, ...]
     """The subscribed topics, sorted."""
+    kafka: KafkaMember | None = None
 
 
 class MemberSubscribed(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=2):
@@ -54,6 +94,8 @@ class MemberSubscribed(msgspec.Struct, frozen=True, gc=False, array_like=True, t
 
     member_id: str
     topics: tuple[str, ...]
+    kafka: KafkaMember | None = None
+    """None if unchanged."""
 
 
 class MemberLeft(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=3):
@@ -266,9 +308,11 @@ class TopicNamed(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=64)
 
 
 class TopicForgotten(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=65):
-    """Removes the ledgers of a deleted topic."""
+    """Removes the ledgers of a topic that was deleted, or whose offsets were."""
 
     topic_uuid: bytes
+    name: str = ""
+    """If set, the group also forgets that it has ever read a topic with this name."""
 
 
 class TopicMet(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=66):

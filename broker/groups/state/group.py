@@ -5,7 +5,7 @@ in the same order always give the same state. Commands for an unknown group are 
 `GroupMade`.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 
 from ringlog.broker.groups.state.assignors import PartitionKey, TopicShape
 from ringlog.broker.groups.state.commands import (
@@ -18,15 +18,19 @@ from ringlog.broker.groups.state.commands import (
     LedgerCommand,
     MemberJoined,
     MembershipCommand,
+    OffsetCommitted,
     PartitionsGranted,
     Settled,
     TopicForgotten,
     TopicMet,
     TopicNamed,
+    encode_commands,
 )
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.state.membership import Membership
 from ringlog.broker.groups.state.settings import Settings
+from ringlog.client.protocol.groups import NO_OFFSET
+from ringlog.client.protocol.leader_epochs import NO_EPOCH
 
 _PART_BYTES = 256 * 1024
 _COMMAND_BYTES = 400
@@ -86,6 +90,20 @@ class Group:
         held = {key[0] for key in self.membership.owners}
         return sorted(one for one in known - held if is_deleted(one))
 
+    def delete_offsets(self, keys: Collection[PartitionKey]) -> list[Command]:
+        """Return the commands that delete offsets, and forget the topics that have none left."""
+        gone = self.ledgers.keys() & keys
+        commands: list[Command] = [
+            OffsetCommitted(*key, NO_OFFSET, NO_EPOCH, "") for key in sorted(gone)
+        ]
+        in_use = {key[0] for key in self.membership.owners}.union(
+            key[0]
+            for key, ledger in self.ledgers.items()
+            if ledger.parking or (ledger.has_offset and key not in gone)
+        )
+        unused = sorted({key[0] for key in gone} - in_use)
+        return [*commands, *(TopicForgotten(one, self.topics.get(one, "")) for one in unused)]
+
     def apply(self, command: Command) -> None:
         """Apply a command to the group."""
         match command:
@@ -99,7 +117,8 @@ class Group:
                 self.topics[topic_uuid] = name
             case TopicMet(name):
                 self.first_seen[name] = command
-            case TopicForgotten(topic_uuid):
+            case TopicForgotten(topic_uuid, name):
+                self.first_seen.pop(name, None)
                 self.topics.pop(topic_uuid, None)
                 for key in [key for key in self.ledgers if key[0] == topic_uuid]:
                     del self.ledgers[key]
@@ -167,8 +186,7 @@ class Groups:
             size_bytes = 0
             for command in self._groups[group_id].snapshot():
                 part.append(command)
-                size_bytes += _COMMAND_BYTES
-                size_bytes += _BOUND_BYTES * _numbers_in(command)
+                size_bytes += _COMMAND_BYTES + _variable_bytes(command)
                 if size_bytes >= _PART_BYTES:
                     yield group_id, part
                     part, size_bytes = [], 0
@@ -180,12 +198,14 @@ class Groups:
         self._groups.clear()
 
 
-def _numbers_in(command: Command) -> int:
-    """Return how many range bounds or partition numbers a command has, to estimate its size."""
+def _variable_bytes(command: Command) -> int:
+    """Estimate the size of the parts of a command that can be large."""
     match command:
         case Settled():
-            return len(command.ranges)
+            return _BOUND_BYTES * len(command.ranges)
         case PartitionsGranted():
-            return sum(len(row.numbers) for row in command.topics)
+            return _BOUND_BYTES * sum(len(row.numbers) for row in command.topics)
+        case MemberJoined() if command.kafka is not None:
+            return len(encode_commands([command]))
         case _:
             return 0

@@ -7,6 +7,8 @@ As in KIP-848, a partition has at most one owner and is granted only while it ha
 raises the member's epoch and is labelled with the new epoch. A member that sends an epoch has seen
 all grants up to it. A partition that is missing from a heartbeat therefore counts as released only
 if it was granted in that epoch or earlier.
+
+Kafka clients are members too, with a `KafkaMember` each. All members of a group speak one protocol.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -15,6 +17,9 @@ import msgspec
 
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import (
+    LEFT,
+    NATIVE,
+    KafkaMember,
     MemberJoined,
     MemberLeft,
     MembershipCommand,
@@ -36,6 +41,7 @@ class Member(msgspec.Struct):
     topics: tuple[str, ...]
     epoch: int = FIRST_EPOCH
     owned: dict[PartitionKey, int] = {}
+    kafka: KafkaMember | None = None
 
 
 class Membership:
@@ -64,6 +70,30 @@ class Membership:
     def free(self) -> Collection[PartitionKey]:
         """Partitions that were released and not granted again. A hint that snapshots omit."""
         return self._free
+
+    @property
+    def protocol(self) -> str:
+        """The protocol that the members speak. `NATIVE` if there are none."""
+        first = next(iter(self._members.values()), None)
+        return NATIVE if first is None or first.kafka is None else first.kafka.protocol
+
+    @property
+    def is_one_generation(self) -> bool:
+        """Whether the members are exactly those of one completed generation of a classic group."""
+        found = {
+            (one.kafka.generation, one.kafka.generation_size)
+            for one in self._members.values()
+            if one.kafka is not None
+        }
+        return [size for _, size in found] == [len(self._members)]
+
+    def with_instance_id(self, instance_id: str | None) -> str:
+        """Return the id of the static Kafka member with this instance id, or "" if none has it."""
+        if instance_id is not None:
+            for member_id, member in self._members.items():
+                if member.kafka is not None and member.kafka.instance_id == instance_id:
+                    return member_id
+        return ""
 
     def subscribed(self, *, excluding: str = "") -> set[str]:
         """Return the subscribed topics of all members except the one whose id is `excluding`."""
@@ -130,8 +160,13 @@ class Membership:
         """Return the commands that add a member. A repeated join only updates the subscription.
 
         Raises:
-            GroupTaken: The group is exclusive and already has another member.
+            GroupTaken: The group is exclusive and already has another member, or has Kafka members.
         """
+        if self.protocol != NATIVE:
+            raise GroupTaken(
+                "the group's members are Kafka clients, which cannot share it with ringlog clients",
+                hint="stop the Kafka consumers first; this one then continues at their offsets",
+            )
         if member_id in self._members:
             return self.subscribe(member_id, topics)
         if exclusive and self._members:
@@ -149,6 +184,21 @@ class Membership:
         if wanted == self._members[member_id].topics:
             return []
         return [MemberSubscribed(member_id, wanted)]
+
+    def put_kafka(self, joined: MemberJoined, replaces: str) -> list[MembershipCommand]:
+        """Return the commands that add or update a Kafka member.
+
+        A new member takes the place and the partitions of member `replaces`, unless that is empty.
+        """
+        if (known := self._members.get(joined.member_id)) is not None:
+            if (known.topics, known.kafka) == (joined.topics, joined.kafka):
+                return []
+            return [MemberSubscribed(joined.member_id, joined.topics, joined.kafka)]
+        if not replaces:
+            return [joined]
+        owned = by_topic(self._members[replaces].owned)
+        granted = PartitionsGranted(joined.member_id, FIRST_EPOCH + 1, owned)
+        return [MemberLeft(replaces, LEFT), joined, granted]
 
     def leave(self, member_id: str, reason: int) -> list[MembershipCommand]:
         """Return the command that removes a member, if it is in the group."""
@@ -169,9 +219,10 @@ class Membership:
         match command:
             case MemberJoined(member_id, client_id, topics):
                 assert member_id not in self._members
-                self._members[member_id] = Member(client_id, topics)
+                self._members[member_id] = Member(client_id, topics, kafka=command.kafka)
             case MemberSubscribed(member_id, topics):
-                self._members[member_id].topics = topics
+                member = self._members[member_id]
+                member.topics, member.kafka = topics, command.kafka or member.kafka
             case MemberLeft(member_id):
                 for key in self._members.pop(member_id).owned:
                     self._release(key, member_id)
@@ -203,7 +254,7 @@ class Membership:
         """Yield the commands that rebuild this membership, with grants in epoch order."""
         for member_id in sorted(self._members):
             member = self._members[member_id]
-            yield MemberJoined(member_id, member.client_id, member.topics)
+            yield MemberJoined(member_id, member.client_id, member.topics, member.kafka)
             by_epoch: dict[int, list[PartitionKey]] = {}
             if member.epoch > FIRST_EPOCH:
                 by_epoch[member.epoch] = []

@@ -1,6 +1,7 @@
 """The group state machine and its snapshots."""
 
 from ringlog.broker.groups.state.commands import (
+    CLASSIC,
     LEFT,
     Begun,
     Command,
@@ -8,6 +9,7 @@ from ringlog.broker.groups.state.commands import (
     GroupDeleted,
     GroupEmptied,
     GroupMade,
+    KafkaMember,
     MemberJoined,
     MemberLeft,
     Partitions,
@@ -61,6 +63,15 @@ def test_snapshot_rebuilds_an_equal_state() -> None:
     assert group.membership.members["b"].epoch == 4
     assert group.is_added_later("t", (UUID, 3))
     assert group.ledgers[UUID, 0].committed == 5
+
+
+def test_snapshot_keeps_kafka_members_and_counts_their_bytes() -> None:
+    stored = KafkaMember(CLASSIC, protocols=(("p", bytes(200_000)),), assignment=bytes(200_000))
+    groups = made([LIFE[0], *(MemberJoined(name, "client", (), stored) for name in "abc")])
+    assert len(list(groups.snapshot_parts())) == 3
+    group = made([command for _, command in image(groups)]).get("g")
+    assert group is not None
+    assert [member.kafka for member in group.membership.members.values()] == [stored] * 3
 
 
 def test_large_snapshot_is_split_into_parts() -> None:

@@ -1,0 +1,1 @@
+"""Consumer groups for Kafka clients, on the coordinator and the state of native groups."""

@@ -1,0 +1,207 @@
+"""ConsumerGroupHeartbeat (KIP-848), translated to the native heartbeat, which has the same model.
+
+Kafka's heartbeats are not long polls, so members are asked to send them more often while the group
+is rebalancing.
+"""
+
+import functools
+
+from msgspec.structs import replace
+
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.heartbeats import HeartbeatHandler
+from ringlog.broker.groups.state.assignors import PartitionKey
+from ringlog.broker.groups.state.commands import CONSUMER, KafkaMember, MemberJoined
+from ringlog.broker.groups.state.membership import by_topic
+from ringlog.broker.kafka.calls import Call, Handlers, NativeReply
+from ringlog.broker.kafka.errors import Code, message_of
+from ringlog.broker.kafka.groups.coordinators import (
+    Refused,
+    after_commit,
+    check_protocol,
+    checked_id,
+    client_id_of,
+    coordinator_of,
+    find_member,
+    group_code,
+    handlers_for_member,
+    subscription_of,
+)
+from ringlog.broker.kafka.messages import groups as kafka
+from ringlog.client.errors import BrokerError
+from ringlog.client.protocol.groups import (
+    JOINING,
+    LEAVING,
+    GroupHeartbeatRequest,
+    GroupHeartbeatResponse,
+    PartitionSet,
+)
+from ringlog.registry.model import INTERNAL_PREFIX
+
+STATIC_LEAVING = -2
+"""The epoch with which a static member stops, but keeps its partitions for its successor."""
+
+SESSION_TIMEOUT_MS = 45_000
+STABLE_INTERVAL_MS = 2_000
+REBALANCING_INTERVAL_MS = 250
+ASSIGNORS = ("uniform", "range")
+
+Request = kafka.ConsumerGroupHeartbeatRequest
+Response = kafka.ConsumerGroupHeartbeatResponse
+
+
+async def consumer_group_heartbeat(request: Request, call: Call) -> Response:
+    """Join, stay in or leave a group."""
+    try:
+        coordinator = coordinator_of(call, request.group_id)
+        context, member_id = coordinator.context, request.member_id
+        if request.member_epoch == JOINING:
+            member_id = checked_id(member_id) or context.rng.randbytes(16).hex()
+            joined = _updated(context, call, request, member_id, _new_member(request, call))
+            heartbeats = coordinator.for_kafka(request.group_id, create=True).heartbeats
+            _join(heartbeats, joined)
+            return await _exchange(heartbeats, call, member_id, JOINING, set())
+        heartbeats = handlers_for_member(coordinator, request.group_id).heartbeats
+        _, stored = find_member(heartbeats.group, CONSUMER, member_id, request.instance_id)
+        if request.member_epoch in {LEAVING, STATIC_LEAVING}:
+            await _leave(heartbeats, call, request, stored)
+            left = Response(member_id=member_id, member_epoch=request.member_epoch)
+            return await after_commit(context, left)
+        if stored.is_away:
+            raise Refused(Code.FENCED_MEMBER_EPOCH, "the member has left; join again")
+        heartbeats.check(member_id, request.member_epoch)
+        heartbeats.put_kafka_member(_updated(context, call, request, member_id, stored))
+        rows = request.topic_partitions
+        owned = None if rows is None else {(r.topic_id, n) for r in rows for n in r.partitions}
+        return await _exchange(heartbeats, call, member_id, request.member_epoch, owned)
+    except Refused as error:
+        return Response(error_code=error.code, error_message=error.message)
+    except BrokerError as error:
+        return Response(error_code=group_code(error), error_message=message_of(error))
+
+
+def _new_member(request: Request, call: Call) -> KafkaMember:
+    has_topics = request.subscribed_topic_names is not None or request.subscribed_topic_regex
+    if request.rebalance_timeout_ms <= 0 or not has_topics:
+        raise Refused(Code.INVALID_REQUEST, "a join needs a rebalance timeout and a subscription")
+    instance_id = checked_id(request.instance_id) or None
+    return KafkaMember(CONSUMER, call.client.host, instance_id, SESSION_TIMEOUT_MS)
+
+
+def _updated(
+    context: CoordinatorContext, call: Call, request: Request, member_id: str, stored: KafkaMember
+) -> MemberJoined:
+    """Return a member with the changes in a request, which omits the fields that are unchanged."""
+    if request.server_assignor not in {None, *ASSIGNORS}:
+        raise Refused(Code.UNSUPPORTED_ASSIGNOR, f"the assignors are {' and '.join(ASSIGNORS)}")
+    names, pattern = request.subscribed_topic_names, request.subscribed_topic_regex
+    timeout_ms = request.rebalance_timeout_ms
+    stored = replace(
+        stored,
+        rebalance_timeout_ms=timeout_ms if timeout_ms > 0 else stored.rebalance_timeout_ms,
+        assignor=request.server_assignor or stored.assignor,
+        rack_id=checked_id(request.rack_id) or stored.rack_id,
+        named_topics=stored.named_topics if names is None else subscription_of(names),
+        pattern=stored.pattern if pattern is None else pattern,
+    )
+    topics = stored.named_topics
+    if stored.pattern:
+        matches = _matching(stored.pattern, tuple(context.topics()))
+        topics = subscription_of((*topics, *matches))
+    return MemberJoined(member_id, client_id_of(call), topics, stored)
+
+
+@functools.lru_cache(maxsize=64)
+def _matching(pattern: str, names: tuple[str, ...]) -> list[str]:
+    """Return the topic names that match. RE2 is Kafka's dialect, and runs in linear time."""
+    import re2
+
+    options = re2.Options()
+    options.log_errors, options.max_mem = False, 256 << 10
+    try:
+        compiled = re2.compile(pattern, options)
+    except re2.error as error:
+        message = f"the subscription is not a valid RE2 pattern, or is too large: {error}"
+        raise Refused(Code.INVALID_REGULAR_EXPRESSION, message[:500]) from None
+    return [one for one in names if compiled.fullmatch(one) and not one.startswith(INTERNAL_PREFIX)]
+
+
+def _join(heartbeats: HeartbeatHandler, joined: MemberJoined) -> None:
+    group = heartbeats.group
+    check_protocol(group, CONSUMER)
+    assert joined.kafka is not None
+    replaces = group.membership.with_instance_id(joined.kafka.instance_id)
+    if replaces == joined.member_id:
+        replaces = ""
+    elif replaces and (
+        joined.member_id in group.membership
+        or not find_member(group, CONSUMER, replaces, None)[1].is_away
+    ):
+        raise Refused(
+            Code.UNRELEASED_INSTANCE_ID,
+            "another member has this group.instance.id; stop it, or wait for its session to expire",
+        )
+    heartbeats.put_kafka_member(joined, replaces=replaces)
+
+
+async def _leave(
+    heartbeats: HeartbeatHandler, call: Call, request: Request, stored: KafkaMember
+) -> None:
+    member_id = request.member_id
+    if request.member_epoch == LEAVING or stored.instance_id is None:
+        heartbeats.remove_member(member_id)
+        return
+    member = heartbeats.group.membership.members[member_id]
+    away = replace(stored, is_away=True)
+    heartbeats.put_kafka_member(MemberJoined(member_id, member.client_id, member.topics, away))
+    await _exchange(heartbeats, call, member_id, member.epoch, set())  # ends its revocations
+
+
+async def _exchange(
+    heartbeats: HeartbeatHandler,
+    call: Call,
+    member_id: str,
+    epoch: int,
+    owned: set[PartitionKey] | None,
+) -> Response:
+    """Release the revoked partitions that are not in `owned`, and respond with the assignment."""
+    member = heartbeats.group.membership.members[member_id]
+    sets = None
+    if owned is not None:
+        # A Kafka client adopts a new epoch before it reports the partitions granted in it.
+        held = (owned & member.owned.keys()) | assigned_to(heartbeats, member_id)
+        sets = [PartitionSet("", row.topic_uuid, list(row.numbers)) for row in by_topic(held)]
+    request = GroupHeartbeatRequest(heartbeats.group_id, member_id, member.epoch, "", 0, owned=sets)
+    reply: NativeReply[GroupHeartbeatResponse] = NativeReply(call.client)
+    heartbeats.heartbeat(request, reply)
+    assigned, is_stable = (
+        assigned_to(heartbeats, member_id),
+        heartbeats.reconciler.state == "stable",
+    )
+    body = await reply
+    is_news = body.assignment is not None or epoch != body.member_epoch
+    assignment = None
+    if is_news or (owned is not None and owned != assigned):
+        assignment = kafka.ConsumerGroupHeartbeatResponseAssignment(
+            [
+                kafka.ConsumerGroupHeartbeatResponseTopicPartitions(row.topic_uuid, row.numbers)
+                for row in by_topic(assigned)
+            ]
+        )
+    return Response(
+        member_id=member_id,
+        member_epoch=body.member_epoch,
+        heartbeat_interval_ms=STABLE_INTERVAL_MS if is_stable else REBALANCING_INTERVAL_MS,
+        assignment=assignment,
+    )
+
+
+def assigned_to(heartbeats: HeartbeatHandler, member_id: str) -> set[PartitionKey]:
+    """Return the partitions that a member owns and may keep."""
+    grants = heartbeats.reconciler.assignment(member_id)
+    if grants is None:  # a new coordinator has no target yet
+        return set(heartbeats.group.membership.members[member_id].owned)
+    return {(grant.topic_uuid, grant.partition) for grant in grants}
+
+
+HANDLERS: Handlers = {Request: consumer_group_heartbeat}

@@ -1,0 +1,51 @@
+"""The subscriptions and assignments that classic consumers exchange as opaque bytes.
+
+Clients get each other's bytes unchanged. They are decoded only to describe the group, so bytes that
+cannot be decoded count as empty.
+"""
+
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+
+from ringlog.broker.groups.state.assignors import PartitionKey, Topics
+from ringlog.broker.kafka import codec
+from ringlog.broker.kafka.messages import groups as kafka
+
+PROTOCOL_TYPE = "consumer"
+
+_VERSION_0 = bytes(2)
+"""The version prefix. Later versions only add fields, so all can be read as version 0."""
+
+
+def subscribed_topics(protocol_type: str, data: bytes) -> Sequence[str]:
+    """Return the topic names in a member's metadata."""
+    if protocol_type == PROTOCOL_TYPE:
+        with suppress(codec.Malformed):
+            return codec.decode(kafka.ConsumerProtocolSubscription, 0, data[2:]).topics
+    return ()
+
+
+def assigned_partitions(protocol_type: str, data: bytes, topics: Topics) -> set[PartitionKey]:
+    """Return the existing partitions in a member's assignment."""
+    if protocol_type == PROTOCOL_TYPE:
+        with suppress(codec.Malformed):
+            rows = codec.decode(kafka.ConsumerProtocolAssignment, 0, data[2:]).assigned_partitions
+            return {
+                (shape.topic_uuid, number)
+                for row in rows
+                if (shape := topics.get(row.topic)) is not None
+                for number in row.partitions
+                if 0 <= number < shape.partitions
+            }
+    return set()
+
+
+def encode_subscription(topics: Sequence[str]) -> bytes:
+    """Return the metadata that a classic consumer of these topics would send."""
+    return _VERSION_0 + codec.encode(kafka.ConsumerProtocolSubscription(topics), 0)
+
+
+def encode_assignment(partitions: Mapping[str, Sequence[int]]) -> bytes:
+    """Return the assignment that a classic consumer of these partitions would get."""
+    rows = [kafka.ConsumerProtocolAssignmentTopicPartition(*row) for row in partitions.items()]
+    return _VERSION_0 + codec.encode(kafka.ConsumerProtocolAssignment(rows), 0)

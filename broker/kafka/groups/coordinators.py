@@ -1,0 +1,205 @@
+"""FindCoordinator, and what all group requests share: finding the group, and error codes."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import TypeVar
+
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.coordinator import GroupCoordinator, GroupHandlers
+from ringlog.broker.groups.internal_topics import MAX_TOPICS
+from ringlog.broker.groups.shards import MAX_KAFKA_ID_BYTES, is_kafka_group_id
+from ringlog.broker.groups.state.commands import KafkaMember
+from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.membership import Member
+from ringlog.broker.groups.state.settings import OFF
+from ringlog.broker.kafka.calls import Call, Gateway, Handlers, Pending
+from ringlog.broker.kafka.controller import at_controller
+from ringlog.broker.kafka.errors import Code, Codes, code_of
+from ringlog.broker.kafka.messages import groups as kafka
+from ringlog.broker.kafka.metadata import Node, nodes_of
+from ringlog.client.errors import BrokerError, BrokerStopping, ErrorCode, UnknownGroup, own_copy
+from ringlog.client.protocol.groups import (
+    GROUPS_TOPIC,
+    PrepareGroupRequest,
+    PrepareGroupResponse,
+    coordinator_partition,
+)
+from ringlog.registry.model import TopicState
+from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
+
+T = TypeVar("T")
+
+GROUP_KEY, TRANSACTION_KEY = 0, 1
+PREPARE_TIMEOUT_MS = 5_000
+
+GROUP_CODES: Codes = {
+    ErrorCode.NOT_LEADER: Code.NOT_COORDINATOR,
+    ErrorCode.LEADER_NOT_AVAILABLE: Code.NOT_COORDINATOR,
+    ErrorCode.BROKER_STOPPING: Code.NOT_COORDINATOR,
+    ErrorCode.REGISTRY_UNAVAILABLE: Code.NOT_COORDINATOR,
+    ErrorCode.UNKNOWN_TOPIC: Code.NOT_COORDINATOR,
+    ErrorCode.UNKNOWN_PARTITION: Code.NOT_COORDINATOR,
+    ErrorCode.STALE_TOPIC: Code.NOT_COORDINATOR,
+    ErrorCode.COORDINATOR_NOT_READY: Code.COORDINATOR_LOAD_IN_PROGRESS,
+    ErrorCode.BUSY: Code.COORDINATOR_LOAD_IN_PROGRESS,
+    ErrorCode.REQUEST_TIMED_OUT: Code.COORDINATOR_NOT_AVAILABLE,
+    ErrorCode.STORAGE_FAILED: Code.COORDINATOR_NOT_AVAILABLE,
+    ErrorCode.DISK_FULL: Code.COORDINATOR_NOT_AVAILABLE,
+    ErrorCode.PARTITION_DAMAGED: Code.COORDINATOR_NOT_AVAILABLE,
+    ErrorCode.INVALID_REQUEST: Code.INVALID_REQUEST,
+    ErrorCode.INVALID_GROUP: Code.INVALID_GROUP_ID,
+    ErrorCode.UNKNOWN_GROUP: Code.GROUP_ID_NOT_FOUND,
+    ErrorCode.GROUP_NOT_EMPTY: Code.NON_EMPTY_GROUP,
+    ErrorCode.UNKNOWN_MEMBER: Code.UNKNOWN_MEMBER_ID,
+    ErrorCode.FENCED_MEMBER: Code.FENCED_MEMBER_EPOCH,
+    ErrorCode.LIMIT_EXCEEDED: Code.GROUP_MAX_SIZE_REACHED,
+}
+"""The codes for a request to a group's coordinator. Errors about a topic refer to `__groups`."""
+
+
+class Refused(Exception):
+    """Fails a group request with an error that has no native equivalent."""
+
+    def __init__(self, code: Code, message: str | None = None) -> None:
+        super().__init__(code, message)
+        self.code = code
+        self.message = message
+
+
+def group_code(error: BrokerError | Refused, codes: Codes = GROUP_CODES) -> int:
+    """Return Kafka's code for the failure of a group request."""
+    return error.code if isinstance(error, Refused) else code_of(error, codes)
+
+
+def coordinator_at(gateway: Gateway, number: int) -> GroupCoordinator:
+    """Return the coordinator of a `__groups` partition. Raises BrokerError unless it is here."""
+    if gateway.stopping:
+        raise BrokerStopping("the broker is shutting down", hint="try again in a moment")
+    return gateway.core.group_coordinator(number)
+
+
+def coordinator_of(call: Call, group_id: str) -> GroupCoordinator:
+    """Return a group's coordinator. Raises BrokerError or Refused."""
+    if not is_kafka_group_id(group_id):
+        raise Refused(Code.INVALID_GROUP_ID, f"a group id has 1 to {MAX_KAFKA_ID_BYTES} bytes")
+    return coordinator_at(call.gateway, coordinator_partition(group_id))
+
+
+def handlers_for_member(coordinator: GroupCoordinator, group_id: str) -> GroupHandlers:
+    """Return the handlers of the group that a client claims to be in. Raises Refused."""
+    try:
+        return coordinator.for_kafka(group_id)
+    except UnknownGroup:
+        raise Refused(Code.UNKNOWN_MEMBER_ID, "the group does not exist; join again") from None
+
+
+def check_protocol(group: Group, protocol: str) -> None:
+    """Raise Refused unless a member that speaks `protocol` may join the group."""
+    if group.membership and group.membership.protocol != protocol:
+        raise Refused(
+            Code.INCONSISTENT_GROUP_PROTOCOL,
+            f"the group's members use the {group.membership.protocol} protocol; stop them "
+            f"before you start members that use the {protocol} protocol",
+        )
+    if group.settings.group_mode != "ordered":
+        raise Refused(
+            Code.INCONSISTENT_GROUP_PROTOCOL,
+            f"Kafka clients cannot join a group in {group.settings.group_mode} mode; change it "
+            "with ringlog group alter GROUP --config group_mode=ordered",
+        )
+
+
+def find_member(
+    group: Group, protocol: str, member_id: str, instance_id: str | None
+) -> tuple[Member, KafkaMember]:
+    """Return the member that sent a request. Raises Refused if it left or was replaced."""
+    member = group.membership.members.get(member_id)
+    stored = None if member is None else member.kafka
+    is_same_instance = stored is not None and instance_id in {None, stored.instance_id}
+    if member and stored and stored.protocol == protocol and is_same_instance:
+        return member, stored
+    if group.membership.with_instance_id(instance_id) not in {"", member_id}:
+        raise Refused(Code.FENCED_INSTANCE_ID, "another member has this group.instance.id")
+    raise Refused(Code.UNKNOWN_MEMBER_ID, "the member left or its session expired; join again")
+
+
+def checked_id(text: str | None) -> str | None:
+    """Return a client-chosen id, which will be stored. Raises Refused if it is too long."""
+    if text is not None and len(text.encode()) > MAX_KAFKA_ID_BYTES:
+        raise Refused(Code.INVALID_REQUEST, f"an id may have at most {MAX_KAFKA_ID_BYTES} bytes")
+    return text
+
+
+def client_id_of(call: Call) -> str:
+    """Return the client id to store with a member."""
+    return call.header.client_id[:MAX_KAFKA_ID_BYTES]
+
+
+def subscription_of(names: Iterable[str]) -> tuple[str, ...]:
+    """Return the sorted names that a topic could have. Raises Refused if there are too many."""
+    topics = {name for name in names if name.isascii() and len(name) <= MAX_TOPIC_NAME_LENGTH}
+    if len(topics) > MAX_TOPICS:
+        raise Refused(Code.INVALID_REQUEST, f"a member may read at most {MAX_TOPICS} topics")
+    return tuple(sorted(topics))
+
+
+def after_commit(
+    context: CoordinatorContext, value: T, pending: Pending[T] | None = None
+) -> Pending[T]:
+    """Complete `pending`, or a new one, once all changes made so far have committed."""
+    result: Pending[T] = pending or Pending()
+    context.log.before_reply(
+        context.log.end, lambda error: result.complete(value, error and own_copy(error))
+    )
+    return result
+
+
+async def find_coordinator(
+    request: kafka.FindCoordinatorRequest, call: Call
+) -> kafka.FindCoordinatorResponse:
+    """Name the coordinator of each group. The first request creates `__groups`."""
+    gateway = call.gateway
+    if request.key_type == GROUP_KEY and GROUPS_TOPIC not in gateway.context.registry.view().topics:
+        prepare = PrepareGroupRequest("any", [], OFF, PREPARE_TIMEOUT_MS)
+        with suppress(BrokerError):  # the client is told to try again
+            await at_controller(call, prepare, PrepareGroupResponse, PREPARE_TIMEOUT_MS)
+    nodes = _coordinator_nodes(gateway)
+    rows = []
+    for key in request.coordinator_keys if call.header.version >= 4 else [request.key]:
+        node = nodes.get(coordinator_partition(key))
+        if request.key_type == GROUP_KEY and node is not None:
+            rows.append(kafka.Coordinator(key, node.node_id, node.host, node.port))
+        else:
+            rows.append(kafka.Coordinator(key, -1, "", -1, *_no_coordinator(request.key_type)))
+    if call.header.version >= 4:
+        return kafka.FindCoordinatorResponse(coordinators=rows)
+    (row,) = rows
+    return kafka.FindCoordinatorResponse(
+        0, row.error_code, row.error_message, row.node_id, row.host, row.port
+    )
+
+
+def _coordinator_nodes(gateway: Gateway) -> dict[int, Node | None]:
+    """Return the leader of each `__groups` partition, if Kafka clients can reach it."""
+    topic = gateway.context.registry.view().topics.get(GROUPS_TOPIC)
+    if topic is None or topic.state is not TopicState.ONLINE:
+        return {}
+    nodes, leaders = nodes_of(gateway), gateway.core.cluster.routing.leaders(topic)
+    return {number: nodes.get(leader.broker_id) for number, leader in enumerate(leaders)}
+
+
+def _no_coordinator(key_type: int) -> tuple[Code, str]:
+    if key_type == GROUP_KEY:
+        return Code.COORDINATOR_NOT_AVAILABLE, (
+            "the group's coordinator is being elected or has no Kafka listener; if this "
+            "persists, check ringlog cluster status and give every broker --kafka-listen"
+        )
+    if key_type == TRANSACTION_KEY:
+        # Clients retry most other codes until their timeout.
+        return Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, (
+            "ringlog does not support transactions; remove transactional.id"
+        )
+    return Code.INVALID_REQUEST, "ringlog has coordinators only for consumer groups"
+
+
+HANDLERS: Handlers = {kafka.FindCoordinatorRequest: find_coordinator}

@@ -1,0 +1,243 @@
+"""OffsetCommit, OffsetFetch and OffsetDelete, on the same ledgers as native groups.
+
+- A commit is checked against the member's generation or epoch. A client that is no member, such as
+  one that assigns itself partitions, may commit only while the group is empty.
+- As for native clients, an offset beyond the end of its partition is refused. A negative offset
+  deletes the committed one.
+- Leader epochs are not returned. Native acks move an offset without updating its epoch, which a
+  Kafka client would take for truncation. The coordinator itself rewinds after real truncation.
+"""
+
+from collections.abc import Sequence
+
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.coordinator import GroupCoordinator, GroupHandlers
+from ringlog.broker.groups.state.assignors import PartitionKey, Topics
+from ringlog.broker.groups.state.commands import CLASSIC, CONSUMER, GroupEmptied
+from ringlog.broker.kafka.calls import Call, Handlers, NativeReply
+from ringlog.broker.kafka.errors import Code, Codes, code_of
+from ringlog.broker.kafka.groups.consumer_protocol import PROTOCOL_TYPE
+from ringlog.broker.kafka.groups.coordinators import (
+    GROUP_CODES,
+    Refused,
+    after_commit,
+    coordinator_of,
+    find_member,
+    group_code,
+    handlers_for_member,
+)
+from ringlog.broker.kafka.groups.rebalance import Phase, classic_group
+from ringlog.broker.kafka.messages import groups as kafka
+from ringlog.client.errors import BrokerError, Busy, ErrorCode
+from ringlog.client.protocol import groups as native
+from ringlog.client.protocol.groups import MAX_METADATA_BYTES, NO_OFFSET
+from ringlog.client.protocol.leader_epochs import NO_EPOCH
+
+PARTITION_CODES: Codes = {
+    **GROUP_CODES,
+    ErrorCode.FENCED_MEMBER: Code.UNKNOWN_TOPIC_OR_PARTITION,  # the topic was just deleted
+    ErrorCode.UNKNOWN_PARTITION: Code.UNKNOWN_TOPIC_OR_PARTITION,
+    ErrorCode.OFFSET_OUT_OF_RANGE: Code.OFFSET_OUT_OF_RANGE,
+    ErrorCode.PARTITION_DAMAGED: Code.KAFKA_STORAGE_ERROR,
+}
+"""The codes for one partition of a commit."""
+
+_Results = dict[tuple[str, int], int]
+"""Error codes by topic name and partition."""
+
+
+def _key_of(topics: Topics, name: str, number: int) -> PartitionKey | None:
+    shape = topics.get(name)
+    return (shape.topic_uuid, number) if shape and 0 <= number < shape.partitions else None
+
+
+async def offset_commit(
+    request: kafka.OffsetCommitRequest, call: Call
+) -> kafka.OffsetCommitResponse:
+    """Commit offsets, and create the group if the client is no member."""
+    results: _Results = {}
+    others: int = Code.NONE
+    try:
+        coordinator = coordinator_of(call, request.group_id)
+        if rows := _valid_rows(request, coordinator.context.topics(), results):
+            results |= await _commit(coordinator, call, request, rows)
+    except (BrokerError, Refused) as error:
+        others = group_code(error)
+    return kafka.OffsetCommitResponse(
+        topics=[
+            kafka.OffsetCommitResponseTopic(
+                topic.name,
+                [
+                    kafka.OffsetCommitResponsePartition(n, results.get((topic.name, n), others))
+                    for n in (row.partition_index for row in topic.partitions)
+                ],
+            )
+            for topic in request.topics
+        ]
+    )
+
+
+def _valid_rows(
+    request: kafka.OffsetCommitRequest, topics: Topics, refused: _Results
+) -> list[native.CommitPartition]:
+    """Return the rows to commit, and add the others to `refused`."""
+    rows = {}
+    for topic in request.topics:
+        for row in topic.partitions:
+            key = _key_of(topics, topic.name, row.partition_index)
+            metadata = row.committed_metadata or ""
+            if key is None:
+                refused[topic.name, row.partition_index] = Code.UNKNOWN_TOPIC_OR_PARTITION
+            elif len(metadata.encode()) > MAX_METADATA_BYTES:
+                refused[topic.name, row.partition_index] = Code.OFFSET_METADATA_TOO_LARGE
+            else:
+                rows[key] = native.CommitPartition(
+                    topic.name, *key, row.committed_offset, NO_EPOCH, metadata, is_seek=True
+                )
+    return list(rows.values())
+
+
+async def _commit(
+    coordinator: GroupCoordinator,
+    call: Call,
+    request: kafka.OffsetCommitRequest,
+    rows: list[native.CommitPartition],
+) -> _Results:
+    context, group_id = coordinator.context, request.group_id
+    if request.generation_id_or_member_epoch < 0:
+        handlers = coordinator.for_kafka(group_id, create=True)
+    else:
+        handlers = handlers_for_member(coordinator, group_id)
+    group, keys = handlers.heartbeats.group, [(row.topic_uuid, row.partition) for row in rows]
+    _check_committer(context, handlers, request, keys)
+
+    def before_storing() -> None:
+        try:
+            _check_committer(context, handlers, request, keys)
+        except Refused:
+            raise Busy("the group has changed", hint="retry to learn how") from None
+        if not group.membership:  # the retention period starts again
+            context.change(group_id, [GroupEmptied(context.log.now_ms())])
+        negative = {(row.topic_uuid, row.partition) for row in rows if row.offset < 0}
+        context.change(group_id, group.delete_offsets(negative) if negative else ())
+
+    stored = [row for row in rows if row.offset >= 0]
+    reply: NativeReply[native.CommitOffsetsResponse] = NativeReply(call.client)
+    handlers.commits.commit_for_kafka(stored, reply, before_storing)
+    return {
+        (row.topic, row.partition): code_of(result.error, PARTITION_CODES)
+        for row, result in zip(stored, (await reply).results, strict=True)
+    }
+
+
+def _check_committer(
+    context: CoordinatorContext,
+    handlers: GroupHandlers,
+    request: kafka.OffsetCommitRequest,
+    keys: Sequence[PartitionKey],
+) -> None:
+    """Raise Refused unless the client may commit offsets now."""
+    group, epoch = handlers.heartbeats.group, request.generation_id_or_member_epoch
+    member_id, instance_id = request.member_id, request.group_instance_id
+    if epoch < 0 and not group.membership:
+        return
+    if group.membership.protocol == CLASSIC:
+        classic = classic_group(context, handlers.heartbeats)
+        classic.check(member_id, instance_id, epoch)
+        if classic.phase is Phase.COMPLETING:
+            raise Refused(Code.REBALANCE_IN_PROGRESS)
+        return
+    member, _ = find_member(group, CONSUMER, member_id, instance_id)
+    # An older epoch will do for partitions that the member has owned ever since.
+    oldest = max(member.owned.get(key, member.epoch) for key in keys)
+    if not oldest <= epoch <= member.epoch:
+        raise Refused(Code.STALE_MEMBER_EPOCH)
+
+
+async def offset_fetch(request: kafka.OffsetFetchRequest, call: Call) -> kafka.OffsetFetchResponse:
+    """Return committed offsets, with -1 for a partition that has none."""
+    if call.header.version >= 8:
+        groups = [await _fetch(call, row.group_id, row.topics) for row in request.groups]
+        return kafka.OffsetFetchResponse(groups=groups)
+    found = await _fetch(call, request.group_id, request.topics)
+    topics = [
+        kafka.OffsetFetchResponseTopic(
+            topic.name,
+            [
+                kafka.OffsetFetchResponsePartition(
+                    row.partition_index, row.committed_offset, -1, row.metadata, row.error_code
+                )
+                for row in topic.partitions
+            ],
+        )
+        for topic in found.topics
+    ]
+    return kafka.OffsetFetchResponse(topics=topics, error_code=found.error_code)
+
+
+async def _fetch(
+    call: Call,
+    group_id: str,
+    asked: Sequence[kafka.OffsetFetchRequestTopic | kafka.OffsetFetchRequestTopics] | None,
+) -> kafka.OffsetFetchResponseGroup:
+    found: dict[str, dict[int, tuple[int, int, str]]] = {}
+    code: int = Code.NONE
+    try:
+        context = coordinator_of(call, group_id).context
+        request = native.FetchCommittedRequest(group_id)
+        for row in (await call.native(request, native.FetchCommittedResponse)).partitions:
+            if row.topic in context.topics():
+                found.setdefault(row.topic, {})[row.partition] = (row.offset, -1, row.metadata)
+    except (BrokerError, Refused) as error:
+        code = group_code(error)
+    wanted: dict[str, dict[int, None]] = {}
+    for topic in asked or ():
+        wanted.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
+    topics = []
+    for name, numbers in (found if asked is None else wanted).items():
+        known = found.get(name, {})
+        rows = [
+            kafka.OffsetFetchResponsePartitions(n, *known.get(n, (NO_OFFSET, -1, "")), code)
+            for n in numbers
+        ]
+        topics.append(kafka.OffsetFetchResponseTopics(name, rows))
+    return kafka.OffsetFetchResponseGroup(group_id, topics, code)
+
+
+async def offset_delete(
+    request: kafka.OffsetDeleteRequest, call: Call
+) -> kafka.OffsetDeleteResponse:
+    """Delete the offsets of topics that no member subscribes to."""
+    try:
+        coordinator = coordinator_of(call, request.group_id)
+        context, group = (
+            coordinator.context,
+            coordinator.for_kafka(request.group_id).heartbeats.group,
+        )
+        kinds = {one.kafka.protocol_type for one in group.membership.members.values() if one.kafka}
+        if kinds - {"", PROTOCOL_TYPE}:
+            return kafka.OffsetDeleteResponse(Code.NON_EMPTY_GROUP)  # its topics are unknown
+        subscribed, keys, topics = group.membership.subscribed(), set(), []
+        for topic in request.topics:
+            rows = []
+            for row in topic.partitions:
+                key, code = _key_of(context.topics(), topic.name, row.partition_index), Code.NONE
+                if key is None:
+                    code = Code.UNKNOWN_TOPIC_OR_PARTITION
+                elif topic.name in subscribed or key in group.membership.owners:
+                    code = Code.GROUP_SUBSCRIBED_TO_TOPIC
+                else:
+                    keys.add(key)
+                rows.append(kafka.OffsetDeleteResponsePartition(row.partition_index, code))
+            topics.append(kafka.OffsetDeleteResponseTopic(topic.name, rows))
+        context.change(request.group_id, group.delete_offsets(keys))
+        return await after_commit(context, kafka.OffsetDeleteResponse(topics=topics))
+    except (BrokerError, Refused) as error:
+        return kafka.OffsetDeleteResponse(group_code(error))
+
+
+HANDLERS: Handlers = {
+    kafka.OffsetCommitRequest: offset_commit,
+    kafka.OffsetFetchRequest: offset_fetch,
+    kafka.OffsetDeleteRequest: offset_delete,
+}
