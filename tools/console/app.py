@@ -12,7 +12,7 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager
 from http import HTTPStatus
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import parse_qsl, unquote, urlsplit
 
 import uvicorn
 from starlette.applications import Starlette
@@ -132,7 +132,8 @@ def serving(
 def _application(session: Session) -> Starlette:
     def visit_of(request: Request, form: dict[str, str]) -> Visit:
         query = dict(request.query_params)
-        return Visit(session, request.url.path, query, {**query, **form, **request.path_params})
+        segments = {name: unquote(text) for name, text in request.path_params.items()}
+        return Visit(session, request.url.path, query, {**query, **form, **segments})
 
     def route(path: str, view: View, action: Action | None) -> Route:
         async def endpoint(request: Request) -> Response:

@@ -34,7 +34,7 @@ def listing(visit: Visit) -> Response:
 
 def detail(visit: Visit) -> Response:
     """Show a group's members and partitions. Partitions with a problem or lag come first."""
-    name = visit.text("group")
+    name = visit.fields["group"]
     group = visit.session.monitor.latest().groups.get(name)
     if group is None:  # newer than the last sample, or not listed in the overview
         info = visit.admin.describe_group(name)
@@ -46,7 +46,7 @@ def detail(visit: Visit) -> Response:
 
 def reset_form(visit: Visit) -> Response:
     """Show the form for a reset, and its preview once a target is chosen."""
-    group, moves = visit.admin.describe_group(visit.text("group")), []
+    group, moves = visit.admin.describe_group(visit.fields["group"]), []
     try:
         moves = _moves(visit, group) if visit.text("to") else []
     except RinglogError as error:
@@ -86,7 +86,7 @@ def _offsets(visit: Visit, field: str) -> dict[int, int]:
 
 def reset(visit: Visit) -> Outcome:
     """Apply exactly the offsets that the preview showed."""
-    name, topic, offsets = visit.text("group"), visit.text("topic"), _offsets(visit, "previewed")
+    name, topic, offsets = visit.fields["group"], visit.text("topic"), _offsets(visit, "previewed")
     visit.admin.reset_group(name, topic, offsets, force=bool(visit.text("force")))
     text = f"Reset group {name} in {plural(len(offsets), 'partition')} of {topic}."
     return Outcome(text, url("groups", name))
@@ -94,7 +94,7 @@ def reset(visit: Visit) -> Outcome:
 
 def delete_form(visit: Visit) -> Response:
     """Ask for confirmation before deleting a group."""
-    name = visit.admin.describe_group(visit.text("group")).group_id
+    name = visit.admin.describe_group(visit.fields["group"]).group_id
     return visit.render(
         "confirm",
         title=f"Delete group {name}",
@@ -106,7 +106,7 @@ def delete_form(visit: Visit) -> Response:
 
 def delete(visit: Visit) -> Outcome:
     """Delete a group."""
-    name = visit.text("group")
+    name = visit.fields["group"]
     visit.require_confirmation(name)
     visit.admin.delete_group(name)
     return Outcome(f"Deleted group {name}.", url("groups"))

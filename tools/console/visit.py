@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from typing import Generic, NamedTuple, TypeVar
-from urllib.parse import quote, urlencode
+from urllib.parse import quote, unquote, urlencode
 
 import jinja2
 from starlette.responses import HTMLResponse
@@ -104,7 +104,8 @@ class Visit:
 
     def link(self, **changes: object) -> str:
         """Return this page's address with changed query parameters. None removes one."""
-        return url(*self.path.split("/")[1:], **{**self.query, "outcome": None, **changes})
+        segments = map(unquote, self.path.split("/")[1:])
+        return url(*segments, **{**self.query, "outcome": None, **changes})
 
     def render(self, template: str, **values: object) -> HTMLResponse:
         """Render a page."""
@@ -143,7 +144,8 @@ def offsets_text(offsets: Mapping[int, int]) -> str:
 
 def url(*segments: object, **query: object) -> str:
     """Build an address within the console. Query parameters that are None are left out."""
-    path = "/" + "/".join(quote(str(segment), safe="") for segment in segments)
+    # Quote twice: the router decodes a path before it splits it, and a group id may have slashes.
+    path = "/" + "/".join(quote(quote(str(segment), safe="")) for segment in segments)
     given = {name: value for name, value in query.items() if value is not None}
     return f"{path}?{urlencode(given)}" if given else path
 
