@@ -15,8 +15,8 @@ assignment again.
 - A granted partition is sent with its ledger until the member's heartbeat carries the epoch of the
   grant. In shared mode, where epochs do not grow, ledgers are sent until the member reports holding
   its whole assignment.
-- A Kafka member has its own session timeout. Its loss costs no record an attempt, and its offsets do
-  not follow the log start, because its own `auto.offset.reset` decides where it continues.
+- A Kafka member has its own session timeout. Its loss costs no record an attempt, and its offsets
+  do not follow the log start, because its own `auto.offset.reset` decides where it continues.
 """
 
 import heapq
