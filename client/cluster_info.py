@@ -50,6 +50,8 @@ class BrokerStatus(msgspec.Struct, frozen=True):
     """The number of partitions for which the broker is the preferred leader."""
     leading: int
     """The number of partitions that the broker currently leads."""
+    kafka_endpoint: str = ""
+    """The `host:port` that Kafka clients connect to, or empty if there is no Kafka listener."""
 
 
 class TopicTrouble(msgspec.Struct, frozen=True):

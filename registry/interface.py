@@ -16,7 +16,13 @@ from typing import Protocol
 
 import msgspec
 
-from ringlog.registry.model import Assignment, BrokerInfo, RegistryState, TopicInfo
+from ringlog.registry.model import (
+    FIRST_FEATURE_LEVEL,
+    Assignment,
+    BrokerInfo,
+    RegistryState,
+    TopicInfo,
+)
 from ringlog.registry.plan import Plan
 
 NO_BROKER = -1
@@ -38,6 +44,8 @@ class Membership(msgspec.Struct, frozen=True):
     hint: str = ""
     since_ms: int = 0
     """Wall-clock time at which `connected` or `trouble` last changed."""
+    feature_level: int = FIRST_FEATURE_LEVEL
+    """The level of stored formats that a broker must support to join the cluster."""
 
 
 class Registry(Protocol):

@@ -55,6 +55,11 @@ class TopicState(enum.StrEnum):
     DELETING = "deleting"
 
 
+FIRST_FEATURE_LEVEL = 1
+KAFKA_FEATURE_LEVEL = 2
+"""The feature level of a cluster in which a broker has had a Kafka listener."""
+
+
 class BrokerInfo(msgspec.Struct, frozen=True):
     """A broker's registration. Endpoints are advertised addresses in `host:port` form."""
 

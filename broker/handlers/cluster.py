@@ -37,8 +37,6 @@ from ringlog.registry.plan import Move, MoveState
 MAX_PROBLEMS = 1000
 MAX_MOVES = 1000
 MAX_WARNINGS = 100
-FEATURE_LEVEL = 1
-"""The format level that every broker in the cluster supports, for rolling upgrades."""
 
 STANDALONE = "standalone"
 
@@ -76,6 +74,7 @@ class ClusterHandlers:
         warnings = [
             *self._down_broker_warnings(view, members),
             *self._full_disk_warnings(members),
+            *_kafka_warnings(members),
             *self._failed_replica_warnings(view, members),
             *self._non_voting_warnings(view, members),
             *self._re_replication_warnings(view),
@@ -94,7 +93,7 @@ class ClusterHandlers:
                 registry_hint=members.hint,
                 registry_since_ms=members.since_ms,
                 registry_version=view.version,
-                feature_level=FEATURE_LEVEL,
+                feature_level=members.feature_level,
                 brokers=self._brokers(view, members, leading),
                 topics=len(view.topics),
                 partitions=sum(len(topic.partitions) for topic in view.topics.values()),
@@ -299,6 +298,7 @@ class ClusterHandlers:
             registered,
             self._routing.is_connected(broker.broker_id),
             *counts,
+            broker.kafka_endpoint,
         )
 
     # -- Republish
@@ -345,6 +345,18 @@ def _failure_tolerance(without_vote: int, stopped_by_one: int) -> str:
         )
     some = "them" if stopped_by_one == without_vote else f"{stopped_by_one} of them"
     return f"losing another broker stops {'it' if without_vote == 1 else some}"
+
+
+def _kafka_warnings(members: Membership) -> list[str]:
+    """Return a warning for each broker without a Kafka listener, if others have one."""
+    if not any(broker.kafka_endpoint for broker in members.brokers):
+        return []
+    return [
+        f"broker {broker.broker_id} has no Kafka listener, so Kafka clients cannot use the "
+        "partitions and groups that it leads; restart it with --kafka-listen"
+        for broker in members.brokers
+        if not broker.kafka_endpoint
+    ]
 
 
 def _truncated_warnings(warnings: list[str], problems: int, moves: int) -> list[str]:

@@ -30,6 +30,8 @@ class BrokerStatus(Message):
     """Number of partitions that prefer it as leader."""
     leading: Int64
     """Number of partitions it leads."""
+    kafka_endpoint: str = ""
+    """Its address for Kafka clients, or empty."""
 
 
 class TopicTrouble(Message):

@@ -3,17 +3,25 @@
 The root znodes are created in one transaction, so a registry has all of them or none. A registry
 that has lost its cluster id is not given a new one, because brokers may still know the old id. When
 credentials are configured, no znode may be world-writable.
+
+A cluster starts at the feature level of release 0.1.0. The first broker with a Kafka listener
+raises it, because 0.1.0 can read neither that broker's znode nor the state of Kafka groups.
 """
 
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 from ringlog.registry.errors import RegistryRefused
+from ringlog.registry.model import FIRST_FEATURE_LEVEL, KAFKA_FEATURE_LEVEL
 from ringlog.registry.zookeeper import znodes
-from ringlog.registry.zookeeper.connection import Reason, Rejected, ZooKeeperLink
-from ringlog.registry.zookeeper.znodes import BadZnode, Journal
+from ringlog.registry.zookeeper.connection import LinkLost, Reason, Rejected, ZooKeeperLink
+from ringlog.registry.zookeeper.znodes import BadZnode, Journal, SetData
 
-FEATURE_LEVEL: Final = 1
-"""Highest feature level that this version supports. New clusters start at this level."""
+FEATURE_LEVEL: Final = KAFKA_FEATURE_LEVEL
+"""Highest feature level that this version supports."""
+
+FIRST_RELEASE: Final = "0.1.0"
+"""The only release that does not support `KAFKA_FEATURE_LEVEL`."""
 
 
 class Identity(NamedTuple):
@@ -56,6 +64,39 @@ def check_feature_level(level: int) -> None:
         )
 
 
+def allow_kafka_listeners(link: ZooKeeperLink, broker_id: int) -> None:
+    """Raise the feature level for Kafka listeners, after which release 0.1.0 refuses to start.
+
+    Raises:
+        RegistryRefused: A registered broker other than `broker_id` runs release 0.1.0.
+        LinkLost: ZooKeeper did not respond, or the level has just changed. Retry the call.
+    """
+    level, identity = link.get(znodes.FEATURE_LEVEL), read_identity(link)
+    if level is None or identity is None or identity.feature_level >= KAFKA_FEATURE_LEVEL:
+        return
+    listed = link.children(znodes.BROKER_IDS)
+    names = [name for name in (listed[0] if listed else ()) if name != str(broker_id)]
+    nodes = link.get_many([f"{znodes.BROKER_IDS}/{name}" for name in names])
+    old = []
+    for name, node in zip(names, nodes, strict=True):
+        with suppress(BadZnode, ValueError):  # other brokers ignore such a znode too
+            found = node and znodes.decode_broker(int(name), node.data)
+            if found and found.software_version == FIRST_RELEASE:
+                old.append(found.broker_id)
+    if old:
+        raise RegistryRefused(
+            f"cannot turn on the Kafka listener while these brokers run release {FIRST_RELEASE}: "
+            f"{', '.join(map(str, sorted(old)))}",
+            hint="start this broker without kafka_listen (--kafka-listen), and add the setting "
+            "after all brokers are upgraded",
+        )
+    raised = znodes.encode_feature_level(KAFKA_FEATURE_LEVEL)
+    try:
+        link.transact([SetData(znodes.FEATURE_LEVEL, raised, level.version)])
+    except Rejected as error:
+        raise LinkLost("another broker has just changed the feature level") from error
+
+
 def make_root(link: ZooKeeperLink, propose: str) -> str:
     """Return the cluster id. If there is no registry yet, create one with the id `propose`.
 
@@ -71,7 +112,7 @@ def make_root(link: ZooKeeperLink, propose: str) -> str:
         if identity is not None:
             return identity.cluster_id
         try:
-            link.transact(znodes.root_operations(propose, FEATURE_LEVEL, Journal()))
+            link.transact(znodes.root_operations(propose, FIRST_FEATURE_LEVEL, Journal()))
             return propose
         except Rejected as error:
             if error.reason is not Reason.EXISTS:

@@ -23,6 +23,7 @@ from ringlog.registry.errors import NotController
 from ringlog.registry.interface import NO_BROKER
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.zookeeper import znodes
+from ringlog.registry.zookeeper.bootstrap import allow_kafka_listeners
 from ringlog.registry.zookeeper.connection import (
     LinkLost,
     Rejected,
@@ -132,6 +133,8 @@ class Member:
 
         May raise LinkLost or RegistryRefused.
         """
+        if self._me.kafka_endpoint:
+            allow_kafka_listeners(self._link, self._me.broker_id)
         path = znodes.broker_path(self._me.broker_id)
         for _ in range(ATTEMPTS):
             sent_ms = monotonic_ms()

@@ -12,8 +12,9 @@ from typing import Final
 import msgspec
 
 from ringlog.registry.errors import RegistryRefused
+from ringlog.registry.model import FIRST_FEATURE_LEVEL
 from ringlog.registry.zookeeper import resync, znodes
-from ringlog.registry.zookeeper.bootstrap import FEATURE_LEVEL, read_identity
+from ringlog.registry.zookeeper.bootstrap import read_identity
 from ringlog.registry.zookeeper.connection import Node, Reason, Rejected, ZooKeeperLink
 from ringlog.registry.zookeeper.local_cache import CachedRegistry
 from ringlog.registry.zookeeper.resync import Known, SyncStatus
@@ -53,7 +54,7 @@ def republish(
     node = link.get(znodes.TOPICS)
     _check(cached, cluster_id, None if node is None or cluster_id is None else _journal(node))
     try:
-        _write_fixed_nodes(link, cached.feature_level or FEATURE_LEVEL, epoch)
+        _write_fixed_nodes(link, cached.feature_level or FIRST_FEATURE_LEVEL, epoch)
         node = link.get(znodes.TOPICS)
         if node is None:
             raise _raced()

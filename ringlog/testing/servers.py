@@ -30,6 +30,8 @@ _POLL_S = 0.02
 _DEFAULT_SETTINGS = {"disk_reserve_bytes": 0}
 """Temporary directories are often on file systems smaller than the usual reserve."""
 
+_KAFKA_LISTEN = f"{PREFIX}KAFKA_LISTEN"
+
 
 class StartFailed(RinglogError):
     """A broker or ZooKeeper did not start. The message includes the end of its log."""
@@ -62,6 +64,8 @@ class _LocalServers(ABC):
             )
             with _starting():
                 self._brokers = self._prepare(Path(folder).absolute())
+            for broker in self._brokers.values():
+                broker.settings = {_KAFKA_LISTEN: f"{HOST}:{free_port()}", **broker.settings}
             self._cleanup.callback(self._brokers.clear)
             self._cleanup.callback(self.kill)
             self.restart()
@@ -77,6 +81,11 @@ class _LocalServers(ABC):
     def address(self) -> str:
         """The value for `bootstrap_servers`. It stays the same across restarts."""
         return ",".join(broker.address for broker in self._select(None))
+
+    @property
+    def kafka_address(self) -> str:
+        """The value for a Kafka client's `bootstrap.servers`. It stays the same across restarts."""
+        return ",".join(filter(None, (one.settings[_KAFKA_LISTEN] for one in self._select(None))))
 
     def kill(self, broker_id: int | None = None) -> None:
         """Crash one broker, or all of them, with SIGKILL. The data is kept."""

@@ -19,6 +19,7 @@ from ringlog.tools.launch.ports import free_port, is_free
 from tests.fixtures.paths import ROOT
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperChroot
+from tests.kafka.clients import produce
 
 WAIT_TIMEOUT_S = 90
 
@@ -111,10 +112,13 @@ def test_cluster_stops_cleanly_and_restarts_with_its_data(tmp_path: Path) -> Non
         assert run.end() == (0, "")
     assert not any(runs(pid) for pid in pids)
     assert all(is_free(port) for port in range(base, base + 40))
-    with script(tmp_path / "cluster", "--base-port", str(base)) as run:
+    with script(tmp_path / "cluster", f"--base-port={base}", f"--kafka-port={base + 2}") as run:
         run.wait_until_it_serves()
         with Admin(run.bootstrap_servers) as admin:
             assert admin.list_topics() == ["orders"]
+        kafka = ",".join(f"127.0.0.1:{base + 2 + 10 * index}" for index in range(3))
+        assert f"Kafka clients {kafka}\n" in run.text
+        assert produce(kafka, [{"partition": n} for n in range(3)], "orders") == [0, 0, 0]
         run.process.terminate()
         assert run.end() == (0, "")
 

@@ -12,8 +12,14 @@ import pytest
 
 from ringlog.client import BatchProducer, Consumer
 from ringlog.tools.broker_process import BrokerProcess
+from ringlog.tools.launch.broker_process import BrokerFailed
+from ringlog.tools.launch.ports import free_port
 from ringlog.tools.local_cluster import LocalCluster
 from tests.compat import sample_data
+from tests.fixtures import processes
+from tests.fixtures.clusters import LONG_SESSION, status_of, wait_for_brokers
+from tests.fixtures.replicated_cluster import make_topic, wait_until_in_sync
+from tests.kafka import clients as kafka
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -85,11 +91,16 @@ def replicas_are_in_sync(admin):
     return all(sorted(p.conditions) == ["following", "following", "leading"] for p in partitions)
 
 
-def test_rolling_upgrade_loses_no_acknowledged_record(release, zookeeper, tmp_path):
-    # A broker keeps its command across restarts, so each one imports ringlog through a link.
-    links = {broker_id: tmp_path / f"code-{broker_id}" for broker_id in (1, 2, 3)}
-    for link in links.values():
+@pytest.fixture
+def links(release, tmp_path):
+    """A link to each broker's code, because a broker keeps its command across restarts."""
+    found = {broker_id: tmp_path / f"code-{broker_id}" for broker_id in (1, 2, 3)}
+    for link in found.values():
         link.symlink_to(release)
+    return found
+
+
+def test_rolling_upgrade_loses_no_acknowledged_record(links, zookeeper, tmp_path):
     programs = {broker_id: python(link, RUN_CLI) for broker_id, link in links.items()}
     acknowledged, consumed = [], set()
     stop_producer, stop_consumer = threading.Event(), threading.Event()
@@ -131,3 +142,47 @@ def test_rolling_upgrade_loses_no_acknowledged_record(release, zookeeper, tmp_pa
             stored = [(each.partition, each.offset, each.value) for each in reader.replay("load")]
         assert sorted(stored) == sorted(acknowledged)
         assert not cluster.died()
+
+
+def test_kafka_listener_is_allowed_only_after_the_upgrade(links, release, zookeeper, tmp_path):
+    programs = {broker_id: python(link, RUN_CLI) for broker_id, link in links.items()}
+    addresses = {broker_id: f"127.0.0.1:{free_port()}" for broker_id in links}
+
+    def restart(broker_id, code, *, listener):
+        cluster.stop_broker(broker_id)
+        links[broker_id].unlink()
+        links[broker_id].symlink_to(code)
+        extra = {"RINGLOG_KAFKA_LISTEN": addresses[broker_id]} if listener else {}
+        cluster.broker(broker_id).settings = {**LONG_SESSION, **extra}
+        cluster.start_broker(broker_id)
+        wait_for_brokers(cluster)
+        wait_until_in_sync(cluster, "t")
+
+    with LocalCluster(tmp_path / "cluster", zookeeper.hosts, programs=programs) as cluster:
+        wait_for_brokers(cluster)
+        make_topic(cluster, "t")
+        with BatchProducer(cluster.addresses) as producer:
+            producer.send("t", b"old").result()
+        for broker_id, still_old in ((1, "2, 3"), (2, "3")):
+            with pytest.raises(BrokerFailed, match=f"run release 0.1.0: {still_old}; start this"):
+                restart(broker_id, ROOT, listener=True)
+            restart(broker_id, ROOT, listener=False)
+        assert "ignoring broker" not in cluster.broker(3).log()
+        restart(3, release, listener=False)  # the refused starts have changed nothing
+        restart(3, ROOT, listener=False)
+        assert status_of(cluster.addresses[2]).feature_level == 1
+
+        restart(1, ROOT, listener=True)
+        status = processes.ringlog("cluster", "status", "-b", cluster.addresses[2]).stdout.decode()
+        assert status_of(cluster.addresses[2]).feature_level == 2
+        assert addresses[1] in status
+        assert "broker 2 has no Kafka listener" in status
+        with pytest.raises(BrokerFailed, match="feature level 2"):
+            restart(3, release, listener=False)
+        restart(3, ROOT, listener=True)
+        restart(2, ROOT, listener=True)
+
+        assert kafka.produce(addresses[1], [{"value": b"new"}]) == [1]
+        assert [message.value() for message in kafka.consume(addresses[2], 2)] == [b"old", b"new"]
+        old_client = [*python(release, RUN_CLI), "cluster", "status", "-b", cluster.addresses[0]]
+        assert subprocess.check_output(old_client, text=True).startswith("healthy")

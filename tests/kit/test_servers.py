@@ -14,6 +14,7 @@ from ringlog.testing import LocalBroker, LocalCluster, StartFailed
 from ringlog.testing.plugin import ringlog_cluster  # noqa: F401 a fixture
 from ringlog.tools.launch.ports import is_free
 from tests.fixtures.waiting import until
+from tests.kafka.clients import consume
 
 pytestmark = pytest.mark.cluster
 
@@ -31,7 +32,7 @@ def temporary(tmp_path, monkeypatch):
 def test_broker_keeps_its_address_and_records_and_leaves_nothing_behind(temporary):
     sent = Envelope(source="shop", type="sold", payload={"total": 3})
     with LocalBroker() as broker:
-        address = broker.address
+        address, kafka_address = broker.address, broker.kafka_address
         broker.produce("orders", sent, key="anna")
         broker.kill()
         assert is_down(address)
@@ -40,6 +41,7 @@ def test_broker_keeps_its_address_and_records_and_leaves_nothing_behind(temporar
         broker.restart()
         first, *others = broker.records("orders")
         assert broker.address == address
+        assert consume(kafka_address, 3, "orders")[1].value() == b"second"
         assert address in broker.log()
         with pytest.raises(InvalidArgument, match="no broker 2"):
             broker.kill(2)
@@ -83,6 +85,7 @@ def test_cluster_fails_over_and_restarts_a_broker(ringlog_cluster):  # noqa: F81
     assert seen == [b"before", b"after"]
     cluster.restart(old)
     assert not any(map(is_down, cluster.address.split(",")))
+    assert [message.value() for message in consume(cluster.kafka_address, 2, "orders")] == seen
     assert [record.value for record in cluster.records("orders")] == seen
 
 

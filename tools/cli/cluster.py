@@ -128,6 +128,8 @@ def _print_status(found: ClusterStatus) -> None:
         ("feature level", found.feature_level),
         ("topics", f"{found.topics} with {counted(found.partitions, 'partition')}"),
     ]
+    if kafka := [row.kafka_endpoint for row in found.brokers if row.kafka_endpoint]:
+        facts.append(("Kafka clients", ",".join(kafka)))
     if found.pending_deletions:
         waiting = counted(found.pending_deletions, "deleted topic")
         facts.append(("deletions", f"{waiting} still to be removed from offline brokers"))

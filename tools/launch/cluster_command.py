@@ -32,6 +32,11 @@ _POLL_INTERVAL_S = 0.25
     help="Client port of the first broker. Each further broker adds 10.",
 )
 @click.option(
+    "--kafka-port",
+    type=click.IntRange(1, 65_535),
+    help="Also serve Kafka clients, on this port of the first broker. Each further broker adds 10.",
+)
+@click.option(
     "--data-dir",
     type=click.Path(file_okay=False, path_type=Path),
     default="./ringlog-data.cluster",
@@ -41,7 +46,9 @@ _POLL_INTERVAL_S = 0.25
 @click.option(
     "--zookeeper", metavar="HOSTS", help="Use this running ZooKeeper instead of starting one."
 )
-def local(brokers: int, base_port: int, data_dir: Path, zookeeper: str | None) -> int:
+def local(
+    brokers: int, base_port: int, kafka_port: int | None, data_dir: Path, zookeeper: str | None
+) -> int:
     """Run a trial cluster on this machine until Ctrl-C.
 
     The brokers listen on 127.0.0.1. Unless you pass --zookeeper, the command also starts ZooKeeper.
@@ -55,7 +62,7 @@ def local(brokers: int, base_port: int, data_dir: Path, zookeeper: str | None) -
 
     Example: ringlog cluster local --brokers 3
     """
-    run = ClusterRun(data_dir.absolute(), brokers, base_port)
+    run = ClusterRun(data_dir.absolute(), brokers, base_port, kafka_port)
     with interruptible():
         run.run(zookeeper)
     return 1 if run.has_crashes else 0
@@ -64,10 +71,13 @@ def local(brokers: int, base_port: int, data_dir: Path, zookeeper: str | None) -
 class ClusterRun:
     """Starts, monitors and stops the servers of one `ringlog cluster local` command."""
 
-    def __init__(self, folder: Path, brokers: int, base_port: int) -> None:
+    def __init__(
+        self, folder: Path, brokers: int, base_port: int, kafka_port: int | None = None
+    ) -> None:
         self._folder = folder
         self._brokers = brokers
         self._base_port = base_port
+        self._kafka_port = kafka_port
         self._zookeeper: ZooKeeperServer | None = None
         self._reported: set[int] = set()
         """Process ids of the servers whose exit has already been reported."""
@@ -82,11 +92,12 @@ class ClusterRun:
         Raises:
             ProcessFailed: A port is in use or above 65535, or a server did not start or stop.
         """
-        if self._zookeeper_port() > 65_535:
-            raise ProcessFailed(
-                f"{self._brokers} brokers do not fit between port {self._base_port} and 65535",
-                hint="choose a lower --base-port",
-            )
+        for option, first in (("--base-port", self._base_port), ("--kafka-port", self._kafka_port)):
+            if first is not None and first + PORTS_PER_BROKER * self._brokers > 65_535:
+                raise ProcessFailed(
+                    f"{self._brokers} brokers do not fit between port {first} and 65535",
+                    hint=f"choose a lower {option}",
+                )
         self._folder.mkdir(parents=True, exist_ok=True)
         hosts = zookeeper
         if hosts is None:
@@ -95,13 +106,18 @@ class ClusterRun:
             )
             hosts = self._zookeeper.address
         cluster = LocalCluster(
-            self._folder, hosts, brokers=self._brokers, base_port=self._base_port
+            self._folder,
+            hosts,
+            brokers=self._brokers,
+            base_port=self._base_port,
+            kafka_port=self._kafka_port,
         )
         taken = cluster.taken_ports()
         if taken:
             raise ProcessFailed(
                 f"address already in use: {', '.join(taken)}",
-                hint="choose other ports with --base-port",
+                hint="choose other ports with --base-port"
+                + (" or --kafka-port" if self._kafka_port else ""),
             )
         try:
             if self._zookeeper is not None:
@@ -132,6 +148,9 @@ class ClusterRun:
             for row in rows
         ]
         lines.append(f"ZooKeeper {hosts}")
+        if self._kafka_port is not None:
+            addresses = ",".join(broker.place.kafka_address for broker in cluster.brokers)
+            lines.append(f"Kafka clients {addresses}")
         lines.append(f"logs {self._folder}/broker-N.log")
         lines.append(f"export RINGLOG_BOOTSTRAP_SERVERS={cluster.bootstrap_servers}")
         lines.append("Press Ctrl-C to stop.")

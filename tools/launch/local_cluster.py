@@ -32,6 +32,8 @@ class BrokerPlace:
     folder: Path
     zookeeper: str
     """This broker's ZooKeeper connection string. A test may point it at a proxy."""
+    kafka_address: str = ""
+    """The address for Kafka clients, or empty for none."""
 
     @property
     def name(self) -> str:
@@ -60,6 +62,7 @@ class LocalBroker(BrokerProcess):
             place.folder,
             [
                 *("--id", str(place.broker_id), "--peer-listen", place.peer_address),
+                *(("--kafka-listen", place.kafka_address) if place.kafka_address else ()),
                 *("--zookeeper", place.zookeeper, *options),
             ],
             name=place.name,
@@ -75,7 +78,7 @@ class LocalCluster:
     Each broker keeps its ports and data across restarts.
     """
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  all but two are optional keywords
         self,
         folder: Path,
         zookeeper: str,
@@ -87,6 +90,7 @@ class LocalCluster:
         programs: Mapping[int, Sequence[str]] | None = None,
         settings: Mapping[str, str] | None = None,
         options: Sequence[str] = (),
+        kafka_port: int | None = None,
     ) -> None:
         """Configure the cluster without starting it.
 
@@ -102,6 +106,7 @@ class LocalCluster:
             programs: Overrides of `PROGRAM`, by broker id.
             settings: Settings for all brokers, as environment variables (`RINGLOG_...`).
             options: Extra `ringlog broker` arguments for all brokers.
+            kafka_port: Port of broker 1 for Kafka clients. Each further broker adds 10.
         """
         self.folder = folder
         own = zookeeper_of or {}
@@ -115,6 +120,7 @@ class LocalCluster:
                 peer_address=f"{host}:{peer_port}",
                 folder=folder,
                 zookeeper=own.get(broker_id, zookeeper),
+                kafka_address=f"{host}:{_ports(broker_id, kafka_port)[0]}" if kafka_port else "",
             )
             program = (programs or {}).get(broker_id, PROGRAM)
             self._brokers[broker_id] = LocalBroker(place, settings or {}, options, program)
@@ -165,6 +171,7 @@ class LocalCluster:
         """Return the addresses of stopped brokers whose ports another process is using."""
         places = [broker.place for broker in self.brokers if not broker.is_running]
         wanted = [each for place in places for each in (place.address, place.peer_address)]
+        wanted += [place.kafka_address for place in places if place.kafka_address]
         return [each for each in wanted if not is_free(int(each.rpartition(":")[2]))]
 
     def start(self) -> None:
