@@ -10,7 +10,6 @@ from ringlog.tools.bench import (
     ingest,
     latency,
     load,
-    peers,
     plot,
     produce,
     record_shapes,
@@ -65,15 +64,6 @@ def test_ingest_benchmark_compares_with_baseline(tmp_path: Path) -> None:
     )
     assert found.records == 20 * (65_536 // 108)
     assert [side.name for side in found.sides] == ["broker", "raw loop"]
-
-
-def test_peers_benchmark_includes_every_installed_system(tmp_path: Path) -> None:
-    found = peers.measure(tmp_path, **SIZES)
-    present = [peer.NAME for peer in peers.PEERS if peer.NAME not in peers.missing()]
-    for way in (found.produce, found.consume):
-        assert names_of(way) == ["ringlog", *present, "raw loop"]
-        assert list(way.settings) == present
-    assert not list(tmp_path.iterdir())
 
 
 def test_latency_benchmark_times_single_records(tmp_path: Path) -> None:

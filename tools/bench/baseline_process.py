@@ -1,4 +1,4 @@
-"""Run the server processes of the benchmark baselines (the "raw loops").
+"""Run the servers of the benchmark baselines (the "raw loops"), or other functions, as processes.
 
 The processes ignore Ctrl-C and are killed when the `with` block ends. If one exits early, the
 benchmark fails.
@@ -19,7 +19,9 @@ _STDERR = 2
 
 
 @contextmanager
-def serving(serve: Callable[..., None], *arguments: Sequence[object]) -> Iterator[None]:
+def serving(
+    serve: Callable[..., None], *arguments: Sequence[object], name: str = ""
+) -> Iterator[None]:
     """Run `serve(*args)` in a separate process for each item of `arguments`, during the block."""
     spawn = multiprocessing.get_context("spawn").Process
     with temporary_directory() as folder, ExitStack() as stack:
@@ -35,7 +37,8 @@ def serving(serve: Callable[..., None], *arguments: Sequence[object]) -> Iterato
                 stack.callback(process.join)
                 stack.callback(process.kill)
                 assert process.pid is not None
-                stack.enter_context(watched(f"server {number} of the raw loop", process.pid, log))
+                title = name or f"server {number} of the raw loop"
+                stack.enter_context(watched(title, process.pid, log))
         finally:
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
         yield

@@ -30,11 +30,17 @@ def watched_broker(broker: BrokerProcess) -> AbstractContextManager[None]:
 @contextmanager
 def running_broker(folder: Path, options: Sequence[str] = ()) -> Iterator[str]:
     """Run a broker with its data in `folder` during the block, and yield its address."""
-    broker = BrokerProcess(folder, options)
+    with running_process(BrokerProcess(folder, options)) as broker:
+        yield broker.address
+
+
+@contextmanager
+def running_process(broker: BrokerProcess) -> Iterator[BrokerProcess]:
+    """Start `broker`, and stop it at the end of the block."""
     try:
         broker.start()
         with watched_broker(broker):
-            yield broker.address
+            yield broker
         broker.stop()
     finally:
         broker.kill()

@@ -4,14 +4,14 @@ Every side runs once per round, and the starting side rotates, so that drift in 
 affects all sides equally. Ratios are computed within a round. The first round is a warm-up and is
 discarded.
 
-CPU time is measured for this process and all its descendants. It is less sensitive than wall-clock
-time to other load on the machine.
+By default, CPU time is measured for this process and all its descendants. It is less sensitive than
+wall-clock time to other load on the machine.
 """
 
 import logging
 import os
-from collections.abc import Callable, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Sequence
+from typing import NamedTuple, TypeVar
 
 import msgspec
 
@@ -19,6 +19,11 @@ from ringlog.tools.bench.process_usage import tree_cpu_s
 from ringlog.tools.bench.stats import Spread, ratios, spread
 
 _log = logging.getLogger(__name__)
+T = TypeVar("T")
+
+
+def _all_cpu_s() -> float:
+    return tree_cpu_s(os.getpid())
 
 
 class Side(NamedTuple):
@@ -27,8 +32,8 @@ class Side(NamedTuple):
     name: str
     run: Callable[[], float]
     """Function that performs one run and returns its rate in records per second."""
-    cpu_scale: float = 1
-    """Factor applied to the CPU time of a side that moves only 1/N of the records."""
+    cpu_s: Callable[[], float] = _all_cpu_s
+    """Function that returns the CPU seconds used so far."""
 
 
 class SideFigures(msgspec.Struct):
@@ -57,6 +62,17 @@ class Comparison(msgspec.Struct):
     """Notable settings of the compared programs, by side name."""
 
 
+def in_turns(
+    what: str, sides: Sequence[T], runs: int, *, warm_up: bool = True
+) -> Iterator[tuple[bool, T]]:
+    """Yield each side once per round, with a flag that is False during the warm-up round."""
+    for number in range(0 if warm_up else 1, runs + 1):
+        _log.info("%s: %s", what, f"run {number} of {runs}" if number else "warm-up")
+        begin = number % len(sides)
+        for side in (*sides[begin:], *sides[:begin]):
+            yield number > 0, side
+
+
 def compare(
     what: str,
     sides: Sequence[Side],
@@ -69,15 +85,12 @@ def compare(
     """Run one warm-up round and `runs` measured rounds of all sides, and return the results."""
     rates: dict[str, list[float]] = {side.name: [] for side in sides}
     cpu_s = dict.fromkeys(rates, 0.0)
-    for number in range(runs + 1):
-        _log.info("%s: %s", what, f"run {number} of {runs}" if number else "warm-up")
-        begin = number % len(sides)
-        for side in (*sides[begin:], *sides[:begin]):
-            before_s = tree_cpu_s(os.getpid())
-            rate = side.run()
-            if number:
-                rates[side.name].append(rate)
-                cpu_s[side.name] += side.cpu_scale * (tree_cpu_s(os.getpid()) - before_s)
+    for is_measured, side in in_turns(what, sides, runs):
+        before_s = side.cpu_s()
+        rate = side.run()
+        if is_measured:
+            rates[side.name].append(rate)
+            cpu_s[side.name] += side.cpu_s() - before_s
     first = sides[0].name
     return Comparison(
         what=what,

@@ -137,15 +137,16 @@ def send_all(
     start = time.perf_counter()
     for number in range(batches):
         if number >= baseline_write.IN_FLIGHT:
-            _check_response(socket)
+            check_response(socket)
         header = encode_request(ApiKey.PRODUCE, version, HANDSHAKE_ID + 1 + number, body)
         socket.send_multipart((header, batch), copy=False)
     for _ in range(min(batches, baseline_write.IN_FLIGHT)):
-        _check_response(socket)
+        check_response(socket)
     return time.perf_counter() - start
 
 
-def _check_response(socket: baseline_write.Socket) -> None:
+def check_response(socket: baseline_write.Socket) -> None:
+    """Receive the response to a produce request of one batch, and check that it succeeded."""
     response = decode_response(socket.recv())
     assert response.error is None, response.error
     (result,) = decode_body(response.body, _results).results

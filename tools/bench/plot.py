@@ -1,4 +1,4 @@
-"""Draw log-log line charts as PNG files and as terminal text.
+"""Draw log-log line charts and bar charts as PNG files and as terminal text.
 
 matplotlib and plotext come with the `bench` extra, so they are imported only when needed.
 """
@@ -6,7 +6,7 @@ matplotlib and plotext come with the `bench` extra, so they are imported only wh
 import importlib.util
 import itertools
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -35,6 +35,13 @@ class Chart(NamedTuple):
     y_label: str
     """Label of the y axis, with its unit."""
     lines: Sequence[Line]
+
+
+class Bars(NamedTuple):
+    """A bar chart with one positive value for each name."""
+
+    title: str
+    values: Mapping[str, float]
 
 
 def is_installed() -> bool:
@@ -81,6 +88,40 @@ def as_text(chart: Chart) -> str:
     plotext.xlabel(chart.x_label)
     plotext.ylabel(chart.y_label)
     return str(plotext.uncolorize(plotext.build()))
+
+
+def write_bars_png(charts: Sequence[Bars], path: Path) -> None:
+    """Write bar charts to a PNG file, two in each row. The first bar of each is highlighted."""
+    from matplotlib.backends.backend_agg import FigureCanvasAgg
+    from matplotlib.figure import Figure
+
+    rows = math.ceil(len(charts) / 2)
+    figure = Figure(figsize=(11, 2.6 * rows), layout="constrained")
+    FigureCanvasAgg(figure)
+    for number, (title, values) in enumerate(charts, 1):
+        axes = figure.add_subplot(rows, 2, number)
+        colors = ["tab:blue", *["silver"] * (len(values) - 1)]
+        bars = axes.barh(list(values), list(values.values()), color=colors)
+        axes.bar_label(bars, list(map(_label, values.values())), padding=3)
+        axes.margins(x=0.25)
+        axes.set_xticks([])
+        axes.invert_yaxis()
+        axes.set_title(title)
+    figure.savefig(path, format="png", dpi=120)
+
+
+def bars_as_text(chart: Bars) -> str:
+    """Render a bar chart as text."""
+    longest, highest = max(map(len, chart.values)), max(chart.values.values())
+    lines = [
+        f"{name:{longest}} {'#' * round(WIDTH / 2 * value / highest)} {_label(value)}"
+        for name, value in chart.values.items()
+    ]
+    return "\n".join([chart.title, *lines])
+
+
+def _label(value: float) -> str:
+    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
 
 
 def decades(values: Sequence[float]) -> list[float]:

@@ -36,6 +36,12 @@ def _cpu_s(pid: int) -> float:
     return time.clock_gettime(clock.value)
 
 
+def peak_rss_bytes(pid: int) -> int:
+    """Return the most memory that a process has had resident since it started."""
+    status = (_PROC / str(pid) / "status").read_text()
+    return 1024 * int(status.partition("VmHWM:")[2].split()[0])
+
+
 def open_files_of(pid: int) -> int:
     """Count a process's open file descriptors. Raises OSError if they cannot be listed."""
     return sum(1 for _ in (_PROC / str(pid) / "fd").iterdir())

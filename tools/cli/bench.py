@@ -2,13 +2,15 @@
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any, TypeVar, cast
 
 import click
 import msgspec
+from click.core import ParameterSource
 
+from ringlog import speedups
 from ringlog.client.runtime.units import DURATION, SIZE
 from ringlog.tools.bench import batches as batches_bench
 from ringlog.tools.bench import cluster as cluster_bench
@@ -18,14 +20,18 @@ from ringlog.tools.bench import ingest as ingest_bench
 from ringlog.tools.bench import latency as latency_bench
 from ringlog.tools.bench import load as load_bench
 from ringlog.tools.bench import machine, plot
-from ringlog.tools.bench import peers as peers_bench
 from ringlog.tools.bench import produce as produce_bench
 from ringlog.tools.bench import queue as queue_bench
 from ringlog.tools.bench import record_shapes as kinds_bench
 from ringlog.tools.bench import replay as replay_bench
+from ringlog.tools.bench import scale as scale_bench
+from ringlog.tools.bench import small_requests as requests_bench
 from ringlog.tools.bench import start as start_bench
 from ringlog.tools.bench.cluster_processes import BROKERS
 from ringlog.tools.bench.comparison import Comparison
+from ringlog.tools.bench.peers import brokers as peer_brokers
+from ringlog.tools.bench.peers import contest
+from ringlog.tools.bench.peers import records as samples
 from ringlog.tools.bench.plot import Chart
 from ringlog.tools.bench.stats import Spread
 from ringlog.tools.bench.watch import abort_handler
@@ -244,23 +250,182 @@ def kinds(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
         _print_comparison(one)
 
 
+def _chosen_brokers(_: click.Context, __: click.Parameter, text: str) -> list[peer_brokers.Broker]:
+    known = peer_brokers.BROKERS
+    names = dict.fromkeys(["ringlog", *(name.strip() for name in text.split(","))])
+    if unknown := [name for name in names if name not in known]:
+        raise click.BadParameter(f"unknown broker {unknown[0]!r}. Valid names: {', '.join(known)}.")
+    return [known[name] for name in names]
+
+
 @command.command()
 @_records(200_000)
+@click.option(
+    "--brokers",
+    metavar="NAME,...",
+    default=",".join(list(peer_brokers.BROKERS)[1:]),
+    show_default=True,
+    callback=_chosen_brokers,
+    help="Brokers to compare ringlog with.",
+)
+@click.option(
+    "--logs",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Take the values from the *.log files in this directory. Default: generated log lines.",
+)
+@click.option("--bare", is_flag=True, help="Send values of --value-bytes without key or header.")
+@click.option(
+    "--warm-up",
+    type=Amount(DURATION, "s", click.IntRange(min=0)),
+    default=20,
+    show_default=True,
+    help="How long each Kafka works before it is measured, so that its JVM reaches full speed.",
+)
+@click.option("--install", is_flag=True, help="Download Kafka and RabbitMQ if they are missing.")
 @_comparison_options
-def peers(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
-    """Compare throughput with Redis Streams and NATS JetStream.
+@_png
+def peers(
+    data_dir: Path | None,
+    png: Path | None,
+    brokers: list[peer_brokers.Broker],
+    logs: Path | None,
+    *,
+    bare: bool,
+    install: bool,
+    as_json: bool,
+    **sizes: int,
+) -> None:
+    """Compare ringlog with Kafka, RabbitMQ, Redis and NATS.
 
-    All three flush records before acknowledging them.
+    Starts each server and measures throughput, latency, CPU time, memory and start-up time. A
+    record is a log line with a key and a trace header, and topics have 6 partitions. Giving
+    --value-bytes implies --bare.
+
+    `kafka` acknowledges records before it flushes them, as it does by default. All other brokers,
+    including `kafka-flush`, flush first. Brokers that are not installed are skipped.
     """
-    absent = peers_bench.missing()
+    count, value_bytes = sizes.pop("records"), sizes.pop("value_bytes")
+    source = click.get_current_context().get_parameter_source("value_bytes")
+    bare = bare or source is not ParameterSource.DEFAULT
+    if bare and logs is not None:
+        raise click.UsageError("--logs cannot be combined with --bare or --value-bytes.")
+    rows = samples.bare(count, value_bytes) if bare else samples.real(count, logs)
+    if install:
+        peer_brokers.install(brokers)
+    absent = peer_brokers.missing(brokers)
     for name, lacks in absent.items():
         say(f"skipping {name}: {lacks}")
-    figures = peers_bench.measure(data_dir, **sizes)
+    present = [broker for broker in brokers if broker.name not in absent]
+    figures = contest.measure(data_dir, brokers=present, rows=rows, **sizes)
+    charts, codec = contest.charts(figures), speedups.describe()
     if as_json:
-        print_json({**_machine(), **msgspec.to_builtins(figures), "missing": absent})
-        return
-    _print_comparison(figures.produce)
+        more = {"missing": absent, "record_kind": "bare" if bare else "real", "codec": codec}
+        print_json({**_machine(), **msgspec.to_builtins(figures), **more})
+    else:
+        _print_peers(figures)
+        say(f"ringlog: {codec}")
+        sys.stdout.writelines(f"\n{plot.bars_as_text(chart)}\n" for chart in charts)
+    if png is not None:
+        plot.write_bars_png(charts, png)
+        say(f"saved the chart to {png}")
+
+
+def _print_peers(figures: contest.PeersFigures) -> None:
+    _print_comparison(msgspec.structs.replace(figures.produce, settings={}))
     _print_comparison(figures.consume)
+    ours = figures.brokers[0]
+
+    def latency_cells(own: Mapping[str, float], other: Mapping[str, float]) -> tuple[str, ...]:
+        return " / ".join(f"{ms:.2f}" for ms in other.values()), f"{other['p50'] / own['p50']:.2f}"
+
+    print_table(
+        ("", "lone send", "this / ringlog", "send to consumer", "this / ringlog"),
+        [
+            (
+                one.name,
+                *latency_cells(ours.lone_send_ms, one.lone_send_ms),
+                *latency_cells(ours.send_to_consumer_ms, one.send_to_consumer_ms),
+            )
+            for one in figures.brokers
+        ],
+        title=f"Latency in ms ({' / '.join(ours.lone_send_ms)}), and the ratio at p50",
+    )
+    print_table(
+        ("", "acknowledged when", "CPU in", "CPU out", "start, s", "MiB at start", "MiB at peak"),
+        [
+            (
+                *(one.name, one.durability, _cpu(one.produce_us), _cpu(one.consume_us)),
+                *(f"{one.start_s:.2f}", _mib(one.started_rss_bytes), _mib(one.peak_rss_bytes)),
+            )
+            for one in figures.brokers
+        ],
+        title="CPU microseconds per record (client + server), and the server's resident memory",
+    )
+
+
+@command.command()
+@_records(5000)
+@click.option(
+    "--producers",
+    type=click.IntRange(1, 256),
+    default=64,
+    show_default=True,
+    help="Producers, each with one request in flight.",
+)
+@click.option(
+    "--against",
+    type=click.Path(exists=True, dir_okay=False, executable=True, path_type=Path),
+    help="The `ringlog` program of another installation, whose broker is measured too.",
+)
+@_runs
+@_data_dir
+@json_option
+def requests(data_dir: Path | None, against: Path | None, *, as_json: bool, **sizes: int) -> None:
+    """Measure single-record requests from many producers.
+
+    Each record is a log line with a key and a header, and is flushed before it is acknowledged.
+    """
+    other = None if against is None else against.absolute()
+    _show(requests_bench.measure(data_dir, against=other, **sizes), as_json=as_json)
+
+
+@command.command()
+@_records(100_000)
+@click.option(
+    "--partitions",
+    type=click.IntRange(1, 100),
+    default=6,
+    show_default=True,
+    help="Number of partitions.",
+)
+@_runs
+@_data_dir
+@json_option
+def scale(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+    """Measure time and memory at ten times the size.
+
+    Produces and consumes log lines with a key and a header: at the given size, with ten times the
+    records, and with ten times the partitions.
+    """
+    found = scale_bench.measure(data_dir, **sizes)
+    if as_json:
+        print_json({**_machine(), "sizes": msgspec.to_builtins(found)})
+        return
+    print_table(
+        ("records", "partitions", "in", "CPU in", "out", "CPU out", "client, MiB", "broker, MiB"),
+        [
+            (
+                *(f"{one.records:,}", one.partitions),
+                *(f"{one.produce_us['elapsed_us']:.2f}", _cpu(one.produce_us)),
+                *(f"{one.consume_us['elapsed_us']:.2f}", _cpu(one.consume_us)),
+                *(_mib(one.client_peak_rss_bytes), _mib(one.broker_peak_rss_bytes)),
+            )
+            for one in found
+        ],
+        title=machine.with_load_average(
+            "Microseconds per record (CPU: client + broker), and peak resident memory"
+        ),
+    )
 
 
 @command.command()
@@ -537,6 +702,14 @@ def _draw(chart: Chart, png: Path | None, *, as_json: bool) -> None:
     if png is not None:
         plot.write_png(chart, png)
         say(f"saved the chart to {png}")
+
+
+def _cpu(cost: Mapping[str, float]) -> str:
+    return f"{cost['client_cpu_us']:.1f} + {cost['server_cpu_us']:.1f}"
+
+
+def _mib(size_bytes: int) -> str:
+    return f"{size_bytes / 2**20:,.0f}"
 
 
 def _format_integers(values: Spread) -> tuple[str, ...]:

@@ -45,7 +45,7 @@ def test_cpu_time_is_compared_per_record(monkeypatch: pytest.MonkeyPatch) -> Non
     sides = [
         Side("a", lambda: using(2)),
         Side("b", lambda: using(1)),
-        Side("half as many", lambda: using(5), cpu_scale=2),
+        Side("own clock", lambda: using(5), cpu_s=lambda: 2 * used_s),
     ]
     found = compare("x", sides, runs=2, records=5, value_bytes=1)
     assert [side.cpu_ratio for side in found.sides] == [1, 0.5, 5]

@@ -1,11 +1,12 @@
-"""Tests of finding the executables of other brokers."""
+"""Tests of finding and starting other brokers."""
 
 from pathlib import Path
 
 import pytest
 
-from ringlog.tools.bench import nats_peer, peers
-from ringlog.tools.bench.programs import find
+from ringlog.tools.launch.errors import ProcessFailed
+from ringlog.tools.launch.peer_servers import Server, find
+from ringlog.tools.launch.ports import free_port
 
 
 def test_virtual_environment_is_searched_before_path(
@@ -22,5 +23,10 @@ def test_virtual_environment_is_searched_before_path(
     assert find("nats-server") == str(other)
     other.unlink()
     assert find("nats-server") is None
-    own.touch(0o700)
-    assert "no nats-server" not in peers.missing().get(nats_peer.NAME, "")
+
+
+def test_server_that_exits_is_reported_with_its_log(tmp_path):
+    server = Server(tmp_path, ["sh", "-c", "echo bad setting; exit 3"], free_port())
+    with pytest.raises(ProcessFailed, match="sh exited with code 3") as raised:
+        server.start()
+    assert raised.value.hint == "last log line: bad setting"

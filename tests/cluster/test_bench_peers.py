@@ -1,0 +1,76 @@
+"""Tests of `ringlog bench peers`, `requests` and `scale` that need no other broker."""
+
+import json
+import sys
+from pathlib import Path
+
+import pytest
+
+from ringlog.tools.bench.peers.ringlog_driver import RinglogDriver
+from ringlog.tools.cli import main
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture
+def bench(tmp_path, capsys):
+    """Run a small benchmark, check that it leaves no files, and return its output."""
+
+    def run(*arguments, succeeds=True):
+        (folder := tmp_path / "data").mkdir()
+        options = ["--records", "40", "--runs", "1", "--data-dir", str(folder)]
+        code = main(["bench", *arguments, *options])
+        output = capsys.readouterr()
+        assert (code == 0) == succeeds, output.err
+        assert not list(folder.iterdir())
+        return output
+
+    return run
+
+
+def test_peers_keeps_the_json_of_the_first_release(bench, monkeypatch):
+    monkeypatch.setattr("shutil.which", lambda *_, **__: None)
+    output = bench("peers", "--brokers", "redis", "--value-bytes", "7", "--json")
+    report = json.loads(output.out)
+    assert "skipping Redis Streams: no redis-server" in output.err
+    assert (list(report["missing"]), report["record_kind"]) == (["Redis Streams"], "bare")
+    for way in (report["produce"], report["consume"]):
+        assert (way["records"], way["value_bytes"], way["runs"]) == (40, 7, 1)
+        assert {"what", "load_average", "settings"} <= way.keys()
+        ours, raw = way["sides"]
+        assert (ours["name"], raw["name"]) == ("ringlog", "raw loop")
+        assert raw["ratio"][1] == pytest.approx(ours["rates"][1] / raw["rates"][1])
+        assert raw["cpu_ratio"] > 0
+
+
+def test_peers_prints_tables_and_saves_a_chart(bench, tmp_path):
+    output = bench("peers", "--brokers", "ringlog", "--png", str(tmp_path / "chart.png"))
+    for text in ("lone send", "flushed to disk", "MiB at peak", "Produce, records/s"):
+        assert text in output.out
+    assert (tmp_path / "chart.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_peers_fails_if_other_bytes_come_back(bench, monkeypatch):
+    consume = RinglogDriver.consume
+    monkeypatch.setattr(RinglogDriver, "consume", lambda *arguments: consume(*arguments) - 1)
+    output = bench("peers", "--brokers", "ringlog", succeeds=False)
+    assert "so the result is invalid" in output.err
+
+
+def test_requests_measures_another_installation_too(bench, tmp_path):
+    other, root = tmp_path / "ringlog", Path(__file__).parents[2]
+    other.write_text(f'#!/bin/sh\ncd "{root}" && exec "{sys.executable}" -m ringlog "$@"\n')
+    other.chmod(0o700)
+    report = json.loads(
+        bench("requests", "--producers", "8", "--against", str(other), "--json").out
+    )
+    assert [side["name"] for side in report["sides"]] == ["ringlog", str(other)]
+    assert all(side["rates"][1] > 0 for side in report["sides"])
+
+
+def test_scale_multiplies_records_and_partitions_by_ten(bench):
+    sizes = json.loads(bench("scale", "--partitions", "2", "--json").out)["sizes"]
+    assert [(one["records"], one["partitions"]) for one in sizes] == [(40, 2), (400, 2), (40, 20)]
+    for one in sizes:
+        assert min(*one["produce_us"].values(), *one["consume_us"].values()) > 0
+        assert min(one["client_peak_rss_bytes"], one["broker_peak_rss_bytes"]) > 10 << 20

@@ -1,0 +1,60 @@
+"""Tests of `ringlog bench peers` against real servers. Run them with `tools/test peers`."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+import redis
+
+from ringlog.tools.bench.peers import brokers, records
+from ringlog.tools.bench.peers.driver import Meter
+
+pytestmark = [pytest.mark.peers, pytest.mark.cluster, pytest.mark.timeout(900)]
+
+
+@pytest.mark.parametrize("kind", [[], ["--bare"]], ids=["real", "bare"])
+def test_bench_peers_measures_every_broker(tmp_path, kind):
+    options = ["--records", "2048", "--runs", "1", "--warm-up", "1", "--install", "--json", *kind]
+    done = subprocess.run(
+        [sys.executable, "-m", "ringlog", "bench", "peers", *options, "--data-dir", tmp_path],
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    report = json.loads(done.stdout)
+    assert report["missing"] == {}
+    names = [broker.name for broker in brokers.BROKERS.values()]
+    for comparison in (report["produce"], report["consume"]):
+        assert [side["name"] for side in comparison["sides"]] == [*names, "raw loop"]
+        assert list(comparison["settings"]) == names[1:]
+        for side in comparison["sides"]:
+            # Rates and ratios are [minimum, median, maximum].
+            ours = comparison["sides"][0]["rates"][1]
+            assert side["ratio"][1] == pytest.approx(ours / side["rates"][1])
+    assert [one["name"] for one in report["brokers"]] == names
+    for one in report["brokers"]:
+        assert one["start_s"] > 0
+        assert one["peak_rss_bytes"] > 1 << 20
+        for latency in (one["lone_send_ms"], one["send_to_consumer_ms"]):
+            assert 0 < latency["p50"] <= latency["p99"]
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_redis_flushes_stores_and_acks_every_record(tmp_path):
+    rows = records.real(2500)  # More than two pipelines, with a partial last one.
+    with brokers.BROKERS["redis"].start(tmp_path) as server:
+        driver, meter = server.connect(server.address), Meter(server.pid)
+        driver.create_topic("t")
+        driver.produce("t", rows, meter)
+        driver.consume("t", len(rows), meter)
+        driver.close()
+        with redis.Redis.from_url(f"redis://{server.address}", protocol=2) as client:
+            assert client.config_get("appendonly") == {"appendonly": "yes"}
+            assert client.config_get("appendfsync") == {"appendfsync": "always"}
+            entries, (group,) = client.xrange("t"), client.xinfo_groups("t")
+    assert [(fields[b"value"], fields[b"key"]) for _, fields in entries] == [
+        row[:2] for row in rows
+    ]
+    assert (group["last-delivered-id"], group["pending"]) == (entries[-1][0], 0)

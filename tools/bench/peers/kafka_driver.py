@@ -1,0 +1,114 @@
+"""Drive Kafka with confluent-kafka.
+
+Source: librdkafka's configuration properties.
+"""
+
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from typing import Any
+
+from confluent_kafka import Consumer, KafkaException, Producer
+from confluent_kafka.admin import AdminClient
+from confluent_kafka.cimpl import NewTopic
+
+from ringlog.tools.bench.peers.driver import PARTITIONS, TIMEOUT_S, Meter, invalid
+from ringlog.tools.bench.peers.records import Row, total_value_bytes
+
+CONSUME_RECORDS = 500
+SENDS_PER_POLL = 1000
+QUEUE_RECORDS, QUEUE_BYTES = 99_000, 64 << 20
+"""With this much queued, `SENDS_PER_POLL` more records still fit into the producer's queue."""
+
+
+class KafkaDriver:
+    """A `Driver` that uses no delivery callbacks in `produce`, which is the fastest way."""
+
+    def __init__(self, address: str) -> None:
+        self._settings: dict[str, Any] = {"bootstrap.servers": address, "log_level": 2}
+        self._admin = AdminClient(self._settings)
+        safe = {**self._settings, "acks": "all", "enable.idempotence": True}
+        safe["message.max.bytes"] = 2_000_000  # the default has no room for the largest value
+        self._batching: Any = Producer({**safe, "linger.ms": 5})
+        self._immediate: Any = Producer({**safe, "linger.ms": 0})
+
+    def create_topic(self, topic: str) -> None:
+        """Create a topic and wait until the broker lists it."""
+        self._admin.create_topics([NewTopic(topic, PARTITIONS, 1)])[topic].result(TIMEOUT_S)
+        deadline_s = time.monotonic() + TIMEOUT_S
+        while topic not in self._admin.list_topics(timeout=TIMEOUT_S).topics:
+            if time.monotonic() > deadline_s:
+                raise invalid("Kafka did not create a topic")
+            time.sleep(0.01)
+
+    def produce(self, topic: str, rows: Sequence[Row], meter: Meter) -> None:
+        """Send all rows and flush."""
+        producer = self._batching
+        send, sample = producer.produce, rows[:SENDS_PER_POLL]
+        room = min(QUEUE_RECORDS, QUEUE_BYTES * len(sample) // max(1, total_value_bytes(sample)))
+        with meter.measuring(len(rows)):
+            for first in range(0, len(rows), SENDS_PER_POLL):
+                while len(producer) > room:
+                    producer.poll(0.001)
+                for value, key, headers in rows[first : first + SENDS_PER_POLL]:
+                    if headers is None:
+                        send(topic, value, key)
+                    else:
+                        send(topic, value, key, headers=headers)
+                producer.poll(0)
+            if left := producer.flush(TIMEOUT_S):
+                raise invalid(f"Kafka did not acknowledge {left:,} records")
+
+    def consume(self, topic: str, records: int, meter: Meter) -> int:
+        """Read in batches and commit the offsets. The clock starts at the first batch."""
+        seen = size = 0
+        with closing(self._consumer(topic)) as consumer, meter.measuring(records):
+            while seen < records:
+                if not (batch := consumer.consume(min(CONSUME_RECORDS, records - seen), TIMEOUT_S)):
+                    raise invalid(f"Kafka delivered only {seen:,} of {records:,} records")
+                if not seen:
+                    meter.restart_clock()
+                for message in batch:
+                    _ = message.key(), message.headers()
+                    size += len(message.value() or b"")
+                seen += len(batch)
+            _commit(consumer)
+        return size
+
+    def send_one(self, topic: str, row: Row) -> None:
+        """Send a record and poll until its delivery report arrives."""
+        value, key, headers = row
+        errors: list[object] = []
+        self._immediate.produce(
+            topic, value, key, headers=headers, on_delivery=lambda error, _: errors.append(error)
+        )
+        while not errors:
+            self._immediate.poll(1)
+        if errors[0] is not None:
+            raise invalid(f"Kafka did not store a record: {errors[0]}")
+
+    def listen(self, topic: str, arrived: Callable[[], None]) -> None:
+        """Report each record. The client commits offsets in the background."""
+        consumer = self._consumer(topic)
+        while True:
+            if (message := consumer.poll(TIMEOUT_S)) is not None and message.error() is None:
+                arrived()
+
+    def close(self) -> None:
+        """Drop the clients, which closes their connections."""
+        del self._admin, self._batching, self._immediate
+
+    def _consumer(self, topic: str) -> Consumer:
+        # With the default backoff, the client sleeps for a second whenever its queue was full.
+        own = {"group.id": topic, "auto.offset.reset": "earliest", "fetch.queue.backoff.ms": 10}
+        consumer = Consumer({**self._settings, **own})
+        consumer.subscribe([topic])
+        return consumer
+
+
+def _commit(consumer: Consumer) -> None:
+    try:
+        consumer.commit(asynchronous=False)
+    except KafkaException as error:
+        if error.args[0].name() != "_NO_OFFSET":  # an automatic commit has just stored them all
+            raise

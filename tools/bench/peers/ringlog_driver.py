@@ -1,0 +1,67 @@
+"""Drive ringlog with `BatchProducer` and `Consumer`, both with their default settings."""
+
+from collections.abc import Callable, Sequence
+
+from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.tools.bench.peers.driver import PARTITIONS, TIMEOUT_S, Meter, invalid
+from ringlog.tools.bench.peers.records import Row
+
+
+class RinglogDriver:
+    """A `Driver` that keeps every `Delivery` and acknowledges each record separately."""
+
+    def __init__(self, address: str) -> None:
+        self._address = address
+        self.producer = BatchProducer(address)
+
+    def create_topic(self, topic: str, partitions: int = PARTITIONS) -> None:
+        """Create a topic."""
+        with Admin(self._address) as admin:
+            admin.create_topic(topic, partitions)
+
+    def produce(self, topic: str, rows: Sequence[Row], meter: Meter) -> None:
+        """Send all rows and flush."""
+        send = self.producer.send
+        with meter.measuring(len(rows)):
+            kept = [send(topic, value, key, headers) for value, key, headers in rows]
+            self.producer.flush(TIMEOUT_S)
+        for delivery in kept:
+            delivery.result(0)
+
+    def consume(self, topic: str, records: int, meter: Meter) -> int:
+        """Poll, acknowledge and commit. The clock starts at the first record."""
+        seen = size = 0
+        with self._consumer(topic) as consumer, meter.measuring(records):
+            ack = consumer.ack
+            while seen < records:
+                if not (batch := consumer.poll(TIMEOUT_S)):
+                    raise invalid(f"ringlog delivered only {seen:,} of {records:,} records")
+                if not seen:
+                    meter.restart_clock()
+                for record in batch:
+                    _ = record.key, record.headers
+                    size += len(record.value or b"")
+                    ack(record)
+                seen += len(batch)
+            consumer.commit()
+        return size
+
+    def send_one(self, topic: str, row: Row) -> None:
+        """Send a record and wait for its result."""
+        self.producer.send(topic, *row).result(TIMEOUT_S)
+
+    def listen(self, topic: str, arrived: Callable[[], None]) -> None:
+        """Report and acknowledge each record."""
+        with self._consumer(topic) as consumer:
+            for record in consumer:
+                arrived()
+                consumer.ack(record)
+
+    def close(self) -> None:
+        """Close the producer."""
+        self.producer.close()
+
+    def _consumer(self, topic: str) -> Consumer:
+        return Consumer(
+            topic, bootstrap_servers=self._address, group_id=topic, auto_offset_reset="earliest"
+        )
