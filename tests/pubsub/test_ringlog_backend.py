@@ -119,6 +119,16 @@ class TestRinglog(Conformance):
         consumer = pubsub.create_consumer(topic, "billing", Job, "latest", "failover", prefetch=5)
         assert take(consumer) == [1]
 
+    def test_refused_consumer_does_not_change_the_subscription(self, pubsub, admin, topic):
+        join = functools.partial(pubsub.create_consumer, topic, "only", Job, "latest", "exclusive")
+        group_id = f"{pubsub.map_topic(topic)}..only"
+        with join(max_attempts=5):
+            with pytest.raises(SubscriptionBusy):
+                join(max_attempts=1)
+            assert int(admin.describe_group(group_id).settings["max_attempts"]) == 5
+        join(max_attempts=1)
+        assert int(admin.describe_group(group_id).settings["max_attempts"]) == 1
+
     def test_unsubscribe_spares_other_consumers(self, pubsub, topic):
         leaving, staying = (pubsub.create_consumer(topic, "billing", Job) for _ in range(2))
         send(pubsub, topic, 1)

@@ -93,7 +93,14 @@ class _Receiver(Receiver):
         try:
             self._consumer.subscribe(self._topic)
         except client.GroupSettingsDiffer:
-            self._backend.admin.alter_group(self._subscription.flat, **self._settings)
+            admin, wanted = self._backend.admin, self._subscription
+            # A consumer that is refused must not change the settings of the one that is running.
+            if wanted.consumer_type == "exclusive" and admin.describe_group(wanted.flat).members:
+                raise SubscriptionBusy(
+                    f"Subscription {wanted.name!r} already has a consumer. "
+                    "Close it or use another subscription name."
+                ) from None
+            admin.alter_group(wanted.flat, **self._settings)
             self._consumer.subscribe(self._topic)
         # A new group stores its start just after joining. Wait for it, or `latest` skips messages.
         deadline = monotonic() + _SUBSCRIBE_TIMEOUT_S
