@@ -258,6 +258,7 @@ def idempotent(
         store: A `MemoryStore` or a `SQLiteStore`.
         name: Separates this handler's ids from those of other handlers in the same store. The
             default is the handler's module and qualified name, so renaming it forgets its ids.
+            A lambda or a `functools.partial` has no default.
         key: Returns a message's id, as a string, a number or a tuple of them. The default is the
             source and id of an envelope or of a record that holds one, and the position and
             timestamp of any other record.
@@ -275,6 +276,12 @@ def idempotent(
         check_function("handler", handler, awaited=True)
         function = handler.func if isinstance(handler, functools.partial) else handler
         function = function if hasattr(function, "__qualname__") else type(function).__call__
+        if not name and (isinstance(handler, functools.partial) or function.__name__ == "<lambda>"):
+            raise InvalidArgument(
+                "a lambda or a partial has no name of its own, so it could skip messages that only "
+                "another handler has processed",
+                hint="pass name= to idempotent()",
+            )
         scope = name or f"{function.__module__}.{function.__qualname__}"
 
         def id_of(message: object) -> str:

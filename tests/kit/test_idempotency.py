@@ -86,7 +86,7 @@ def test_duplicate_succeeds_without_running_until_its_id_expires(store, wrap, cl
 
 def test_failure_is_not_recorded(store, wrap):
     outcomes = [lambda: False, lambda: 1 / 0, lambda: None]
-    handle = wrap(store, lambda _: outcomes.pop(0)())
+    handle = wrap(store, lambda _: outcomes.pop(0)(), name="flaky")
     assert handle(ORDER) is False
     with pytest.raises(ZeroDivisionError):
         handle(ORDER)
@@ -114,7 +114,7 @@ def test_concurrent_duplicates_wait_for_the_outcome_of_the_first(store, wrap):
 
 def test_memory_store_runs_different_ids_concurrently():
     both = threading.Barrier(2)
-    handle = idempotent(MemoryStore())(lambda _: both.wait(WAIT_TIMEOUT_S))
+    handle = idempotent(MemoryStore(), name="wait")(lambda _: both.wait(WAIT_TIMEOUT_S))
     with ThreadPoolExecutor(2) as pool:
         assert list(pool.map(handle, [ORDER, OTHER])) == [True, True]
 
@@ -149,6 +149,13 @@ def test_handlers_share_ids_only_if_they_share_a_name(store):
     assert seen == ["bill", "ship", "bill"]
 
 
+@pytest.mark.parametrize("handler", [lambda _: None, partial(print, "sold")])
+def test_handler_without_a_name_of_its_own_must_be_given_one(handler):
+    with pytest.raises(InvalidArgument, match="pass name="):
+        idempotent(MemoryStore())(handler)
+    assert idempotent(MemoryStore(), name="sales")(handler)(ORDER) is True
+
+
 @pytest.mark.parametrize("message", [{"id": 1}, Record(value=b"no topic")])
 def test_message_without_an_id_is_refused(message):
     with pytest.raises(InvalidArgument, match="has no id"):
@@ -163,7 +170,7 @@ def test_mistakes_are_explained(database, tmp_path):
     with pytest.raises(RinglogError, match=r"cannot open .*missing"):
         SQLiteStore(tmp_path / "missing" / "app.db")
     with pytest.raises(InvalidArgument, match="never be awaited"):
-        idempotent(database)(lambda _: asyncio.sleep(0))(ORDER)
+        idempotent(database, name="sleep")(lambda _: asyncio.sleep(0))(ORDER)
     with pytest.raises(InvalidArgument, match="deadlock"):
         idempotent(database, name="outer")(idempotent(database)(print))(ORDER)
 
