@@ -56,6 +56,8 @@ async def open_store(
     if backend is not None and backend not in _BUILT_IN:
         backend_class = _find_class(backend)
         topic = await _open_topic(connection, name, num_buckets, None, {})
+        if built_in := session.built_in_backends.get(topic.topic_uuid):
+            raise _other_backend(name, built_in)  # its readers would never see these records
         if name not in session.custom_stores:
             folder = storage_path or f"{DEFAULT_STORAGE_PATH}/{name}"
             label = backend if isinstance(backend, str) else backend.__name__
@@ -80,6 +82,7 @@ async def open_store(
         folder = storage_path or DEFAULT_STORAGE_PATH
         return await _open_lance(session, name, num_buckets, batch_size, folder, options)
     topic = await _open_topic(connection, name, num_buckets, backend, options)
+    session.built_in_backends[topic.topic_uuid] = _backend_of(topic)
     return LogStore(connection, topic, _backend_of(topic))
 
 
@@ -130,6 +133,7 @@ async def _open_lance(
             f"the lance backend needs the package {error.name}: pip install 'ringlog[lance]'"
         ) from error
     topic = await _open_topic(session.connection, name, num_buckets, "persisting", options)
+    session.built_in_backends[topic.topic_uuid] = "lance"
     path = Path(folder).absolute() / f"{name}.lance"
     store = LanceStore(session.connection, topic, path, batch_size)
     await asyncio.to_thread(store.dataset.offsets)  # report an unusable path before the first put

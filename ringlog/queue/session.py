@@ -34,6 +34,8 @@ class Session:
         """The brokers' addresses, or the data directory of the private broker."""
         self.loop = asyncio.get_running_loop()
         self.custom_stores: dict[str, CustomStore] = {}
+        self.built_in_backends: dict[bytes, str] = {}
+        """By topic UUID, the backend of each queue that was opened without a custom one."""
         self.broker: PrivateBroker | None = None
         self.is_open = False
         self._kept: dict[_Closable, None] = {}

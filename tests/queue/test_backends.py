@@ -136,3 +136,10 @@ async def test_optional_backend_methods_are_used(broker):
         await queue.write("in-the-log", **options)
     await ringlog.shutdown()
     assert [(one.flushed, one.closed) for one in instances] == [(5, True)]
+
+
+@with_session
+async def test_custom_backend_is_refused_after_a_reader_opened_the_log(broker):
+    await queue.read("q")
+    with pytest.raises(InvalidArgument, match="already uses the backend 'persisting'"):
+        await queue.write("q", backend=ListBackend, backend_options={"instances": []})
