@@ -21,7 +21,7 @@ _MESSAGES = (
     "cache miss for session {token}",
     "connection from 10.4.{small}.17:{number} closed after {small} requests",
     (
-        'GET /v2/accounts/{number}/orders?page={small} status=200 bytes={number} '
+        "GET /v2/accounts/{number}/orders?page={small} status=200 bytes={number} "
         'agent="Mozilla/5.0 (X11; Linux x86_64)" request_id={token}'
     ),
     "stored block {token} of {number} bytes in /var/lib/data/volume-{small}/current",
