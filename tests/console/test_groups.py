@@ -71,6 +71,31 @@ def test_redrive_by_reason_by_record_and_of_everything(broker, browser, admin):
     assert "billing.redrive" not in browser.open("/groups").text
 
 
+def test_redrive_leaves_a_letter_that_failed_before_the_preview_but_arrived_after_it(
+    broker, browser, admin
+):
+    fail_records(broker.address, {b"one": "no"})
+    preview = browser.open("/dead-letters/orders/billing/redrive")
+    (letter,) = admin.list_dead_letters("orders", "billing")
+    with BatchProducer(broker.address) as producer:
+        for partition in (0, 1):  # with the same time of failure
+            producer.send(letter.record.topic, b"late", None, letter.record.headers, partition)
+    assert "Nothing was redriven" in preview.submit(previewed="").text
+    assert "Redrove 1 record" in preview.submit().text
+    assert pending(admin) == [b"late", b"late"]
+
+
+def test_redrive_names_a_source_that_was_created_again(broker, browser, admin):
+    fail_records(broker.address, {b"one": "no"})
+    admin.delete_topic("orders")
+    admin.create_topic("orders", 2)
+    page = browser.wait_for("/dead-letters", "source deleted").follow("See why they failed")
+    preview = page.follow("Redrive all")
+    assert "appends 1 record to orders ," in preview.text
+    assert "Redrove 1 record of group billing to orders. " in preview.submit().text
+    assert sum(row.high_watermark for row in admin.describe_topic("orders").partitions) == 1
+
+
 @pytest.mark.parametrize(("receivers", "copies"), [("group", 1), ("all", 2)])
 def test_redrive_reaches_the_chosen_groups(broker, browser, receivers, copies):
     fail_records(broker.address, {b"one": "no"})

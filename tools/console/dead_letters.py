@@ -7,10 +7,11 @@ from collections.abc import Callable
 from msgspec import structs
 from starlette.responses import Response
 
+from ringlog.client import InvalidArgument
 from ringlog.client.group_info import DeadLetter
 from ringlog.tools.console.browse import Preview, preview
 from ringlog.tools.console.overview import plural
-from ringlog.tools.console.visit import Outcome, Visit, url
+from ringlog.tools.console.visit import Outcome, Visit, url, whole_number
 
 MAX_LISTED = 5_000
 MAX_LISTED_BYTES = 64 << 20
@@ -58,20 +59,21 @@ def detail(visit: Visit) -> Response:
 def redrive_form(visit: Visit) -> Response:
     """Preview a redrive of the selected dead letters."""
     topic, group_id = visit.text("topic"), visit.text("group")
-    is_selected, reasons, newest_ms = _selection(visit), Counter[str](), 0
+    is_selected, reasons, ends = _selection(visit), Counter[str](), dict[str, int]()
+    source = topic  # the address names the dead-letter topic if its source was deleted
 
     def count(letter: DeadLetter) -> bool:
-        nonlocal newest_ms
+        nonlocal source
         if selected := is_selected(letter):
             reasons[letter.reason] += 1
-            newest_ms = max(newest_ms, letter.parked_ms)
+            source, ends[_stored_at(letter)] = letter.topic, letter.record.offset + 1
         return selected
 
     result = visit.admin.redrive(topic, group_id, match=count, dry_run=True)
     readers = [
         name
         for name, row in visit.session.monitor.latest().groups.items()
-        if any(partition.topic == topic for partition in row.info.partitions)
+        if any(partition.topic == source for partition in row.info.partitions)
     ]
     return visit.render(
         "dead_letter_redrive",
@@ -79,7 +81,8 @@ def redrive_form(visit: Visit) -> Response:
         group_id=group_id,
         result=result,
         reasons=visit.page(reasons.most_common(), "reasons", 10),
-        until_ms=newest_ms,
+        source=source,
+        previewed=" ".join(f"{where}={end}" for where, end in ends.items()),
         others=[name for name in readers if name != group_id],
     )
 
@@ -87,14 +90,21 @@ def redrive_form(visit: Visit) -> Response:
 def redrive(visit: Visit) -> Outcome:
     """Redrive the dead letters that the preview covered, and none that arrived after it."""
     topic, group_id = visit.text("topic"), visit.text("group")
-    visit.required_number("until_ms")  # set by the preview
+    pairs = (pair.partition("=") for pair in visit.text("previewed").split())
+    if not (ends := {where: whole_number(end, "offset") for where, _, end in pairs}):
+        raise InvalidArgument("nothing was redriven", hint="confirm the preview")
+    is_selected = _selection(visit)
     result = visit.admin.redrive(
-        topic, group_id, match=_selection(visit), only_this_group=visit.text("receivers") == "group"
+        topic,
+        group_id,
+        match=lambda one: is_selected(one) and one.record.offset < ends.get(_stored_at(one), 0),
+        only_this_group=visit.text("receivers") == "group",
     )
     warnings = [f"The redrive stopped early: {result.stopped}"] if result.stopped else []
     if result.refused:
         warnings.append(f"{plural(result.refused, 'record')} cannot be redriven: {result.why}")
-    text = f"Redrove {plural(result.redriven, 'record')} of group {group_id} to {topic}."
+    source = visit.text("source")
+    text = f"Redrove {plural(result.redriven, 'record')} of group {group_id} to {source}."
     return Outcome(text, url("dead-letters", topic, group_id), warnings)
 
 
@@ -125,12 +135,10 @@ def purge(visit: Visit) -> Outcome:
 def _selection(visit: Visit) -> Callable[[DeadLetter], bool]:
     """Return a test for the dead letters that the request's filters select."""
     reason, search, one = map(visit.text, ("reason", "search", "letter"))
-    until_ms = visit.number("until_ms")
     return lambda letter: (
         (not reason or _reason_id(letter.reason) == reason)
         and (not one or _letter_id(letter) == one)
         and search.lower() in letter.reason.lower()
-        and (until_ms is None or letter.parked_ms <= until_ms)
     )
 
 
@@ -139,8 +147,12 @@ def _reason_id(reason: str) -> str:
     return hashlib.blake2b(reason.encode(), digest_size=8).hexdigest()
 
 
+def _stored_at(letter: DeadLetter) -> str:
+    return f"{letter.record.topic}:{letter.record.partition}"
+
+
 def _letter_id(letter: DeadLetter) -> str:
-    return f"{letter.record.topic}:{letter.record.partition}:{letter.record.offset}"
+    return f"{_stored_at(letter)}:{letter.record.offset}"
 
 
 def _original(letter: DeadLetter) -> Preview:
