@@ -5,7 +5,7 @@ that has lost its cluster id is not given a new one, because brokers may still k
 credentials are configured, no znode may be world-writable.
 
 A cluster starts at the feature level of release 0.1.0. The first broker with a Kafka listener
-raises it, because 0.1.0 can read neither that broker's znode nor the state of Kafka groups.
+raises it, because 0.1.0 cannot read that broker's znode and would treat the broker as down.
 """
 
 from contextlib import suppress

@@ -80,7 +80,8 @@ def group_consumer(setting: dict[str, Any]) -> Consumer:
 
 
 def test_table_mentions_only_existing_names() -> None:
-    lines = (ROOT / "docs/from-kafka.md").read_text(encoding="utf-8").splitlines()
+    page = (ROOT / "docs/from-kafka.md").read_text(encoding="utf-8")
+    lines = page.partition("## Moving to ringlog's own client")[2].splitlines()
     ours = "".join(line.split("|")[2] for line in lines if line.startswith("| "))
     written = re.findall(r"`(.+?)`", ours)
     assert len(written) > 30
