@@ -302,7 +302,8 @@ def peers(
     --value-bytes implies --bare.
 
     `kafka` acknowledges records before it flushes them, as it does by default. All other brokers,
-    including `kafka-flush`, flush first. Brokers that are not installed are skipped.
+    including `kafka-flush`, flush first. `kafka-listener` is ringlog with Kafka's client. Brokers
+    that are not installed are skipped.
     """
     count, value_bytes = sizes.pop("records"), sizes.pop("value_bytes")
     source = click.get_current_context().get_parameter_source("value_bytes")

@@ -65,6 +65,15 @@ def _ringlog(folder: Path) -> Iterator[Running]:
 
 
 @contextmanager
+def _kafka_listener(folder: Path) -> Iterator[Running]:
+    from ringlog.tools.bench.peers.kafka_driver import KafkaDriver
+
+    started_at, address = time.monotonic(), f"{HOST}:{free_port()}"
+    with running_process(BrokerProcess(folder, ("--kafka-listen", address))) as broker:
+        yield Running(KafkaDriver, address, broker.pid, started_at)
+
+
+@contextmanager
 def _running(
     name: str, connect: Callable[[str], Driver], launch: AbstractContextManager[Server]
 ) -> Iterator[Running]:
@@ -118,6 +127,13 @@ _KAFKA = Broker(
 )
 BROKERS = {
     "ringlog": Broker("ringlog", _FLUSHED, "default settings", _ringlog),
+    "kafka-listener": Broker(
+        "ringlog, Kafka listener",
+        _FLUSHED,
+        "default settings; confluent-kafka with the same settings as for Kafka",
+        _kafka_listener,
+        modules=("confluent_kafka",),
+    ),
     "kafka": _KAFKA,
     "kafka-flush": _KAFKA._replace(
         name="Kafka, flushing",
