@@ -78,8 +78,6 @@ UNCHARGED_BATCHES = 128
 
 The first batch of each partition is exempt too, so only a backlog is charged.
 """
-SPARE_AFTER_LONE_RECORD = 8
-"""Spare slots of a new batch if the previous one had a single record. More are added on demand."""
 
 Clock = Callable[[], int]
 """A function that returns monotonic time in milliseconds."""
@@ -381,11 +379,9 @@ class Accumulator:
         even_bytes = self._config.batch_bytes // self._config.batch_size - SLOT_OVERHEAD_BYTES
         slot_bytes = max(2 * record.size_bytes, even_bytes)
         spare = self._spare_slots(slot_bytes, record, expected=len(topic.open))
-        before = topic.open.get(partition)
-        if before is not None and before.count == 1:
-            spare = min(spare, SPARE_AFTER_LONE_RECORD)
         batch = self._new_batch(topic, partition, record, spare)
         batch.slot_bytes = slot_bytes
+        before = topic.open.get(partition)
         if before is not None:
             self._close(before)
         # Atomic section: a batch must be in `live` before it is charged, or its space could leak.
