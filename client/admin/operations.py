@@ -176,6 +176,7 @@ TIMEOUT_PER_PARTITION_MS = 50
 """Extra timeout, in milliseconds, for each partition that a call creates or deletes."""
 
 _MAY_EXIST = (TopicExists, InvalidReplicationFactor, LimitExceeded, DiskFull)
+_MAX_INT16 = 2**15 - 1
 _MAX_INT32 = 2**31 - 1
 _MAX_INT64 = 2**63 - 1
 _Change: TypeAlias = (
@@ -230,7 +231,7 @@ class AdminCalls(DeadLetterCalls):
         if replication_factor is None:
             replication_factor = CLUSTER_DEFAULT
         else:
-            check_number("replication_factor", replication_factor, 1, 32_767)
+            check_number("replication_factor", replication_factor, 1, _MAX_INT16)
         body = CreateTopicRequest(
             topic_name(name),
             partitions,
@@ -430,7 +431,7 @@ class AdminCalls(DeadLetterCalls):
 
     def make_replication_plan(self, topic: str, replication_factor: int) -> Steps[Plan]:
         """Implement `Admin.make_replication_plan`."""
-        factor = check_number("replication_factor", replication_factor, 1, _MAX_INT32)
+        factor = check_number("replication_factor", replication_factor, 1, _MAX_INT16)
         body = MakePlanRequest(
             "replication", -1, -1, 0, self._timeout_ms, topic_name(topic), factor
         )
