@@ -1,5 +1,6 @@
 # Build from the root of the repository:  docker build -f deploy/Dockerfile -t ringlog .
-FROM python:3.11-slim AS build
+# The slim image has no compiler for the C extension.
+FROM python:3.11 AS build
 COPY . /source
 RUN python -m venv /opt/ringlog && /opt/ringlog/bin/pip install --no-cache-dir /source
 

@@ -58,3 +58,9 @@ def test_container_settings_are_valid():
         config = build_config(environment=environment, flags=flags)
         advertised.append((config.broker_id, config.advertise))
     assert advertised == [(number, f"broker{number}:5555") for number in (1, 2, 3)]
+
+
+def test_container_build_has_what_the_c_extension_needs():
+    assert "!setup.py" in (DEPLOY / "Dockerfile.dockerignore").read_text().split()
+    [build_image] = re.findall(r"FROM (\S+) AS build", (DEPLOY / "Dockerfile").read_text())
+    assert "slim" not in build_image
