@@ -198,8 +198,12 @@ class Call:
 
     def next_turn(self) -> Pending[None]:
         """Let the broker do other work, between the costly rows of a long request."""
+        return self.sleep_until(0)
+
+    def sleep_until(self, monotonic_ms: int) -> Pending[None]:
+        """Complete at this time, and no earlier than the broker's next turn."""
         pending: Pending[None] = Pending()
-        self.gateway.context.runtime.call_at(0, lambda: pending.complete(None))
+        self.gateway.context.runtime.call_at(monotonic_ms, lambda: pending.complete(None))
         return pending
 
     def on_worker(self, job: Callable[[], T]) -> Pending[T]:

@@ -37,6 +37,9 @@ FIRST_VERSION = 3
 MAX_REFUSALS = 4096
 """Maximum number of refused first batches to remember for one connection."""
 
+FLUSH_POLL_MS = 2
+"""Delay before a request that waits for room under `max_unflushed_bytes` checks again."""
+
 _CODES: Codes = {
     **PARTITION_CODES,
     # This code means "not stored, retry here", and costs the client no metadata request.
@@ -102,6 +105,8 @@ async def produce(request: kafka.ProduceRequest, call: Call) -> kafka.ProduceRes
         for batch in filter(_lacks_max_timestamp, batches):
             with suppress(StorageError, BrokerError):  # the partition refuses it as it is
                 batch.data = await call.on_worker(partial(_with_max_timestamp, batch.data))
+        size_bytes = sum(len(batch.data) for batch in batches)
+        await _wait_for_room(size_bytes, timeout_of(request.timeout_ms), call)
         await _append(batches, request, call)
     if request.acks != 0:
         return kafka.ProduceResponse(
@@ -117,6 +122,19 @@ async def produce(request: kafka.ProduceRequest, call: Call) -> kafka.ProduceRes
                 f"a batch with acks=0 was refused: {escaped(batch.result.error_message)}"
             )
     return None
+
+
+async def _wait_for_room(size_bytes: int, timeout_ms: int, call: Call) -> None:
+    """Hold the connection's requests while the disk is behind, for at most `timeout_ms`.
+
+    A refusal would lose the batches of acks=0, and reorder those of producers without idempotence.
+    """
+    gateway = call.gateway
+    now_ms, metrics = gateway.context.runtime.monotonic_ms, gateway.core.metrics
+    allowed_bytes = max(0, gateway.context.config.max_unflushed_bytes - size_bytes)
+    end_ms = now_ms() + timeout_ms
+    while metrics.unstored_bytes_now > allowed_bytes and now_ms() < end_ms and not gateway.stopping:
+        await call.sleep_until(now_ms() + FLUSH_POLL_MS)
 
 
 async def _append(batches: list[_Batch], request: kafka.ProduceRequest, call: Call) -> None:

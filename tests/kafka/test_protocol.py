@@ -78,6 +78,14 @@ def test_a_later_batch_cannot_overtake_a_refused_first_batch(broker):
     assert [(row.error_code, row.base_offset) for row in results] == [(3, -1), (0, 0), (0, 1)]
 
 
+def test_a_producer_that_is_faster_than_the_disk_is_slowed_down(tmp_path):
+    with KafkaBroker(tmp_path, max_unflushed_bytes=1 << 20) as broker, broker.wire() as wire:
+        broker.create_topic("t")
+        wire.socket.sendall(frame(produce_request(batch(bytes(600_000)), acks=0), 9) * 20)
+        result = wire.produce(batch())
+    assert (result.error_code, result.base_offset) == (0, 20)
+
+
 def test_a_missing_max_timestamp_is_filled_in(broker):
     with broker.wire() as wire:
         wire.send(produce_request(batch(b"first", max_timestamp=-1)), 9)
