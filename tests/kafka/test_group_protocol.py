@@ -235,3 +235,12 @@ def test_only_groups_have_coordinators(broker):
         )
     assert (response.error_code, response.node_id) == (53, -1)
     assert "transactions" in response.error_message
+
+
+def test_the_offsets_of_a_repeated_group_are_sent_once(broker):
+    rows = [groups.OffsetFetchRequestGroup("g", topics=None)] * 100
+    with broker.wire() as wire:
+        await_coordinator(wire)
+        assert commit(wire, 0) == 0
+        response = wire.ask(groups.OffsetFetchRequest(groups=rows), groups.OffsetFetchResponse)
+    assert [(row.group_id, len(row.topics)) for row in response.groups] == [("g", 1)]

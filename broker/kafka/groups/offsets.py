@@ -157,7 +157,9 @@ def _check_committer(
 async def offset_fetch(request: kafka.OffsetFetchRequest, call: Call) -> kafka.OffsetFetchResponse:
     """Return committed offsets, with -1 for a partition that has none."""
     if call.header.version >= 8:
-        groups = [await _fetch(call, row.group_id, row.topics) for row in request.groups]
+        # A repeated group is answered once, or a small request could need gigabytes.
+        asked = {row.group_id: row.topics for row in request.groups}
+        groups = [await _fetch(call, group_id, topics) for group_id, topics in asked.items()]
         return kafka.OffsetFetchResponse(groups=groups)
     found = await _fetch(call, request.group_id, request.topics)
     topics = [
