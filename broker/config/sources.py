@@ -81,7 +81,7 @@ def build_config(
     values.update(_from_environment(environment, warn))
     given = {name: value for name, value in flags.items() if value is not None}
     for name in given:
-        _check_name(name, f"flag --{name.replace('_', '-')}")
+        check_setting_name(name, f"flag --{name.replace('_', '-')}")
     values.update(given)
     for field in dataclasses.fields(BrokerConfig):
         if isinstance(value := values.get(field.name), str):
@@ -110,7 +110,7 @@ def _from_toml(text: str, source: str) -> dict[str, object]:
                 hint="remove the section header; all settings go at the top level",
             )
         full_name = _dotted_name(name, value)
-        _check_name(full_name, f"{full_name} in {source}")
+        check_setting_name(full_name, f"{full_name} in {source}")
         if isinstance(value, str) and quantity_of(name):
             table[name] = _converted(name, value, f"{source}: {name}")
     return table
@@ -158,7 +158,8 @@ def _converted(name: str, text: str, where: str) -> object:
     return text
 
 
-def _check_name(name: str, where: str) -> None:
+def check_setting_name(name: str, where: str) -> None:
+    """Raise ConfigError, with a suggestion, if the broker has no such setting."""
     if name not in setting_names():
         raise ConfigError(f"{where} is not a known setting", hint=_hint(name))
 

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Self, TypeVar
 
-from ringlog.broker.config.sources import PREFIX
+from ringlog.broker.config.sources import PREFIX, check_setting_name
 from ringlog.client import Admin, BatchProducer, Consumer, Record
 from ringlog.client.errors import DeadlineExceeded, InvalidArgument, RinglogError, TopicExists
 from ringlog.client.network.engine import monotonic_ms
@@ -43,6 +43,8 @@ class _LocalServers(ABC):
     def __init__(
         self, directory: str | os.PathLike[str] | None, settings: Mapping[str, object]
     ) -> None:
+        for name in settings:
+            check_setting_name(name, name)  # the broker would only warn about the variable
         self._directory = directory
         self._environment = {
             PREFIX + name.upper(): str(value)

@@ -7,6 +7,7 @@ import tempfile
 
 import pytest
 
+from ringlog.broker.config.broker import ConfigError
 from ringlog.client import Admin, Consumer
 from ringlog.client.errors import InvalidArgument
 from ringlog.envelope import Envelope
@@ -54,7 +55,9 @@ def test_broker_keeps_its_address_and_records_and_leaves_nothing_behind(temporar
 
 
 def test_misspelled_setting_is_reported(temporary):
-    with pytest.raises(StartFailed, match=r"did you mean \w*MAX_TOPICS"), LocalBroker(max_topic=1):
+    with pytest.raises(ConfigError, match="did you mean max_topics"):
+        LocalBroker(max_topic=1)
+    with pytest.raises(StartFailed, match="MAX_TOPICS"), LocalBroker(max_topics="many"):
         pass
     assert not list(temporary.iterdir())
 
