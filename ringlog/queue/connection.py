@@ -25,9 +25,7 @@ class Connection:
     def __init__(self, bootstrap_servers: str | Sequence[str] | None) -> None:
         self.bootstrap_servers = bootstrap_servers
         self.admin = AsyncAdmin(bootstrap_servers, client_id="ringlog-queue")
-        self.producer = AsyncBatchProducer(
-            bootstrap_servers, client_id="ringlog-queue", linger_ms=0
-        )
+        self.producer = AsyncBatchProducer(bootstrap_servers, client_id="ringlog-queue")
 
     def new_consumer(self) -> AsyncConsumer:
         """Return a consumer without a group, which the caller must close."""
