@@ -7,7 +7,7 @@ def encode(
     contents: object, packed: object, time_deltas: object, offset_deltas: object, /
 ) -> bytes | None: ...
 def decode(
-    data: bytes,
+    data: bytes | memoryview,
     make: Callable[..., _R],
     header: object,
     from_offset: int,

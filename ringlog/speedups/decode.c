@@ -8,7 +8,6 @@
 #define MAX_LENGTH_BYTES 4
 #define MAX_TIME_BYTES 8
 #define MAX_BASE (INT64_C(1) << 62)
-#define MIN_RECORD_BYTES 7
 #define CACHED_NAMES 16
 #define LOG_APPEND_TIME_FLAG 0x08
 
@@ -183,8 +182,8 @@ PyObject *ringlog_decode(PyObject *module, PyObject *const *args, Py_ssize_t nar
 {
     (void)module;
     Decoder decoder = {.delta = -1};
-    Field data;
-    if (!check_argument_count(nargs, 5) || !field_of(args[0], &data) || data.size < 0 ||
+    Py_buffer data;
+    if (!check_argument_count(nargs, 5) ||
         !read_attribute(args[2], "base_offset", &decoder.base_offset) ||
         !read_attribute(args[2], "base_timestamp", &decoder.base_timestamp) ||
         !read_attribute(args[2], "max_timestamp", &decoder.max_timestamp) ||
@@ -193,14 +192,15 @@ PyObject *ringlog_decode(PyObject *module, PyObject *const *args, Py_ssize_t nar
         !read_attribute(args[2], "record_count", &decoder.count) ||
         !integer_of(args[3], INT64_MIN, INT64_MAX, &decoder.from_offset) ||
         !integer_of(args[4], 0, INT64_MAX, &decoder.headers_left) ||
-        decoder.count > data.size / MIN_RECORD_BYTES)
+        PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE) != 0)
         return decline();
     decoder.make = args[1];
-    Input in = {data.data, data.data + data.size};
+    Input in = {data.buf, (const char *)data.buf + data.len};
     PyObject *records = PyList_New(0);
     bool is_valid = records != NULL;
     for (int64_t i = 0; is_valid && i < decoder.count; i++)
         is_valid = read_record(&decoder, &in, records);
+    PyBuffer_Release(&data);
     Py_XDECREF(decoder.timestamp_object);
     Py_XDECREF(decoder.headers);
     for (int i = 0; i < CACHED_NAMES; i++)

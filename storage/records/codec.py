@@ -341,18 +341,20 @@ def decode_as(
     """
     if header is None:
         header = check_batch(buffer, position, max_bytes=len(buffer))
-    data = bytes(memoryview(buffer)[position + HEADER_SIZE : position + header.size_bytes])
+    data: bytes | memoryview = memoryview(buffer)[
+        position + HEADER_SIZE : position + header.size_bytes
+    ]
     try:
         if header.codec != CODEC_NONE:
             data = decompress(
-                header.codec, data, max_bytes=max_decompressed_bytes, max_ratio=max_ratio
+                header.codec, bytes(data), max_bytes=max_decompressed_bytes, max_ratio=max_ratio
             )
         if header.record_count * MIN_RECORD_BYTES > len(data):
             raise CorruptBatch(f"{header.record_count} records do not fit in {len(data)} bytes")
         start = header.base_offset if from_offset is None else from_offset
-        arguments = data, make, header, start, MAX_HEADER_COUNT
-        records = speedups.decode(*arguments)
-        return read_records(*arguments) if records is None else records
+        arguments = make, header, start, MAX_HEADER_COUNT
+        records = speedups.decode(data, *arguments)
+        return read_records(bytes(data), *arguments) if records is None else records
     except IndexError:
         raise CorruptBatch("the batch ends in the middle of a record", position=position) from None
     except CorruptBatch as error:
