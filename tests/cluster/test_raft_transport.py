@@ -52,6 +52,15 @@ def append(number: int) -> Append:
     return Append(number, ORIGIN, 0, ORIGIN, ORIGIN)
 
 
+def reaches(node: GossipNode, *brokers: int) -> bool:
+    listed = node.replica_links._peers
+    return node.call(
+        lambda: all(
+            number in listed and listed[number].up and listed[number].bulk_up for number in brokers
+        )
+    )
+
+
 class ReplicaNode:
     """A node with one replica, which sends Raft messages and records those that it receives."""
 
@@ -66,13 +75,7 @@ class ReplicaNode:
 
     def reaches(self, *brokers: int) -> bool:
         """Return True if the control and bulk connections to all of these brokers are up."""
-        listed = self.node.replica_links._peers
-        return self.node.call(
-            lambda: all(
-                number in listed and listed[number].up and listed[number].bulk_up
-                for number in brokers
-            )
-        )
+        return reaches(self.node, *brokers)
 
     def saw_disconnect(self, broker_id: int) -> bool:
         return (directory(broker_id), False) in self.replica.peers
@@ -232,7 +235,9 @@ def test_reset_connections_are_reestablished(tmp_path: Path) -> None:
         proxied = BrokerInfo(2, "", peer_endpoint=proxy.address, directory_id=directory(2))
         other.call(lambda: other.set_brokers([one.node.info]))
         one.node.call(lambda: one.node.set_brokers([proxied]))
-        until(lambda: one.reaches(2) and one.heartbeat_answered(2, 1))
+        # A response that is due before the link back is up would be counted as dropped.
+        until(lambda: one.reaches(2) and reaches(other, 1))
+        until(lambda: one.heartbeat_answered(2, 1))
         for number in range(2, 6):
             cut_and_check_recovery(proxy, one, number)
         assert other.replica_links.dropped.total() == other.gossip.refused.total() == 0
