@@ -56,3 +56,14 @@ class TopicPartition(NamedTuple):
     def __str__(self) -> str:
         """Return `<topic>-<partition>`, which is also the name of the partition's directory."""
         return f"{self.topic}-{self.partition}"
+
+
+class Quota(NamedTuple):
+    """A user's limits on each broker. 0 means no limit."""
+
+    bytes_in_per_second: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
+    """The rate of produced record batches, as they are sent: after compression."""
+    bytes_out_per_second: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
+    """The rate of fetched record batches."""
+    connections: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
+    """The number of open connections, native and Kafka together."""

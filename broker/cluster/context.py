@@ -6,12 +6,14 @@ from collections.abc import Callable
 
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.network.internal_client import InternalClient
+from ringlog.broker.runtime.audit import AuditLog
 from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.links import Links
+from ringlog.broker.runtime.quotas import Quotas
 from ringlog.registry.interface import Registry
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.state.durable_marks import DurableMarks
-from ringlog.storage.types import BrokerId
+from ringlog.storage.types import BrokerId, Quota
 
 Silence = Callable[[bytes], int | None]
 """Maps a `Reply.sender` to the ms since its connection received anything, or None if unknown."""
@@ -45,3 +47,12 @@ class Context:
     internal_client: InternalClient
     """The client that group coordinators use to send ordinary requests to brokers."""
     silence: Silence = lambda _sender: None
+    audit: AuditLog = dataclasses.field(init=False)
+    quotas: Quotas = dataclasses.field(init=False)
+
+    def __post_init__(self) -> None:
+        object.__setattr__(self, "audit", AuditLog(self.runtime.monotonic_ms))
+        object.__setattr__(self, "quotas", Quotas(self.runtime, self._quota_of))
+
+    def _quota_of(self, _user: str) -> Quota:
+        return Quota()

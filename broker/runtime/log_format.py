@@ -15,7 +15,7 @@ class JsonFormatter(logging.Formatter):
         self._broker_id = broker_id
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return `time`, `level`, `logger`, `broker_id`, `message` and any `exception`."""
+        """Return `time`, `level`, `logger`, `broker_id`, `message`, `exception` and `audit`."""
         time = datetime.datetime.fromtimestamp(record.created, datetime.UTC)
         fields = {
             "time": time.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
@@ -24,6 +24,8 @@ class JsonFormatter(logging.Formatter):
             "broker_id": self._broker_id,
             "message": record.getMessage(),
         }
+        if audit := getattr(record, "audit", None):
+            fields |= {"message": audit["event"], "audit": audit}
         if record.exc_info:
             fields["exception"] = self.formatException(record.exc_info)
         return json.dumps(fields)
