@@ -17,6 +17,7 @@ from ringlog.registry.standalone import StandaloneRegistry
 from ringlog.storage.fs.memory import MemoryDirectory
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import BrokerId
+from tests.unit.broker.replica_bench import Clock
 
 
 class Answer:
@@ -34,7 +35,7 @@ def context() -> Context:
     directory.create()
     return Context(
         config=BrokerConfig(),
-        runtime=cast("Runtime", None),
+        runtime=cast("Runtime", Clock()),
         registry=StandaloneRegistry.open(directory, BrokerInfo(3, "h:1")),
         directory=directory,
         marks=DurableMarks.open(directory),
