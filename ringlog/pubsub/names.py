@@ -10,6 +10,7 @@ CLASSES = ("flow", "request", "response", "notify")
 
 _PLAIN_PART = re.compile(r"[a-z0-9]+(-[a-z0-9]+)*")
 _MAX_FLAT_LENGTH = 100
+_MAX_TENANT_LENGTH = 48
 
 
 @dataclass(frozen=True)
@@ -24,7 +25,7 @@ class Topic:
     """The namespace, or the class of a `class:topicspace:name` name."""
     name: str
     flat: str
-    """A name that no other topic has: at most 206 characters of `[a-z0-9.-]`."""
+    """A unique name that starts with the tenant: at most 206 characters of `[a-z0-9.-]`."""
 
     @property
     def qos(self) -> int:
@@ -71,9 +72,11 @@ def parse_topic(name: str | Topic) -> Topic:
         raise TypeError(f"A topic name must be a str, not {type(name).__name__}.")
     text = name if re.search("[/:]", name) else f"flow:tg:{name}"
     if match := re.fullmatch(r"(q[012])/([^/]+)/([^/]+)/(.+)", text):
-        return Topic(match[1], match[2], match[3], match[4], flatten(text.split("/")))
+        kind, tenant, *rest = text.split("/")
+        return Topic(kind, tenant, match[3], match[4], _in_tenant(tenant, [kind, *rest]))
     if match := re.fullmatch(rf"({'|'.join(CLASSES)}):([^:]+):(.+)", text):
-        return Topic(match[1], match[2], match[1], match[3], flatten(text.split(":")))
+        kind, tenant, *rest = text.split(":")
+        return Topic(kind, tenant, kind, match[3], _in_tenant(tenant, [kind, *rest]))
     raise ValueError(
         f"Invalid topic name {name!r}. Use QOS/TENANT/NAMESPACE/NAME, where QOS is one of "
         f"{', '.join(QOS_LEVELS)}, or CLASS:TOPICSPACE:NAME, where CLASS is one of "
@@ -81,7 +84,13 @@ def parse_topic(name: str | Topic) -> Topic:
     )
 
 
-def flatten(parts: Sequence[str]) -> str:
+def _in_tenant(tenant: str, parts: Sequence[str]) -> str:
+    """Flatten `parts` behind a prefix that no other tenant has, so that one ACL can match it."""
+    prefix = f"{flatten([tenant], _MAX_TENANT_LENGTH)}."
+    return prefix + flatten(parts, _MAX_FLAT_LENGTH - len(prefix))
+
+
+def flatten(parts: Sequence[str], max_length: int = _MAX_FLAT_LENGTH) -> str:
     """Join the parts of a name with dots, so that different parts give different results.
 
     A name that is long or has unusual characters is simplified and gets `--` and a hash appended.
@@ -89,16 +98,16 @@ def flatten(parts: Sequence[str]) -> str:
     some file systems confuse `A` with `a`. The result never contains `..`.
     """
     joined = ".".join(parts)
-    if len(joined) <= _MAX_FLAT_LENGTH and all(map(_PLAIN_PART.fullmatch, parts)):
+    if len(joined) <= max_length and all(map(_PLAIN_PART.fullmatch, parts)):
         return joined
     readable = ".".join("-".join(re.findall("[a-z0-9]+", p.lower())) or "x" for p in parts)
     digest = hashlib.sha256("".join(f"{len(p)}:{p}" for p in parts).encode()).hexdigest()[:32]
-    return f"{readable[: _MAX_FLAT_LENGTH - 34]}--{digest}"
+    return f"{readable[: max_length - 34]}--{digest}"
 
 
 def flatten_subscription(topic: Topic, subscription: str) -> str:
     """Return a name for a subscription that is unique across topics, at most 202 characters."""
-    prefix = flatten([topic.flat]) if topic.kind == "dlq" else topic.flat
+    prefix = _in_tenant(topic.tenant, [topic.flat]) if topic.kind == "dlq" else topic.flat
     return f"{prefix}..{flatten([subscription])}"
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from ringlog.pubsub import MissingExtra, add_args, get_pubsub, queue, topic
 from ringlog.pubsub.config import Config
-from ringlog.pubsub.names import parse_topic
+from ringlog.pubsub.names import dead_letter_topic, flatten_subscription, parse_topic
 
 
 def test_name_builders():
@@ -26,7 +26,7 @@ def test_name_builders():
 
 
 def test_bare_name_is_a_flow_topic(memory):
-    assert memory.map_topic("orders") == memory.map_topic("flow:tg:orders") == "flow.tg.orders"
+    assert memory.map_topic("orders") == memory.map_topic("flow:tg:orders") == "tg.flow.orders"
 
 
 @pytest.mark.parametrize("name", ["", "q3/tg/flow/x", "q1/tg/x", "q1//flow/x", "work:tg:x", "a:b"])
@@ -43,6 +43,22 @@ def test_different_names_never_share_a_topic(endings, padding):
     mapped = {parse_topic(name).flat for name in names}
     assert len(mapped) == len(names)
     assert all(re.fullmatch(r"[a-z0-9.-]{1,100}", name) for name in mapped)
+
+
+def test_all_names_of_a_tenant_have_a_prefix_that_no_other_tenant_has():
+    tenants = ["acme", "acme-eu", "acme.q1", "Acme", "acme_", "q1", "a" * 300, "a" * 301]
+    prefixes = set()
+    for tenant in tenants:
+        names = []
+        for text in (f"q1/{tenant}/acme/x", f"q0/{tenant}/N/{'y' * 300}", f"notify:{tenant}:x"):
+            source, dead = parse_topic(text), dead_letter_topic(text, "S" * 300)
+            names += [source.flat, dead.flat]
+            names += [flatten_subscription(one, "S" * 300) for one in (source, dead)]
+        (prefix,) = {name.partition(".")[0] for name in names}
+        prefixes.add(prefix)
+        assert max(map(len, names)) <= 206
+    assert len(prefixes) == len(tenants)
+    assert {"acme", "acme-eu"} < prefixes
 
 
 def test_flags_override_the_environment_which_overrides_defaults(monkeypatch):

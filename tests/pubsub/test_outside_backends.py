@@ -119,7 +119,7 @@ class TestMqtt(OutsideConformance):
         for _ in range(2):
             pubsub.create_consumer(topic, "workers", Job)
         for member in range(2):
-            assert f" as q1.tg.flow.{name}..workers.{member} " in server.log()
+            assert f" as tg.q1.flow.{name}..workers.{member} " in server.log()
 
     def test_next_consumer_gets_the_share_of_one_that_left(self, pubsub, topic):
         first, second = (pubsub.create_consumer(topic, "workers", Job) for _ in range(2))

@@ -67,15 +67,15 @@ class TestRinglog(Conformance):
 
     def test_native_names_and_client_ids(self, pubsub, admin, name, topic):
         pubsub.create_consumer(topic, "billing", Job)
-        assert pubsub.map_topic(topic) == f"q1.tg.flow.{name}"
-        group = admin.describe_group(f"q1.tg.flow.{name}..billing")
+        assert pubsub.map_topic(topic) == f"tg.q1.flow.{name}"
+        group = admin.describe_group(f"tg.q1.flow.{name}..billing")
         assert group.settings["group_mode"] == "shared"
         assert [member.client_id for member in group.members] == [group.group_id]
 
     def test_retention_follows_the_topic_class(self, pubsub, admin, name):
         for cls, retention_ms in (("flow", 604_800_000), ("request", 300_000)):
             pubsub.create_topic(f"{cls}:tg:{name}")
-            config = admin.describe_topic(f"{cls}.tg.{name}").config
+            config = admin.describe_topic(f"tg.{cls}.{name}").config
             assert int(config["retention.ms"]) == retention_ms
 
     def test_longest_names_are_accepted(self, pubsub, name):
@@ -109,7 +109,7 @@ class TestRinglog(Conformance):
         send(pubsub, topic, 1, 2)
         first, _ = receive(consumer), receive(consumer)
         consumer.acknowledge(first)
-        (progress,) = admin.describe_group(f"q2.tg.flow.{name}..billing").partitions
+        (progress,) = admin.describe_group(f"tg.q2.flow.{name}..billing").partitions
         assert progress.committed == 1
 
     def test_subscription_type_changes_only_while_it_has_no_consumer(self, pubsub, topic):
@@ -204,5 +204,5 @@ class TestRinglog(Conformance):
         )
         command = [sys.executable, "-c", program, server.address, f"response:tg:{name}"]
         subprocess.run(command, check=True)
-        assert [topic for topic in admin.list_topics() if name in topic] == [f"response.tg.{name}"]
+        assert [topic for topic in admin.list_topics() if name in topic] == [f"tg.response.{name}"]
         assert not [group for group in admin.list_groups() if name in group.group_id]
