@@ -1,6 +1,6 @@
 """Errors raised by registry operations.
 
-All of them derive directly from `RegistryError`. The broker maps each one to a wire error code.
+All of them derive from `RegistryError`. The broker maps each one to a wire error code.
 """
 
 
@@ -78,3 +78,7 @@ class RegistryRefused(RegistryError):
     For example, it belongs to another cluster, the broker id is taken, or a znode is
     world-writable.
     """
+
+
+class FeatureRefused(RegistryRefused):
+    """A broker of the cluster runs a release that does not support the feature."""

@@ -73,6 +73,16 @@ class Registry(Protocol):
     def subscribe(self, on_change: Callable[[], None]) -> None:
         """Register a callback to run after each change. The callback must not block."""
 
+    def require_feature_level(self, action: str) -> None:
+        """Durably raise the feature level, after which release 0.1.0 refuses to start.
+
+        Any broker may call this. `action` completes the sentence "cannot ..." in the error. Topic
+        settings that need the level (`registry.features.topic_feature`) raise it by themselves.
+
+        Raises:
+            FeatureRefused: A broker that is registered or holds replicas runs release 0.1.0.
+        """
+
     def create_topic(self, topic: TopicInfo) -> TopicInfo:
         """Add a topic in the `creating` state. A repeated request id returns the existing topic."""
 

@@ -56,8 +56,7 @@ class TopicState(enum.StrEnum):
 
 
 FIRST_FEATURE_LEVEL = 1
-KAFKA_FEATURE_LEVEL = 2
-"""The feature level of a cluster in which a broker has had a Kafka listener."""
+"""The level of release 0.1.0. See `registry.features`."""
 
 
 class BrokerInfo(msgspec.Struct, frozen=True):

@@ -6,6 +6,9 @@ because the file's contents are unknown.
 
 `registry.json` is created before any partition directory. If it is missing from a data directory
 that is not new, it has been lost, and the broker refuses to start.
+
+The file's format version is the directory's feature level (`registry.features`). The body is the
+same in both formats, but release 0.1.0 refuses to open format 2.
 """
 
 import threading
@@ -13,17 +16,19 @@ from collections.abc import Callable, Sequence
 from typing import Final
 
 from ringlog.registry.errors import NeedsCluster
+from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import BrokerInfo, RegistryState
 from ringlog.registry.plan import Plan
 from ringlog.registry.topic_changes import Change, TopicChanges
 from ringlog.storage.errors import DamagedState, DiskFull, LogDirFailed, StorageError
 from ringlog.storage.fs.interface import Directory
-from ringlog.storage.fs.state_file import TEMPORARY_SUFFIX, load_state, write_state
+from ringlog.storage.fs.state_file import TEMPORARY_SUFFIX, LoadedState, load_state, write_state
 from ringlog.storage.state.data_directory import NAMES_OF_A_NEW_DIRECTORY
 
 FILE_NAME: Final = "registry.json"
 FORMAT: Final = 1
+"""The format of the file until a feature raises the feature level."""
 
 LOST_HINT: Final = (
     f"restore {FILE_NAME} from a backup of this directory, because it is the only list "
@@ -35,9 +40,16 @@ LOST_HINT: Final = (
 class StandaloneRegistry(TopicChanges):
     """A `Registry` stored in one file. `view` is thread-safe; make changes on worker threads."""
 
-    def __init__(self, directory: Directory, state: RegistryState, broker: BrokerInfo) -> None:
+    def __init__(
+        self,
+        directory: Directory,
+        state: RegistryState,
+        broker: BrokerInfo,
+        feature_level: int = FORMAT,
+    ) -> None:
         self._directory = directory
         self._state = state
+        self._feature_level = feature_level
         self._broker = broker
         self._lock = threading.Lock()
         self._failed: StorageError | None = None
@@ -52,7 +64,8 @@ class StandaloneRegistry(TopicChanges):
             WrongDirectory, ReadFailed: The file cannot be read or used.
             DiskFull, LogDirFailed: The file cannot be created.
         """
-        return cls(directory, open_registry_file(directory), broker)
+        loaded = open_registry_file(directory)
+        return cls(directory, loaded.value, broker, loaded.format)
 
     def view(self) -> RegistryState:
         """Return the registry state as of the last durable change."""
@@ -60,7 +73,12 @@ class StandaloneRegistry(TopicChanges):
 
     def membership(self) -> Membership:
         """Return a membership in which this broker is the only broker and the controller."""
-        return Membership((self._broker,), controller_id=self._broker.broker_id, controller_epoch=1)
+        return Membership(
+            (self._broker,),
+            controller_id=self._broker.broker_id,
+            controller_epoch=1,
+            feature_level=self._feature_level,
+        )
 
     def refresh_brokers(self) -> None:
         """Do nothing, because there are no other brokers."""
@@ -68,6 +86,17 @@ class StandaloneRegistry(TopicChanges):
     def subscribe(self, on_change: Callable[[], None]) -> None:
         """Register a callback to run after each change, on the thread that made the change."""
         self._subscribers.append(on_change)
+
+    def require_feature_level(self, action: str) -> None:  # noqa: ARG002  never refused
+        """Rewrite the file in the format that release 0.1.0 refuses to open."""
+
+        def raise_level(state: RegistryState) -> RegistryState:
+            self._save(state, FEATURE_LEVEL)
+            self._feature_level = FEATURE_LEVEL
+            return state
+
+        if self._feature_level < FEATURE_LEVEL:
+            self._change(raise_level)
 
     def store_plan(self, plan: Plan) -> None:
         """Raise NeedsCluster, because a standalone broker has no reassignment plans."""
@@ -98,15 +127,15 @@ class StandaloneRegistry(TopicChanges):
                 raise LogDirFailed(f"the registry was closed after a write error: {self._failed}")
             state = change(self._state)
             if state is not self._state:
-                self._save(state)
+                self._save(state, self._feature_level)
                 self._state = state
         for on_change in self._subscribers:
             on_change()
         return state
 
-    def _save(self, state: RegistryState) -> None:
+    def _save(self, state: RegistryState, feature_level: int) -> None:
         try:
-            write_state(self._directory, FILE_NAME, state, format=FORMAT)
+            write_state(self._directory, FILE_NAME, state, format=feature_level)
         except DiskFull:
             raise  # the file still holds the previous state
         except StorageError as error:
@@ -114,18 +143,18 @@ class StandaloneRegistry(TopicChanges):
             raise
 
 
-def open_registry_file(directory: Directory) -> RegistryState:
-    """Return the state in `registry.json`, repairing a damaged copy of its contents.
+def open_registry_file(directory: Directory) -> LoadedState[RegistryState]:
+    """Load `registry.json`, repairing a damaged copy of its contents.
 
     Create the file if the directory is new. Raise the same errors as `StandaloneRegistry.open`.
     """
     if not directory.exists(FILE_NAME):
         _require_new_directory(directory)
         write_state(directory, FILE_NAME, RegistryState(), format=FORMAT)
-    loaded = load_state(directory, FILE_NAME, RegistryState, format=FORMAT)
+    loaded = load_state(directory, FILE_NAME, RegistryState, format=FEATURE_LEVEL)
     if loaded.damaged_copy:
-        write_state(directory, FILE_NAME, loaded.value, format=FORMAT)
-    return loaded.value
+        write_state(directory, FILE_NAME, loaded.value, format=loaded.format)
+    return loaded
 
 
 def _needs_cluster(what: str) -> NeedsCluster:

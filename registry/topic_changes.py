@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from ringlog.registry import model
 from ringlog.registry.errors import TopicMissing
+from ringlog.registry.features import topic_feature
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo
 
 Change = Callable[[RegistryState], RegistryState]
@@ -25,8 +26,14 @@ class TopicChanges(ABC):
     def _change(self, change: Change) -> RegistryState:
         """Apply a change durably, publish it, and return the resulting state."""
 
+    @abstractmethod
+    def require_feature_level(self, action: str) -> None:
+        """Durably raise the feature level, or raise FeatureRefused."""
+
     def create_topic(self, topic: TopicInfo) -> TopicInfo:
         """Add a topic in the `creating` state. A repeated request id returns the existing topic."""
+        if action := topic_feature(topic.config):
+            self.require_feature_level(action)
         return self._topic(topic.name, lambda state: model.create_topic(state, topic))
 
     def set_online(self, name: str, topic_uuid: bytes) -> TopicInfo:
@@ -37,6 +44,8 @@ class TopicChanges(ABC):
         self, name: str, topic_uuid: bytes, changes: Mapping[str, str | None]
     ) -> TopicInfo:
         """Update topic settings. A None value removes a setting."""
+        if action := topic_feature(changes):
+            self.require_feature_level(action)
         return self._topic(name, lambda state: model.alter_topic(state, name, topic_uuid, changes))
 
     def add_partitions(

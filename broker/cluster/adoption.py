@@ -5,7 +5,8 @@
 1. Read `registry.json`.
 2. Check for conflicts: a broker id in use, unfinished topics, topic names already taken, records
    that the cluster expects but that are not here, or a missing partition directory.
-3. Publish the topics in the cluster, with this broker as their only replica.
+3. Raise the cluster's feature level to the directory's, and publish the topics in the cluster, with
+   this broker as their only replica.
 4. Read the topics back and compare them.
 5. Rewrite `broker.json` for the cluster. This is the commit point and cannot be undone.
 6. Rename `registry.json` to `registry.json.adopted`, which is never read.
@@ -29,7 +30,7 @@ from ringlog.registry.adoption import (
 )
 from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
 from ringlog.registry.interface import Membership
-from ringlog.registry.model import RegistryState, TopicInfo
+from ringlog.registry.model import FIRST_FEATURE_LEVEL, RegistryState, TopicInfo
 from ringlog.registry.standalone import FILE_NAME, open_registry_file
 from ringlog.registry.zookeeper.local_cache import FILE_NAME as KEPT_NAME
 from ringlog.storage.errors import (
@@ -57,6 +58,9 @@ class AdoptingRegistry(Protocol):
 
     def membership(self) -> Membership:
         """Return the registered brokers."""
+
+    def require_feature_level(self, action: str) -> None:
+        """Raise the cluster's feature level, or raise FeatureRefused."""
 
     def adopt(self, topics: Sequence[TopicInfo]) -> None:
         """Atomically add the topics as online, and read them back into `view`.
@@ -103,7 +107,7 @@ def adopt(
         _rename_registry_file(data.directory)
         _log.info("adopt: the data directory already belongs to the cluster, nothing to do")
         return
-    local_state = open_registry_file(data.directory)
+    local_state, feature_level, _ = open_registry_file(data.directory)
     membership = registry.membership()
     if not membership.connected:
         raise RegistryUnreachable(
@@ -113,6 +117,8 @@ def adopt(
     check_broker_id(membership.brokers, broker_id, data.identity.directory_id)
     topics = topics_to_publish(local_state, registry.view(), broker_id, data.identity.directory_id)
     _check_partitions(data.directory, local_state)
+    if feature_level > FIRST_FEATURE_LEVEL:
+        registry.require_feature_level("adopt a directory that uses newer features")
     if topics:
         registry.adopt(topics)
     cluster_state = registry.view()

@@ -44,6 +44,7 @@ TABLE: dict[type[Exception], type[wire.BrokerError]] = {
     registry.RegistryUnreachable: wire.RegistryUnavailable,
     registry.ChangeUnknown: wire.RequestTimedOut,
     registry.RegistryLost: wire.RegistryLost,
+    registry.FeatureRefused: wire.InvalidConfig,
     registry.RegistryRefused: wire.RegistryLost,
     registry.RegistryError: wire.InternalError,
 }

@@ -3,25 +3,18 @@
 The root znodes are created in one transaction, so a registry has all of them or none. A registry
 that has lost its cluster id is not given a new one, because brokers may still know the old id. When
 credentials are configured, no znode may be world-writable.
-
-A cluster starts at the feature level of release 0.1.0. The first broker with a Kafka listener
-raises it, because 0.1.0 cannot read that broker's znode and would treat the broker as down.
 """
 
+from collections.abc import Iterable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import NamedTuple
 
 from ringlog.registry.errors import RegistryRefused
-from ringlog.registry.model import FIRST_FEATURE_LEVEL, KAFKA_FEATURE_LEVEL
+from ringlog.registry.features import FEATURE_LEVEL, UPGRADE_HINT, check_brokers
+from ringlog.registry.model import FIRST_FEATURE_LEVEL, BrokerInfo
 from ringlog.registry.zookeeper import znodes
 from ringlog.registry.zookeeper.connection import LinkLost, Reason, Rejected, ZooKeeperLink
 from ringlog.registry.zookeeper.znodes import BadZnode, Journal, SetData
-
-FEATURE_LEVEL: Final = KAFKA_FEATURE_LEVEL
-"""Highest feature level that this version supports."""
-
-FIRST_RELEASE: Final = "0.1.0"
-"""The only release that does not support `KAFKA_FEATURE_LEVEL`."""
 
 
 class Identity(NamedTuple):
@@ -64,33 +57,37 @@ def check_feature_level(level: int) -> None:
         )
 
 
-def allow_kafka_listeners(link: ZooKeeperLink, broker_id: int) -> None:
-    """Raise the feature level for Kafka listeners, after which release 0.1.0 refuses to start.
+def raise_feature_level(
+    link: ZooKeeperLink,
+    me: BrokerInfo,
+    action: str,
+    *,
+    known: Iterable[BrokerInfo] = (),
+    hint: str = UPGRADE_HINT,
+) -> None:
+    """Raise the feature level, after which release 0.1.0 refuses to start.
+
+    `known` lists brokers as they last registered. They count even if they are down.
 
     Raises:
-        RegistryRefused: A registered broker other than `broker_id` runs release 0.1.0.
+        FeatureRefused: A registered or known broker runs release 0.1.0.
         LinkLost: ZooKeeper did not respond, or the level has just changed. Retry the call.
     """
     level, identity = link.get(znodes.FEATURE_LEVEL), read_identity(link)
-    if level is None or identity is None or identity.feature_level >= KAFKA_FEATURE_LEVEL:
+    if level is None or identity is None or identity.feature_level >= FEATURE_LEVEL:
         return
+    brokers = {one.broker_id: one for one in known}
+    link.sync(znodes.BROKER_IDS)
     listed = link.children(znodes.BROKER_IDS)
-    names = [name for name in (listed[0] if listed else ()) if name != str(broker_id)]
+    names = listed[0] if listed else []
     nodes = link.get_many([f"{znodes.BROKER_IDS}/{name}" for name in names])
-    old = []
     for name, node in zip(names, nodes, strict=True):
         with suppress(BadZnode, ValueError):  # other brokers ignore such a znode too
-            found = node and znodes.decode_broker(int(name), node.data)
-            if found and found.software_version == FIRST_RELEASE:
-                old.append(found.broker_id)
-    if old:
-        raise RegistryRefused(
-            f"cannot turn on the Kafka listener while these brokers run release {FIRST_RELEASE}: "
-            f"{', '.join(map(str, sorted(old)))}",
-            hint="start this broker without kafka_listen (--kafka-listen), and add the setting "
-            "after all brokers are upgraded",
-        )
-    raised = znodes.encode_feature_level(KAFKA_FEATURE_LEVEL)
+            if node is not None:
+                brokers[int(name)] = znodes.decode_broker(int(name), node.data)
+    brokers[me.broker_id] = me  # the znode may be that of this broker's previous process
+    check_brokers(brokers.values(), action, hint)
+    raised = znodes.encode_feature_level(FEATURE_LEVEL)
     try:
         link.transact([SetData(znodes.FEATURE_LEVEL, raised, level.version)])
     except Rejected as error:

@@ -23,7 +23,7 @@ from ringlog.registry.errors import NotController
 from ringlog.registry.interface import NO_BROKER
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.zookeeper import znodes
-from ringlog.registry.zookeeper.bootstrap import allow_kafka_listeners
+from ringlog.registry.zookeeper.bootstrap import raise_feature_level
 from ringlog.registry.zookeeper.connection import (
     LinkLost,
     Rejected,
@@ -134,7 +134,14 @@ class Member:
         May raise LinkLost or RegistryRefused.
         """
         if self._me.kafka_endpoint:
-            allow_kafka_listeners(self._link, self._me.broker_id)
+            # Release 0.1.0 cannot read this broker's znode, and would treat the broker as down.
+            raise_feature_level(
+                self._link,
+                self._me,
+                "turn on the Kafka listener",
+                hint="start this broker without kafka_listen (--kafka-listen), and add the setting "
+                "after all brokers are upgraded",
+            )
         path = znodes.broker_path(self._me.broker_id)
         for _ in range(ATTEMPTS):
             sent_ms = monotonic_ms()

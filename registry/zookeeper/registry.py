@@ -15,12 +15,18 @@ from typing import Final, cast
 
 from ringlog.registry.adoption import adopt_topic, check_adoptable
 from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
+from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import BrokerInfo, RegistryState, TopicInfo
 from ringlog.registry.plan import Plan, unknown_plan
 from ringlog.registry.topic_changes import Change, TopicChanges
 from ringlog.registry.zookeeper import znodes
-from ringlog.registry.zookeeper.bootstrap import check_acls, check_feature_level, make_root
+from ringlog.registry.zookeeper.bootstrap import (
+    check_acls,
+    check_feature_level,
+    make_root,
+    raise_feature_level,
+)
 from ringlog.registry.zookeeper.connection import (
     LinkLost,
     Reason,
@@ -169,6 +175,22 @@ class ZooKeeperRegistry(TopicChanges):
     def failure(self) -> Exception | None:
         """Return the fatal error that stopped the registry, or None if it is healthy."""
         return self._thread.failure
+
+    def require_feature_level(self, action: str) -> None:
+        """Raise the feature level, unless a broker that is up or holds replicas runs 0.1.0."""
+        thread = self._thread
+
+        def attempt(_job: Job) -> None:
+            watcher = thread.watcher
+            holders = watcher.state.holders()
+            known = [one for one in watcher.cached.brokers if one.broker_id in holders]
+            raise_feature_level(thread.link, self._me, action, known=known)
+            watcher.pull(thorough=True)
+            if watcher.lost is not None:
+                raise lost_error(watcher.lost)
+
+        if thread.membership.feature_level < FEATURE_LEVEL:
+            thread.submit(attempt)
 
     def adopt(self, topics: Sequence[TopicInfo]) -> None:
         """Publish a standalone broker's topics as online, with this broker as their replica.

@@ -27,7 +27,7 @@ from ringlog.registry.errors import (
     RegistryUnreachable,
 )
 from ringlog.registry.interface import Membership
-from ringlog.registry.model import FIRST_FEATURE_LEVEL, KAFKA_FEATURE_LEVEL, BrokerInfo
+from ringlog.registry.model import BrokerInfo
 from ringlog.registry.zookeeper.bootstrap import check_acls
 from ringlog.registry.zookeeper.connection import (
     LinkLost,
@@ -457,9 +457,6 @@ class RegistryThread:
         if self.watcher.lost is not None:
             # Brokers deregister from a lost registry, so use their cached addresses.
             brokers = {**{one.broker_id: one for one in self.watcher.cached.brokers}, **brokers}
-        # The level is read only at a resync, but a broker's Kafka address shows that it was raised.
-        has_kafka = any(broker.kafka_endpoint for broker in brokers.values())
-        lowest_level = KAFKA_FEATURE_LEVEL if has_kafka else FIRST_FEATURE_LEVEL
         now = Membership(
             tuple(brokers.values()),
             self.member.controller_id,
@@ -469,9 +466,7 @@ class RegistryThread:
             trouble=trouble,
             hint=hint,
             since_ms=self.membership.since_ms,
-            feature_level=max(
-                lowest_level, self.watcher.cached.feature_level, self.membership.feature_level
-            ),
+            feature_level=max(self.watcher.cached.feature_level, self.membership.feature_level),
         )
         before = self.membership
         if (now.connected, now.trouble) != (before.connected, before.trouble):

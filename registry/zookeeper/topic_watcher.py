@@ -18,6 +18,7 @@ from collections.abc import Sequence
 import msgspec
 
 from ringlog.registry.errors import RegistryLost, RegistryRefused
+from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.model import BrokerInfo, DeletedTopic, RegistryState, TopicInfo
 from ringlog.registry.zookeeper import resync, znodes
 from ringlog.registry.zookeeper.bootstrap import read_identity
@@ -143,6 +144,9 @@ class TopicWatcher:
         cluster_id: str | None = self.cached.cluster_id
         if thorough:
             self._link.sync(znodes.ROOT)
+        if thorough or self._is_level_raised():
+            if self._feature_level < FEATURE_LEVEL:
+                self._link.get(znodes.FEATURE_LEVEL, watch=Signal.JOURNAL)
             identity = read_identity(self._link)
             cluster_id = None if identity is None else identity.cluster_id
             self._feature_level = 0 if identity is None else identity.feature_level
@@ -169,6 +173,13 @@ class TopicWatcher:
                 return Comparison(SyncStatus.ROLLED_BACK, why=why)
         self._adopt(state, journal, node)
         return comparison
+
+    def _is_level_raised(self) -> bool:
+        """Return True if the feature level's znode has changed from the level that is cached."""
+        if self._feature_level >= FEATURE_LEVEL:
+            return False
+        node = self._link.get(znodes.FEATURE_LEVEL, watch=Signal.JOURNAL)
+        return node is not None and node.data != znodes.encode_feature_level(self._feature_level)
 
     def _read_journal(self) -> tuple[Node | None, Journal | None]:
         node = self._link.get(znodes.TOPICS, watch=Signal.JOURNAL)

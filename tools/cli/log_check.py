@@ -21,9 +21,9 @@ import msgspec
 
 from ringlog.broker.replicas.damage import LOST_REPLICA_HINT
 from ringlog.broker.replicas.directories import deleted_name, left_name
+from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.model import INTERNAL_PREFIX, Assignment, RegistryState, TopicInfo, TopicState
 from ringlog.registry.standalone import FILE_NAME as REGISTRY_NAME
-from ringlog.registry.standalone import FORMAT as REGISTRY_FORMAT
 from ringlog.registry.standalone import LOST_HINT
 from ringlog.registry.zookeeper.local_cache import FILE_NAME as KEPT_NAME
 from ringlog.registry.zookeeper.local_cache import FORMAT as KEPT_FORMAT
@@ -244,7 +244,7 @@ def _listing(
         return _Listing(KEPT_NAME, kept.state if kept else None, identity.broker_id)
     state = None
     if root.exists(REGISTRY_NAME):
-        state = _state(root, REGISTRY_NAME, RegistryState, REGISTRY_FORMAT, report)
+        state = _state(root, REGISTRY_NAME, RegistryState, FEATURE_LEVEL, report)
     else:
         report.add(Severity.DAMAGE, REGISTRY_NAME, f"is missing; {LOST_HINT}")
     return _Listing(REGISTRY_NAME, state, None)

@@ -10,7 +10,8 @@ import pytest
 from ringlog.registry.errors import TopicExists
 from ringlog.registry.model import Assignment, BrokerInfo, RegistryState, TopicInfo, TopicState
 from ringlog.registry.standalone import FILE_NAME, StandaloneRegistry
-from ringlog.storage.errors import DamagedState, DiskFull, LogDirFailed
+from ringlog.storage.errors import DamagedState, DiskFull, LogDirFailed, WrongDirectory
+from ringlog.storage.fs.state_file import load_state
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call, SimulatedCrash, SimulatedDisk
 
@@ -180,14 +181,31 @@ def test_concurrent_changes_are_serialized(
     second = threading.Thread(target=registry.create_topic, args=(topic("second"),))
     keep = registry._save
 
-    def keep_while_another_tries(state: RegistryState) -> None:
+    def keep_while_another_tries(state: RegistryState, level: int) -> None:
         monkeypatch.undo()
         second.start()
         second.join(0.1)  # blocked until the first change returns
-        keep(state)
+        keep(state, level)
 
     monkeypatch.setattr(registry, "_save", keep_while_another_tries)
     registry.create_topic(topic("first"))
     second.join()
     assert set(registry.view().topics) == {"first", "second"}
     assert after_power_cut(disk) == registry.view()
+
+
+def test_newer_feature_permanently_closes_the_directory_to_release_0_1_0(disk) -> None:
+    def open_as_release_0_1_0():
+        load_state(disk.directory(), FILE_NAME, RegistryState, format=1)
+
+    registry = opened(disk)
+    registry.create_topic(topic("orders"))
+    open_as_release_0_1_0()
+    assert registry.membership().feature_level == 1
+
+    registry.alter_topic("orders", UUID, {"cleanup.policy": "compact"})
+    assert registry.membership().feature_level == 2
+    opened(disk).alter_topic("orders", UUID, {"cleanup.policy": None})
+    assert opened(disk).membership().feature_level == 2
+    with pytest.raises(WrongDirectory, match="written by a newer ringlog"):
+        open_as_release_0_1_0()

@@ -10,8 +10,9 @@ from collections.abc import Callable, Sequence
 import msgspec
 
 from ringlog.registry.errors import ChangeUnknown, NotController, RegistryUnreachable
+from ringlog.registry.features import FEATURE_LEVEL, check_brokers
 from ringlog.registry.interface import NO_BROKER, Membership
-from ringlog.registry.model import BrokerInfo, RegistryState
+from ringlog.registry.model import FIRST_FEATURE_LEVEL, BrokerInfo, RegistryState
 from ringlog.registry.plan import Plan, unknown_plan
 from ringlog.registry.topic_changes import Change, TopicChanges
 
@@ -24,6 +25,7 @@ class SharedRegistry:
         self.brokers: dict[int, BrokerInfo] = {}
         self.controller_id = NO_BROKER
         self.controller_epoch = 0
+        self.feature_level = FIRST_FEATURE_LEVEL
         self.plans: list[Plan] = []
         self.clients: dict[int, ModelRegistry] = {}
         self.on_change: Callable[[], None] = _ignore
@@ -83,6 +85,7 @@ class ModelRegistry(TopicChanges):
                 tuple(shared.brokers[key] for key in sorted(shared.brokers)),
                 shared.controller_id,
                 shared.controller_epoch,
+                feature_level=shared.feature_level,
             )
         for subscriber in self._subscribers:
             subscriber()
@@ -104,6 +107,17 @@ class ModelRegistry(TopicChanges):
     def subscribe(self, on_change: Callable[[], None]) -> None:
         """Call `on_change` whenever this broker's view is updated."""
         self._subscribers.append(on_change)
+
+    def require_feature_level(self, action: str) -> None:
+        """Raise the feature level, unless a live broker runs release 0.1.0."""
+        shared = self._shared
+        if self._members.feature_level >= FEATURE_LEVEL:
+            return
+        if self.is_disconnected:
+            raise RegistryUnreachable("ZooKeeper is away")
+        check_brokers(shared.brokers.values(), action)
+        shared.feature_level = FEATURE_LEVEL
+        self._publish()
 
     def store_plan(self, plan: Plan) -> None:
         """Store a new reassignment plan. Only the controller may call this."""
@@ -143,6 +157,13 @@ class ModelRegistry(TopicChanges):
         if self._shared.controller_id != self._broker_id:
             raise NotController(f"broker {self._shared.controller_id} is the controller")
 
+    def _publish(self) -> None:
+        self.catch_up()
+        for client in list(self._shared.clients.values()):
+            if client is not self and not client.is_lazy:
+                client.catch_up()
+        self._shared.on_change()
+
     def _change(self, change: Change) -> RegistryState:
         shared = self._shared
         self._check_controller()
@@ -150,11 +171,7 @@ class ModelRegistry(TopicChanges):
         if fault == "away":
             raise RegistryUnreachable("ZooKeeper is away for this call")
         shared.state = change(shared.state)
-        self.catch_up()
-        for client in list(shared.clients.values()):
-            if client is not self and not client.is_lazy:
-                client.catch_up()
-        shared.on_change()
+        self._publish()
         if fault == "unknown":
             raise ChangeUnknown("the response was lost")
         return shared.state

@@ -10,6 +10,7 @@ import pytest
 
 from ringlog.broker.cluster.adoption import ADOPTED_NAME, adopt, delete_stale_cache
 from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
+from ringlog.registry.features import FEATURE_LEVEL, check_brokers
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import (
     Assignment,
@@ -51,6 +52,9 @@ class Cluster:
 
     def view(self) -> RegistryState:
         return self.state
+
+    def require_feature_level(self, action: str) -> None:
+        check_brokers(self.brokers, action)
 
     def membership(self) -> Membership:
         trouble = "" if self.connected else "ZooKeeper is not responding"
@@ -393,3 +397,13 @@ def test_old_registry_file_stays_renamed_after_a_power_cut(disk: SimulatedDisk) 
     run(disk.directory(), Cluster())
     after = disk.crash(random.Random(0), CrashMode.LOSE_ALL).directory()
     assert (after.exists(FILE_NAME), after.exists(ADOPTED_NAME)) == (False, True)
+
+
+def test_directory_with_newer_features_is_not_adopted_next_to_release_0_1_0(disk) -> None:
+    write_state(disk.directory(), FILE_NAME, RegistryState(), format=FEATURE_LEVEL)
+    cluster = Cluster()
+    cluster.brokers = (BrokerInfo(2, "127.0.0.1:5002", software_version="0.1.0"),)
+    with pytest.raises(RegistryRefused, match=r"cannot adopt .* release 0\.1\.0: 2"):
+        run(disk.directory(), cluster)
+    cluster.brokers = ()
+    assert run(disk.directory(), cluster).identity.registry is RegistryKind.ZOOKEEPER

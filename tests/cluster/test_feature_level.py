@@ -1,0 +1,33 @@
+"""The feature level in ZooKeeper is raised only after every broker has left release 0.1.0."""
+
+import msgspec
+import pytest
+
+from ringlog.registry.errors import FeatureRefused
+from tests.fixtures.registries import Registries, controller_of, create, topic
+from tests.fixtures.waiting import until
+
+
+def test_level_is_raised_only_after_the_last_replica_holder_is_upgraded(zookeeper):
+    compacted = msgspec.structs.replace(topic("state", 2), config={"cleanup.policy": "compact"})
+    with Registries(zookeeper.hosts) as world:
+        world.fetch()
+        new = controller_of(world.open(1))
+        old = world.open(2, software_version="0.1.0")
+        with pytest.raises(FeatureRefused, match=r"cleanup\.policy=compact .* 0\.1\.0: 2"):
+            new.create_topic(compacted)
+
+        create(topic("orders", replicas=(1, 2)), new, old)
+        until(lambda: len(new.membership().brokers) == 2)
+        old.close()
+        until(lambda: len(new.membership().brokers) == 1)
+        with pytest.raises(FeatureRefused, match=r"cannot test .* 0\.1\.0: 2"):
+            new.require_feature_level("test")
+        assert new.membership().feature_level == 1
+        assert "state" not in new.view().topics
+
+        upgraded = world.open(2)
+        upgraded.require_feature_level("test")
+        assert upgraded.membership().feature_level == 2
+        until(lambda: new.membership().feature_level == 2)
+        create(compacted, new, upgraded)
