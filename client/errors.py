@@ -66,6 +66,7 @@ class ErrorCode(enum.IntEnum):
     INVALID_GROUP = 39
     COORDINATOR_NOT_READY = 40
     DEAD_LETTER_TOPIC_TAKEN = 41
+    QUOTA_EXCEEDED = 130
 
 
 class ErrorInfo(msgspec.Struct, array_like=True, frozen=True):
@@ -245,6 +246,10 @@ class DiskFull(BrokerError, wire=ErrorCode.DISK_FULL, retriable=True):
 
 class Busy(BrokerError, wire=ErrorCode.BUSY, retriable=True):
     """Too many requests or bytes are in flight. Nothing was stored."""
+
+
+class QuotaExceeded(BrokerError, wire=ErrorCode.QUOTA_EXCEEDED, retriable=True):
+    """The request would have to wait too long for the user's quota. Nothing was stored."""
 
 
 class PartitionDamaged(BrokerError, wire=ErrorCode.PARTITION_DAMAGED):

@@ -127,9 +127,18 @@ class FetchHandler:
         self._run_woken()
 
     def handle(
-        self, request: FetchRequest, frames: list[memoryview], reply: Reply, now_ms: int
+        self,
+        request: FetchRequest,
+        frames: list[memoryview],
+        reply: Reply,
+        now_ms: int,
+        *,
+        allowed_bytes: int | None = None,
     ) -> None:
-        """Validate a fetch request and start its first read attempt."""
+        """Validate a fetch request and start its first read attempt.
+
+        `allowed_bytes` is a further size limit. With 0, only offsets and errors are returned.
+        """
         del now_ms
         if frames:
             raise InvalidRequest(
@@ -144,6 +153,8 @@ class FetchHandler:
             )
         wait_ms = min(max(request.max_wait_ms, 0), self._max_wait_ms)
         max_bytes = max(1, min(request.max_bytes, self._max_bytes, reply.available_bytes))
+        if allowed_bytes is not None:
+            max_bytes = min(max_bytes, allowed_bytes)
         deadline_ms = self.runtime.monotonic_ms() + wait_ms
         _Fetch(self, request, reply, max_bytes=max_bytes, deadline_ms=deadline_ms).attempt()
 

@@ -64,7 +64,8 @@ class ProducerConfig:
     """Maximum time from `send` until the delivery succeeds or fails, including all retries.
 
     It is measured from the first record of a batch, so later records get up to a tenth less. If the
-    network cannot keep up with the send rate, a batch may expire after half this time.
+    network cannot keep up with the send rate, a batch may expire after half this time. The time
+    starts again while the broker holds records back because of the user's quota.
     """
     max_in_flight: int = MAX_IN_FLIGHT
     """Maximum number of batches in flight per partition, counted from the oldest unacknowledged

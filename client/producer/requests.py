@@ -13,7 +13,7 @@
 
 from collections.abc import Iterator, Sequence
 
-from ringlog.client.errors import BrokerError
+from ringlog.client.errors import BrokerError, QuotaExceeded
 from ringlog.client.network.flow_control import SPAN_MS, SendWindow
 from ringlog.client.network.metadata import NO_LEADER, MetadataCache
 from ringlog.client.network.requests import Response
@@ -21,11 +21,14 @@ from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.effects import Produce
 from ringlog.client.producer.partition_queue import PartitionQueue
-from ringlog.client.protocol.messages import ProducePartition, ProduceRequest
+from ringlog.client.protocol.messages import ProducePartition, ProduceRequest, ProduceResponse
 
 REQUEST_BATCHES = 256
 WINDOWS_PER_TIMEOUT = 4
 """Limits the send window to the traffic of `delivery_timeout_ms` divided by this number."""
+
+EXTENSIONS_PER_TIMEOUT = 20
+"""How often in each `delivery_timeout_ms` a throttled channel's deadlines are moved."""
 
 PROBE = ProduceRequest(1, 0, [])
 """An empty produce request. Its response confirms that all earlier requests have arrived."""
@@ -48,6 +51,7 @@ class BrokerChannel:
         self._outgoing: list[Batch] = []
         self._outgoing_bytes = 0
         self._last_response_ms: int | None = None
+        self._next_extension_ms = 0
 
     @property
     def has_capacity(self) -> bool:
@@ -102,11 +106,25 @@ class BrokerChannel:
 
     def on_completed(self, produce: Produce, response: Response, now_ms: int) -> None:
         """Update the send window after a request got a response or failed."""
-        if response.error is None or isinstance(response.error, BrokerError):
+        if isinstance(response.error, QuotaExceeded):
+            # Rejected bytes must not count as delivered, or the window would never fit the quota.
+            self._last_response_ms = now_ms
+            self._flow.on_lost(produce.transfer, now_ms)
+        elif response.error is None or isinstance(response.error, BrokerError):
             self._last_response_ms = now_ms
             self._flow.on_response(produce.transfer, now_ms, is_full=bool(self.waiting))
         else:
             self._flow.on_lost(produce.transfer, now_ms)
+
+    def should_extend_deadlines(self, response: Response, now_ms: int) -> bool:
+        """Return True if the user's quota delayed a request, but not more often than needed."""
+        waited = isinstance(response.body, ProduceResponse) and response.body.throttled_ms > 0
+        is_throttled = waited or isinstance(response.error, QuotaExceeded)
+        if not is_throttled or now_ms < self._next_extension_ms:
+            return False
+        pause_ms = self._config.delivery_timeout_ms // EXTENSIONS_PER_TIMEOUT
+        self._next_extension_ms = now_ms + pause_ms
+        return True
 
     def _probe(self, now_ms: int) -> Produce:
         return Produce(self._broker_id, PROBE, [], self._timeout_ms, self._flow.send(0, now_ms))

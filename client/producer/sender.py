@@ -18,7 +18,8 @@ Sending:
 Completion:
 
 - Every batch completes exactly once, at the latest at its deadline. It succeeds only if a broker
-  acknowledges it.
+  acknowledges it. The deadline moves while the broker throttles the user, so that a quota makes
+  `send` block instead of making records expire.
 - A failed batch that may be stored gets `DeliveryUnknown`, whatever the cause. Any other error
   means that it is definitely not stored. For a timeout that error is `DeliveryExpired`.
 - A record that the broker rejects fails alone, and the rest of its batch is retried, unless an
@@ -220,7 +221,10 @@ class Sender:
 
     def on_produced(self, produce: Produce, response: Response, now_ms: int) -> None:
         """Handle the response to a produce request, or its failure."""
-        self.channels[produce.broker_id].on_completed(produce, response, now_ms)
+        channel = self.channels[produce.broker_id]
+        channel.on_completed(produce, response, now_ms)
+        if channel.should_extend_deadlines(response, now_ms):
+            self._extend_deadlines(produce.broker_id, now_ms)
         results = response.body.results if isinstance(response.body, ProduceResponse) else []
         for index, batch in enumerate(produce.batches):
             queue = self._queue(batch.topic, batch.partition)
@@ -620,7 +624,7 @@ class Sender:
 
     def _set_deadline(self, queue: PartitionQueue, batch: Batch) -> None:
         batch.timer = self._timers.at(
-            batch.deadline_ms, lambda now: self._expire(queue, batch, now)
+            batch.deadline_ms, lambda now: self._expire_if_due(queue, batch, now)
         )
 
     def _schedule_close(self, queue: PartitionQueue, batch: Batch) -> None:
@@ -628,16 +632,22 @@ class Sender:
 
         def close(now_ms: int) -> None:
             batch.close()
-            if now_ms < batch.deadline_ms:
-                self._set_deadline(queue, batch)
-            else:
-                self._expire(queue, batch, now_ms)
+            self._expire_if_due(queue, batch, now_ms)
 
         open_ms = (batch.deadline_ms - batch.opened_ms) // BATCHES_PER_TIMEOUT
         batch.timer = self._timers.at(batch.opened_ms + open_ms, close)
 
-    def _expire(self, queue: PartitionQueue, batch: Batch, now_ms: int) -> None:
-        self.shed(queue, batch, timeout_error(queue, batch, self._metadata, now_ms))
+    def _expire_if_due(self, queue: PartitionQueue, batch: Batch, now_ms: int) -> None:
+        if now_ms < batch.deadline_ms:
+            self._set_deadline(queue, batch)
+        else:
+            self.shed(queue, batch, timeout_error(queue, batch, self._metadata, now_ms))
+
+    def _extend_deadlines(self, broker_id: int, now_ms: int) -> None:
+        for queue in self._active:
+            if self._metadata.leader(queue.topic, queue.partition) == broker_id:
+                for batch in queue.unfinished:
+                    batch.deadline_ms = now_ms + self._config.delivery_timeout_ms
 
     def _fail_all(self, queue: PartitionQueue, error: RinglogError) -> None:
         for batch in queue.unfinished:

@@ -295,10 +295,12 @@ class ProduceResult(Message):
     """The maximum timestamp for INVALID_TIMESTAMP, or size for BATCH_TOO_LARGE."""
 
 
-class ProduceResponse(Message):
+class ProduceResponse(Message, omit_defaults=True):
     """One result per requested partition, in order."""
 
     results: list[ProduceResult]
+    throttled_ms: Int64 = 0
+    """How long the request waited for the user's quota."""
 
 
 # -- Fetch --------------------------------------------------------------------------------
