@@ -312,7 +312,7 @@ class Server:
             # Imported here so that a broker without the listener does not load its messages.
             from ringlog.broker.kafka.listener import KafkaListener
 
-            self._kafka = KafkaListener(self._reactor, endpoint)
+            self._kafka = KafkaListener(self._reactor, endpoint, self._config)
 
     def _should_wait_for_descriptor(self) -> bool:
         """Return True if the caller should keep waiting for a free file descriptor.
@@ -387,7 +387,7 @@ class Server:
         self._announce_data_directory(self._data.directory.path)
         if self._kafka is not None:
             self._kafka.start()
-            self._announce(f"Kafka clients can connect to {self._kafka.endpoint}")
+            self._announce(f"Kafka clients can connect to {self._kafka.description}")
         if self._metrics is not None:
             self._announce(f"metrics on http://{self._metrics.endpoint}/metrics")
         self._announce(f"listening on {self.endpoint}")

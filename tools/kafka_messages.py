@@ -31,6 +31,8 @@ TIERS: dict[str, dict[str, tuple[int, int]]] = {
         "ApiVersions": (0, 4),
         "InitProducerId": (0, 4),
         "OffsetForLeaderEpoch": (2, 4),
+        "SaslHandshake": (0, 1),  # version 0 is refused, but librdkafka looks for it
+        "SaslAuthenticate": (0, 2),
     },
     "groups": {
         "FindCoordinator": (0, 4),

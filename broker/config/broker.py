@@ -146,6 +146,17 @@ class BrokerConfig:
         "with the host replaced by that of `advertise` if `kafka_listen` is a wildcard "
         "address.",
     )
+    kafka_tls_certificate: str = setting(
+        "",
+        "PEM file with the certificate chain of the Kafka listener. Setting it enables TLS. The "
+        "broker reads it and its key again every `heartbeat_interval_ms`.",
+        is_path=True,
+    )
+    kafka_tls_key: str = setting(
+        "",
+        "PEM file with the private key for `kafka_tls_certificate`. Must have mode 0600.",
+        is_path=True,
+    )
     data_dir: str = setting(
         "ringlog-data",
         "Directory in which the broker stores all its data. Created if missing.",
@@ -548,12 +559,18 @@ class BrokerConfig:
 
     def _check_kafka_listener(self) -> None:
         if not self.kafka_listen:
-            if self.kafka_advertise:
-                raise ConfigError(
-                    "kafka_advertise is set but kafka_listen is not",
-                    hint="set kafka_listen (--kafka-listen HOST:PORT), or remove kafka_advertise",
-                )
+            for name in ("kafka_advertise", "kafka_tls_certificate", "kafka_tls_key"):
+                if getattr(self, name):
+                    raise ConfigError(
+                        f"{name} is set but kafka_listen is not",
+                        hint=f"set kafka_listen (--kafka-listen HOST:PORT), or remove {name}",
+                    )
             return
+        if bool(self.kafka_tls_certificate) != bool(self.kafka_tls_key):
+            raise ConfigError(
+                "only one of kafka_tls_certificate and kafka_tls_key is set",
+                hint="set both or neither",
+            )
         listen = _parse_address("kafka_listen", self.kafka_listen, listener=True)
         if self.kafka_advertise:
             _parse_address("kafka_advertise", self.kafka_advertise, listener=False)

@@ -50,16 +50,14 @@ def read_credentials(path: str) -> Credentials | None:
     return Credentials(user, password)
 
 
-def check_key_file(path: str) -> None:
-    """Check the `zookeeper_tls_key` file, if there is one, before the TLS library reads it.
+def check_key_file(path: str, setting: str = "zookeeper_tls_key") -> None:
+    """Check the file of a TLS key, if there is one, before the TLS library reads it.
 
     Raises:
         ConfigError: The file is missing, empty or accessible to other users.
     """
-    if path and not _read("zookeeper_tls_key", path, _KEY_LIMIT_BYTES).strip():
-        raise ConfigError(
-            f"zookeeper_tls_key: {path} is empty", hint="set it to the PEM file of the key"
-        )
+    if path and not _read(setting, path, _KEY_LIMIT_BYTES).strip():
+        raise ConfigError(f"{setting}: {path} is empty", hint="set it to the PEM file of the key")
 
 
 def _read(setting: str, path: str, limit_bytes: int) -> bytes:

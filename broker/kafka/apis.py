@@ -8,12 +8,14 @@ from ringlog.broker.kafka.calls import Call, Gateway, Handlers
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.groups import admin, classic, consumer, coordinators, offsets
 from ringlog.broker.kafka.messages.core import ApiVersion, ApiVersionsRequest, ApiVersionsResponse
+from ringlog.broker.kafka.security import login
 
 
 def served_handlers(gateway: Gateway) -> Handlers:
     """Return the handler of every API except ApiVersions. Called once, before the core starts."""
     del gateway
     return {
+        **login.HANDLERS,
         **produce.HANDLERS,
         **fetch.HANDLERS,
         **metadata.HANDLERS,

@@ -53,12 +53,16 @@ class Pending(Generic[T]):
             if self.on_done is not None:
                 self.on_done()
 
-    def __await__(self) -> Generator["Pending[T]", None, T]:
-        if not self.done:
-            yield self
+    def result(self) -> T:
+        """Return the result, or raise the error. Call this only once it is done."""
         if self._error is not None:
             raise self._error
         return cast("T", self._value)
+
+    def __await__(self) -> Generator["Pending[T]", None, T]:
+        if not self.done:
+            yield self
+        return self.result()
 
 
 class Client(Protocol):
@@ -69,6 +73,11 @@ class Client(Protocol):
     host: str
     """The client's IP address."""
     is_open: bool
+    is_encrypted: bool
+    user: str
+    """The user who has logged in, or empty."""
+    is_ending: bool
+    """Set by a handler to close the connection after its response."""
     state: dict[str, Any]
     """What handlers remember about this connection, under keys of their choice."""
 
@@ -130,6 +139,9 @@ class Gateway:
         self.core = core
         self.handlers = core.handlers()
         self.workers = FairQueue(context.runtime, threads=1)
+        self.login_workers = FairQueue(context.runtime, threads=1)
+        """Runs TLS handshakes and password checks, so that a flood of them delays nothing else."""
+        self.requires_login = False
         self.stopping = False
         """Whether a shutdown has begun, after which native write requests are rejected."""
         self.is_abandoned = False

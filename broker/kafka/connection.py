@@ -8,11 +8,14 @@
   stored. Fetched batches go to `sendmsg` as the log returned them.
 - A malformed, oversized or unknown request closes the connection. Requests that have begun still
   run to their end, and count against the limits until then.
+- Until it has logged in, a client may send only a few small requests of the APIs in `LOGIN_KEYS`.
+  A worker computes its TLS handshake.
 """
 
 import itertools
 import selectors
 import socket
+import ssl
 from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
@@ -21,15 +24,19 @@ from typing import Any
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.kafka import codec
 from ringlog.broker.kafka.apis import Apis
-from ringlog.broker.kafka.calls import Call, Disconnect, Gateway
+from ringlog.broker.kafka.calls import Call, Disconnect, Gateway, NativeReply, Pending
 from ringlog.broker.kafka.messages.core import ApiVersionsRequest, ProduceRequest
 from ringlog.broker.kafka.schema import Message
+from ringlog.broker.kafka.security.login import LOGIN_KEYS
+from ringlog.broker.kafka.security.mechanisms import LoginFailed
+from ringlog.broker.kafka.security.tls import TlsLink
 from ringlog.broker.network.flow_control import Sessions
 from ringlog.storage.types import Buffer
 
 PREFIX_BYTES = 4
 MIN_REQUEST_BYTES = 10
 SMALL_REQUEST_BYTES = 4096
+MAX_LOGIN_REQUESTS = 8
 
 PIPELINE_BYTES = 16 << 20
 """A connection is not read beyond this many bytes of requests in progress, or of responses."""
@@ -93,8 +100,17 @@ class Connection:
         apis: Apis,
         budget: Budget,
         wake: Callable[["Connection"], None],
+        tls: ssl.SSLContext | None,
     ) -> None:
         self.link = link
+        self._tls = None if tls is None else TlsLink(link.recv, link.send, tls)
+        self._stream = self._tls or link
+        self.is_encrypted = False
+        self.user = ""
+        self.is_ending = False
+        self._handshake: Pending[bool] | None = None
+        """The step of the TLS handshake that a worker computes."""
+        self._login_requests = 0
         self.host = host
         self.sender = sender
         self.is_open = True
@@ -102,8 +118,8 @@ class Connection:
         self.is_starved = False
         """Whether the next request waits for other connections to free memory."""
         self._now_ms = gateway.context.runtime.monotonic_ms
-        self.read_ms = self.written_ms = self._now_ms()
-        """When the last request started to arrive, and when the client last accepted bytes."""
+        self.opened_ms = self.read_ms = self.written_ms = self._now_ms()
+        """When it opened, when the last request began to arrive, and when it last took bytes."""
         self._gateway = gateway
         self._apis = apis
         self._budget = budget
@@ -128,7 +144,19 @@ class Connection:
     def events(self) -> int:
         """The selector events to wait for."""
         reading = selectors.EVENT_READ if self._wants_input else 0
-        return reading | (selectors.EVENT_WRITE if self._output else 0)
+        is_writing = self._output or (self._tls and self._tls.unsent and not self._handshake)
+        return reading | (selectors.EVENT_WRITE if is_writing else 0)
+
+    @property
+    def is_established(self) -> bool:
+        """True once the client has completed TLS and the login, as far as they are required."""
+        is_known = bool(self.user) or not self._gateway.requires_login
+        return is_known and (self.is_encrypted or self._tls is None)
+
+    @property
+    def has_input(self) -> bool:
+        """True if the connection needs a turn for bytes that it has already read."""
+        return self._wants_input and self.is_encrypted and bool(self._tls and self._tls.has_input)
 
     @property
     def is_receiving(self) -> bool:
@@ -144,20 +172,26 @@ class Connection:
         """Resume handlers, write responses and begin requests, as far as possible.
 
         Raises:
-            Disconnect, Malformed, OSError, EOFError: The connection must be closed.
+            Disconnect, LoginFailed, Malformed, OSError, EOFError: The connection must be closed.
         """
         while self._resumable:
             self._step(self._resumable.popleft())
         if not self.is_open:
             return
+        if self._tls is not None and not self.is_encrypted and not self._shake_hands(self._tls):
+            return
         self._write()
-        if self._wants_input and not readable:
+        if self.is_ending and not self._tasks and not self._output:
+            raise EOFError
+        if self._wants_input and not readable and not self.has_input:
             return
         for _ in range(REQUESTS_PER_TURN):
             if not self._receive() or not self._begin():
                 return
             self._write()
             self._wants_input = True
+            if self.is_ending:
+                self._wake(self)
             if not self._prefix:
                 return  # the last read emptied the socket
 
@@ -165,12 +199,28 @@ class Connection:
         """Close the socket, and release everything except the requests that are running."""
         self.is_open = False
         self.link.close()
+        self._gateway.context.quotas.disconnect(self.sender)
         if self._body is not None:
             self._count_request(PREFIX_BYTES - len(self._body))
             self._body = None
         self._count_output(-self.output_bytes)
         self._output.clear()
         self._tasks.clear()
+
+    def _shake_hands(self, tls: TlsLink) -> bool:
+        """Advance the TLS handshake, and return True once it is complete."""
+        if (step := self._handshake) is not None:
+            if not step.done:
+                return False
+            self._handshake, self._wants_input = None, True
+            tls.flush()  # after a failure, this is the alert that tells the client why
+            self.is_encrypted = step.result()
+        elif tls.flush() and tls.receive_handshake():
+            step = self._handshake = Pending()
+            step.on_done, self._wants_input = partial(self._wake, self), False
+            workers = self._gateway.login_workers
+            workers.run(NativeReply(self), lambda: tls.compute_handshake, step.complete)
+        return self.is_encrypted
 
     # -- Requests ------------------------------------------------------------------------
 
@@ -182,7 +232,7 @@ class Connection:
             assert self._body is not None
             if self.is_receiving:
                 self._wants_input = True
-                count = self.link.recv_into(self._body[self._filled :])
+                count = self._stream.recv_into(self._body[self._filled :])
                 if not count:
                     raise EOFError
                 self._filled += count
@@ -193,17 +243,22 @@ class Connection:
     def _allocate(self) -> bool:
         """Read the size prefix and allocate `_body`. Return False if that is not possible yet."""
         if len(self._prefix) < PREFIX_BYTES:
-            if not (data := self.link.recv(PREFIX_BYTES - len(self._prefix))):
+            if not (data := self._stream.recv(PREFIX_BYTES - len(self._prefix))):
                 raise EOFError
             self._prefix += data
             if len(self._prefix) < PREFIX_BYTES:
                 return False
         size_bytes = int.from_bytes(self._prefix, "big", signed=True)
         limit = self._budget.config.max_session_bytes
+        if size_bytes > SMALL_REQUEST_BYTES and not self.is_established:
+            raise LoginFailed(
+                f"a request before the login claims to have {size_bytes} bytes; check the "
+                "client's security.protocol"
+            )
         if not MIN_REQUEST_BYTES <= size_bytes <= limit:
             raise Disconnect(
                 f"a request claims to have {size_bytes} bytes, and max_session_bytes is {limit}; "
-                "check that the client speaks Kafka's protocol without TLS"
+                "check that the client speaks Kafka's protocol, with the right security.protocol"
             )
         self._wants_input = False
         if 0 < self._request_bytes > min(limit, PIPELINE_BYTES) - size_bytes:
@@ -225,6 +280,8 @@ class Connection:
             return False
         header, rest = codec.decode_header(self._body[:size_bytes].toreadonly())
         key, version = header.api_key, header.version
+        if not self.is_established:
+            self._check_login_request(key)
         if key not in self._apis.by_key:
             raise Disconnect(f"the Kafka API with key {key} is not supported")
         kind, handler = self._apis.by_key[key]
@@ -244,11 +301,19 @@ class Connection:
         self._step(task)
         return True
 
+    def _check_login_request(self, key: int) -> None:
+        self._login_requests += 1
+        if key not in LOGIN_KEYS or self._login_requests > MAX_LOGIN_REQUESTS:
+            raise LoginFailed(
+                "the client sent requests without logging in; set its security.protocol to "
+                + ("SASL_SSL" if self.is_encrypted else "SASL_PLAINTEXT")
+            )
+
     def _may_begin(self, key: int) -> bool:
         tasks = self._tasks
-        if self._gateway.is_abandoned:
+        if self._gateway.is_abandoned or self.is_ending:
             return False
-        if key != ProduceRequest.api.key:
+        if key != ProduceRequest.api.key or not self.is_established:
             return not tasks and not self._output
         config = self._budget.config
         return (
@@ -294,9 +359,11 @@ class Connection:
             output.extend(filter(len, response))
             self._count_output(sum(map(len, response)))
         if not output:
+            if self._tls is not None:
+                self._tls.flush()  # the end of the handshake
             return
         try:
-            sent = self.link.sendmsg(itertools.islice(output, BUFFERS_PER_WRITE))
+            sent = self._stream.sendmsg(itertools.islice(output, BUFFERS_PER_WRITE))
         except BlockingIOError:
             return
         self.written_ms = self._now_ms()

@@ -7,20 +7,29 @@ closes the connection that caused it and never reaches the reactor.
 Kafka connections count against `max_connections` together with native ones. Kafka clients send no
 pings, so a connection is closed only if it is idle for `IDLE_MS`, takes `RECEIVE_MS` to send one
 request, or reads nothing for two heartbeat intervals while outbound memory is short.
+
+A new connection has twice `handshake_timeout_ms` for TLS and the login. If too many are at that
+stage, the oldest is closed, so that they cannot keep out a client that has a password.
 """
 
 import itertools
 import logging
 import selectors
 import socket
+import ssl
+from functools import partial
 
 from ringlog.broker.cluster.context import Context
+from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.endpoint import Endpoint, listen_failed
 from ringlog.broker.core import BrokerCore
 from ringlog.broker.kafka.apis import Apis
 from ringlog.broker.kafka.calls import Disconnect, Gateway
 from ringlog.broker.kafka.codec import Malformed
 from ringlog.broker.kafka.connection import Budget, Connection
+from ringlog.broker.kafka.security.login import is_revoked
+from ringlog.broker.kafka.security.mechanisms import LoginFailed
+from ringlog.broker.kafka.security.tls import load_context
 from ringlog.broker.network.reactor import CLIENTS_MS_PER_ITERATION, Reactor
 from ringlog.broker.runtime.interface import Core
 from ringlog.broker.runtime.log_throttle import LimitedLog
@@ -31,6 +40,8 @@ RETRY_MS = 20
 """Delay before a connection that waits for memory tries again."""
 
 ACCEPTS_PER_ITERATION = 64
+MAX_LOGINS = 256
+"""Limit for connections that are not established. They also get at most half of all slots."""
 
 _log = logging.getLogger(__name__)
 
@@ -38,8 +49,11 @@ _log = logging.getLogger(__name__)
 class KafkaListener:
     """Accepts Kafka connections and gives them their turns. Reactor thread only."""
 
-    def __init__(self, reactor: Reactor, endpoint: Endpoint) -> None:
-        """Bind the port, or raise ListenFailed. Connections are accepted after `start`."""
+    def __init__(self, reactor: Reactor, endpoint: Endpoint, config: BrokerConfig) -> None:
+        """Bind the port, or raise ListenFailed or ConfigError. `start` accepts connections."""
+        self._tls = load_context(config) if config.kafka_tls_key else None
+        self._tls_problem = ""
+        self._is_loading_tls = False
         family = socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET
         try:
             address = socket.getaddrinfo(endpoint.address, endpoint.port, family)[0][4]
@@ -64,6 +78,8 @@ class KafkaListener:
         self._ready: dict[Connection, bool] = {}
         """The connections that wait for a turn, in order, and whether each is readable."""
         self._starved: dict[Connection, None] = {}
+        self._logins: dict[Connection, None] = {}
+        """The connections that are not established, oldest first."""
         self._is_scheduled = False
 
     def attach(self, context: Context, core: Core) -> None:
@@ -72,6 +88,14 @@ class KafkaListener:
         self._gateway = Gateway(context, core)
         self._apis = Apis(self._gateway)
         self._budget = Budget(context.config, self._reactor.sessions)
+
+    @property
+    def description(self) -> str:
+        """The address, and the `security.protocol` if clients have to set one."""
+        protocol = "SASL_" * self._gateway.requires_login + ("SSL" if self._tls else "PLAINTEXT")
+        return f"{self.endpoint} with security.protocol={protocol}".removesuffix(
+            " with security.protocol=PLAINTEXT"
+        )
 
     def start(self) -> None:
         """Start accepting connections."""
@@ -136,11 +160,15 @@ class KafkaListener:
 
     def _advance(self, connection: Connection, *, readable: bool) -> None:
         try:
+            if is_revoked(connection, self._gateway):
+                self._close(connection, "its user was removed or has a new password")
             connection.advance(readable=readable)
         except (EOFError, OSError):
             self._close(connection)
         except (Disconnect, Malformed) as error:
             self._close(connection, str(error))
+        except LoginFailed as error:
+            self._refuse(connection, str(error))
         # No request may stop the broker.
         except Exception as error:  # noqa: BLE001
             text = "a Kafka request failed; this is a bug of the broker, please report it"
@@ -148,11 +176,18 @@ class KafkaListener:
             self._close(connection)
         else:
             if connection.is_open:
-                self._register(connection, connection.events)
-                if connection.is_starved:
-                    self._retry_later(connection)
+                self._plan_next_turn(connection)
             return
         self._wake(connection)  # its other handlers may be ready to finish
+
+    def _plan_next_turn(self, connection: Connection) -> None:
+        self._register(connection, connection.events)
+        if connection.is_starved:
+            self._retry_later(connection)
+        if connection.has_input:
+            self._wake(connection)
+        if connection in self._logins and connection.is_established:
+            del self._logins[connection]
 
     def _register(self, connection: Connection, events: int) -> None:
         before, self._connections[connection] = self._connections[connection], events
@@ -191,7 +226,13 @@ class KafkaListener:
                 link.close()
 
     def _open(self, link: socket.socket, host: str) -> None:
-        if len(self._connections) + len(self._reactor.connections) >= self._max_connections:
+        def is_full() -> bool:
+            return len(self._connections) + len(self._reactor.connections) >= self._max_connections
+
+        max_logins = min(MAX_LOGINS, self._max_connections // 2)
+        if self._logins and (len(self._logins) >= max_logins or is_full()):
+            self._refuse(next(iter(self._logins)), "too many connections were waiting to log in")
+        if is_full():
             text = "refused a Kafka connection from %s: the limit is %d (max_connections)"
             self._warn("refused connections", text, host, self._max_connections)
             link.close()
@@ -207,10 +248,17 @@ class KafkaListener:
             apis=self._apis,
             budget=self._budget,
             wake=self._wake,
+            tls=self._tls,
         )
+        if not connection.is_established:
+            self._logins[connection] = None
         self._selector.register(link, connection.events, connection)
         self._connections[connection] = connection.events
         self._reactor.limit_connections(self._max_connections - len(self._connections))
+
+    def _refuse(self, connection: Connection, reason: str) -> None:
+        self._gateway.context.audit.login_failed("kafka", connection.host, reason)
+        self._close(connection)
 
     def _close(self, connection: Connection, reason: str = "") -> None:
         if not connection.is_open:
@@ -220,6 +268,7 @@ class KafkaListener:
             self._warn("closed connections", text, connection.host, reason)
         self._register(connection, 0)
         del self._connections[connection]
+        self._logins.pop(connection, None)
         self._reactor.limit_connections(self._max_connections - len(self._connections))
         connection.close()
 
@@ -227,10 +276,15 @@ class KafkaListener:
         """Close the connections that make no progress, and start or resume accepting."""
         config, now_ms = self._budget.config, self._reactor.monotonic_ms()
         is_short = self._reactor.sessions.outbound_bytes >= config.max_outbound_bytes // 2
+        login_ms = 2 * config.handshake_timeout_ms
         for connection in list(self._connections):
             unread_ms = now_ms - connection.written_ms if connection.output_bytes else 0
             idle_ms = now_ms - max(connection.read_ms, connection.written_ms)
-            if connection.is_receiving and now_ms - connection.read_ms >= RECEIVE_MS:
+            if connection in self._logins and now_ms - connection.opened_ms >= login_ms:
+                self._refuse(connection, f"the client did not log in within {login_ms} ms")
+            elif is_revoked(connection, self._gateway):
+                self._wake(connection)
+            elif connection.is_receiving and now_ms - connection.read_ms >= RECEIVE_MS:
                 self._close(connection, f"a request did not arrive within {RECEIVE_MS} ms")
             elif is_short and unread_ms >= 2 * config.heartbeat_interval_ms:
                 self._close(connection, "it does not read its responses (max_outbound_bytes)")
@@ -238,7 +292,17 @@ class KafkaListener:
                 self._close(connection)
         if self._socket not in self._selector.get_map():
             self._selector.register(self._socket, selectors.EVENT_READ)
+        if self._tls is not None and not self._is_loading_tls and not self._gateway.stopping:
+            self._is_loading_tls = True
+            self._gateway.context.runtime.run(partial(load_context, config), self._use_certificate)
         self._reactor.call_at(now_ms + config.heartbeat_interval_ms, self._sweep)
+
+    def _use_certificate(self, context: ssl.SSLContext | None, error: Exception | None) -> None:
+        """Use the certificate that is now on disk for new connections, unless it is unusable."""
+        problem = "" if error is None or self._gateway.stopping else str(error)
+        if problem and problem != self._tls_problem:
+            _log.warning("the Kafka listener keeps its previous certificate: %s", problem)
+        self._tls, self._tls_problem, self._is_loading_tls = context or self._tls, problem, False
 
     def _warn(self, kind: str, text: str, *values: object) -> None:
         self._log.log(kind, logging.WARNING, self._reactor.monotonic_ms(), text, *values)

@@ -27,13 +27,13 @@ def produce(address, rows, topic="t", **settings):
     return [message.offset() for _, message in reports]
 
 
-def consumer_of(address):
-    settings = {"group.id": "unused", "enable.auto.commit": False, "check.crcs": True}
+def consumer_of(address, **settings):
+    settings = {"group.id": "unused", "enable.auto.commit": False, "check.crcs": True, **settings}
     return contextlib.closing(ck.Consumer({"bootstrap.servers": address, **settings}))
 
 
-def consume(address, count, topic="t", partitions=1):
-    with consumer_of(address) as consumer:
+def consume(address, count, topic="t", partitions=1, **settings):
+    with consumer_of(address, **settings) as consumer:
         consumer.assign([ck.TopicPartition(topic, n, 0) for n in range(partitions)])
         return consumer.consume(count, WAIT_TIMEOUT_S)
 

@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import socket
+import ssl
 import struct
 import time
 
@@ -34,7 +35,7 @@ class KafkaBroker(InProcessBroker):
             admin.create_topic(name, partitions=partitions, **options)
 
     def wire(self):
-        return contextlib.closing(Wire(self.kafka))
+        return contextlib.closing(Wire(self.kafka, self.config.kafka_tls_certificate))
 
 
 def frame(request, version, correlation_id=0):
@@ -47,9 +48,13 @@ def frame(request, version, correlation_id=0):
 class Wire:
     """A connection that sends and receives single Kafka messages."""
 
-    def __init__(self, address):
+    def __init__(self, address, trusted=None):
+        """With `trusted`, the path of a certificate, the connection uses TLS."""
         self.socket = socket.create_connection(parse_endpoint(address, listener=False))
         self.socket.settimeout(WAIT_TIMEOUT_S)
+        if trusted:
+            context = ssl.create_default_context(cafile=trusted)
+            self.socket = context.wrap_socket(self.socket, server_hostname="127.0.0.1")
         self._stream = self.socket.makefile("rb")
         self._numbers = itertools.count(1)
 
@@ -89,7 +94,7 @@ class Wire:
         """Wait for the next byte, and return True if the connection ends instead."""
         try:
             return self._stream.read(1) == b""
-        except ConnectionResetError:
+        except (ConnectionResetError, ssl.SSLError):
             return True
 
 

@@ -55,6 +55,12 @@ Add a standalone broker to a cluster, keeping its topics:
     help="Address advertised to Kafka clients. Default: --kafka-listen.",
 )
 @click.option(
+    "--kafka-tls-certificate",
+    metavar="FILE",
+    help="Certificate chain (PEM) that enables TLS for Kafka clients.",
+)
+@click.option("--kafka-tls-key", metavar="FILE", help="Its private key (PEM), with mode 0600.")
+@click.option(
     "--data-dir", metavar="DIR", help="Data directory, created if missing. Default: ./ringlog-data."
 )
 @click.option(

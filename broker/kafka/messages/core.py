@@ -269,3 +269,27 @@ class OffsetForLeaderEpochResponse(Message, frozen=True):
     api = Api(23, 2, 4, 4)
     throttle_time_ms: Int32 = 0
     topics: Sequence[OffsetForLeaderTopicResult] = ()
+
+
+class SaslHandshakeRequest(Message, frozen=True):
+    api = Api(17, 0, 1, None)
+    mechanism: str = ""
+
+
+class SaslHandshakeResponse(Message, frozen=True):
+    api = Api(17, 0, 1, None)
+    error_code: Int16 = 0
+    mechanisms: Sequence[str] = ()
+
+
+class SaslAuthenticateRequest(Message, frozen=True):
+    api = Api(36, 0, 2, 2)
+    auth_bytes: bytes = b""
+
+
+class SaslAuthenticateResponse(Message, frozen=True):
+    api = Api(36, 0, 2, 2)
+    error_code: Int16 = 0
+    error_message: str | None = None
+    auth_bytes: bytes = b""
+    session_lifetime_ms: Annotated[Int64, "1+"] = 0

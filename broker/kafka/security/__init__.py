@@ -1,0 +1,1 @@
+"""TLS, SASL logins and access checks for Kafka clients."""
