@@ -12,6 +12,8 @@ from bisect import bisect_left
 from typing import Final, Protocol
 from weakref import WeakSet
 
+from ringlog.storage.records.batch import read_header
+from ringlog.storage.records.gaps import clip_gap
 from ringlog.storage.types import LOG_BEGIN, Buffer, Offset
 
 LIMIT_BYTES: Final = 64 << 20
@@ -121,12 +123,15 @@ class EntryCache:
     ) -> tuple[Offset, list[Buffer]] | None:
         """Return the end offset and the cached batches from `begin` up to `limit` (exclusive).
 
-        `begin` must be a batch boundary. The batches fit in `max_bytes`, except that the first is
-        included whatever its size. Return None if `begin` is before the cached range.
+        `begin` must be a batch boundary or lie in an empty batch. The batches fit in `max_bytes`,
+        except that the first is included whatever its size. Return None if `begin` is before the
+        cached range.
         """
         if not self._begins or begin < self._begins[0]:
             return None
         first = last = bisect_left(self._begins, begin)
+        if first and (end := self._ends[first - 1]) > begin:
+            return end, [clip_gap(read_header(self._batches[first - 1]), begin, end)]
         end, size_bytes = begin, 0
         while last < len(self._ends) and self._ends[last] <= limit:
             size_bytes += len(self._batches[last])

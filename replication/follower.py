@@ -24,12 +24,14 @@ match up to it.
   deletions do not queue behind them. The entries that move the log start come after those batches,
   so it uses the log start offset in the leader's probes instead, but only as far as its own log is
   verified and committed.
+- In a compacted log, the local log may end inside one of the leader's empty batches, of which only
+  the rest is appended. Batches below a tombstone horizon are accepted only if both logs have the
+  same horizon. Otherwise the log could keep a value and miss its tombstone, so it is discarded.
 
 See the Raft paper, section 5.3 and figure 2.
 """
 
 from collections.abc import Iterator
-from itertools import dropwhile
 from typing import NoReturn
 
 import msgspec
@@ -56,7 +58,9 @@ from ringlog.replication.messages import (
 )
 from ringlog.replication.state import Replica, Role, RoleName
 from ringlog.storage.errors import CorruptBatch, LogDiscarded, WrongDirectory
-from ringlog.storage.records.batch import MAX_BATCH_BYTES, BatchHeader, check_batch
+from ringlog.storage.records.batch import MAX_BATCH_BYTES, BatchHeader, check_batch, read_header
+from ringlog.storage.records.gaps import clip_gap
+from ringlog.storage.state.compaction_state import CompactionState
 from ringlog.storage.state.raft_log import RAFT_LOG_NAME, EntryKind
 from ringlog.storage.state.raft_state import MAY_VOTE
 from ringlog.storage.state.start_state import StartState
@@ -142,6 +146,16 @@ def _parse_control_entry(
     return ReceivedControlEntry(begin, end, LeaderEpoch(row.term), row, configuration)
 
 
+def _rest_of(entry: Entry, begin: Position) -> ReceivedBatch:
+    """Return the part of an empty batch from `begin` on. Raise BadMessage for any other entry."""
+    if not (isinstance(entry, ReceivedBatch) and entry.header.is_empty):
+        raise BadMessage("an appended entry straddles the base of the local log")
+    if entry.begin.own != begin.own or entry.begin > begin:
+        raise BadMessage("an appended empty batch straddles a control entry of the local log")
+    data = clip_gap(entry.header, begin.offset, entry.end.offset)
+    return ReceivedBatch(begin, entry.end, entry.term, data, read_header(data))
+
+
 class Follower(Role):
     """The follower role. A replica also has this role while it knows no leader."""
 
@@ -160,7 +174,7 @@ class Follower(Role):
         """Highest position acknowledged in this term. None after a reset, to force an ack."""
         # The last heartbeat response and its inputs, cached because they rarely change.
         self._reply: Send | None = None
-        self._reply_to: tuple[Position, int, bool] | None = None
+        self._reply_to: tuple[Position, int, bool, Offset] | None = None
         # The commit position from `LifeKnown`, which a restricted replica has to reach.
         self._catch_up_target: Position | None = None
         # Whether batches have been dropped since disk space ran low.
@@ -247,6 +261,11 @@ class Follower(Role):
         replica = self._replica
         if message.commit > replica.commit:
             self._note_commit(message.commit)
+        if message.target and not replica.view.is_blank:
+            # A replica that is catching up compacts once, when it has reached the target.
+            has_target = message.target <= min(replica.commit, replica.verified).offset
+            target, horizon = Offset(message.target if has_target else 0), Offset(message.horizon)
+            replica.view.set_compaction(replica.view.compaction.advanced(target, horizon))
         self._respond_to_heartbeat(sender, message.round)
 
     def _on_append(
@@ -266,7 +285,7 @@ class Follower(Role):
             # Entries below the base are committed, so they match the leader's.
             entries = [entry for entry in entries if entry.end > base]
             if entries and entries[0].begin != base:
-                raise BadMessage("an appended entry straddles the base of the local log")
+                entries[0] = _rest_of(entries[0], base)
             previous, previous_term = base, view.term_before(base)
         if not view.matches(previous, previous_term):
             if previous <= replica.commit:
@@ -275,12 +294,12 @@ class Follower(Role):
             if has_space or not self._dropped_batches:
                 self._reject(sender, previous)
             return
-        entries, end = list(dropwhile(self._has_entry, entries)), message.end
+        entries, end = self._missing(entries), message.end
         if not has_space:
             end = next((entry.begin for entry in entries if isinstance(entry, ReceivedBatch)), end)
             entries = [entry for entry in entries if entry.end <= end]
         self._dropped_batches = not has_space and (self._dropped_batches or end != message.end)
-        is_new = self._append_entries(entries)
+        is_new = self._append_entries(entries, Offset(message.horizon))
         replica.verified = max(replica.verified, previous, end)
         self._note_commit(message.commit)
         # New entries are acknowledged later, once they are stored.
@@ -298,21 +317,43 @@ class Follower(Role):
                 AdvanceLogStart(min(log_start, replica.commit.offset, replica.verified.offset))
             )
 
-    def _has_entry(self, entry: Entry) -> bool:
-        """Return True if the local log has an entry with the same position and term."""
+    def _missing(self, entries: list[Entry]) -> list[Entry]:
+        """Drop the leading entries that the local log has at the same position and term."""
         view = self._replica.view
-        return entry.begin < view.end and view.term_of_entry(entry.begin) == entry.term
+        for index, entry in enumerate(entries):
+            if entry.begin >= view.end or view.term_of_entry(entry.begin) != entry.term:
+                return entries[index:]
+            if isinstance(entry, ReceivedBatch) and entry.header.is_empty:
+                held = Position(view.batches_end(entry.begin), entry.begin.own)
+                if held < entry.end:
+                    return [_rest_of(entry, held), *entries[index + 1 :]]
+        return []
 
-    def _append_entries(self, entries: list[Entry]) -> bool:
+    def _append_entries(self, entries: list[Entry], horizon: Offset) -> bool:
         """Append new entries, truncating any conflicting suffix. Return True if there were any."""
         replica = self._replica
         if entries and (begin := entries[0].begin) < replica.view.end:
             if begin < max(replica.commit, replica.verified, replica.must_verify):
                 self._raise_conflict(begin)
             self._truncate(begin)
+        if entries and horizon != replica.view.compaction.horizon:
+            self._check_horizon(horizon)
         for entry in entries:
             self._append(entry)
         return bool(entries)
+
+    def _check_horizon(self, horizon: Offset) -> None:
+        """Check that the log can continue with entries from a leader that has another horizon."""
+        view = self._replica.view
+        if view.end.offset >= max(horizon, view.compaction.horizon):
+            return
+        if view.end.offset > view.base.offset:
+            raise LogDiscarded(
+                f"this replica's log ends at offset {view.end.offset}, and compaction may have "
+                "removed tombstones that it still needs",
+                path=RAFT_LOG_NAME,
+            )
+        view.set_compaction(CompactionState.for_copy(horizon))
 
     def _require_verified(self, position: Position) -> None:
         """Check that the log below `position` can be assumed to match the leader's.
@@ -381,11 +422,11 @@ class Follower(Role):
 
     def _respond_to_heartbeat(self, leader: str, heartbeat_round: int) -> None:
         replica = self._replica
-        reply_to = self._ackable(), heartbeat_round, replica.may_vote
+        reply_to = self._ackable(), heartbeat_round, replica.may_vote, replica.view.compaction.clean
         if self._reply is None or reply_to != self._reply_to:
-            stored, _, may_vote = self._reply_to = reply_to
+            stored, _, may_vote, clean = self._reply_to = reply_to
             life = replica.state.life
-            answer = HeartbeatAnswer(replica.term, stored, life, heartbeat_round, may_vote)
+            answer = HeartbeatAnswer(replica.term, stored, life, heartbeat_round, may_vote, clean)
             self._reply = Send(leader, answer)
         replica.perform(self._reply)
 

@@ -251,8 +251,9 @@ class Leader(Role):
             ControlRow(entry.offset, entry.term, entry.kind, entry.body) for entry in piece.own
         )
         message = Append(
-            replica.term, begin, replica.view.term_before(begin), piece.end, replica.commit, rows
-        )
+            replica.term, begin, replica.view.term_before(begin), piece.end, replica.commit, rows,
+            horizon=replica.view.compaction.horizon,
+        )  # fmt: skip
         replica.send(peer, message, tuple(piece.batches))
         progress.sent(piece.end, piece.size_bytes)
 
@@ -312,8 +313,18 @@ class Leader(Role):
             replica.deadline_ms = None
             return
         settings, beat = replica.settings, self._heartbeat
-        if is_new or beat is None or beat.commit is not replica.commit or beat.round != self._round:
-            self._heartbeat = beat = Heartbeat(replica.term, replica.commit, self._round)
+        compaction = replica.view.compaction
+        if (
+            is_new
+            or beat is None
+            or beat.commit is not replica.commit
+            or beat.round != self._round
+            or beat.target != compaction.target
+            or beat.horizon != compaction.horizon
+        ):
+            self._heartbeat = beat = Heartbeat(
+                replica.term, replica.commit, self._round, compaction.target, compaction.horizon
+            )
             self._heartbeat_sends = [Send(peer, beat) for peer in self.progress]
             self._schedule_heartbeat(settings.heartbeat_ms)
         else:
@@ -390,7 +401,7 @@ class Leader(Role):
     def _on_heartbeat_response(
         self, peer: str, progress: Progress, answer: HeartbeatAnswer
     ) -> None:
-        progress.round = max(progress.round, answer.round)
+        progress.round, progress.clean = max(progress.round, answer.round), answer.clean
         if not answer.may_vote:
             replica = self._replica
             replica.send(peer, LifeKnown(replica.term, replica.commit, answer.life))

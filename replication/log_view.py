@@ -15,6 +15,7 @@ from ringlog.replication.entries import decode_log_start
 from ringlog.replication.entry_cache import CacheBudget, EntryCache
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.records.batch import BatchHeader
+from ringlog.storage.state.compaction_state import CompactionState
 from ringlog.storage.state.raft_log import ControlEntry, EntryKind
 from ringlog.storage.state.start_state import StartState
 from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Position
@@ -79,6 +80,11 @@ class RaftView:
         """The term of the last entry."""
         return self._log.raft_log.last_term
 
+    @property
+    def compaction(self) -> CompactionState:
+        """The log's compaction progress."""
+        return self._log.compaction
+
     def control_entries(self) -> Sequence[ControlEntry]:
         """Return the retained control entries."""
         return self._log.raft_log.entries
@@ -115,6 +121,12 @@ class RaftView:
             return entries[number].term
         return raft_log.term_before(begin)
 
+    def batches_end(self, begin: Position) -> Offset:
+        """Return the offset of the first control entry from `begin` on, or else of the log end."""
+        raft_log = self._log.raft_log
+        number, entries = begin.own - raft_log.base.own, raft_log.entries
+        return entries[number].offset if number < len(entries) else self._log.end.offset
+
     def conflict_begin(self, position: Position) -> Position:
         """Return the position from which the leader should retry after a mismatch at `position`.
 
@@ -150,6 +162,10 @@ class RaftView:
     def cap_log_start(self) -> None:
         """Lower the log start offset to the log end if it is beyond it."""
         self._log.cap_log_start()
+
+    def set_compaction(self, state: CompactionState) -> None:
+        """Replace the compaction state. It is stored before any entry that is appended later."""
+        self._log.set_compaction(state)
 
     def append_control(self, kind: EntryKind, term: LeaderEpoch, body: bytes) -> Position:
         """Append a control entry and return its end position."""

@@ -57,6 +57,7 @@ MAX_FRAMES: Final = 10_000
 
 Term = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 Incarnation = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
+LogOffset = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
 
 
 class BadMessage(Exception):
@@ -90,6 +91,8 @@ class Append(msgspec.Struct, array_like=True, frozen=True, tag=0):
     own: Annotated[tuple[ControlRow, ...], Meta(max_length=MAX_CONTROL_ENTRIES)] = ()
     log_start: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
     """The leader's log start offset, for followers low on disk space. Set only in probes."""
+    horizon: LogOffset = 0
+    """The offset below which tombstones may be missing from the leader's log."""
 
 
 class Accepted(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):
@@ -124,6 +127,10 @@ class Heartbeat(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
     commit: Position
     round: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
     """A counter that the leader increments when it needs to confirm its leadership."""
+    target: LogOffset = 0
+    """The offset up to which replicas should compact their logs."""
+    horizon: LogOffset = 0
+    """The offset below which replicas should remove tombstones."""
 
 
 class HeartbeatAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
@@ -135,6 +142,8 @@ class HeartbeatAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False, ta
     round: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
     """The `round` of the heartbeat that this responds to."""
     may_vote: bool = True
+    clean: LogOffset = 0
+    """The offset up to which the follower has compacted its log."""
 
 
 class Vote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):
@@ -200,6 +209,8 @@ class Wanted(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=11):
 
     The requester sets this when it has no checksum to verify the batches with.
     """
+    clean: LogOffset = 0
+    """The offset up to which the requester has compacted its log."""
 
 
 class Held(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=12):
@@ -319,7 +330,13 @@ def decode_start(payload: Payload) -> StartState:
         start = _starts.decode(payload[0])
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise BadMessage(str(error)) from error
-    numbers = (start.base_offset, start.base_own, start.term_before, start.log_start)
+    numbers: tuple[int, ...] = (
+        start.base_offset,
+        start.base_own,
+        start.term_before,
+        start.log_start,
+    )
+    numbers += (start.compaction.horizon if start.compaction else 0,)
     if not all(0 <= number <= MAX_NUMBER for number in numbers):
         raise BadMessage("the start-state contains an out-of-range number")
     if start.log_start < start.base_offset or not start.configuration:

@@ -42,11 +42,13 @@ class Progress:
         round: The latest heartbeat round that the follower has responded to.
         reading: The start position of the disk read in progress for the follower, or None.
         is_low_priority: Whether that read has low priority.
+        clean: The offset up to which the follower has compacted its log, as last reported.
     """
 
     __slots__ = (
         "_in_flight",
         "_match_at_heartbeat",
+        "clean",
         "heard_ms",
         "in_flight_bytes",
         "is_discarding",
@@ -74,6 +76,7 @@ class Progress:
         self.reading: Position | None = None
         self.is_low_priority = False
         self.round = 0
+        self.clean = 0
         self.in_flight_bytes = 0
         self._in_flight: deque[tuple[Position, int]] = deque()
         self._match_at_heartbeat: Position | None = None
@@ -83,7 +86,7 @@ class Progress:
         self.heard_ms = now_ms
         if self.life is None or life > self.life:
             if self.life is not None:
-                self.match = LOG_BEGIN
+                self.match, self.clean = LOG_BEGIN, 0
                 self._clear_in_flight()
             self.life = life
             self.may_vote = may_vote

@@ -350,6 +350,12 @@ class Raft:
         progress = role.progress.get(member) if isinstance(role, Leader) else None
         return LOG_BEGIN if progress is None else progress.match
 
+    def followers_clean(self) -> dict[str, int]:
+        """Return how far each other member has compacted its log, as far as this leader knows."""
+        role = self._replica.role
+        followers = role.progress if isinstance(role, Leader) else {}
+        return {member: progress.clean for member, progress in followers.items()}
+
     def is_discarding(self, member: str) -> bool:
         """Return True if this leader's order to discard `member`'s log is still outstanding."""
         role = self._replica.role

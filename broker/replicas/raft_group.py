@@ -210,6 +210,10 @@ class RaftGroup:
         """Return the position up to which this leader knows that the member has flushed."""
         return self._raft.match_of(member)
 
+    def followers_clean(self) -> dict[str, int]:
+        """Return how far each other member has compacted its log, as far as this leader knows."""
+        return self._raft.followers_clean()
+
     def has_caught_up(self, member: str) -> bool:
         """Return True if another voter is reachable, may lead and has all committed entries."""
         match = self._raft.successor_match(member)

@@ -18,6 +18,7 @@ from ringlog.storage.fs.state_file import load_state
 from ringlog.storage.integrity.findings import COPY_INFIX, Finding, PartitionReport, Severity
 from ringlog.storage.integrity.verify_segments import SegmentVerifier
 from ringlog.storage.log.producer_replay import PRODUCER_CACHES
+from ringlog.storage.segments.rewrite import committed_rewrites, is_rewrite_file
 from ringlog.storage.segments.segment import (
     SEGMENT_SUFFIXES,
     PartitionFiles,
@@ -96,6 +97,8 @@ def verify_partition(directory: Directory, marks: DurableMarks | None) -> Partit
     for name in names:
         if COPY_INFIX in name:
             report.add(Severity.HARMLESS, name, "is a backup of data dropped by a repair")
+        elif is_rewrite_file(name):
+            report.add(Severity.HARMLESS, name, "is left from an interrupted segment rewrite")
         elif not _is_known(name):
             report.add(Severity.HARMLESS, name, "is not used by this version of ringlog")
     return report
@@ -157,6 +160,11 @@ def _verify_log(
         report.end = start.base
         return
     mark = start.base if report.mark is None else max(report.mark.position, start.base)
+    for name in committed_rewrites(directory):
+        text = "the segments were not checked; the next start completes their replacement"
+        report.add(Severity.HARMLESS, name, text)
+        report.end = mark
+        return
     data = read_whole(directory, RAFT_LOG_NAME) or b""
     try:
         scanned, good_size = scan_entries(data, first_n=None, seed=identity.checksum_seed)

@@ -17,6 +17,18 @@ _MAX_SEGMENT_BYTES: Final = 2**31 - 1
 
 
 @dataclass(frozen=True, slots=True)
+class CompactionConfig:
+    """Settings of a compacted log."""
+
+    delete_retention_ms: int = _DAY_MS
+    """How long a tombstone stays after it was first compacted."""
+    min_lag_ms: int = 0
+    """Segments with a record younger than this are not compacted."""
+    min_dirty_ratio: float = 0.5
+    """A compaction starts when this share of the bytes in closed segments is uncompacted."""
+
+
+@dataclass(frozen=True, slots=True)
 class LogConfig:
     """Settings of one partition's log."""
 
@@ -36,6 +48,8 @@ class LogConfig:
     """`majority` flushes before acknowledging. `interval` and `os` require a single replica."""
     flush_interval_ms: int = 1000
     """How long written records may stay unflushed under the `interval` policy. At least 1."""
+    compaction: CompactionConfig | None = None
+    """The settings for keeping only the latest record of each key, or None to keep all records."""
 
     def __post_init__(self) -> None:
         """Raise ValueError if a setting is out of range."""

@@ -39,6 +39,7 @@ class PartitionDisk:
 
     __slots__ = (
         "_dirty",
+        "_pinned_segment",
         "_raft_dirty",
         "_raft_file",
         "_raft_size",
@@ -62,6 +63,7 @@ class PartitionDisk:
         self.last_written: Segment | None = None
         self._raft_file: File | None = None
         self._raft_size = 0
+        self._pinned_segment = LOG_BEGIN.offset
         self._raft_dirty = False
         self._dirty: dict[int, Segment] = {}
 
@@ -159,7 +161,21 @@ class PartitionDisk:
     def set_mark(self, mark: Mark) -> None:
         """Write and flush both slots of the durable mark. Unlike `put_mark`, this can lower it."""
         self.marks.lower(self.key, mark)
-        self.marked = mark.position
+        self.marked, self._pinned_segment = mark.position, mark.segment_base
+
+    def pin_mark(self, segment_begin: Position) -> None:
+        """Flush both slots of the mark in or after the segment that begins at `segment_begin`.
+
+        A mark holds a byte position in its segment, so only earlier segments may be rewritten. They
+        are closed, and were flushed when they rolled.
+        """
+        if self._pinned_segment >= segment_begin.offset:
+            return
+        mark = self.marks.get(self.key)
+        if mark is None or mark.segment_base < segment_begin.offset:
+            self.sync_control()
+            mark = Mark(max(segment_begin, self.marked), segment_begin.offset, 0, clean=False)
+        self.set_mark(mark)
 
     def save_start(self, start: StartState) -> None:
         """Replace `start-state` durably."""

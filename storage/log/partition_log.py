@@ -18,7 +18,11 @@ written and flushed. Changes take effect in memory at once. Their disk I/O is qu
 See "Log positions" in docs/storage.md, and section 5.3 of the Raft paper.
 """
 
-from ringlog.storage.errors import OffsetOutOfRange
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from ringlog.storage.errors import LogDiscarded, OffsetOutOfRange
 from ringlog.storage.log.config import LogConfig
 from ringlog.storage.log.partition_disk import PartitionDisk, mark_at
 from ringlog.storage.log.read import ReadPlan, ReadResult
@@ -29,9 +33,11 @@ from ringlog.storage.log.write_job import (
     FindProducers,
     LogJob,
     MoveLogStart,
+    ReplaceSegments,
     Reset,
     Roll,
     SaveCaches,
+    SaveCompaction,
     Step,
     Truncate,
     WriteBatches,
@@ -39,13 +45,17 @@ from ringlog.storage.log.write_job import (
 )
 from ringlog.storage.records.batch import BatchHeader, assign
 from ringlog.storage.segments.index import SparseIndex
-from ringlog.storage.segments.segment import ClosedSegment, Segment
+from ringlog.storage.segments.rewrite import RewrittenSegment
+from ringlog.storage.segments.segment import ClosedSegment, PartitionFiles, Segment
 from ringlog.storage.segments.segment_list import SegmentList
+from ringlog.storage.state.compaction_state import CompactionState
 from ringlog.storage.state.producer_state import ProducerHistory, ProducerTable
 from ringlog.storage.state.raft_log import ControlEntry, EntryKind, RaftLog, encode_entry
 from ringlog.storage.state.start_state import StartState
 from ringlog.storage.state.voters import decode_voters
 from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Position
+
+_UNCOMPACTED = CompactionState()
 
 
 class PartitionLog:
@@ -60,12 +70,35 @@ class PartitionLog:
         log_start: The first readable offset.
         truncations: The number of truncations and resets so far.
         changes: A counter incremented whenever data is removed, used to detect stale reads.
+        compaction: The compaction progress, including changes that are not yet stored.
+        has_gaps: True if the log has format 2, in which an offset need not have a record.
+        rewrites: The number of segment replacements and resets so far.
+        on_compaction_stored: Called when a new compaction state or segment has become durable.
     """
 
     __slots__ = (
-        "_disk", "_history", "_in_flight", "_limit_bytes", "_limit_segment", "_pending",
-        "_segments", "_start", "_unwritten", "changes", "config", "durable", "end", "log_start",
-        "raft_log", "truncations", "written",
+        "_disk",
+        "_history",
+        "_in_flight",
+        "_limit_bytes",
+        "_limit_segment",
+        "_pending",
+        "_replacing",
+        "_segments",
+        "_start",
+        "_unwritten",
+        "changes",
+        "compaction",
+        "config",
+        "durable",
+        "end",
+        "has_gaps",
+        "log_start",
+        "on_compaction_stored",
+        "raft_log",
+        "rewrites",
+        "truncations",
+        "written",
     )  # fmt: skip
 
     def __init__(
@@ -91,6 +124,11 @@ class PartitionLog:
         self.log_start = disk.start.log_start if disk.start is not None else LOG_BEGIN.offset
         self.truncations = 0
         self.changes = 0
+        self.rewrites = 0
+        stored = disk.start.compaction if disk.start is not None else None
+        self.compaction, self.has_gaps = stored or _UNCOMPACTED, bool(stored)
+        self.on_compaction_stored: Callable[[], None] | None = None
+        self._replacing = 0
         self._history = ProducerHistory(producers, self.end.offset)
         self._pending: list[Step] = []
         self._in_flight: LogJob | None = None
@@ -165,6 +203,8 @@ class PartitionLog:
         """
         offset = self.end.offset
         assert leader_epoch == self.raft_log.last_term, f"wrong epoch {leader_epoch} at {self.end}"
+        if header.record_count <= header.last_offset_delta:
+            self._allow_gaps()
         active = self._segments.active
         if active.size_bytes and must_roll(active, self.config, header.size_bytes, now_ms):
             active = self._roll(now_ms)
@@ -269,6 +309,8 @@ class PartitionLog:
                 self._segments.note_used(step.old)
             elif isinstance(step, FindProducers):
                 self._history.finish_rebuild(step.found, step.offset)
+            elif isinstance(step, SaveCompaction | ReplaceSegments):
+                self._on_compaction_step(step)
         mark = job.end_mark
         if mark is None or job.truncations != self.truncations:
             return
@@ -355,7 +397,8 @@ class PartitionLog:
         segment = self._segments.containing(max(offset, self.base.offset))
         if not segment.is_sealed or segment.next_offset > self.written.offset:
             return None
-        changes, files = self.changes, self._disk.files
+        # While a replacement is pending, a segment's name may still refer to the old file.
+        changes, files = -1 if self._replacing else self.changes, self._disk.files
         return ClosedSegment(
             segment, files, self.raft_log.epoch_at, lambda: self.changes != changes
         )
@@ -391,6 +434,59 @@ class PartitionLog:
                 is_past_damage=is_past_damage,
             ))  # fmt: skip
 
+    # -- compaction
+
+    @property
+    def files(self) -> PartitionFiles:
+        """The partition's directory and checksum seed."""
+        return self._disk.files
+
+    @property
+    def is_replacing(self) -> bool:
+        """True while the result of `replace_segments` is not yet durable."""
+        return bool(self._replacing)
+
+    def segments(self) -> tuple[Segment, ...]:
+        """Return all segments in order. The last one is active."""
+        return self._segments.snapshot()
+
+    def set_compaction(self, state: CompactionState) -> None:
+        """Replace the compaction state. It is stored before any later change is written."""
+        if state != self.compaction:
+            # A repair in progress may have fetched records that are now known to be removed.
+            self.changes += state.clean != self.compaction.clean
+            self.compaction, self.has_gaps = state, True
+            self._pending.append(SaveCompaction(state))
+
+    def replace_segments(self, old: Sequence[Segment], new: RewrittenSegment) -> bool:
+        """Replace consecutive closed, committed segments. Reads use the new one at once.
+
+        Return False if one of them is no longer in the log. The caller must then discard `new`.
+        """
+        if not self._segments.replace(old, new.segment):
+            return False
+        self.changes += 1
+        self.rewrites += 1
+        self._replacing += 1
+        self._allow_gaps()
+        end = self.raft_log.lowest_at(new.segment.next_offset)
+        self._pending.append(ReplaceSegments(old, new, end))
+        return True
+
+    def _allow_gaps(self) -> None:
+        if not self.has_gaps:
+            self.has_gaps = True
+            self._pending.append(SaveCompaction(self.compaction))
+
+    def _on_compaction_step(self, step: SaveCompaction | ReplaceSegments) -> None:
+        if isinstance(step, ReplaceSegments):
+            self._replacing -= 1
+            self._segments.note_used(step.new.segment)
+        elif self._start is not None:  # otherwise a reset is pending
+            self._start = step.start
+        if self.on_compaction_stored is not None:
+            self.on_compaction_stored()
+
     # -- truncation
 
     def truncate(self, position: Position) -> None:
@@ -401,10 +497,17 @@ class PartitionLog:
 
         Raises:
             UntruncatableLog: The segment that contains `position` is damaged.
+            LogDiscarded: The truncated records may have replaced earlier ones in a compaction.
+                They were committed, so this happens only after an unsafe recovery.
         """
         assert self.base <= position <= self.end, f"{position} outside {self.base} to {self.end}"
         if position == self.end:
             return
+        if position.offset < min(self.compaction.target, self.end.offset):
+            raise LogDiscarded(
+                f"the leader does not have the compacted records from offset {position.offset} on",
+                path=self.path,
+            )
         self.changes += 1
         self.truncations += 1
         offset = position.offset
@@ -466,6 +569,7 @@ class PartitionLog:
 
     def cap_log_start(self) -> None:
         """Lower the log start to the log end if it is beyond it. No deleted records reappear."""
+        self.set_compaction(self.compaction.capped(self.end.offset))
         if self.log_start > self.end.offset:
             self._start_at(self.end.offset, drops=False)  # the end may be uncommitted
 
@@ -492,6 +596,10 @@ class PartitionLog:
         """
         self.changes += 1
         self.truncations += 1
+        self.rewrites += 1
+        if start.compaction:  # the leader's progress does not apply to this replica
+            start = replace(start, compaction=CompactionState.for_copy(start.compaction.horizon))
+        self.compaction, self.has_gaps = start.compaction or _UNCOMPACTED, bool(start.compaction)
         self.raft_log = RaftLog(start.base, start.term_before)
         dropped = self._segments.snapshot()
         active = self._new_segment(start.base_offset, now_ms)

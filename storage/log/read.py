@@ -4,6 +4,8 @@ The reactor creates a `ReadPlan` and runs it itself if the data is in the page c
 worker runs it.
 
 - A read returns only whole batches with a valid CRC and the expected base offset and leader epoch.
+- If the first batch is empty, it is cut to the requested offsets. Replicas merge empty batches in
+  different ways, so one replica's log can end inside another's empty batch.
 - If the log was truncated, trimmed or reset after planning, the plan returns None instead of
   reporting damage, and the caller plans again.
 - An index is only a cache. If it disagrees with the batches, it is rebuilt. The log counts as
@@ -25,6 +27,7 @@ import msgspec
 from ringlog.storage.errors import CorruptBatch, DamagedLog, FileMissing, ReadFailed
 from ringlog.storage.log.producer_replay import damaged_log
 from ringlog.storage.records.batch import HEADER_SIZE, end_of_stored, peek_size, read_header
+from ringlog.storage.records.gaps import clip_gap
 from ringlog.storage.segments.index import SparseIndex
 from ringlog.storage.segments.scan import BrokenChain, EpochAt, check_at, check_fits, scan_batches
 from ringlog.storage.segments.segment import PartitionFiles, Segment, unreadable_error
@@ -151,16 +154,28 @@ class ReadPlan:
                 return None
             begin, end, offset = self._walk(data, position, offset)
             if begin >= 0:
-                if begin == end:
-                    return ReadResult(b"", self._offset)
-                whole = begin == 0 and end == len(data)
-                return ReadResult(data if whole else data[begin:end], offset)
+                return self._result(data, begin, end, offset)
             # The wanted batch is not complete in this window. Read again from the next batch.
             was_short = len(data) < stop - position
             position += end
             if was_short:
                 raise BrokenChain("the file ends here", position=position, offset=offset)
             stop = self._next_window_end(data, end, position, offset)
+
+    def _result(self, data: bytes, begin: int, end: int, next_offset: Offset) -> ReadResult:
+        """Return the valid batches in `data[begin:end]`, or the wanted part of an empty batch.
+
+        The batch at `begin` is valid and contains the wanted offset, even if the slice is empty.
+        """
+        if peek_size(data, begin) == HEADER_SIZE:
+            gap = read_header(data, begin)
+            if gap.is_empty and (gap.base_offset < self._offset or begin == end):
+                stop = self._end if begin == end else gap.next_offset
+                rest = data[begin + HEADER_SIZE : end]
+                return ReadResult(clip_gap(gap, self._offset, stop) + rest, max(stop, next_offset))
+        if begin == end:
+            return ReadResult(b"", self._offset)
+        return ReadResult(data if end - begin == len(data) else data[begin:end], next_offset)
 
     def _verify_segment(self) -> None:
         """Verify the segment's whole-file CRC, unless `skip_segment_check` was called."""
@@ -305,5 +320,5 @@ class ReadPlan:
         )
         for header, _position, data in batches:
             if header.next_offset > self._offset:
-                return ReadResult(bytes(data), header.next_offset)
+                return self._result(bytes(data), 0, len(data), header.next_offset)
         raise BrokenChain("the segment ends here", position=self._limit_bytes, offset=self._offset)

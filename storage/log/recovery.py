@@ -29,6 +29,7 @@ from ringlog.storage.log.segment_recovery import (
     truncate_and_rewrite,
 )
 from ringlog.storage.log.write_job import finish_reset
+from ringlog.storage.segments.rewrite import finish_rewrites
 from ringlog.storage.segments.segment import PartitionFiles, Segment, read_whole, segment_name
 from ringlog.storage.state.durable_marks import DurableMarks, Mark
 from ringlog.storage.state.offset_ceiling import OffsetCeiling
@@ -163,6 +164,8 @@ def open_partition_log(
         finish_reset(disk, fresh)
         fresh.close()
         mark = Mark(start.base, start.base_offset, 0, clean=False)
+    if not is_new:
+        finish_rewrites(files)
     position = mark.position
     report = RecoveryReport(clean=True, end=position, mark=position, others_have=others_have)
     opened = _open_clean(disk, mark, config, report, now_ms, is_new=is_new)
@@ -333,6 +336,11 @@ def _build_log(
 ) -> RecoveredLog:
     if found.producers is not None and disk.start is not None:
         found.producers.restore(share_rows(found.producers.snapshot(), disk.start.producers))
+    if disk.start is not None and (state := disk.start.compaction):
+        # After a repair has shortened the log, the records that refill it may not be compacted.
+        capped = state.capped(max(found.end_offset, state.horizon))
+        if capped != state:
+            disk.save_start(msgspec.structs.replace(disk.start, compaction=capped))
     log = PartitionLog(
         disk, config, segments=found.segments, raft_log=raft_log, producers=found.producers
     )

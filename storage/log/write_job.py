@@ -16,6 +16,7 @@ the broker, and the job is not called again.
 The steps implement "Write order" in docs/storage.md.
 """
 
+from collections.abc import Sequence
 from typing import Protocol
 
 import msgspec
@@ -30,8 +31,10 @@ from ringlog.storage.log.producer_replay import (
     save_producers,
 )
 from ringlog.storage.log.truncation import truncation_errors
+from ringlog.storage.segments.rewrite import RewrittenSegment
 from ringlog.storage.segments.scan import EpochAt
 from ringlog.storage.segments.segment import Segment, save_index, save_seal
+from ringlog.storage.state.compaction_state import CompactionState
 from ringlog.storage.state.durable_marks import Mark
 from ringlog.storage.state.producer_state import (
     SNAPSHOT_NAME,
@@ -284,6 +287,7 @@ class MoveLogStart:
                 generation=members.generation,
                 producers=self._producers_at_base(disk, old),
                 log_start=self._log_start,
+                compaction=old.compaction,
             )
         else:
             self.start = msgspec.structs.replace(old, log_start=self._log_start)
@@ -323,6 +327,41 @@ class Reset:
         disk.save_start(msgspec.structs.replace(self.start, reset_under_way=True))
         finish_reset(disk, self._active)
         for segment in self._dropped:
+            segment.close()
+
+
+class SaveCompaction:
+    """A step that stores the compaction state in `start-state`, which then has format 2."""
+
+    __slots__ = ("_state", "start")
+
+    def __init__(self, state: CompactionState) -> None:
+        self._state = state
+        self.start: StartState | None = None
+
+    def run(self, disk: PartitionDisk) -> None:
+        """Write and flush `start-state`."""
+        assert disk.start is not None
+        self.start = msgspec.structs.replace(disk.start, compaction=self._state)
+        disk.save_start(self.start)
+
+
+class ReplaceSegments:
+    """A step that replaces closed segments with a rewritten one."""
+
+    __slots__ = ("_end", "_old", "new")
+
+    def __init__(self, old: Sequence[Segment], new: RewrittenSegment, end: Position) -> None:
+        """`end` is the position at which the next segment begins."""
+        self.new = new
+        self._old = old
+        self._end = end
+
+    def run(self, disk: PartitionDisk) -> None:
+        """Move the durable mark past the old segments, then install the new one."""
+        disk.pin_mark(self._end)
+        self.new.install()
+        for segment in self._old:
             segment.close()
 
 

@@ -20,7 +20,8 @@ bytes, and all fields are big-endian:
     61          records (see `storage.records.codec`)
 
 Attribute bits 0-2 are the codec, bit 3 is the timestamp type (1 for log append time), bit 4 marks a
-transactional batch and bit 5 a control batch.
+transactional batch and bit 5 a control batch. Bit 14 is ringlog's own. It marks an empty batch
+(see `storage.records.gaps`) whose records were lost to damage.
 
 The base offset and leader epoch are outside the CRC, so the leader can set them without recomputing
 it. Readers must compare both with the values that the log expects.
@@ -66,6 +67,7 @@ CODEC_MASK = 0x07
 LOG_APPEND_TIME_FLAG = 0x08
 TRANSACTIONAL_FLAG = 0x10
 CONTROL_FLAG = 0x20
+LOST_FLAG = 0x4000
 _KNOWN_ATTRIBUTES = 0x3F
 
 _HEADER = struct.Struct(">qiibIhiqqqhii")
@@ -108,6 +110,21 @@ class BatchHeader(msgspec.Struct, gc=False, frozen=True):
     def next_offset(self) -> Offset:
         """The offset that follows the batch's last record."""
         return Offset(self.base_offset + self.last_offset_delta + 1)
+
+    @property
+    def has_gaps(self) -> bool:
+        """True if some of the batch's offsets have no record."""
+        return self.record_count <= self.last_offset_delta
+
+    @property
+    def is_empty(self) -> bool:
+        """True if the batch has no records, and only covers the offsets of removed ones."""
+        return not self.record_count
+
+    @property
+    def is_lost(self) -> bool:
+        """True if this is an empty batch whose records were lost to damage."""
+        return bool(self.attributes & LOST_FLAG)
 
     @property
     def codec(self) -> int:
@@ -214,9 +231,10 @@ def check_batch(buffer: Buffer, position: int = 0, *, max_bytes: int) -> BatchHe
 
 def _check_fields(header: BatchHeader, position: int) -> None:
     """Reject invalid or inconsistent header fields, which a valid CRC does not rule out."""
-    if header.attributes & ~_KNOWN_ATTRIBUTES or header.codec >= len(CODEC_NAMES):
-        raise CorruptBatch(f"unknown attributes {header.attributes:#06x}", position=position)
     count = header.record_count
+    known = _KNOWN_ATTRIBUTES if count else _KNOWN_ATTRIBUTES | LOST_FLAG
+    if header.attributes & ~known or header.codec >= len(CODEC_NAMES):
+        raise CorruptBatch(f"unknown attributes {header.attributes:#06x}", position=position)
     delta = header.last_offset_delta
     if count > MAX_RECORD_COUNT:
         raise TooLarge(
@@ -224,7 +242,7 @@ def _check_fields(header: BatchHeader, position: int) -> None:
             position=position,
             hint="send smaller batches",
         )
-    if count < 1 or delta < count - 1:
+    if count < 0 or delta < 0 or delta < count - 1:
         raise CorruptBatch(
             f"record count {count} is inconsistent with last offset delta {delta}",
             position=position,
@@ -232,6 +250,8 @@ def _check_fields(header: BatchHeader, position: int) -> None:
     if header.base_offset > _MAX_OFFSET - delta - 1:
         raise CorruptBatch("the batch's offsets exceed the maximum offset", position=position)
     body_bytes = header.size_bytes - HEADER_SIZE
+    if not count and (body_bytes or header.codec != CODEC_NONE):
+        raise CorruptBatch("record count 0 is inconsistent with the contents", position=position)
     if header.codec == CODEC_NONE and count * MIN_RECORD_BYTES > body_bytes:
         raise CorruptBatch(f"{count} records do not fit in {body_bytes} bytes", position=position)
 

@@ -7,8 +7,8 @@ The `KEPT_INDEXES` most recently used closed segments keep their index in memory
 it when they are read.
 """
 
-from bisect import bisect_right
-from collections.abc import Iterator
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from ringlog.storage.segments.segment import Segment
@@ -78,6 +78,18 @@ class SegmentList:
         """Replace the last segment with one that has the same base offset."""
         assert segment.base_offset == self._bases[-1], "the base offset must not change"
         self._segments[-1] = segment
+
+    def replace(self, old: Sequence[Segment], new: Segment) -> bool:
+        """Replace consecutive closed segments with `new`. Return False if one of them is gone."""
+        first = bisect_left(self._bases, new.base_offset)
+        place = slice(first, first + len(old))
+        if self._segments[place] != list(old):
+            return False
+        assert (new.base_offset, new.next_offset) == (old[0].base_offset, old[-1].next_offset)
+        self._segments[place], self._bases[place] = [new], [new.base_offset]
+        for segment in old:
+            self._used.pop(segment.base_offset, None)
+        return True
 
     def drop_below(self, offset: Offset) -> list[Segment]:
         """Remove and return all segments before the one that contains `offset`."""

@@ -5,18 +5,24 @@ replica. A replica without this file is *blank*: it rejects appends until it is 
 
 The term, membership and producer state are those at the base, not the latest ones. The base is
 always a batch boundary. The log start is at or above the base and may lie inside a batch.
+
+A log that may have offsets without records has format 2, which adds the compaction state. Every
+other log keeps format 1, so that release 0.1.0 can still open it.
 """
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.fs.interface import Directory
-from ringlog.storage.fs.state_file import read_state, write_state
+from ringlog.storage.fs.state_file import load_state, write_state
+from ringlog.storage.state.compaction_state import CompactionState
 from ringlog.storage.state.producer_state import TableSnapshot
 from ringlog.storage.types import LeaderEpoch, Offset, Position
 
 START_STATE_NAME = "start-state"
-START_STATE_FORMAT = 1
+START_STATE_FORMAT = 2
+"""The newest format. It is written only if `StartState.compaction` is set."""
 
 
 class StartState(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,11 +46,22 @@ class StartState(msgspec.Struct, frozen=True, kw_only=True):
     """First readable offset."""
     reset_under_way: bool = False
     """True during a reset, when files of the previous log may still need to be removed."""
+    compaction: CompactionState | UnsetType = UNSET
+    """The replica's compaction progress. Set only if the log may have gaps."""
 
     @property
     def base(self) -> Position:
         """The log position of the base."""
         return Position(self.base_offset, self.base_own)
+
+
+def allow_gaps(state: StartState) -> StartState:
+    """Return `state` in format 2. It must be saved before a batch with gaps is written."""
+    return msgspec.structs.replace(state, compaction=state.compaction or CompactionState())
+
+
+def _format_of(state: StartState) -> int:
+    return START_STATE_FORMAT if state.compaction else 1
 
 
 def save_start_state(
@@ -58,7 +75,7 @@ def save_start_state(
         directory,
         START_STATE_NAME,
         state,
-        format=START_STATE_FORMAT,
+        format=_format_of(state),
         seed=seed,
         sync_names=sync_names,
     )
@@ -76,8 +93,8 @@ def load_start_state(
     """
     if not directory.exists(START_STATE_NAME):
         return None
-    state = read_state(
-        directory, START_STATE_NAME, StartState, format=START_STATE_FORMAT, seed=seed, repair=repair
+    state, _format, has_damaged_copy = load_state(
+        directory, START_STATE_NAME, StartState, format=START_STATE_FORMAT, seed=seed
     )
     if not 0 <= state.base_offset <= state.log_start or min(state.base_own, state.term_before) < 0:
         raise DamagedState(
@@ -86,4 +103,6 @@ def load_start_state(
             path=f"{directory.path}/{START_STATE_NAME}",
             hint="the file was edited; restore it, or let the leader reset this replica",
         )
+    if repair and has_damaged_copy:
+        save_start_state(directory, state, seed=seed)
     return state

@@ -24,7 +24,7 @@ MAY_IMPORT = {
 }
 
 PACKAGE_ORDER = {
-    "storage": ("fs", "records", "state", "segments", "log", "integrity"),
+    "storage": ("fs", "records", "state", "segments", "log", "compaction", "integrity"),
     "registry": ("placement", "zookeeper"),
     "client": (
         *("protocol", "runtime", "network", "producer", "fetch"),

@@ -1,0 +1,1 @@
+"""Log compaction: keeping only the latest record of each key."""

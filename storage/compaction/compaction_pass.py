@@ -1,0 +1,256 @@
+"""One pass of compaction over a replica's closed segments, in small slices of work.
+
+1. Read the records from `clean` on into a `KeyMap`, until the target or the memory limit. This
+   offset is the *end* of the pass. Further passes follow if it is below the target.
+2. Rewrite the segments below the end, oldest first, and merge small ones. Each new segment
+   replaces the old ones atomically, and a segment that would not change is left alone.
+3. Store the end as the new `clean` offset. After a crash before this step, the pass is repeated.
+
+A batch that the producer state remembers keeps its header even if all its records are removed, so
+that replaying the compacted log still detects duplicates. Batches of forgotten producers lose
+their producer id, because a replay would otherwise bring back an outdated sequence number.
+
+Every segment is checked against its seal as it is read. A batch that cannot be decoded is kept.
+"""
+
+from collections.abc import Generator, Iterator
+from typing import Final
+
+from crc32c import crc32c
+from msgspec.structs import replace
+
+from ringlog.storage.compaction.key_map import KeyMap
+from ringlog.storage.errors import CorruptBatch, DamagedLog, FileMissing, ReadFailed
+from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.log.producer_replay import damaged_log
+from ringlog.storage.records.batch import KEEP_GIL, NO_EPOCH, NO_SEQUENCE, BatchHeader
+from ringlog.storage.records.codec import Record, decode_records
+from ringlog.storage.records.gaps import thin_batch
+from ringlog.storage.segments.index import MAX_RELATIVE_OFFSET
+from ringlog.storage.segments.rewrite import RewrittenSegment, SegmentWriter
+from ringlog.storage.segments.scan import BrokenChain, ScannedBatch, scan_batches
+from ringlog.storage.segments.segment import Segment, unreadable_error, verification_error
+from ringlog.storage.state.producer_state import ProducerTable
+from ringlog.storage.types import NO_PRODUCER_ID, Offset
+
+SLICE_BYTES: Final = 48 << 10
+"""Work done by one call of `run`, which keeps the GIL for about half a millisecond."""
+
+_BATCH_COST_BYTES: Final = 1500
+_RECORD_COST_BYTES: Final = 32
+"""The work for a batch or a record apart from its bytes, counted as that many more bytes."""
+
+_READ_BYTES: Final = 1 << 18
+
+
+class CompactionPass:
+    """A pass over one log. Call `run` on a worker and `apply` on the reactor, in turns.
+
+    Attributes:
+        read_bytes: The number of bytes read so far.
+        total_bytes: The number of bytes that the pass reads if all keys fit in memory.
+        is_done: True once the pass has ended, or was abandoned because the log changed.
+    """
+
+    def __init__(self, log: PartitionLog, segments: list[Segment], memory_bytes: int) -> None:
+        """Use `plan` instead."""
+        assert log.start_state is not None
+        self._log = log
+        self._state, self._config, self._rewrites = log.compaction, log.config, log.rewrites
+        self._segments = segments
+        self._epoch_at = log.raft_log.copy().epoch_at
+        self._control_offsets = {entry.offset for entry in log.raft_log.entries}
+        self._keys = KeyMap(memory_bytes)
+        self._producers = ProducerTable()
+        self._producers.restore(log.start_state.producers)
+        self._remembered: set[Offset] = set()
+        self._end = self._state.target
+        self._slices = self._compact()
+        self._work = 0
+        self._writer: SegmentWriter | None = None
+        self._ready: tuple[list[Segment], RewrittenSegment] | None = None
+        self._is_complete = False
+        self.read_bytes = 0
+        self.total_bytes = 2 * sum(segment.size_bytes for segment in segments)
+        self.is_done = False
+
+    @classmethod
+    def plan(cls, log: PartitionLog, memory_bytes: int) -> "CompactionPass | None":
+        """Return a pass, or None until the segments below the target are closed and written."""
+        if log.start_state is None or log.is_replacing or log.end.offset < log.compaction.target:
+            return None
+        segments = [one for one in log.segments() if one.base_offset < log.compaction.target]
+        if any(segment.sealed_bytes is None for segment in segments):
+            return None
+        return cls(log, segments, memory_bytes)
+
+    # -- on the reactor
+
+    @property
+    def is_stale(self) -> bool:
+        """True if the log was reset or repaired since the pass began. Errors then mean nothing."""
+        log = self._log
+        return log.rewrites != self._rewrites or log.compaction.target < self._state.target
+
+    def apply(self, now_ms: int) -> None:
+        """Apply the result of the last `run` to the log, whose next job then stores it."""
+        log = self._log
+        if self.is_stale or (self._ready and not log.replace_segments(*self._ready)):
+            self.is_done = True
+            return
+        self._ready, self._rewrites = None, log.rewrites
+        if self._is_complete:
+            self.is_done = True
+            log.set_compaction(log.compaction.after_pass(
+                self._end, self._state.horizon,
+                found_tombstones=self._keys.has_tombstones, now_ms=now_ms,
+            ))  # fmt: skip
+
+    # -- on a worker
+
+    def run(self) -> None:
+        """Do the next slice of work. After an error, only `close` may be called.
+
+        Raises:
+            DamagedLog: A segment is damaged or unreadable.
+            DiskFull, LogDirFailed, FileMissing: The new segment could not be written.
+        """
+        self._work = 0
+        for _ in self._slices:
+            if self._work >= SLICE_BYTES or self._ready:
+                return
+        self._is_complete = True
+
+    def close(self) -> None:
+        """Remove the files of a segment that was not applied."""
+        if self._writer is not None:
+            self._writer.discard()
+        if self._ready is not None:
+            self._ready[1].discard()
+
+    def _compact(self) -> Iterator[None]:
+        self._end = yield from self._map_keys()
+        rows = self._producers.snapshot().producers
+        self._remembered = {batch.base_offset for row in rows for batch in row.batches}
+        left = [one for one in reversed(self._segments) if one.base_offset < self._end]
+        while left:
+            if self._is_deleted(left[-1]):
+                left.pop()
+            else:
+                yield from self._rewrite_group(left)
+        while self._keys.release_some():
+            self._work += SLICE_BYTES // 8
+            yield
+
+    def _map_keys(self) -> Generator[None, None, Offset]:
+        """Fill the key map and the producer table, and return the end of the pass."""
+        clean, target = self._state.clean, self._state.target
+        for segment in self._segments:
+            for header, _position, data in self._batches(segment):
+                if header.base_offset >= target:
+                    return target
+                if header.next_offset > clean:
+                    if not self._keys.has_room_for(header.record_count):
+                        return header.base_offset
+                    self._keys.add(self._decode(data, header))
+                self._producers.note(header, header.base_offset)
+                yield
+        return target
+
+    def _rewrite_group(self, left: list[Segment]) -> Iterator[None]:
+        """Pop the next segments from `left`, and rewrite them into one."""
+        self._writer = writer = SegmentWriter(self._log.files, left[-1].base_offset, "cleaner")
+        group: list[Segment] = []
+        while left and (not group or self._can_merge(group[0], writer, left[-1])):
+            group.append(left.pop())
+            for header, _position, data in self._batches(group[-1]):
+                self._copy(header, data, writer)
+                yield
+            if self._is_deleted(group[0]):
+                left.extend(reversed(group[1:]))
+                writer.discard()
+                return
+        new = writer.finish(max(segment.rolled_ms or 0 for segment in group))
+        if len(group) == 1 and new.segment.written_crc == group[0].written_crc:
+            new.discard()
+        else:
+            self._ready = group, new
+        self._writer = None
+        yield
+
+    def _can_merge(self, first: Segment, writer: SegmentWriter, following: Segment) -> bool:
+        """Return True if the segments fit together, and retention would delete both as soon."""
+        config = self._config
+        limits = [config.segment_size_bytes, config.retention_size_bytes]
+        periods = {one.last_time_ms // config.roll_age_ms for one in (first, following)}
+        return (
+            writer.size_bytes + following.size_bytes <= min(one for one in limits if one >= 0)
+            and following.next_offset - first.base_offset <= MAX_RELATIVE_OFFSET
+            and (config.retention_ms < 0 or len(periods) == 1)
+        )
+
+    def _copy(self, header: BatchHeader, data: memoryview, writer: SegmentWriter) -> None:
+        """Write what remains of one batch."""
+        if header.base_offset >= self._end or header.is_lost:
+            writer.add(data, header)
+            return
+        records = self._decode(data, header)
+        kept = self._keys.survivors(records, self._state.horizon)
+        if len(records) != header.record_count:
+            writer.add(data, header)
+        elif not kept and header.base_offset not in self._remembered:
+            extend = header.base_offset not in self._control_offsets
+            writer.add_gap(header.next_offset, header.leader_epoch, extend=extend)
+        elif header.producer_id != NO_PRODUCER_ID and header.producer_id not in self._producers:
+            anonymous = replace(
+                header,
+                producer_id=NO_PRODUCER_ID,
+                producer_epoch=NO_EPOCH,
+                base_sequence=NO_SEQUENCE,
+            )
+            writer.add(thin_batch(data, anonymous, records, kept))
+        elif len(kept) < len(records):
+            writer.add(thin_batch(data, header, records, kept))
+        else:
+            writer.add(data, header)
+
+    def _decode(self, data: memoryview, header: BatchHeader) -> list[Record]:
+        """Return a batch's records, or none if its producer has encoded them wrongly."""
+        self._work += _RECORD_COST_BYTES * header.record_count
+        try:
+            return decode_records(data, 0, header) if header.record_count else []
+        except CorruptBatch:
+            return []
+
+    def _is_deleted(self, segment: Segment) -> bool:
+        return segment.next_offset <= self._log.base.offset
+
+    def _batches(self, segment: Segment) -> Iterator[ScannedBatch]:
+        """Yield a segment's verified batches. Stop early if retention deletes the segment."""
+        try:
+            if not self._is_deleted(segment):
+                yield from self._scan(segment)
+        except DamagedLog:
+            if not self._is_deleted(segment):
+                raise
+
+    def _scan(self, segment: Segment) -> Iterator[ScannedBatch]:
+        files, expected = self._log.files, segment.sealed_bytes
+        assert expected is not None
+        crc = files.seed
+        try:
+            segment.check(files, self._epoch_at)
+            for batch in scan_batches(
+                segment.file(files), begin=0, end=segment.size_bytes,
+                first_offset=segment.base_offset, epoch_at=self._epoch_at, read_bytes=_READ_BYTES,
+            ):  # fmt: skip
+                crc = crc32c(batch.data, crc, KEEP_GIL)
+                self.read_bytes += len(batch.data)
+                self._work += len(batch.data) + _BATCH_COST_BYTES
+                yield batch
+        except BrokenChain as error:
+            raise damaged_log(files, segment, error) from error
+        except (FileMissing, ReadFailed) as error:
+            raise unreadable_error(files, segment, error) from error
+        if crc != expected.crc:
+            raise verification_error(files, segment.base_offset, expected)

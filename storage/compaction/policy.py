@@ -1,0 +1,51 @@
+"""The leader's decisions: how far to compact a log, and which tombstones have expired."""
+
+from collections.abc import Sequence
+
+from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.segments.segment import Segment
+from ringlog.storage.state.compaction_state import CompactionState
+from ringlog.storage.types import Offset
+
+
+def next_state(
+    log: PartitionLog,
+    high_watermark: Offset,
+    followers_clean: Sequence[int],
+    now_ms: int,
+    *,
+    force: bool = False,
+) -> CompactionState:
+    """Return the leader's compaction state with the target and horizon that are now due.
+
+    Args:
+        log: The leader's log, which must have compaction settings.
+        high_watermark: The first uncommitted offset.
+        followers_clean: The `clean` offset that each other member has reported, or 0.
+        now_ms: The wall-clock time.
+        force: Ignore `min_dirty_ratio`.
+    """
+    config, state = log.config.compaction, log.compaction
+    assert config is not None
+    closed_bytes = dirty_bytes = 0
+    end = state.target
+    for segment in log.segments():
+        if not _is_compactable(segment, high_watermark, config.min_lag_ms, now_ms):
+            break
+        closed_bytes += segment.size_bytes
+        if segment.next_offset > state.clean:
+            dirty_bytes, end = dirty_bytes + segment.size_bytes, segment.next_offset
+    is_dirty = not state.is_due and dirty_bytes >= config.min_dirty_ratio * closed_bytes
+    # An earlier leader may have had a higher target, which all replicas should reach.
+    reached = [offset for offset in followers_clean if offset <= high_watermark]
+    target = max([end if force or is_dirty else state.target, *reached])
+    all_clean = Offset(min([state.clean, *followers_clean]))
+    horizon = state.expired_below(now_ms - config.delete_retention_ms, all_clean)
+    return state.advanced(Offset(target), horizon)
+
+
+def _is_compactable(segment: Segment, high_watermark: Offset, lag_ms: int, now_ms: int) -> bool:
+    if segment.rolled_ms is None or segment.next_offset > high_watermark:
+        return False
+    newest_ms = segment.max_timestamp if segment.max_timestamp >= 0 else segment.rolled_ms
+    return not lag_ms or newest_ms + lag_ms <= now_ms

@@ -1,0 +1,108 @@
+"""Batches from which records have been removed.
+
+The batches of a log always cover its offsets without holes. A batch that loses some of its records
+keeps its base offset and last offset delta. An *empty batch* covers a range that has no records
+left. Kafka's format allows both.
+
+Only empty batches are merged or split, so every other batch has the same boundaries on all
+replicas.
+"""
+
+from collections.abc import Sequence
+from typing import Final
+
+from msgspec.structs import replace
+
+from ringlog.storage.records.batch import (
+    CODEC_MASK,
+    HEADER_SIZE,
+    LOST_FLAG,
+    NO_EPOCH,
+    NO_SEQUENCE,
+    BatchHeader,
+    pack_header,
+)
+from ringlog.storage.records.codec import Record
+from ringlog.storage.records.compression import (
+    CODEC_NONE,
+    DEFAULT_MAX_DECOMPRESSED_BYTES,
+    DEFAULT_MAX_RATIO,
+    decompress,
+    try_compress,
+)
+from ringlog.storage.records.varint import MAX_VARINT32_BYTES, read_raw_varint
+from ringlog.storage.types import NO_PRODUCER_ID, NO_TIMESTAMP, Buffer, LeaderEpoch, Offset
+
+MAX_GAP: Final = 2**31 - 1
+"""Largest number of offsets that one empty batch covers."""
+
+
+def gap_batch(begin: int, end: int, leader_epoch: int, *, lost: bool = False) -> bytes:
+    """Return an empty batch for the offsets [`begin`, `end`). `lost` marks them lost to damage."""
+    assert 0 < end - begin <= MAX_GAP, f"an empty batch cannot cover {begin} to {end}"
+    header = BatchHeader(
+        Offset(begin), HEADER_SIZE, LeaderEpoch(leader_epoch), 0, LOST_FLAG if lost else 0,
+        end - begin - 1, NO_TIMESTAMP, NO_TIMESTAMP, NO_PRODUCER_ID, NO_EPOCH, NO_SEQUENCE, 0,
+    )  # fmt: skip
+    return pack_header(header, b"")
+
+
+def clip_gap(header: BatchHeader, begin: int, end: int) -> bytes:
+    """Return an empty batch like the one with `header`, but for the offsets [`begin`, `end`)."""
+    assert header.is_empty, "only an empty batch can be split"
+    return gap_batch(begin, end, header.leader_epoch, lost=header.is_lost)
+
+
+def record_bytes(batch: Buffer, header: BatchHeader) -> bytes:
+    """Return the uncompressed records of a batch. Raises CorruptBatch."""
+    data = bytes(batch[HEADER_SIZE : header.size_bytes])
+    if header.codec == CODEC_NONE:
+        return data
+    return decompress(
+        header.codec, data, max_bytes=DEFAULT_MAX_DECOMPRESSED_BYTES, max_ratio=DEFAULT_MAX_RATIO
+    )
+
+
+def thin_batch(
+    batch: Buffer, header: BatchHeader, records: Sequence[Record], kept: Sequence[int]
+) -> bytes:
+    """Return a copy of a batch with only some of its records, which are copied byte for byte.
+
+    Args:
+        batch: The whole batch.
+        header: Its header, which also provides the producer fields of the copy.
+        records: All of its records, decoded.
+        kept: The indexes in `records` of those to keep, in order. May be empty.
+    """
+    data, codec = b"", CODEC_NONE
+    if kept:
+        source = record_bytes(batch, header)
+        starts = _record_starts(source, kept[-1] + 1)
+        data = b"".join([source[starts[i] : starts[i + 1]] for i in kept])
+        if header.codec != CODEC_NONE and (frame := try_compress(header.codec, data)):
+            data, codec = frame, header.codec
+    thinned = replace(
+        header,
+        size_bytes=HEADER_SIZE + len(data),
+        attributes=header.attributes & ~CODEC_MASK | codec,
+        base_timestamp=header.base_timestamp if kept else NO_TIMESTAMP,
+        max_timestamp=max([records[i].timestamp for i in kept], default=NO_TIMESTAMP),
+        record_count=len(kept),
+    )
+    return pack_header(thinned, data) + data
+
+
+def _record_starts(data: bytes, count: int) -> list[int]:
+    """Return the positions of the first `count` records, followed by the end of the last one."""
+    starts, position = [0], 0
+    for _ in range(count):
+        raw = data[position]
+        if raw < 128:
+            position += 1 + (raw >> 1)
+        elif data[position + 1] < 128:
+            position += 2 + ((raw & 127 | data[position + 1] << 7) >> 1)
+        else:
+            raw, position = read_raw_varint(data, position, MAX_VARINT32_BYTES)
+            position += raw >> 1
+        starts.append(position)
+    return starts
