@@ -140,6 +140,7 @@ class AckHandler:
                     member_id=request.member_id,
                     high_watermark=end,
                     ack_context=self._ack_context(),
+                    lost=row.lost,
                 )
                 # Apply the accepted part before rejecting the rest, because it shrinks a full
                 # ledger.

@@ -118,6 +118,12 @@ class DeadLetterHandler:
         if ledger is not None:
             self._log(dead_letter, ledger.skip_expired(log_start))
 
+    def on_removed(self, dead_letter: DeadLetter, *, is_lost: bool) -> None:
+        """Finish a record that is in a gap. Raises BrokerError if this cannot be logged."""
+        ledger = self._ledger(dead_letter)
+        if ledger is not None:
+            self._log(dead_letter, ledger.skip_copy(dead_letter.offset, is_lost=is_lost))
+
     def _log(self, dead_letter: DeadLetter, commands: Sequence[Command]) -> None:
         self._context.change(dead_letter.group_id, commands)
         self._on_finished(dead_letter.group_id)

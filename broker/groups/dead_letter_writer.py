@@ -17,6 +17,7 @@ also reports a request that is slow to be answered.
 A record that retention deleted is reported as expired, not as dead-lettered. This happens only
 below the log start offset, because all earlier records are skipped with it. A record from a later
 leader epoch than the group's ledger is not copied, since it has reused the offset of a lost record.
+A record that compaction or a repair has removed is finished without a copy.
 
 Batches are decoded and encoded on a worker thread, because producers control how long that takes.
 
@@ -53,7 +54,7 @@ from ringlog.client.protocol.messages import (
     ProduceResponse,
 )
 from ringlog.storage.errors import StorageError
-from ringlog.storage.records.batch import read_header
+from ringlog.storage.records.batch import BatchHeader, read_header
 from ringlog.storage.records.codec import Record, decode_records, encode_batch
 from ringlog.storage.records.compression import CODEC_LZ4, CODEC_NAMES
 from ringlog.storage.types import NO_TIMESTAMP, Buffer
@@ -120,6 +121,12 @@ class DeadLetterSource(Protocol):
 
     def on_expired(self, dead_letter: DeadLetter, log_start: int) -> None:
         """Note that retention deleted the record before it could be dead-lettered.
+
+        Raises BrokerError if the change cannot be appended to the group log.
+        """
+
+    def on_removed(self, dead_letter: DeadLetter, *, is_lost: bool) -> None:
+        """Note that compaction or, with `is_lost`, a repair has removed the record.
 
         Raises BrokerError if the change cannot be appended to the group log.
         """
@@ -303,7 +310,8 @@ class _Copier:
                 raise error_from(result.error)
             frame = answer.frames[result.frame] if result.frame >= 0 else b""
             _check_not_replaced(dead_letter, frame)
-            self._codec = (len(frame) and read_header(frame).codec) or CODEC_LZ4
+            header = read_header(frame) if len(frame) else None
+            self._codec = (header and header.codec) or CODEC_LZ4
         except RinglogError as error:
             self._read_failed(dead_letter, error)
             return
@@ -312,16 +320,29 @@ class _Copier:
             return
         find = partial(_record_at, dead_letter.offset, frame)
         self._run_on_worker(
-            dead_letter, "read", find, partial(self._on_found, dead_letter, result.log_start)
+            dead_letter,
+            "read",
+            find,
+            partial(self._on_found, dead_letter, result.log_start, header),
         )
 
-    def _on_found(self, dead_letter: DeadLetter, log_start: int, record: Record | None) -> None:
-        if record is None and dead_letter.offset < log_start:
+    def _on_found(
+        self,
+        dead_letter: DeadLetter,
+        log_start: int,
+        header: BatchHeader | None,
+        record: Record | None,
+    ) -> None:
+        is_gap = header is not None and header.has_gaps
+        if record is None and (is_gap or dead_letter.offset < log_start):
             if dead_letter.numbers is not None:
                 self._take_new_producer()
-            self._finish(partial(self._source.on_expired, dead_letter, dead_letter.offset + 1))
+            if header is not None and is_gap:
+                self._finish(partial(self._source.on_removed, dead_letter, is_lost=header.is_lost))
+            else:
+                self._finish(partial(self._source.on_expired, dead_letter, dead_letter.offset + 1))
         elif record is None:
-            # The record was compacted away, or the leader does not know its high watermark yet.
+            # The leader does not know its high watermark yet.
             self._read_failed(
                 dead_letter, RinglogError(f"offset {dead_letter.offset} could not be read")
             )

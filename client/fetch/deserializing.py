@@ -58,7 +58,7 @@ class DeserializerMonitor:
 
     def __init__(self) -> None:
         self.skipped = 0
-        """Total number of records that were not delivered because a deserializer raised."""
+        """Counts the gaps passed, and the records not delivered because a deserializer raised."""
         self.current: tuple[str, Record, int, MarkInFlight] | None = None
         """The running call's fields. A plain tuple is cheapest to create for every record."""
 

@@ -9,8 +9,8 @@ partition never delays a busy one.
   current request, and only the response to that request advances `fetch_from`.
 - Buffered and requested bytes stay within `buffer_bytes`, except that a response always includes
   its first batch.
-- Any skipped offsets are reported as an event or an error. If the start offset is deleted before
-  the first fetch, it is simply looked up again, because nothing has been read yet.
+- Skipped offsets are reported as an event or an error, unless compaction removed their records. If
+  the start offset is deleted before the first fetch, it is simply looked up again.
 - A fatal error halts only its own partition and is raised once.
 - A position is never carried over to a recreated topic. The partition halts until a seek or a new
   assignment. A partition assigned by a group coordinator is retried after any broker error, because
@@ -256,7 +256,8 @@ SHORT_WAIT_MS = 100
 class Lost(NamedTuple):
     """The offsets from `from_offset` up to `to_offset` (exclusive) that could not be read.
 
-    Records in this range were deleted, or skipped by the offset reset that followed.
+    Records in this range were deleted by retention, skipped by the offset reset that followed, or
+    lost to disk damage. Records that compaction removed are not reported.
     """
 
     partition: TopicPartition
@@ -581,13 +582,13 @@ class Fetcher:
             return
         data = memoryview(response.frames[row.frame])
         try:
-            state.add_chunk(data)
+            count = state.add_chunk(data)
         except CorruptBatch as problem:
             state.halt(_corrupt(state, str(problem)))
             return
         self.buffered_bytes += len(data)
         self._batch_bytes = state.batch_bytes
-        self.counts["records_fetched"] += state.fetch_from - state.chunks[-1].offset
+        self.counts["records_fetched"] += count
         self.counts["bytes_fetched"] += len(data)
 
     def _on_offsets(self, state: FetchState, rows: list[ListOffsetsResult], now_ms: int) -> None:

@@ -97,6 +97,13 @@ class Gate(Protocol):
     def mark_failed(self, record: Record) -> None:
         """Record that the next chosen record is reported to the application as an error."""
 
+    def pass_gap(self, start: int, end: int, *, is_lost: bool) -> list[tuple[int, int]]:
+        """Finish the offsets [start, end), which have no records. `is_lost` means due to damage.
+
+        Return the ranges among them that the group still expected from this reader. The records
+        given to `choose` never span a gap.
+        """
+
 
 class FetchedData(NamedTuple):
     """The record batches that one fetch response returned for one partition."""
@@ -117,7 +124,9 @@ class Chunk:
         "batch",
         "data",
         "fetched",
+        "gaps_end",
         "index",
+        "is_lost",
         "is_skipped",
         "offset",
         "position_bytes",
@@ -137,6 +146,10 @@ class Chunk:
         self.index = 0
         self.is_skipped = False
         """True if `batch` was redriven for another group, so it is acked and not delivered."""
+        self.gaps_end = NO_OFFSET
+        """The end offset of the decoded batch if some of its offsets have no record."""
+        self.is_lost = False
+        """True if the decoded batch stands for records that were lost to damage."""
 
     @property
     def is_live(self) -> bool:
@@ -145,15 +158,24 @@ class Chunk:
 
     @property
     def is_done(self) -> bool:
-        """True if all records have been consumed."""
-        return self.index >= len(self.batch) and self.position_bytes >= len(self.data)
+        """True if all records and gaps have been consumed."""
+        is_decoded = self.position_bytes >= len(self.data)
+        return is_decoded and self.index >= len(self.batch) and self.state.position >= self.gaps_end
+
+    @property
+    def gap_end(self) -> int | None:
+        """The end of the gap at the partition's position, or None if no decoded gap is there."""
+        if self.gaps_end <= (position := self.state.position) or self.gaps_end == NO_OFFSET:
+            return None
+        end = self.batch[self.index].offset if self.index < len(self.batch) else self.gaps_end
+        return end if position < end else None
 
     def release_decoded(self) -> None:
         """Free the decoded records. The rest of the batch is decoded again when it is needed."""
         offset, at_bytes = self.offset, self.position_bytes
         if self.index < len(self.batch):
             offset = self.batch[self.index].offset
-            at_bytes = _batch_position(self.data, offset)
+            at_bytes, self.gaps_end = _batch_position(self.data, offset), NO_OFFSET
         self.offset, self.position_bytes, self.batch, self.index = offset, at_bytes, [], 0
 
 
@@ -326,14 +348,15 @@ class FetchState:
         is_far = len(self.chunks) > 2 and offset >= self.chunks[2].offset
         return self.position <= offset and not (is_far and self.status is FetchStatus.READY)
 
-    def add_chunk(self, data: memoryview) -> None:
-        """Validate the batches of a fetch response and buffer them as a new chunk.
+    def add_chunk(self, data: memoryview) -> int:
+        """Validate the batches of a fetch response, buffer them and return their record count.
 
         Raises:
             CorruptBatch: The data is not a series of complete batches in ascending offset order, or
                 it ends before `fetch_from`.
         """
         end_bytes, largest_bytes, next_offset, epoch = 0, 0, self.fetch_from, NO_EPOCH
+        count = 0
         for position_bytes, header in iter_batches(data):
             overlaps = end_bytes > 0 and header.base_offset < next_offset
             if overlaps or header.next_offset <= next_offset:
@@ -341,6 +364,7 @@ class FetchState:
                     f"expected offset {next_offset}, but got a batch with offsets "
                     f"{header.base_offset} to {header.next_offset} (exclusive)"
                 )
+            count += min(header.record_count, header.next_offset - next_offset)
             next_offset, epoch = header.next_offset, header.leader_epoch
             largest_bytes = max(largest_bytes, header.size_bytes)
             end_bytes = position_bytes + header.size_bytes
@@ -355,6 +379,7 @@ class FetchState:
         if self.epochs is not None:
             self.epochs.record_batch(epoch, next_offset)
         self.is_fresh = False
+        return count
 
     def go_to(self, offset: int, run: list[FetchedData]) -> None:
         """Move to `offset` using `run`, consecutive responses of which the first contains it."""

@@ -21,6 +21,7 @@ from typing import Protocol
 from ringlog.client.errors import RinglogError, error_from, some_of
 from ringlog.client.group.assigned_partition import AssignedPartition
 from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
+from ringlog.client.group.in_flight_blocks import PartitionDeliveries
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.groups import (
@@ -126,7 +127,7 @@ class AckSender:
             if assigned.refusal is not None:
                 self._on_refused(assigned, assigned.refusal, now_ms)
             elif part is not None and partitions.get(assigned.partition) is assigned:
-                self._count(part)
+                self._count(assigned.deliveries, part)
                 assigned.on_stored(result, now_ms)
                 if part.alone == END_ISOLATION:
                     self._on_isolation_response(is_kept=result.keeps_care)
@@ -134,9 +135,12 @@ class AckSender:
                 end = max(part.alone + 1, result.alone_end) if is_named else part.alone
                 self._on_stored(assigned, range(part.alone, end))
 
-    def _count(self, part: SettlePartition) -> None:
+    def _count(self, deliveries: PartitionDeliveries, part: SettlePartition) -> None:
         counts = self._coordinator.ack_counts
-        counts["records_acked"] += sum(part.acked[1::2]) - sum(part.acked[::2])
+        offsets = sum(part.acked[1::2]) - sum(part.acked[::2])
+        gaps = min(offsets, deliveries.gap_offsets)
+        deliveries.gap_offsets -= gaps
+        counts["records_acked"] += offsets - gaps
         for failure in part.failed:
             if failure.kind in _COUNTED:
                 counts[_COUNTED[failure.kind]] += failure.end - failure.start

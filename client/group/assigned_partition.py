@@ -48,6 +48,7 @@ import logging
 import sys
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator
+from itertools import islice
 from operator import attrgetter
 
 from ringlog.client.errors import FencedMember, InvalidArgument, RinglogError
@@ -84,6 +85,9 @@ PROGRESS_CHECK_MS = 500
 """How often to poll the coordinator while the partition is blocked on the group's progress, which
 dead-lettering and retention can advance without notice.
 """
+
+MAX_LOST_RANGES = 256
+"""How many damaged ranges one settle request reports for the group's count of lost records."""
 
 MAX_DEFERRED = 10_000
 """Reading of a partition stops when this many records wait for an older one with the same key."""
@@ -282,10 +286,14 @@ class AssignedPartition:
             max(self.fetch_state.position, self.committing_offset),
             min(committed, self.fetch_state.fetch_from),
         )
+        self.lost += (Lost(self.partition, *one) for one in self._unskipped(at, end))
+
+    def _unskipped(self, at: int, end: int) -> Iterator[tuple[int, int]]:
+        """Yield the parts of [at, end) that first delivery does not skip."""
         while (start := self.next_offset(at)) < end:
             place = bisect_right(self._skip, start)
             at = min([end, *self._skip[place : place + 1]])
-            self.lost.append(Lost(self.partition, start, at))
+            yield start, at
 
     # -- Redeliveries ------------------------------------------------------------------------
 
@@ -622,6 +630,9 @@ class AssignedPartition:
 
         Whether the commit may move backwards is decided here, so resending the request is safe.
         """
+        gaps = self.deliveries.recent_gaps if offset < self.committed else ()
+        if any(offset in gap and self.committed <= gap.stop for gap in gaps):
+            offset = self.committed  # the group has only moved on over offsets without records
         goes_on = offset >= self.committed or (offset, self.committed) == self._last_commit
         self.committing_offset, self._committed_before_seek = offset, NO_OFFSET
         return CommitPartition(
@@ -793,6 +804,14 @@ class AssignedPartition:
         self.mark_delivered([record], [])
         self.deliveries.mark_undecodable()
 
+    def pass_gap(self, start: int, end: int, *, is_lost: bool) -> list[tuple[int, int]]:
+        """Ack offsets without records, and return those that were due for first delivery."""
+        due = list(self._unskipped(start, end))
+        for one in due:
+            self.deliveries.add_gap(*one, is_lost=is_lost)
+        self._in_flight.is_urgent |= self.has_suspects
+        return due
+
     def redeliver(self, back: list[tuple[Block, int]]) -> int | None:
         """Reschedule records that were taken back before the application processed them.
 
@@ -903,9 +922,14 @@ class AssignedPartition:
         self.reported_end = max(self.reported_end, reach)
         end = max(self.reported_end, deliveries.end)
         deliveries.epochs.may_have_diverged = False
-        return self.sending.next_part(
+        part = self.sending.next_part(
             self.key, end, alone, most=self.max_ranges, read=deliveries.epochs.ends
         )
+        if deliveries.lost:
+            deliveries.lost.drop_below(self.committed)
+            lost = (one for acked in pairs(part.acked) for one in deliveries.lost.parts(*acked))
+            part.lost = tuple(islice(lost, MAX_LOST_RANGES))
+        return part
 
     def on_outcome_unknown(self) -> None:
         """Requeue the outstanding acknowledgements, because their outcome is unknown."""

@@ -8,12 +8,17 @@ consumer's lock.
   taken back before the application sees it, or is redelivered after an offset reset.
 - A block never changes its base offset or size, so a thread that has found it can safely write to
   it.
+- Offsets without a record are acked too, so that the committed offset passes them. A gap that
+  follows a block is acked with it. Acking it earlier would leave the coordinator with one range for
+  each record in flight.
 """
 
 import re
+from collections import deque
 from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
+from ringlog.client.group.offset_ranges import RangeSet
 from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.group.previous_grants import PreviousGrants
 from ringlog.client.protocol.groups import RELEASED, Failure
@@ -25,6 +30,9 @@ OPEN, ACKED, FAILED, TAKEN = range(4)
 """Record states. TAKEN means that the ack has been collected or the record was taken back."""
 
 NOT_SEEN = "the consumer did not start processing the record"
+
+RECENT_GAPS = 1024
+"""How many gaps are remembered. This exceeds the number of records that are prefetched."""
 
 _ACKED_RUNS = re.compile(b"%c+" % ACKED)
 OPEN_RUNS = re.compile(b"%c+" % OPEN)
@@ -51,6 +59,7 @@ class Block:
         "base",
         "extended",
         "from_range_reader",
+        "gap_end",
         "generation",
         "is_error_pending",
         "is_undecodable",
@@ -82,6 +91,8 @@ class Block:
         self.base = base
         """The offset of the first record."""
         self.size = size
+        self.gap_end = base + size
+        """The end of the gap that follows the block, or the block's own end if there is none."""
         self.marks = bytearray(size)
         self.attempt = attempt
         self.generation = 0
@@ -204,7 +215,18 @@ class Block:
 class PartitionDeliveries:
     """The in-flight blocks of one partition, and the acknowledgements waiting to be sent."""
 
-    __slots__ = ("acked", "blocks", "end", "epochs", "failures", "partition", "previous_grants")
+    __slots__ = (
+        "acked",
+        "blocks",
+        "end",
+        "epochs",
+        "failures",
+        "gap_offsets",
+        "lost",
+        "partition",
+        "previous_grants",
+        "recent_gaps",
+    )
 
     def __init__(self, partition: TopicPartition, past: PreviousGrants | None = None) -> None:
         self.partition = partition
@@ -217,6 +239,11 @@ class PartitionDeliveries:
         """One past the highest offset delivered under this grant."""
         self.epochs = EpochsRead()
         """The leader epochs fetched, which identify the records that the offsets refer to."""
+        self.recent_gaps: deque[range] = deque(maxlen=RECENT_GAPS)
+        self.lost = RangeSet()
+        """The gaps due to damage that the committed offset has not passed yet."""
+        self.gap_offsets = 0
+        """How many of the acks not yet stored are for offsets without a record."""
 
     @property
     def has_open(self) -> bool:
@@ -273,6 +300,8 @@ class PartitionDeliveries:
             for runs in (OPEN_RUNS, _ACKED_RUNS):
                 for run in runs.finditer(bytes(block.marks)):
                     flat += (block.base + run.start(), block.base + run.end())
+            if block.base + block.size < block.gap_end:
+                flat += (block.base + block.size, block.gap_end)
         return flat
 
     def collect(self) -> bool:
@@ -296,8 +325,31 @@ class PartitionDeliveries:
             # Check ACKED again, because a lock-free ack may have been written since the scan.
             through |= OPEN not in marks and ACKED not in marks
         if through:
-            self.blocks = [one for one in self.blocks if OPEN in one.marks or ACKED in one.marks]
+            kept = []
+            for block in self.blocks:
+                if OPEN in block.marks or ACKED in block.marks:
+                    kept.append(block)
+                elif block.base + block.size < block.gap_end:
+                    self._ack_gap(block.base + block.size, block.gap_end)
+            self.blocks = kept
         return found
+
+    def add_gap(self, start: int, end: int, *, is_lost: bool) -> None:
+        """Ack the offsets [start, end), which have no records."""
+        if is_lost:
+            self.lost.add(start, end)
+        recent = self.recent_gaps
+        recent.append(
+            range(recent.pop().start if recent and recent[-1].stop == start else start, end)
+        )
+        if self.blocks and self.blocks[-1].gap_end == start:
+            self.blocks[-1].gap_end = end
+        else:
+            self._ack_gap(start, end)
+
+    def _ack_gap(self, start: int, end: int) -> None:
+        self.gap_offsets += end - start
+        self.add_acked(start, end)
 
     def forget(self, start: int, end: int) -> None:
         """End the deliveries of offsets [start, end), which were committed or will be repeated."""

@@ -136,7 +136,10 @@ class KeyQueues:
         edges = iter(flat)
         moved: dict[object, None] = {}
         for start, end in zip(edges, edges, strict=True):
-            for offset in range(start, end):
+            offsets: Iterable[int] = range(start, end)
+            if end - start > len(self._key_at):  # a gap can span millions of offsets
+                offsets = sorted(at for at in self._key_at if start <= at < end)
+            for offset in offsets:
                 key = self._key_at.pop(offset, None)
                 place = None if key is None else self._index(key, offset)
                 if place is not None:

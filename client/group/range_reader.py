@@ -5,6 +5,7 @@ that fetcher and filters out the records that were not requested.
 
 - Each range is delivered once with its attempt number, in several parts if necessary. A part that
   is taken back is requested again.
+- Requested offsets that no longer have a record are acked instead of delivered.
 - A partition with no pending ranges is fetched only to detect that it is readable again.
 - Read-ahead is limited to the number of pending records, plus the number already delivered in the
   case of first deliveries. More may never be needed, and on a slow link it would delay the
@@ -60,6 +61,8 @@ class RangeReader:
         """Whether delivery is suspended."""
         self.is_unreadable = False
         """Whether the partition was unreadable at the last `step`."""
+        self.gap_offsets = self.records = 0
+        """The offsets without a record and with one that were read. The caller resets them."""
         self._deliveries = deliveries
         self._in_flight = held
         self._fetch_state: FetchState | None = None
@@ -166,6 +169,7 @@ class RangeReader:
         """Mark `records` as in flight. Those in `undecodable` failed to deserialize."""
         attempt = self.pending[0].attempt
         self._advance(records[-1].offset + 1)
+        self.records += len(records)
         self._in_flight.add_records(
             self._deliveries, records, attempt=attempt, from_range_reader=True
         )
@@ -173,6 +177,28 @@ class RangeReader:
             self._in_flight.discard_undecodable(record, why)
         if not self.pending:
             self.close_gate()
+
+    def pass_gap(self, start: int, end: int, *, is_lost: bool) -> list[tuple[int, int]]:
+        """Drop offsets without records from the pending ranges. Ack and return those to deliver."""
+        due, pending = [], deque[ReadRange]()
+        for one in self.pending:
+            first, last = max(one.start, start), min(one.end, end)
+            if first >= last:
+                pending.append(one)
+                continue
+            rest = (one._replace(end=first), one._replace(start=last))
+            pending.extend(part for part in rest if part.start < part.end)
+            if one.attempt != KEY_LOOKUP:  # the retry itself finds the gap again
+                due.append((first, last))
+                self._deliveries.add_gap(first, last, is_lost=is_lost)
+                self.gap_offsets += last - first
+        self.pending = pending
+        self.stamp += 1
+        self._in_flight.is_urgent |= self._in_flight.is_isolating
+        if not pending:
+            self._in_flight.needs_step = True
+            self.close_gate()
+        return due
 
     def checkpoint(self) -> Callable[[], None]:
         """Return a function that undoes the next delivery."""

@@ -269,6 +269,8 @@ class SettlePartition(Message):
 
     The member is fenced if the log has lost any of those records.
     """
+    lost: tuple[tuple[Int64, Int64], ...] = ()
+    """The (start, end) ranges within `acked` whose records were lost to damage."""
 
 
 class SettleRequest(Message):

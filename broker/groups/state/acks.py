@@ -24,7 +24,7 @@ from ringlog.broker.groups.state.ledger import MAX_UNSETTLED, Ledger
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.errors import InvalidRequest
 from ringlog.client.group.failure_reasons import MAX_REASON_CHARACTERS
-from ringlog.client.group.offset_ranges import RangeSet, pairs
+from ringlog.client.group.offset_ranges import RangeSet, merged, pairs
 from ringlog.client.protocol.groups import REJECT, RELEASED, Failure
 
 MAX_DELAY_MS = MAX_ATTEMPT = 2**31 - 1
@@ -65,10 +65,12 @@ def settle(
     member_id: str,
     high_watermark: int,
     ack_context: AckContext,
+    lost: Sequence[tuple[int, int]] = (),
 ) -> AckResult:
     """Return the commands for a member's acks and failures.
 
-    Offsets below the committed offset, or at or above `high_watermark`, are ignored.
+    Offsets below the committed offset, or at or above `high_watermark`, are ignored. `lost` holds
+    the acked ranges whose records were lost to damage.
 
     Raises:
         InvalidRequest: The ranges are malformed, or the partition has no committed offset.
@@ -83,7 +85,8 @@ def settle(
         taken, failures = kept
     commands: list[AnyLedgerCommand] = []
     if taken:
-        commands.append(Settled(ledger.topic_uuid, ledger.partition, taken, 0, ledger.log_epoch))
+        key, count = (ledger.topic_uuid, ledger.partition), _count_lost(ledger, taken, lost)
+        commands.append(Settled(*key, taken, 0, ledger.log_epoch, count))
     for failure, ranges in failures:
         commands.append(_failed(ledger, failure, ranges, member_id, ack_context))
     return AckResult(commands, is_refused)
@@ -198,6 +201,15 @@ def _new_acks(ledger: Ledger, acked: Sequence[int], high_watermark: int) -> list
                 if not ledger.is_settled(first, last):
                     taken += (first, last)
     return taken
+
+
+def _count_lost(ledger: Ledger, taken: list[int], lost: Sequence[tuple[int, int]]) -> int:
+    """Return how many of the `lost` offsets are finished for the first time by `taken`."""
+    if not lost:
+        return 0
+    damaged = RangeSet(merged([edge for one in lost if one[0] < one[1] for edge in one]))
+    parts = (part for acked in pairs(taken) for part in damaged.parts(*acked))
+    return sum(end - start for part in parts for start, end in ledger.unsettled(*part))
 
 
 def _new_failures(

@@ -174,6 +174,8 @@ class Settled(LedgerCommand, frozen=True, gc=False, array_like=True, tag=22):
     rejected: int = 0
     """Number of these records that were rejected while dead letters were disabled."""
     log_epoch: int = NO_EPOCH
+    lost: int = 0
+    """Number of these records that were lost to damage."""
 
 
 class Retried(LedgerCommand, frozen=True, gc=False, array_like=True, tag=23):
@@ -207,9 +209,12 @@ class CopyNumbered(LedgerCommand, frozen=True, gc=False, array_like=True, tag=25
 
 
 class Parked(LedgerCommand, frozen=True, gc=False, array_like=True, tag=26):
-    """Finishes a record whose dead-letter copy has been stored."""
+    """Finishes a record whose dead-letter copy has been stored, or that no longer exists."""
 
     offset: int
+    is_stored: bool = True
+    is_lost: bool = False
+    """True if the record was lost to damage. One that compaction removed is not counted."""
 
 
 class Gone(LedgerCommand, frozen=True, gc=False, array_like=True, tag=27):

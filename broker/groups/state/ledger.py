@@ -232,7 +232,7 @@ class Ledger:
         self.parked = 0
         """Total number of records that were dead-lettered."""
         self.lost = 0
-        """Total number of unfinished records that retention deleted."""
+        """Total number of unfinished records that retention deleted or that were lost to damage."""
         self.rejected = 0
         """Total number of records rejected while dead letters were disabled."""
         self.rewound = 0
@@ -428,6 +428,12 @@ class Ledger:
             return []
         return [Parked(self.topic_uuid, self.partition, offset)]
 
+    def skip_copy(self, offset: int, *, is_lost: bool) -> list[AnyLedgerCommand]:
+        """Return the command that finishes a record that was removed before it could be copied."""
+        if offset not in self.parking:
+            return []
+        return [Parked(self.topic_uuid, self.partition, offset, is_stored=False, is_lost=is_lost)]
+
     def release_leases(self, member_id: str) -> list[AnyLedgerCommand]:
         """Return the command that ends a member's leases without charging an attempt."""
         if any(lease.member_id == member_id for _, _, lease in self.leases):
@@ -443,6 +449,7 @@ class Ledger:
                 for start, end in pairs(command.ranges):
                     self._settle(start, end)
                 self.rejected += command.rejected
+                self.lost += command.lost
                 self.log_epoch = command.log_epoch
             case Retried():
                 self._retried(command)
@@ -535,7 +542,8 @@ class Ledger:
         if offset in self.parking:
             self.parking.cut(offset, offset + 1)
             self.copies.pop(offset, None)
-            self.parked += 1
+            self.parked += command.is_stored
+            self.lost += command.is_lost
             self._settle(offset, offset + 1)
 
     def _skip_expired(self, command: Gone) -> None:
