@@ -168,7 +168,7 @@ class TcpCounters(NamedTuple):
     received_bytes: int
 
 
-def tcp_counters(connection: socket.socket) -> TcpCounters | None:
+def tcp_counters(connection: socket.SocketType) -> TcpCounters | None:
     """Return a connection's counters, or None if the system does not provide them.
 
     Emulators such as QEMU return only the first few fields, or an error.

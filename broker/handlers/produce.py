@@ -17,6 +17,8 @@
   appended earlier still commit.
 """
 
+import msgspec
+
 from ringlog.broker.groups.internal_topics import reject_internal_name
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition, Produced
@@ -36,7 +38,6 @@ from ringlog.client.errors import (
 )
 from ringlog.client.protocol.messages import (
     ACKS_ALL,
-    ProducePartition,
     ProduceRequest,
     ProduceResponse,
     ProduceResult,
@@ -48,6 +49,13 @@ MAX_COMMIT_WAITS = 10_000
 """Maximum number of batches per partition that may wait for a commit."""
 
 MAX_TIMEOUT_MS = 600_000
+
+SMALL_REQUEST_BYTES = 16 << 10
+"""Smaller requests are written only after the reactor has read the others that are waiting.
+
+They then share write jobs and flushes, which cost more than the requests themselves. A larger one
+is written at once, while the reactor reads the next.
+"""
 
 MEMORY_SLACK_BYTES = 64 << 10
 """Memory of in-memory topics that is reserved for indexes, seals and control entries."""
@@ -97,7 +105,7 @@ class _Request:
             if self._timer is not None:
                 self._timer.cancel()
             # Every result is set by now. The filter only narrows the type.
-            self._reply.send(ProduceResponse([result for result in self.results if result]))
+            self._reply.send(ProduceResponse(list(filter(None, self.results))))
 
     def expire_at(self, runtime: Runtime, deadline_ms: int) -> None:
         """Respond at `deadline_ms`, with an unknown outcome for the batches still pending."""
@@ -111,38 +119,28 @@ class _Request:
                 self.put(index, ProduceResult(-1, -1, error))
 
 
-class _BatchWait:
+class _BatchWait(msgspec.Struct):
     """A batch that waits to be stored or committed, depending on `acks`."""
 
-    __slots__ = ("_base_offset", "_began_s", "_durations", "_index", "_partition", "_request")
-
-    def __init__(
-        self,
-        request: _Request,
-        index: int,
-        partition: Partition,
-        base_offset: int,
-        durations: Durations | None = None,
-    ) -> None:
-        self._durations = durations
-        self._began_s = durations.clock_s() if durations else 0.0
-        self._request = request
-        self._index = index
-        self._partition = partition
-        self._base_offset = base_offset
+    request: _Request
+    index: int
+    partition: Partition
+    base_offset: int
+    durations: Durations | None = None
+    began_s: float = 0.0
 
     def on_complete(self, error: BrokerError | None) -> None:
         """Set the batch's result: its offset, or an error that is true of an appended batch."""
-        log_start = self._partition.log.log_start
+        log_start = self.partition.log.log_start
         if error is None:
-            result = ProduceResult(self._base_offset, log_start)
-            if self._durations:
-                self._durations.add_since(self._began_s)
+            result = ProduceResult(self.base_offset, log_start)
+            if self.durations:
+                self.durations.add_since(self.began_s)
         else:
             if not isinstance(error, _VALID_AFTER_APPEND):
                 error = _unknown_outcome(error.cause, error.hint)
             result = ProduceResult(-1, log_start, error.info())
-        self._request.put(self._index, result)
+        self.request.put(self.index, result)
 
 
 class ProduceHandler:
@@ -157,6 +155,8 @@ class ProduceHandler:
         memory_bytes: int,
     ) -> None:
         self._runtime = shell
+        self._unwritten: dict[Partition, None] = {}
+        """The partitions to which small requests have appended in this event-loop iteration."""
         self._partitions = partitions
         self._metrics = partitions.metrics
         self._max_unstored_bytes = max_unstored_bytes
@@ -177,7 +177,7 @@ class ProduceHandler:
                 if key in refused:
                     raise refused[key]
                 reject_internal_name(target.topic)
-                partition = self._partitions.find(*_partition_key(target))
+                partition = self._partitions.find(target.topic, target.topic_uuid, target.partition)
                 produced = self._append(partition, batch, now_ms)
             except (BrokerError, StorageError) as error:
                 failure = broker_error(error)
@@ -193,17 +193,32 @@ class ProduceHandler:
                 response.put(index, ProduceResult(-1, partition.log.log_start))
             elif request.acks == ACKS_ALL:
                 durations = self._metrics.commit_durations
-                wait = _BatchWait(response, index, partition, produced.base_offset, durations)
+                began_s = durations.clock_s() if durations else 0.0
+                wait = _BatchWait(
+                    response, index, partition, produced.base_offset, durations, began_s
+                )
                 partition.await_commit(produced.end, wait)
             else:
                 wait = _BatchWait(response, index, partition, produced.base_offset)
                 partition.await_stored(produced.end, wait)
-        for partition in touched:
-            partition.pump()
+        self._write(touched, is_small=sum(map(len, frames)) < SMALL_REQUEST_BYTES)
         if response.pending > 1:
             timeout_ms = min(request.timeout_ms, MAX_TIMEOUT_MS)
             response.expire_at(self._runtime, self._runtime.monotonic_ms() + timeout_ms)
         response.complete_one()
+
+    def _write(self, partitions: dict[Partition, None], *, is_small: bool) -> None:
+        if not is_small:
+            for partition in partitions:
+                partition.pump()
+        elif partitions:
+            if not self._unwritten:  # due timers run at the end of the event-loop iteration
+                self._runtime.call_at(self._runtime.monotonic_ms(), self._write_small_requests)
+            self._unwritten.update(partitions)
+
+    def _write_small_requests(self) -> None:
+        unwritten, self._unwritten = self._unwritten, {}
+        self._write(unwritten, is_small=False)
 
     def _append(self, partition: Partition, batch: memoryview, now_ms: int) -> Produced:
         if self._partitions.closing is not None:
@@ -286,7 +301,3 @@ def _limit(failure: BrokerError, partition: Partition | None, now_ms: int) -> in
     if isinstance(failure, BatchTooLarge) and partition is not None:
         return partition.settings.log.max_batch_bytes
     return -1
-
-
-def _partition_key(target: ProducePartition) -> tuple[str, bytes, int]:
-    return target.topic, target.topic_uuid, target.partition

@@ -146,6 +146,10 @@ class Connections:
         """Return True if the routing ID `peer` belongs to an open connection."""
         return peer in self._descriptors
 
+    def descriptor_of(self, peer: bytes) -> int | None:
+        """Return the descriptor of the open connection with routing ID `peer`, or None."""
+        return self._descriptors.get(peer)
+
     def silent_ms(self, peer: bytes) -> int | None:
         """Return the time since any byte arrived from `peer`, or None if closed or unknown."""
         stats = self._tcp_stats(self._descriptors.get(peer, -1))
@@ -159,7 +163,7 @@ class Connections:
         """
         try:
             # Pass the family and type to avoid querying the descriptor. ZeroMQ still owns it.
-            borrowed = socket.socket(socket.AF_INET, socket.SOCK_STREAM, 0, fileno=descriptor)
+            borrowed = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
         except OSError:
             return 0
         try:
@@ -313,5 +317,5 @@ def _describe_traffic(size_bytes: int) -> str:
     )
 
 
-def _read_tcp_stats(connection: socket.socket) -> TcpCounters:
+def _read_tcp_stats(connection: socket.SocketType) -> TcpCounters:
     return tcp_counters(connection) or _NO_STATS

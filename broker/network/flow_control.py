@@ -72,22 +72,14 @@ class _InTransit(msgspec.Struct):
     size_bytes: int
 
 
-class Session:
+class Session(msgspec.Struct):
     """The pending requests and responses of one client."""
 
-    __slots__ = ("in_transit", "outbound_bytes", "request_bytes", "requests", "waiting")
-
-    def __init__(self) -> None:
-        self.requests = 0
-        self.request_bytes = 0
-        self.outbound_bytes = 0
-        self.waiting: collections.deque[_Waiting] = collections.deque()
-        self.in_transit: collections.deque[_InTransit] = collections.deque()
-
-    @property
-    def idle(self) -> bool:
-        """True if no request or response is pending, so that the session can be removed."""
-        return not self.requests and not self.waiting and not self.in_transit
+    requests: int = 0
+    request_bytes: int = 0
+    outbound_bytes: int = 0
+    waiting: collections.deque[_Waiting] = msgspec.field(default_factory=collections.deque)
+    in_transit: collections.deque[_InTransit] = msgspec.field(default_factory=collections.deque)
 
 
 class Sessions:
@@ -132,7 +124,8 @@ class Sessions:
         session = self._sessions.get(peer)
         if session is None:
             session = self._sessions[peer] = Session()
-        self._release(peer, session)  # a fast reader can use up its limit between two sweeps
+        elif session.in_transit:
+            self._release(peer, session)  # a fast reader can use up its limit between two sweeps
         refusal = self._refusal(session, size_bytes)
         if refusal is not None:
             self.refused += 1
@@ -170,31 +163,33 @@ class Sessions:
 
     def send(self, peer: bytes, frames: Sequence[Buffer]) -> bool:
         """Send a response, or queue it if the client is blocked. Return False if it is dropped."""
-        size_bytes = REPLY_OVERHEAD_BYTES + sum(len(frame) for frame in frames)
+        size_bytes = REPLY_OVERHEAD_BYTES + sum(map(len, frames))
         session = self._sessions.get(peer)
-        if session is None:
-            session = self._sessions[peer] = Session()
-        over = session.outbound_bytes + size_bytes > self._drop_limit_bytes
-        if session.outbound_bytes and over:
-            self._release(peer, session)
-            over = session.outbound_bytes + size_bytes > self._drop_limit_bytes
-        if session.outbound_bytes and over:
-            self.drops.outbound_full += 1
-            return False
-        if session.waiting:
-            self._enqueue(peer, session, _Waiting(frames, size_bytes))
-            return True
+        if session is not None and session.outbound_bytes:
+            most_bytes = self._drop_limit_bytes - size_bytes
+            if session.outbound_bytes > most_bytes:
+                self._release(peer, session)
+            if session.outbound_bytes > max(0, most_bytes):
+                self.drops.outbound_full += 1
+                return False
+            if session.waiting:
+                self._enqueue(peer, _Waiting(frames, size_bytes))
+                return True
         try:
             transit = self._transmit(peer, frames)
         except PeerBlocked:
-            self._enqueue(peer, session, _Waiting(frames, size_bytes))
+            self._enqueue(peer, _Waiting(frames, size_bytes))
+            return True
         except PeerGone:
             self.drops.vanished += 1
-            self._forget_if_idle(peer, session)
-            return False
+            is_sent = False
         else:
-            self._track_transit(peer, session, transit, size_bytes)
-        return True
+            is_sent = True
+            if transit is not None:
+                self._track_transit(peer, transit, size_bytes)
+        if session is not None:
+            self._forget_if_idle(peer, session)
+        return is_sent
 
     def sweep(self) -> None:
         """Retry all queued responses and release the sent ones. Call while `has_unsent_replies`."""
@@ -249,19 +244,16 @@ class Sessions:
             self._with_unsent.discard(peer)
         self._forget_if_idle(peer, session)
 
-    def _enqueue(self, peer: bytes, session: Session, waiting: _Waiting) -> None:
+    def _enqueue(self, peer: bytes, waiting: _Waiting) -> None:
+        session = self._sessions.setdefault(peer, Session())
         if not session.waiting:
             self._draining.add(peer)
         session.waiting.append(waiting)
         self._add_outbound(session, waiting.size_bytes)
         self._with_unsent.add(peer)
 
-    def _track_transit(
-        self, peer: bytes, session: Session, transit: Transit | None, size_bytes: int
-    ) -> None:
-        if transit is None:
-            self._forget_if_idle(peer, session)
-            return
+    def _track_transit(self, peer: bytes, transit: Transit, size_bytes: int) -> None:
+        session = self._sessions.setdefault(peer, Session())
         session.in_transit.append(_InTransit(transit, size_bytes))
         self._add_outbound(session, size_bytes)
         self._with_unsent.add(peer)
@@ -280,7 +272,8 @@ class Sessions:
                 break
             session.waiting.popleft()
             self._add_outbound(session, -head.size_bytes)
-            self._track_transit(peer, session, transit, head.size_bytes)
+            if transit is not None:
+                self._track_transit(peer, transit, head.size_bytes)
             self._draining.add(peer)
         self._draining.discard(peer)
 
@@ -295,7 +288,7 @@ class Sessions:
         self.outbound_bytes += size_bytes
 
     def _forget_if_idle(self, peer: bytes, session: Session) -> None:
-        if session.idle:
+        if not (session.requests or session.waiting or session.in_transit):
             self._sessions.pop(peer, None)
 
 

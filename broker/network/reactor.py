@@ -41,7 +41,13 @@ from ringlog.broker.network.read_ahead import ReadAhead
 from ringlog.broker.runtime.completions import Completions
 from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.client.network.traffic import wire_bytes
-from ringlog.client.network.zmq_transport import NOBLOCK, NOBLOCK_SNDMORE, SILENT_MS, is_readable
+from ringlog.client.network.zmq_transport import (
+    NOBLOCK,
+    NOBLOCK_SNDMORE,
+    SILENT_MS,
+    is_readable,
+    send_copy,
+)
 from ringlog.client.protocol.framing import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
 from ringlog.storage.types import Buffer
 
@@ -111,6 +117,8 @@ class Reactor:
         self._monitor = open_monitor(self._socket, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
         self._listening_thread: threading.Thread | None = None
         self._completions = Completions()
+        self._wakeup_descriptor = self._completions.fileno()
+        self._is_retrying = False
         self._timers = TimerHeap()
         self._skipping: _Skipped | None = None
         self._sweep_timer: HeapTimer | None = None
@@ -134,7 +142,7 @@ class Reactor:
         )
         self._backlog_timer: HeapTimer | None = None
         self._poller = zmq.Poller()
-        self._poller.register(self._completions.fileno(), zmq.POLLIN)
+        self._poller.register(self._wakeup_descriptor, zmq.POLLIN)
         self._poller.register(self._monitor, zmq.POLLIN)
 
     # -- Clock, timers, completions ------------------------------------------------------
@@ -252,15 +260,14 @@ class Reactor:
 
     def _run_iteration(self) -> None:
         ready = self._wait()
-        if self._completions.fileno() in ready:
+        if self._wakeup_descriptor in ready:
             self._completions.drain()
         if self._monitor in ready:
             self.process_connection_events()
-        began_ms = self.monotonic_ms()
-        if self._socket not in ready or self._receive_some(began_ms + CLIENTS_MS_PER_ITERATION):
+        if self._socket in ready:
+            self._receive_some()
+        else:
             self._backlog_since_ms = None
-        elif self._backlog_since_ms is None:
-            self._backlog_since_ms = began_ms
         # A closed connection's backlog is an estimate and may already have been read. Without this,
         # an idle broker would keep refusing new connections because of it.
         if self._read_ahead.orphaned_bytes and not is_readable(self._socket):
@@ -277,11 +284,16 @@ class Reactor:
         A ROUTER does not report which client can accept more data, but its descriptor is signalled
         when one can. That descriptor is polled too while there are responses to retry.
         """
-        if self.sessions.should_retry:
+        if self._is_retrying or self.sessions.should_retry:
             is_readable(self._socket)  # makes ZeroMQ process its pending signals
             self.sessions.retry()
-        self._poller.register(self._descriptor, zmq.POLLIN if self.sessions.should_retry else 0)
-        return dict(self._poller.poll(self._timeout_ms()))
+            self._is_retrying = self.sessions.should_retry
+            self._poller.register(self._descriptor, zmq.POLLIN if self._is_retrying else 0)
+        # The timeout fits poll's C int, because the check for silent connections is always due
+        # soon.
+        deadline_ms = self._timers.next_deadline_ms()
+        timeout_ms = -1 if deadline_ms is None else max(0, deadline_ms - self.monotonic_ms())
+        return dict(self._poller.poll(timeout_ms))
 
     def _call_watchers(self, ready: Mapping[object, int]) -> None:
         for socket in ready:
@@ -289,73 +301,71 @@ class Reactor:
             if callback is not None:
                 callback()
 
-    def _timeout_ms(self) -> int:
-        # The timeout fits poll's C int, because the check for silent connections is always due
-        # soon.
-        deadline_ms = self._timers.next_deadline_ms()
-        if deadline_ms is None:
-            return -1
-        return max(0, deadline_ms - self.monotonic_ms())
-
     def _sweep(self) -> None:
         self._sweep_timer = None
         self.sessions.sweep()
 
     # -- Receiving -----------------------------------------------------------------------
 
-    def _receive_some(self, end_ms: int) -> bool:
-        """Read requests up to the limits of one iteration. Return True if none are left."""
-        enough_bytes = self._read_ahead.taken_bytes + BYTES_PER_ITERATION
-        for _ in range(MESSAGES_PER_ITERATION):
+    def _receive_some(self) -> None:
+        """Read requests up to the limits of one iteration, and note whether any are left."""
+        began_ms, read_ahead = self.monotonic_ms(), self._read_ahead
+        end_ms = began_ms + CLIENTS_MS_PER_ITERATION
+        enough_bytes = read_ahead.taken_bytes + BYTES_PER_ITERATION
+        for count in range(MESSAGES_PER_ITERATION):
             if self._skipping is not None and not self._skip():
                 break
-            if not self._receiving or not self._receive():
-                return self._skipping is None
-            if self._read_ahead.taken_bytes >= enough_bytes or self.monotonic_ms() >= end_ms:
+            # A failed read costs as much as ten checks. A request usually comes alone or with many
+            # others, so check only after the first.
+            if not self._receiving or not self._receive(checks_first=count == 1):
+                if self._skipping is not None:
+                    break
+                self._backlog_since_ms = None
+                return
+            if read_ahead.taken_bytes >= enough_bytes or self.monotonic_ms() >= end_ms:
                 break
-        return False
+        if self._backlog_since_ms is None:
+            self._backlog_since_ms = began_ms
 
-    def _receive(self) -> bool:
+    def _receive(self, *, checks_first: bool) -> bool:
         """Read and dispatch one message. Return False if no whole message could be read."""
-        # Checking first costs 1 us, while the exception from a failed recv would cost 12 us in
-        # every iteration.
-        if not is_readable(self._socket):
+        recv = self._socket.recv
+        try:
+            peer = None if checks_first and not is_readable(self._socket) else recv(NOBLOCK)
+        except zmq.Again:
+            peer = None
+        if peer is None:
             self._read_ahead.record_drained()
             return False
-        peer = self._socket.recv(zmq.NOBLOCK)
         # A ROUTER delivers the routing ID followed by at least one frame, and all frames of a
         # message arrive together, so none of these calls blocks.
-        first = self._socket.recv(copy=False)
-        descriptor = descriptor_of(first)
-        if not self.connections.is_connected(peer):
+        first = recv(copy=False)
+        descriptor = self.connections.descriptor_of(peer)
+        if descriptor is None:
+            descriptor = descriptor_of(first)
             self.process_connection_events()  # the connection may have been accepted since the poll
             self.connections.register_peer(peer, descriptor)
             self.connections.check_first_message(descriptor, first.buffer, self.monotonic_ms())
-        header = _copy_frame(first) if len(first.buffer) <= MAX_HEADER_BYTES else first.buffer
+        # Small frames are copied, so that keeping one does not pin ZeroMQ's receive buffer.
+        header = first.bytes if len(first) <= MAX_HEADER_BYTES else first.buffer
         frames: list[memoryview] = []
-        size_bytes, taken_bytes = 0, wire_bytes(len(first.buffer))
+        size_bytes, taken_bytes = 0, wire_bytes(len(header))
         more = first.more
         while more:
-            frame = self._socket.recv(copy=False)
-            more = frame.more
-            size_bytes += len(frame.buffer)
-            taken_bytes += wire_bytes(len(frame.buffer))
-            if refusal := self._refusal(len(frames) + 1, size_bytes, len(frame.buffer)):
+            frame = recv(copy=False)
+            more, frame_bytes = frame.more, len(frame)
+            size_bytes += frame_bytes
+            taken_bytes += wire_bytes(frame_bytes)
+            if refusal := self._refusal(len(frames) + 1, size_bytes, frame_bytes):
                 self._read_ahead.record_read(peer, descriptor, taken_bytes, len(frames) + 2)
                 self._skipping = _Skipped(peer, descriptor, header, *refusal)
                 return self._skip() if more else self._end_skipping()
-            frames.append(
-                frame.buffer
-                if len(frame.buffer) >= ZERO_COPY_BYTES
-                else memoryview(_copy_frame(frame))
-            )
+            is_large = frame_bytes >= ZERO_COPY_BYTES
+            frames.append(frame.buffer if is_large else memoryview(frame.bytes))
         if self._read_ahead.record_read(peer, descriptor, taken_bytes, len(frames) + 1):
-            self._deliver(peer, header, frames)
+            assert self._on_message is not None
+            self._on_message(peer, header, frames)
         return True
-
-    def _deliver(self, peer: bytes, header: bytes | memoryview, frames: list[memoryview]) -> None:
-        assert self._on_message is not None
-        self._on_message(peer, header, frames)
 
     def _refusal(self, frames: int, size_bytes: int, last_bytes: int) -> tuple[str, str] | None:
         """Return (cause, hint) if the payload read so far exceeds a limit, and otherwise None."""
@@ -395,7 +405,7 @@ class Reactor:
     def _transmit(self, peer: bytes, frames: Sequence[Buffer]) -> Transit | None:
         """Hand one response to ZeroMQ. Implements `flow_control.Transmit`."""
         try:
-            self._socket.send(peer, NOBLOCK_SNDMORE)
+            send_copy(self._socket, peer, NOBLOCK_SNDMORE)
         except zmq.Again:
             raise PeerBlocked from None
         except zmq.ZMQError as error:
@@ -403,6 +413,9 @@ class Reactor:
                 raise PeerGone from None
             raise
         # Once ZeroMQ has accepted the first frame, it accepts the rest of the message.
+        if len(frames) == 1 and len(frames[0]) < ZERO_COPY_BYTES:
+            send_copy(self._socket, frames[0], NOBLOCK)
+            return None
         trackers: list[zmq.MessageTracker] = []
         last, is_large = len(frames) - 1, sum(map(len, frames)) >= ZERO_COPY_BYTES
         for index, frame in enumerate(frames):
@@ -413,7 +426,7 @@ class Reactor:
                 tracked = zmq.Frame(frame, copy=False, track=True)
                 trackers.append(self._socket.send(tracked, flags, copy=False, track=True))
             else:
-                self._socket.send(frame, flags)
+                send_copy(self._socket, frame, flags)
         return _Transits(trackers) if trackers else None
 
     # -- Connections ---------------------------------------------------------------------
@@ -470,11 +483,6 @@ class Reactor:
             (zmq.IPV6, int(":" in endpoint.host)),
         ):
             self._socket.setsockopt(option, value)
-
-
-def _copy_frame(frame: zmq.Frame) -> bytes:
-    """Copy a small frame, so that keeping it does not pin ZeroMQ's receive buffer."""
-    return bytes(frame.buffer)
 
 
 def descriptor_of(frame: zmq.Frame) -> int:

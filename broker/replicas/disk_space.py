@@ -158,6 +158,10 @@ class DiskSpace:
                 hint="free some space, lower retention.ms or retention.bytes, delete "
                 "records (only whole segments are removed), or lower disk_reserve_bytes",
             )
+        # Most file systems have far more inodes than the largest reserve, which is cheap to see.
+        known = self._inodes
+        if known is None or known.free - self._used_inodes - inodes > known.total / 8:
+            return
         if self._lacks_inodes(self.reserve_inodes + inodes):
             raise DiskFull(
                 f"about {self.free_inodes} inodes are free in the broker's data "

@@ -122,15 +122,12 @@ class PartitionManager:
         slot = hosted.slots.get(partition)
         if slot is None:
             raise self.routing_error(topic, topic_uuid, partition)
-        if isinstance(slot.failure, LeaderNotAvailable):
-            raise self.routing_error(topic, topic_uuid, partition)
-        if slot.partition is None:
-            raise slot.error
         found = slot.partition
-        found.check_open()
-        if not found.is_leader:
+        if found is not None and found.closed_by is None and found.group.is_leader:
+            return found
+        if slot.failure is None or isinstance(slot.failure, LeaderNotAvailable):
             raise self.routing_error(topic, topic_uuid, partition)
-        return found
+        raise slot.failure
 
     def slots(self) -> Iterator[ReplicaSlot]:
         """Yield the slot of every hosted partition."""

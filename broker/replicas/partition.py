@@ -21,7 +21,9 @@ that does not know its high watermark) and section 8 of the Raft paper.
 from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import NamedTuple, Protocol
+from typing import Protocol
+
+import msgspec
 
 from ringlog.broker.config.topic import TopicSettings
 from ringlog.broker.replicas.purgatory import CommitWaits
@@ -79,7 +81,7 @@ class Listener(Protocol):
         """Handle flushed data that cannot be read, and return the error for the client."""
 
 
-class Produced(NamedTuple):
+class Produced(msgspec.Struct, frozen=True):
     """The location of a produced batch, or of its original. It may not be committed yet."""
 
     base_offset: Offset
@@ -146,12 +148,12 @@ class Partition:
     @property
     def readable_end(self) -> Offset:
         """The first offset that is uncommitted or not yet written locally."""
-        return min(self.high_watermark, self.log.written.offset)
+        return min(self._driver.committed.offset, self.log.written.offset)
 
     @property
     def commit_waits(self) -> int:
         """Number of batches that wait for a commit or a local flush."""
-        return len(self._commit_waits) + len(self._stored_waits)
+        return len(self._commit_waits.heap) + len(self._stored_waits.heap)
 
     @property
     def leader_epoch(self) -> int:
@@ -419,7 +421,8 @@ class Partition:
 
     def on_stored(self, position: Position) -> None:
         """Complete the waits for a local write, and wake fetches if it was already committed."""
-        _complete_all(self._stored_waits.release(position))
+        if self._stored_waits.heap:
+            _complete_all(self._stored_waits.release(position))
         size_bytes = self._new_bytes()
         if size_bytes:
             self._listener.on_readable(self, size_bytes)

@@ -22,31 +22,32 @@ K = TypeVar("K", bound=Hashable)
 class CommitWaits(Generic[W]):
     """The waits for log positions of one partition, ordered by position and then by arrival."""
 
-    __slots__ = ("_arrival", "_heap")
+    __slots__ = ("_arrival", "heap")
 
     def __init__(self) -> None:
-        self._heap: list[tuple[Position, int, W]] = []
+        self.heap: list[tuple[Position, int, W]] = []
+        """The waits. Other classes may only read its length, which saves them a call."""
         self._arrival = count()
 
     def __len__(self) -> int:
-        return len(self._heap)
+        return len(self.heap)
 
     def add(self, position: Position, wait: W) -> None:
         """Add a wait that is released once the commit position reaches `position`."""
-        heapq.heappush(self._heap, (position, next(self._arrival), wait))
+        heapq.heappush(self.heap, (position, next(self._arrival), wait))
 
     def release(self, committed: Position) -> list[W]:
         """Remove and return the waits at or below `committed`, in order."""
         released = []
-        heap = self._heap
+        heap = self.heap
         while heap and heap[0][0] <= committed:
             released.append(heapq.heappop(heap)[2])
         return released
 
     def drain(self) -> list[W]:
         """Remove and return all waits, in order."""
-        drained = [entry[2] for entry in sorted(self._heap, key=lambda entry: entry[:2])]
-        self._heap.clear()
+        drained = [entry[2] for entry in sorted(self.heap, key=lambda entry: entry[:2])]
+        self.heap.clear()
         return drained
 
 
@@ -89,6 +90,8 @@ class ByteWaits(Generic[K, W]):
 
     def arrived(self, key: K, size_bytes: int) -> list[W]:
         """Count new bytes for `key`, and remove and return the waits that now have enough."""
+        if key not in self._by_key:
+            return []
         return self._take(key, lambda entry: self._subtract(entry, size_bytes))
 
     def gone(self, key: K) -> list[W]:

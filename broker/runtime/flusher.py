@@ -17,12 +17,14 @@ disk full or its own files damaged. Only that job fails, and after a full disk i
 again.
 """
 
-import concurrent.futures
 import logging
 import queue
 import threading
-from collections.abc import Callable, Iterable
-from typing import Generic, NamedTuple
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Generic
+
+import msgspec
 
 from ringlog.broker.runtime.interface import FlushJob, J
 from ringlog.broker.runtime.metrics import Durations
@@ -44,15 +46,53 @@ _JOB_ERRORS = (DiskFull, DamagedLog, DamagedState, ReadFailed)
 _log = logging.getLogger(__name__)
 
 
-class _Entry(NamedTuple, Generic[J]):
+class _Entry(msgspec.Struct, Generic[J]):
     partition: TopicPartition
     job: J
     on_done: Callable[[J, Exception | None], None]
     sync: bool
 
-    def completion(self, error: Exception | None) -> Callable[[], None]:
-        """Return the callback that reports this job's result."""
-        return lambda: self.on_done(self.job, error)
+
+_Outcomes = queue.SimpleQueue[Exception | None]
+
+
+class _SyncThreads:
+    """Threads that run flushes in parallel. They cost less CPU than a `ThreadPoolExecutor`."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._threads: list[threading.Thread] = []
+        # A None task tells one thread to exit.
+        self._tasks: queue.SimpleQueue[tuple[Callable[[], None], _Outcomes] | None]
+        self._tasks = queue.SimpleQueue()
+
+    def start(self, flush: Callable[[], None], outcomes: _Outcomes) -> None:
+        """Call `flush` on a thread, and put its error, or None, into `outcomes`."""
+        if len(self._threads) < self._count:
+            name = f"ringlog-sync_{len(self._threads)}"
+            thread = threading.Thread(target=self._serve, name=name, daemon=True)
+            thread.start()
+            self._threads.append(thread)
+        self._tasks.put((flush, outcomes))
+
+    def close(self) -> None:
+        """Finish the started flushes and stop the threads."""
+        for _ in self._threads:
+            self._tasks.put(None)
+        while self._threads:
+            self._threads.pop().join()
+
+    def _serve(self) -> None:
+        while (task := self._tasks.get()) is not None:
+            task[1].put(_error_of(task[0]))
+
+
+def _error_of(flush: Callable[[], None]) -> Exception | None:
+    try:
+        flush()
+    except Exception as error:  # noqa: BLE001  the flush thread raises it
+        return error
+    return None
 
 
 class Flusher:
@@ -76,8 +116,9 @@ class Flusher:
         self.failure: Exception | None = None
         """The first fatal error. Nothing is written once it is set."""
         self._marks_dirty = False
-        self._marks: concurrent.futures.Future[None] | None = None
-        self._pool = concurrent.futures.ThreadPoolExecutor(sync_threads, "ringlog-sync")
+        self._marks: _Outcomes | None = None
+        """Receives the outcome of the background flush of the marks, if one was started."""
+        self._pool = _SyncThreads(sync_threads)
         self._thread = threading.Thread(target=self._loop, name="ringlog-flusher", daemon=True)
         self.rounds = 0
         self.jobs = 0
@@ -99,7 +140,7 @@ class Flusher:
         """Queue a job for the next round. See `Runtime.flush`."""
         entry = _Entry(partition, job, on_done, sync)
         if self._closing:
-            self._post(entry.completion(LogDirFailed("the flusher is closed")))
+            self._post(partial(on_done, job, LogDirFailed("the flusher is closed")))
             return
         self._entries.put(entry)  # type: ignore[arg-type]  # job and callback have the same J
 
@@ -109,7 +150,7 @@ class Flusher:
         self._entries.put(None)
         if self._thread.is_alive():
             self._thread.join()
-        self._pool.shutdown(wait=True)
+        self._pool.close()
 
     def run_round(self, *, wait: bool = False) -> bool:
         """Run one round over the queued jobs. Return False if there were none.
@@ -134,21 +175,18 @@ class Flusher:
             if durations:
                 durations.add_since(began_s)
         for index, entry in enumerate(entries):
-            self._post(entry.completion(self.failure or job_errors.get(index)))
+            self._post(partial(entry.on_done, entry.job, self.failure or job_errors.get(index)))
         self._flush_dirty_marks()
         return True
 
     def _take(self, *, wait: bool) -> list[_Entry[FlushJob]]:
         """Dequeue all jobs in order, stopping at the None that `close` queues."""
         entries: list[_Entry[FlushJob]] = []
-        try:
-            entry = self._entries.get(block=wait)
-            while entry is not None:
-                entries.append(entry)
-                entry = self._entries.get_nowait()
-        except queue.Empty:
-            return entries
-        self._entries.put(None)  # put the sentinel back for the next round
+        while (wait and not entries) or not self._entries.empty():
+            if (entry := self._entries.get()) is None:
+                self._entries.put(None)  # put the sentinel back for the next round
+                break
+            entries.append(entry)
         return entries
 
     def _flush_dirty_marks(self) -> None:
@@ -161,7 +199,8 @@ class Flusher:
             return
         self._marks_dirty = False
         if not self._entries.empty():
-            self._marks = self._pool.submit(self._flush_marks)
+            self._marks = queue.SimpleQueue()
+            self._pool.start(self._flush_marks, self._marks)
             return
         try:
             self._flush_marks()
@@ -171,8 +210,8 @@ class Flusher:
     def finish_marks(self) -> None:
         """Wait for the background flush of the marks, and raise its error if it failed."""
         marks, self._marks = self._marks, None
-        if marks is not None:
-            marks.result()
+        if marks is not None and (error := marks.get()) is not None:
+            raise error
 
     def _loop(self) -> None:
         while self.run_round(wait=True):
@@ -185,19 +224,20 @@ class Flusher:
     def _write_and_sync(self, entries: list[_Entry[FlushJob]]) -> dict[int, StorageError]:
         """Run steps 2 to 4 of a round. Return the errors of single jobs, by index in `entries`."""
         job_errors: dict[int, StorageError] = {}
+        marked: list[tuple[int, FlushJob]] = []
         for index, entry in enumerate(entries):
             try:
                 entry.job.write()
             except _JOB_ERRORS as error:
                 job_errors[index] = error
-        marked = [
-            (index, entry.job)
-            for index, entry in enumerate(entries)
-            if entry.sync and index not in job_errors
-        ]
+            else:
+                if entry.sync:
+                    marked.append((index, entry.job))
         if not marked:
             return job_errors
-        self._sync_all(file for _, job in marked for file in job.files_to_sync())
+        files = {id(file): file for _, job in marked for file in job.files_to_sync()}
+        if files:
+            self._sync_all(list(files.values()))
         self.finish_marks()
         for index, job in marked:
             try:
@@ -207,18 +247,18 @@ class Flusher:
         self._marks_dirty = True
         return job_errors
 
-    def _sync_all(self, files: Iterable[File]) -> None:
-        distinct = list({id(file): file for file in files}.values())
-        if not distinct:
-            return
+    def _sync_all(self, files: Sequence[File]) -> None:
+        """Flush the files in parallel, and raise an error only after all flushes have ended."""
         # Flush the first file on this thread, so that a single file needs no thread switch.
-        others = [self._pool.submit(file.sync) for file in distinct[1:]]
-        try:
-            distinct[0].sync()
-        finally:
-            concurrent.futures.wait(others)
-        for other in others:
-            other.result()
+        first, *others = files
+        outcomes: _Outcomes = queue.SimpleQueue()
+        for file in others:
+            self._pool.start(file.sync, outcomes)
+        errors = [_error_of(first.sync)]
+        errors += [outcomes.get() for _ in others]
+        for error in errors:
+            if error is not None:
+                raise error
 
     def _fail(self, error: Exception) -> None:
         if self.failure is not None:

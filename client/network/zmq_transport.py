@@ -17,9 +17,10 @@ import contextlib
 import socket as sockets
 import struct
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import zmq
+import zmq.backend
 
 from ringlog.client.network.connection import ACCEPTS, NO_THREAD
 from ringlog.client.network.traffic import Traffic, TransferState
@@ -31,6 +32,9 @@ from ringlog.storage.types import Buffer
 NOBLOCK = int(zmq.NOBLOCK)
 NOBLOCK_SNDMORE = int(zmq.NOBLOCK | zmq.SNDMORE)
 READABLE = int(zmq.POLLIN)
+
+send_copy: Callable[["zmq.Socket[bytes]", Buffer, int], object] = zmq.backend.Socket.send
+"""`Socket.send(frame, flags)` without pyzmq's Python wrapper, which only adds unused options."""
 
 SPARE_DESCRIPTORS = 10
 """The number of file descriptors needed by a context and its first connection."""
@@ -95,7 +99,7 @@ class Transport:
         last = len(frames) - 1
         try:
             for index, frame in enumerate(frames):
-                self.dealer.send(frame, NOBLOCK if index == last else NOBLOCK_SNDMORE)
+                send_copy(self.dealer, frame, NOBLOCK if index == last else NOBLOCK_SNDMORE)
         except zmq.Again:
             return  # ZeroMQ has dropped the socket's only pipe, as it does after a bad frame
         self.outstanding += 1
@@ -110,11 +114,13 @@ class Transport:
 
     def receive(self) -> list[Buffer]:
         """Return the frames of the next message, which must already be waiting."""
-        frames = [self.dealer.recv(NOBLOCK, copy=False)]
-        while frames[-1].more:
-            frames.append(self.dealer.recv(NOBLOCK, copy=False))
-        # Copy the data: pyzmq swallows a Ctrl-C that arrives while the main thread frees a frame.
-        message: list[Buffer] = [memoryview(frame.bytes) for frame in frames]
+        message: list[Buffer] = []
+        more = True
+        while more:
+            frame = self.dealer.recv(NOBLOCK, copy=False)
+            # Copy it: pyzmq swallows a Ctrl-C that arrives while the main thread frees a frame.
+            message.append(memoryview(frame.bytes))
+            more = frame.more
         self.outstanding = max(0, self.outstanding - 1)
         self._traffic.on_received(message)
         return message

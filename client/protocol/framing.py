@@ -102,25 +102,23 @@ def encode_response(correlation_id: int, error: ErrorInfo | None, body: object) 
 
 def add_checksum(header: bytes, frames: Sequence[Buffer]) -> bytes:
     """Return `header` with a checksum of the whole message appended as its last field."""
-    longer = b"".join((bytes((header[0] + 1,)), memoryview(header)[1:], _UINT32))
-    return longer + _checksum(longer, frames).to_bytes(_CHECKSUM_BYTES, "big")
+    longer = b"%c%b%b" % (header[0] + 1, header[1:], _UINT32)
+    checksum = crc32c(longer, 0, KEEP_GIL)
+    for frame in frames:
+        checksum = crc32c(frame, checksum, KEEP_GIL)
+    return longer + checksum.to_bytes(_CHECKSUM_BYTES, "big")
 
 
 def verify_checksum(header: Buffer, checksum: int | None, frames: Sequence[Buffer]) -> None:
     """Raise CorruptMessage if the message has a checksum that does not match."""
     if checksum is not None:
-        found = _checksum(memoryview(header)[:-_CHECKSUM_BYTES], frames)
+        found = crc32c(memoryview(header)[:-_CHECKSUM_BYTES], 0, KEEP_GIL)
+        for frame in frames:
+            found = crc32c(frame, found, KEEP_GIL)
         if found != checksum:
             raise CorruptMessage(
                 f"checksum mismatch: computed {found:#010x}, expected {checksum:#010x}"
             )
-
-
-def _checksum(header: Buffer, frames: Sequence[Buffer]) -> int:
-    value = crc32c(header, 0, KEEP_GIL)
-    for frame in frames:
-        value = crc32c(frame, value, KEEP_GIL)
-    return value
 
 
 def decode_request(frame: bytes | memoryview) -> RequestHeader:
@@ -141,10 +139,8 @@ def decode_body(raw: msgspec.Raw, decoder: msgspec.msgpack.Decoder[T]) -> T:
 def _decode(
     decoder: msgspec.msgpack.Decoder[T], data: bytes | memoryview | msgspec.Raw, max_bytes: int
 ) -> T:
-    if len(memoryview(data)) > max_bytes:
-        raise MalformedFrame(
-            f"header of {len(memoryview(data))} bytes exceeds the limit of {max_bytes}"
-        )
+    if len(data) > max_bytes:
+        raise MalformedFrame(f"header of {len(data)} bytes exceeds the limit of {max_bytes}")
     try:
         return decoder.decode(data)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:

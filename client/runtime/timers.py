@@ -6,7 +6,9 @@ when they exceed both `MIN_SWEEP` and half of the heap.
 
 import heapq
 from collections.abc import Callable
-from typing import Generic, TypeVarTuple
+from typing import Any, Generic, TypeVarTuple
+
+import msgspec
 
 MIN_SWEEP = 64
 
@@ -15,20 +17,17 @@ Call = Callable[[int], None]
 """A timer callback, which receives the current time in milliseconds."""
 
 
-class TimedCall:
+class TimedCall(msgspec.Struct, eq=False):
     """A handle for a scheduled callback."""
 
-    __slots__ = ("_timers", "call")
-
-    def __init__(self, timers: "CallHeap[*Args]", call: Callable[[*Args], None]) -> None:
-        self._timers = timers
-        self.call: Callable[..., None] | None = call
+    timers: "CallHeap[*tuple[Any, ...]]"
+    call: Callable[..., None] | None
 
     def cancel(self) -> None:
         """Cancel the callback. Does nothing if it has already run or been cancelled."""
         if self.call is not None:
             self.call = None
-            self._timers.note_cancelled()
+            self.timers.note_cancelled()
 
 
 class CallHeap(Generic[*Args]):

@@ -319,7 +319,9 @@ class Bench:
     ) -> FakeReply:
         targets = [m.ProducePartition(topic, uuid, partition)] * len(batches)
         body = m.ProduceRequest(acks, timeout_ms, targets)
-        return self.send(m.ApiKey.PRODUCE, body, batches)
+        reply = self.send(m.ApiKey.PRODUCE, body, batches)
+        self.timers.run_due(self.clock_ms)  # as at the end of an event-loop iteration
+        return reply
 
     def produce(self, *batches: bytes, **named: Any) -> list[int]:
         """Produce batches to one partition. Return their base offsets or raise the first error."""

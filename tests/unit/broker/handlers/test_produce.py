@@ -44,6 +44,32 @@ def test_ack_never_precedes_the_flush(bench: Bench, acks: int) -> None:
     assert bench.fetch() == [0]
 
 
+def send_in_one_iteration(bench: Bench, *batches: bytes) -> list:
+    body = m.ProduceRequest(m.ACKS_ALL, 1000, [m.ProducePartition("t", b"", 0)])
+    return [bench.send(m.ApiKey.PRODUCE, body, [one]) for one in batches]
+
+
+def test_small_requests_of_one_iteration_share_a_flush(bench: Bench) -> None:
+    bench.hold_flushes = True
+    replies = send_in_one_iteration(bench, batch(b"a"), batch(b"b"), batch(b"c"))
+    bench.settle()
+    assert not any(reply.done for reply in replies)
+    bench.flush_one()
+    offsets = [reply.result(m.ProduceResponse).results[0].base_offset for reply in replies]
+    assert offsets == [0, 1, 2]
+
+
+def test_large_request_is_written_before_the_iteration_ends(bench: Bench) -> None:
+    (reply,) = send_in_one_iteration(bench, batch(bytes(100_000)))
+    bench.flush_one()
+    assert reply.done
+
+
+def test_clean_stop_stores_a_small_request_of_the_same_iteration(bench: Bench) -> None:
+    send_in_one_iteration(bench, batch(b"a"))
+    assert bench.restarted().fetch() == [0]
+
+
 def test_acked_batches_survive_a_power_cut(bench: Bench) -> None:
     bench.produce(batch(b"a"))
     bench.hold_flushes = True
