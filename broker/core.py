@@ -16,6 +16,7 @@ from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.service import GroupService
+from ringlog.broker.handlers.access import access_handlers
 from ringlog.broker.handlers.broker import BrokerHandlers
 from ringlog.broker.handlers.cluster import ClusterHandlers
 from ringlog.broker.handlers.fetch import FetchHandler
@@ -182,6 +183,7 @@ class BrokerCore:
             ApiKey.TRANSFER_LEADER: self._transfer_leader.handle,
             ApiKey.PREPARE_GROUP: topics.prepare_group,
             **replica_handlers(self._context, self.partitions, self.cluster, self._fair_queue),
+            **access_handlers(self._context, self.cluster.routing),
             **self._groups.handlers(),
         }
 

@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from ringlog.client.aio.producer import AsyncBatchProducer
     from ringlog.client.consumer.sync import Consumer
     from ringlog.client.errors import (
+        AuthenticationFailed,
         BatchTooLarge,
         BrokerError,
         BrokerStopping,
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
         LogDiverged,
         NeedsCluster,
         NoBrokerReachable,
+        NotAuthorized,
         NotController,
         NotLeader,
         OffsetNotAvailable,
@@ -71,18 +73,22 @@ if TYPE_CHECKING:
         StaleTopic,
         StorageFailed,
         TopicExists,
+        UnknownAcl,
         UnknownGroup,
         UnknownMember,
         UnknownPartition,
         UnknownTopic,
+        UnknownUser,
         UnsupportedRuntime,
         UnsupportedVersion,
+        UserExists,
     )
     from ringlog.client.health import Health
     from ringlog.client.metrics import ConsumerMetrics, ProducerMetrics
     from ringlog.client.producer.delivery import Delivery, RecordMetadata
     from ringlog.client.producer.sync import BatchProducer
     from ringlog.client.record import Record
+    from ringlog.client.runtime.credentials import Credentials
     from ringlog.storage.types import TopicPartition
 
 __all__ = [
@@ -91,6 +97,7 @@ __all__ = [
     "AsyncBatchProducer",
     "AsyncConsumer",
     "AsyncDelivery",
+    "AuthenticationFailed",
     "BatchProducer",
     "BatchTooLarge",
     "BrokerError",
@@ -105,6 +112,7 @@ __all__ = [
     "CoordinatorNotReady",
     "CorruptBatch",
     "CorruptRecord",
+    "Credentials",
     "DeadLetterTopicTaken",
     "DeadlineExceeded",
     "Delivery",
@@ -132,6 +140,7 @@ __all__ = [
     "LogDiverged",
     "NeedsCluster",
     "NoBrokerReachable",
+    "NotAuthorized",
     "NotController",
     "NotLeader",
     "OffsetNotAvailable",
@@ -154,12 +163,15 @@ __all__ = [
     "StorageFailed",
     "TopicExists",
     "TopicPartition",
+    "UnknownAcl",
     "UnknownGroup",
     "UnknownMember",
     "UnknownPartition",
     "UnknownTopic",
+    "UnknownUser",
     "UnsupportedRuntime",
     "UnsupportedVersion",
+    "UserExists",
 ]
 
 
@@ -172,6 +184,7 @@ _MODULES = {
     "BatchProducer": "producer.sync",
     "Consumer": "consumer.sync",
     "ConsumerMetrics": "metrics",
+    "Credentials": "runtime.credentials",
     "Delivery": "producer.delivery",
     "Health": "health",
     "ProducerMetrics": "metrics",

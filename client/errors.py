@@ -66,6 +66,10 @@ class ErrorCode(enum.IntEnum):
     INVALID_GROUP = 39
     COORDINATOR_NOT_READY = 40
     DEAD_LETTER_TOPIC_TAKEN = 41
+    NOT_AUTHORIZED = 121
+    UNKNOWN_USER = 122
+    USER_EXISTS = 123
+    UNKNOWN_ACL = 124
     QUOTA_EXCEEDED = 130
 
 
@@ -348,6 +352,22 @@ class NeedsCluster(BrokerError, wire=ErrorCode.NEEDS_CLUSTER):
     """A standalone broker does not support this request."""
 
 
+class NotAuthorized(BrokerError, wire=ErrorCode.NOT_AUTHORIZED):
+    """The ACLs do not allow the operation. The hint gives the command that would allow it."""
+
+
+class UnknownUser(BrokerError, wire=ErrorCode.UNKNOWN_USER):
+    """The user does not exist."""
+
+
+class UserExists(BrokerError, wire=ErrorCode.USER_EXISTS):
+    """A different user already has this name."""
+
+
+class UnknownAcl(BrokerError, wire=ErrorCode.UNKNOWN_ACL):
+    """The rule to remove does not exist."""
+
+
 _BY_CODE: dict[int, type[BrokerError]] = {
     int(subclass.error_code): subclass for subclass in BrokerError.__subclasses__()
 }
@@ -419,6 +439,10 @@ class NoBrokerReachable(ClientError, ConnectionError, retriable=True):
     ) -> None:
         super().__init__(cause, hint=hint)
         self.reasons = reasons
+
+
+class AuthenticationFailed(NoBrokerReachable):
+    """The brokers need a key or refuse this one, or the key file does not trust the brokers."""
 
 
 class ClientClosed(ClientError):

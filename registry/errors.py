@@ -82,3 +82,19 @@ class RegistryRefused(RegistryError):
 
 class FeatureRefused(RegistryRefused):
     """A broker of the cluster runs a release that does not support the feature."""
+
+
+class UserExists(RegistryError):
+    """A different user already has this name."""
+
+
+class UserMissing(RegistryError):
+    """The user does not exist."""
+
+
+class RuleMissing(RegistryError):
+    """The ACL rule to remove does not exist."""
+
+
+class BadAccessChange(RegistryError):
+    """A user name, a key or an ACL rule is invalid, or there would be too many of them."""

@@ -16,6 +16,7 @@ from typing import Protocol
 
 import msgspec
 
+from ringlog.registry.access import AccessState
 from ringlog.registry.model import (
     FIRST_FEATURE_LEVEL,
     Assignment,
@@ -49,7 +50,7 @@ class Membership(msgspec.Struct, frozen=True):
 
 
 class Registry(Protocol):
-    """Storage for topic metadata, broker registrations and reassignment plans.
+    """Storage for topic metadata, users and ACLs, broker registrations and reassignment plans.
 
     Methods that make changes can raise RegistryError, which is recoverable, or StorageError, which
     means that the state could not be saved and is fatal to the broker. In a cluster, changing a
@@ -119,6 +120,9 @@ class Registry(Protocol):
 
     def confirm_deleted(self, topic_uuid: bytes, brokers: Sequence[int]) -> None:
         """Record that `brokers` have deleted their directories of a removed topic."""
+
+    def change_access(self, change: Callable[[AccessState], AccessState]) -> None:
+        """Change the users and ACLs with a function of `registry.access`."""
 
     def store_plan(self, plan: Plan) -> None:
         """Store a new reassignment plan. A standalone broker raises NeedsCluster."""

@@ -25,13 +25,16 @@ flag.
 
 import enum
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
+from ringlog.registry.access import MAX_BYTES, UNREADABLE_HINT, AccessState
 from ringlog.registry.errors import (
+    BadAccessChange,
     BadPartitionCount,
     BadTopicName,
+    RegistryRefused,
     TopicBeingDeleted,
     TopicExists,
     TopicMissing,
@@ -154,12 +157,13 @@ class DeletedTopic(msgspec.Struct, frozen=True):
 
 
 class RegistryState(msgspec.Struct, frozen=True):
-    """A snapshot of all topic metadata. `version` increases by one with each change."""
+    """A snapshot of the topics, users and ACLs. `version` increases by one with each change."""
 
     version: int = 0
     topics: dict[str, TopicInfo] = {}
     deleted: dict[str, DeletedTopic] = {}
     """Tombstones, keyed by topic UUID in hexadecimal."""
+    access: AccessState = AccessState()
 
     def holders(self) -> set[int]:
         """Return the ids of brokers that hold a replica or a deleted topic's directory."""
@@ -339,6 +343,30 @@ def confirm_deleted(
     if left:
         deleted[key] = msgspec.structs.replace(row, pending=left)
     return msgspec.structs.replace(state, version=state.version + 1, deleted=deleted)
+
+
+def change_access(
+    state: RegistryState, change: Callable[[AccessState], AccessState]
+) -> RegistryState:
+    """Apply a function of `registry.access`. Return `state` if it changes nothing.
+
+    Raises:
+        RegistryRefused: The stored users and ACLs cannot be read.
+        BadAccessChange: They would become too large.
+    """
+    if state.access.error:
+        raise RegistryRefused(state.access.error, hint=UNREADABLE_HINT)
+    access = change(state.access)
+    if access == state.access:
+        return state
+    if len(msgspec.json.encode(access)) > max(MAX_BYTES, len(msgspec.json.encode(state.access))):
+        raise BadAccessChange(
+            f"the users and ACLs would take more than {MAX_BYTES} bytes",
+            hint="remove unused users, or replace rules for single names with one for a prefix",
+        )
+    version = state.version + 1
+    access = msgspec.structs.replace(access, version=version)
+    return msgspec.structs.replace(state, version=version, access=access)
 
 
 def _replaced(state: RegistryState, topic: TopicInfo) -> RegistryState:

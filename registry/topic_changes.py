@@ -1,4 +1,4 @@
-"""The topic-changing methods that all `Registry` implementations share.
+"""The methods for changing topics, users and ACLs that all `Registry` implementations share.
 
 Each method applies a function from `registry.model`, so all implementations accept and reject the
 same changes. A subclass implements `_change` to store the result.
@@ -8,6 +8,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 
 from ringlog.registry import model
+from ringlog.registry.access import AccessState
 from ringlog.registry.errors import TopicMissing
 from ringlog.registry.features import topic_feature
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo
@@ -73,6 +74,11 @@ class TopicChanges(ABC):
     def confirm_deleted(self, topic_uuid: bytes, brokers: Sequence[int]) -> None:
         """Record that `brokers` have deleted their directories of a removed topic."""
         self._change(lambda state: model.confirm_deleted(state, topic_uuid, brokers))
+
+    def change_access(self, change: Callable[[AccessState], AccessState]) -> None:
+        """Change the users and ACLs with a function of `registry.access`."""
+        self.require_feature_level("store users and ACLs")
+        self._change(lambda state: model.change_access(state, change))
 
     def _topic(self, name: str, change: Change) -> TopicInfo:
         topic = self._change(change).topics.get(name)

@@ -6,7 +6,7 @@
 2. Check for conflicts: a broker id in use, unfinished topics, topic names already taken, records
    that the cluster expects but that are not here, or a missing partition directory.
 3. Raise the cluster's feature level to the directory's, and publish the topics in the cluster, with
-   this broker as their only replica.
+   this broker as their only replica. Add the broker's users and ACLs to the cluster's.
 4. Read the topics back and compare them.
 5. Rewrite `broker.json` for the cluster. This is the commit point and cannot be undone.
 6. Rename `registry.json` to `registry.json.adopted`, which is never read.
@@ -22,6 +22,7 @@ import logging
 from collections.abc import Sequence
 from typing import Final, Protocol
 
+from ringlog.registry.access import AccessState, adopt_access
 from ringlog.registry.adoption import (
     check_adopted,
     check_broker_id,
@@ -61,6 +62,9 @@ class AdoptingRegistry(Protocol):
 
     def require_feature_level(self, action: str) -> None:
         """Raise the cluster's feature level, or raise FeatureRefused."""
+
+    def adopt_access(self, local: AccessState) -> None:
+        """Add the users and ACLs to the cluster's, or raise RegistryError."""
 
     def adopt(self, topics: Sequence[TopicInfo]) -> None:
         """Atomically add the topics as online, and read them back into `view`.
@@ -117,10 +121,13 @@ def adopt(
     check_broker_id(membership.brokers, broker_id, data.identity.directory_id)
     topics = topics_to_publish(local_state, registry.view(), broker_id, data.identity.directory_id)
     _check_partitions(data.directory, local_state)
+    adopt_access(registry.view().access, local_state.access)  # only checks for conflicts
     if feature_level > FIRST_FEATURE_LEVEL:
         registry.require_feature_level("adopt a directory that uses newer features")
     if topics:
         registry.adopt(topics)
+    if local_state.access.users:
+        registry.adopt_access(local_state.access)
     cluster_state = registry.view()
     check_adopted(local_state, cluster_state, broker_id)
     for name in deleted_since(local_state, cluster_state):

@@ -10,6 +10,8 @@ from ringlog.broker.runtime.audit import AuditLog
 from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.links import Links
 from ringlog.broker.runtime.quotas import Quotas
+from ringlog.broker.security.authorizer import Authorizer
+from ringlog.broker.security.keys import KeyRing
 from ringlog.registry.interface import Registry
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.state.durable_marks import DurableMarks
@@ -47,12 +49,22 @@ class Context:
     internal_client: InternalClient
     """The client that group coordinators use to send ordinary requests to brokers."""
     silence: Silence = lambda _sender: None
+    keys: KeyRing | None = None
+    authorizer: Authorizer | None = dataclasses.field(init=False)
+    """None if the broker does not require keys, in which case everyone may do everything."""
     audit: AuditLog = dataclasses.field(init=False)
     quotas: Quotas = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "audit", AuditLog(self.runtime.monotonic_ms))
         object.__setattr__(self, "quotas", Quotas(self.runtime, self._quota_of))
+        authorizer = None
+        if self.keys is not None and self.config.require_keys:
+            auto_create = self.config.auto_create_topics
+            authorizer = Authorizer(
+                self.keys, self.registry.view, self.audit, auto_create=auto_create
+            )
+        object.__setattr__(self, "authorizer", authorizer)
 
     def _quota_of(self, _user: str) -> Quota:
         return Quota()

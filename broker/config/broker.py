@@ -8,7 +8,7 @@ setting whose name ends in `_ms` or contains `bytes` can be typed with a unit th
 
 Validation also enforces these rules:
 
-- Listening on an address that other machines can reach requires `insecure`.
+- Listening on an address that other machines can reach requires keys or `insecure`.
 - Listening on a wildcard address requires an advertised address.
 - Credentials are read from files and are never the value of a setting. Sending them to a remote
   ZooKeeper without TLS requires `insecure`.
@@ -173,6 +173,18 @@ class BrokerConfig:
         "Failure domain of this broker, used to spread replicas. In a cluster, "
         "defaults to the host name.",
         longest=255,
+    )
+    broker_key: str = setting(
+        "",
+        "The `broker.key` file from `ringlog keys init`, with mode 0600. With it, connections are "
+        "encrypted, clients need a key and ACLs apply. Changes to the keys that the file trusts "
+        "take effect within a second; a new secret key needs a restart.",
+        is_path=True,
+    )
+    require_keys: bool = setting(
+        True,  # noqa: FBT003  the default of a boolean field
+        "Turn this off only while switching a running cluster to keys. The broker then listens "
+        "without encryption or ACLs, and uses `broker_key` only to connect to other brokers.",
     )
     insecure: bool = setting(
         False,  # noqa: FBT003  the default of a boolean field
@@ -489,6 +501,11 @@ class BrokerConfig:
                 )
 
     @property
+    def is_secured(self) -> bool:
+        """Whether the client and peer listeners require keys."""
+        return bool(self.broker_key) and self.require_keys
+
+    @property
     def listen_endpoint(self) -> Endpoint:
         """The parsed `listen` address."""
         return parse_endpoint(self.listen, listener=True)
@@ -543,7 +560,7 @@ class BrokerConfig:
     def _check_listener(self) -> None:
         listen = _parse_address("listen", self.listen, listener=True)
         advertise = _parse_address("advertise", self.advertise or "unset:1", listener=False)
-        if not listen.is_loopback and not self.insecure:
+        if not (listen.is_loopback or self.is_secured or self.insecure):
             raise _insecure_listener_error("listen", str(listen))
         if listen.is_wildcard and not self.advertise:
             raise ConfigError(
@@ -635,7 +652,7 @@ class BrokerConfig:
                 f"peer_listen = {self.peer_listen} is the same address as listen",
                 hint="use a different port for peer_listen",
             )
-        if not peer_listen.is_loopback and not self.insecure:
+        if not (peer_listen.is_loopback or self.is_secured or self.insecure):
             raise _insecure_listener_error("peer_listen", str(peer_listen))
         if advertised.is_wildcard:
             raise ConfigError(
@@ -679,9 +696,11 @@ def _parse_address(name: str, text: str, *, listener: bool) -> Endpoint:
 
 
 def _insecure_listener_error(name: str, address: str) -> ConfigError:
+    keys = "require keys (ringlog keys init, then --broker-key), " * (name != "metrics_listen")
     return ConfigError(
-        f"{name} = {address} can be reached by other machines, and ringlog has no authentication",
-        hint=f"set {name} to 127.0.0.1:PORT, or insecure (--insecure) if the network is trusted",
+        f"{name} = {address} can be reached by other machines, and has no authentication",
+        hint=f"{keys}set {name} to 127.0.0.1:PORT, or insecure (--insecure) if the network is "
+        "trusted",
     )
 
 

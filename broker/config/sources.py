@@ -26,7 +26,15 @@ PREFIX = "RINGLOG_"
 
 CLIENT_VARIABLES = frozenset(
     PREFIX + name
-    for name in ("BOOTSTRAP_SERVERS", "DEBUG", "TEST_LOGS", "VENV", "PYTHON", "PURE_PYTHON")
+    for name in (
+        "BOOTSTRAP_SERVERS",
+        "CREDENTIALS",
+        "DEBUG",
+        "TEST_LOGS",
+        "VENV",
+        "PYTHON",
+        "PURE_PYTHON",
+    )
 )
 """`RINGLOG_*` variables that clients, tools and tests use, and that the broker ignores."""
 

@@ -30,6 +30,7 @@ from ringlog.broker.runtime.interface import Reply, Runtime, Timer
 from ringlog.broker.runtime.memo import Memo
 from ringlog.client.errors import BrokerError, InvalidRequest, NotController, UnknownTopic, reworded
 from ringlog.client.protocol.messages import (
+    MAX_NAMES,
     BrokerEndpoint,
     DescribeTopicRequest,
     DescribeTopicResponse,
@@ -49,7 +50,6 @@ MAX_AUTO_CREATED = 16
 """Maximum number of topics that one Metadata request may create."""
 
 AUTO_CREATE_MS = 5000
-MAX_NAMES = 20_000
 
 
 class Creator(Protocol):

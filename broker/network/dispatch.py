@@ -10,6 +10,7 @@
 - A response carries the request's correlation ID. If the header has none or was corrupted in
   transit, the request is not executed and the error carries `UNKNOWN_CORRELATION`.
 - A response has a checksum if its request had one.
+- If the broker requires keys, every request passes `broker.security.permissions`.
 """
 
 import logging
@@ -23,11 +24,14 @@ from ringlog.broker.runtime.error_codes import broker_error, is_known
 from ringlog.broker.runtime.interface import Handler
 from ringlog.broker.runtime.log_throttle import LimitedLog, escaped
 from ringlog.broker.runtime.metrics import RequestMetrics
+from ringlog.broker.security import permissions
+from ringlog.broker.security.authorizer import Authorizer
 from ringlog.client.errors import (
     BrokerError,
     BrokerStopping,
     ErrorInfo,
     InvalidRequest,
+    NotAuthorized,
     UnsupportedVersion,
 )
 from ringlog.client.protocol import framing
@@ -57,6 +61,9 @@ WRITING_APIS = frozenset(
         ApiKey.ALTER_GROUP,
         ApiKey.RESET_GROUP,
         ApiKey.DELETE_GROUP,
+        ApiKey.ALTER_USER,
+        ApiKey.REMOVE_USER,
+        ApiKey.ALTER_ACLS,
     }
 )
 
@@ -78,11 +85,18 @@ class _ApiEntry(msgspec.Struct, frozen=True):
 class PeerReply:
     """The `broker.runtime.interface.Reply` for a request from a network client."""
 
-    __slots__ = ("_began_s", "_dispatcher", "_done", "_peer", "_request", "_size_bytes")
+    __slots__ = ("_began_s", "_dispatcher", "_done", "_peer", "_request", "_size_bytes", "user")
 
     def __init__(
-        self, dispatcher: "Dispatcher", peer: bytes, request: framing.RequestHeader, size_bytes: int
+        self,
+        dispatcher: "Dispatcher",
+        peer: bytes,
+        request: framing.RequestHeader,
+        size_bytes: int,
+        user: str = "",
     ) -> None:
+        self.user = user
+        """The authenticated user, or empty if the broker does not require keys."""
         self._dispatcher = dispatcher
         self._peer = peer
         self._request = request
@@ -141,7 +155,9 @@ class Dispatcher:
         now_ms: Callable[[], int],
         monotonic_ms: Callable[[], int],
         is_connected: Callable[[bytes], bool] = lambda _peer: True,
+        authorizer: Authorizer | None = None,
     ) -> None:
+        self._authorizer = authorizer
         self.sessions = sessions
         self.is_connected = is_connected
         self.stopping = False
@@ -160,12 +176,17 @@ class Dispatcher:
         except framing.MalformedFrame as error:
             self._reject_header(peer, header, error)
             return
+        user = "" if self._authorizer is None else self._authorizer.name_of_sender(peer)
+        if user is None:
+            revoked = NotAuthorized("this connection's key is no longer accepted")
+            self.respond(peer, request, revoked.info(), None)
+            return
         size_bytes = len(header) + sum(map(len, frames))
         refusal = self.sessions.admit(peer, size_bytes)
         if refusal is not None:
             self.respond(peer, request, refusal.info(), None)
             return
-        reply = PeerReply(self, peer, request, size_bytes)
+        reply = PeerReply(self, peer, request, size_bytes, user)
         try:
             self._handle(request, frames, reply)
         # No request may stop the broker. A bug is logged and reported to the client as INTERNAL.
@@ -252,7 +273,12 @@ class Dispatcher:
                 f"{ApiKey(request.api_key).name}: {error}",
                 hint="see docs/protocol.md for the fields",
             ) from error
-        entry.handler(body, frames, reply, self._now_ms())
+        if self._authorizer is None:
+            entry.handler(body, frames, reply, self._now_ms())
+        else:
+            permissions.serve(
+                self._authorizer, reply.user, entry.handler, body, frames, reply, self._now_ms()
+            )
 
     def _handle_exception(
         self, request: framing.RequestHeader, reply: PeerReply, error: Exception

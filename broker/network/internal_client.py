@@ -17,6 +17,7 @@ from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import Request, Response, Route
 from ringlog.client.protocol.messages import Message
 from ringlog.client.runtime.config import ClientConfig
+from ringlog.client.runtime.credentials import Credentials
 from ringlog.storage.types import Buffer
 
 OnResponse = Callable[[Response], None]
@@ -73,10 +74,16 @@ class NullInternalClient:
 class NetworkInternalClient:
     """The `InternalClient` of a real broker, built on the client library."""
 
-    def __init__(self, shell: Runtime, bootstrap: Callable[[], Sequence[str]]) -> None:
+    def __init__(
+        self,
+        shell: Runtime,
+        bootstrap: Callable[[], Sequence[str]],
+        credentials: Credentials | None = None,
+    ) -> None:
         """`bootstrap` is called once for the bootstrap addresses, with this broker's first."""
         self._runtime = shell
         self._bootstrap = bootstrap
+        self._credentials = credentials
         self._client: Client | None = None
         self._closed = False
 
@@ -114,7 +121,9 @@ class NetworkInternalClient:
 
     def _ensure_client(self) -> Client:
         if self._client is None:
-            config = ClientConfig(tuple(self._bootstrap()), client_id=COORDINATOR_ID)
+            config = ClientConfig(
+                tuple(self._bootstrap()), client_id=COORDINATOR_ID, credentials=self._credentials
+            )
             self._client = Client(config)
             if self._closed:
                 self._client.close(0)

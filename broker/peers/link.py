@@ -7,7 +7,8 @@ link cannot accept a message.
 
 Each connection attempt uses a new DEALER socket, so that messages queued for one connection are
 never sent on the next. The link is up only after the ZeroMQ handshake, because the kernel completes
-the TCP handshake even for a broker that has hung.
+the TCP handshake even for a broker that has hung. After a failed attempt, the next one uses the
+next of the trusted broker keys.
 """
 
 import errno
@@ -23,6 +24,7 @@ from ringlog.broker.config.endpoint import Endpoint, parse_endpoint
 from ringlog.broker.network.reactor import ZERO_COPY_BYTES, Reactor, monitor_events, open_monitor
 from ringlog.broker.peers.messages import MAX_MESSAGE_BYTES
 from ringlog.broker.runtime.timers import HeapTimer
+from ringlog.broker.security.keys import KeyRing
 from ringlog.client.network.probe import ip_of
 from ringlog.client.network.zmq_transport import NOBLOCK, NOBLOCK_SNDMORE
 from ringlog.storage.types import Buffer
@@ -34,11 +36,16 @@ MAX_BACKOFF_MS = 1000
 
 LINGER_MS = 200
 
+_OTHER_KEYS = "or its key settings differ from this broker's"
 _CLOSE_REASONS: dict[int, str] = {
     zmq.EVENT_DISCONNECTED: "the connection was closed or timed out",
-    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: "something listens there, but no ringlog broker answers",
-    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: "the process listening there is not a ringlog broker",
-    zmq.EVENT_HANDSHAKE_FAILED_AUTH: "authentication failed",
+    zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: (
+        f"something listens there, but no ringlog broker answers, {_OTHER_KEYS}"
+    ),
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: (
+        f"the process listening there is not a ringlog broker, {_OTHER_KEYS}"
+    ),
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH: "authentication failed: it does not trust this broker's key",
     zmq.EVENT_CLOSED: "the connection was refused or the host is unreachable",
 }
 _NO_DESCRIPTOR = "this broker has run out of file descriptors (ulimit -n)"
@@ -53,6 +60,8 @@ class PeerLink:
         "_config",
         "_dealer",
         "_endpoint",
+        "_key_number",
+        "_keys",
         "_monitor",
         "_name",
         "_on_down",
@@ -72,6 +81,7 @@ class PeerLink:
         send_queue: int,
         on_up: Callable[[], None],
         on_down: Callable[[str], None],
+        keys: KeyRing | None = None,
     ) -> None:
         """Create the link without connecting it.
 
@@ -82,10 +92,13 @@ class PeerLink:
             send_queue: The maximum number of messages that ZeroMQ queues for the link.
             on_up: Called when a new connection is ready for its first message.
             on_down: Called with the reason when a connection closes or an attempt fails.
+            keys: This broker's keys, if it has any.
         """
         self._reactor = reactor
         self._config = config
         self._name = name
+        self._keys = keys
+        self._key_number = 0
         self._send_queue = send_queue
         self._on_up = on_up
         self._on_down = on_down
@@ -183,6 +196,11 @@ class PeerLink:
             (zmq.IPV6, int(":" in address.host)),
         ):
             dealer.setsockopt(option, value)
+        if self._keys is not None:
+            credentials = self._keys.credentials
+            trusted = credentials.broker_keys
+            for name, key in credentials.client_options(trusted[self._key_number % len(trusted)]):
+                dealer.setsockopt(name, key)
         mask = int(zmq.EVENT_HANDSHAKE_SUCCEEDED)
         for event in _CLOSE_REASONS:
             mask |= event
@@ -206,6 +224,8 @@ class PeerLink:
         """Close the socket, schedule a retry with exponential backoff and call `on_down`."""
         if self.up:
             reason = _CLOSE_REASONS[zmq.EVENT_DISCONNECTED]
+        else:
+            self._key_number += 1
         self._disconnect(0)
         pause_ms = min(MAX_BACKOFF_MS, INITIAL_BACKOFF_MS << min(self._attempts, 8))
         self._attempts += 1

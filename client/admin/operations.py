@@ -13,7 +13,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
-from ringlog.client.admin.dead_letters import DeadLetterCalls
+from ringlog.client.admin.access import AccessCalls
 from ringlog.client.cluster_info import PLAN_KINDS, BrokerInfo, ClusterInfo, ClusterStatus, Plan
 from ringlog.client.errors import (
     BrokerError,
@@ -192,7 +192,7 @@ _Change: TypeAlias = (
 )
 
 
-class AdminCalls(DeadLetterCalls):
+class AdminCalls(AccessCalls):
     """All admin operations, as generators that `Admin` and `AsyncAdmin` run."""
 
     def __init__(

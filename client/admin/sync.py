@@ -18,11 +18,14 @@ from ringlog.client.group_info import DeadLetter, GroupInfo, GroupListing, Redri
 from ringlog.client.network import operations
 from ringlog.client.network.engine import wall_ms
 from ringlog.client.network.io_thread import Client, monotonic_ms
+from ringlog.client.protocol.access import Acl, ScramVerifier, UserInfo
 from ringlog.client.protocol.messages import DescribeBrokerResponse
 from ringlog.client.protocol.replicas import DigestReplicaResponse, ForceReplicaResponse
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
+from ringlog.client.runtime.credentials import CredentialsSource, credentials_from
 from ringlog.client.runtime.no_copy import NotCopyable
 from ringlog.client.topic_info import CreatedTopic, TopicInfo
+from ringlog.storage.types import Quota
 
 T = TypeVar("T")
 
@@ -34,6 +37,7 @@ class Admin(NotCopyable):
         self,
         bootstrap_servers: str | Sequence[str] | None = None,
         *,
+        credentials: CredentialsSource = None,
         client_id: str = "ringlog-admin",
         request_timeout_ms: int = 30_000,
         bootstrap_timeout_ms: int = 10_000,
@@ -44,6 +48,8 @@ class Admin(NotCopyable):
         Args:
             bootstrap_servers: A list of `host:port` addresses, or one comma-separated string. The
                 default is `RINGLOG_BOOTSTRAP_SERVERS`, or 127.0.0.1:5555 if that is not set.
+            credentials: The key file for brokers that require keys. The default is
+                `RINGLOG_CREDENTIALS`, and an empty string means none.
             client_id: The name of this client in the broker's logs.
             request_timeout_ms: Time limit for one call, including retries. Creating, growing or
                 deleting a topic gets 50 ms more for each partition.
@@ -57,6 +63,7 @@ class Admin(NotCopyable):
             ClientConfig(
                 bootstrap_addresses(bootstrap_servers, os.environ),
                 client_id=client_id,
+                credentials=credentials_from(credentials, os.environ),
                 request_timeout_ms=request_timeout_ms,
                 bootstrap_timeout_ms=bootstrap_timeout_ms,
                 connect_timeout_ms=connect_timeout_ms,
@@ -544,6 +551,106 @@ class Admin(NotCopyable):
                 only_this_group=only_this_group,
             )
         )
+
+    # -- users and ACLs ---------------------------------------------------------------------
+
+    def add_user(self, name: str, public_key: str | None = None) -> None:
+        """Add a user, who has no rights yet.
+
+        Args:
+            name: 1 to 64 characters from `[A-Za-z0-9._@-]`.
+            public_key: The `public_key` of the user's `Credentials`. A user without one can only
+                log in with a password, as a Kafka client.
+
+        Raises:
+            UserExists, InvalidRequest, NotAuthorized.
+        """
+        self._run(self._calls.add_user(name, public_key))
+
+    def alter_user(
+        self,
+        name: str,
+        *,
+        public_keys: Sequence[str] | None = None,
+        scram: Sequence[ScramVerifier] | None = None,
+        quota: Quota | None = None,
+    ) -> None:
+        """Replace a user's keys, password verifiers or quota. None leaves a value unchanged.
+
+        Connections that use a key that is no longer listed are closed.
+
+        Raises:
+            UnknownUser, InvalidRequest, NotAuthorized.
+        """
+        self._run(self._calls.alter_user(name, public_keys=public_keys, scram=scram, quota=quota))
+
+    def remove_user(self, name: str) -> None:
+        """Remove a user and its ACLs, and close its connections.
+
+        Raises:
+            UnknownUser, NotAuthorized.
+        """
+        self._run(self._calls.remove_user(name))
+
+    def list_users(self) -> list[UserInfo]:
+        """Return all users, or only the caller if it may not describe the cluster."""
+        return self._run(self._calls.list_users())
+
+    def whoami(self) -> str:
+        """Return this client's user name, or "" if the broker does not require keys."""
+        return self._run(self._calls.whoami())
+
+    def allow(
+        self,
+        user: str,
+        operations: str | Sequence[str],
+        *,
+        topic: str | Sequence[str] = (),
+        group: str | Sequence[str] = (),
+        cluster: bool = False,
+    ) -> list[Acl]:
+        """Allow a user some operations, and return the rules, one per resource and operation.
+
+        Args:
+            user: The user's name.
+            operations: Any of `read`, `write`, `create`, `delete`, `alter`, `describe` and `all`,
+                as a list or separated by commas.
+            topic: One or more topic names, or prefixes followed by `*`.
+            group: One or more group ids, or prefixes followed by `*`.
+            cluster: Apply the operations to the cluster.
+
+        Raises:
+            UnknownUser, InvalidRequest, NotAuthorized.
+        """
+        return self._run(
+            self._calls.allow(user, operations, topic=topic, group=group, cluster=cluster)
+        )
+
+    def deny(
+        self,
+        user: str,
+        operations: str | Sequence[str],
+        *,
+        topic: str | Sequence[str] = (),
+        group: str | Sequence[str] = (),
+        cluster: bool = False,
+    ) -> list[Acl]:
+        """Like `allow`, but deny the operations, even if other rules allow them."""
+        return self._run(
+            self._calls.deny(user, operations, topic=topic, group=group, cluster=cluster)
+        )
+
+    def remove_acls(self, acls: Sequence[Acl]) -> None:
+        """Remove rules, as returned by `allow`, `deny` or `list_acls`.
+
+        Raises:
+            UnknownAcl: One of the rules does not exist. None was removed.
+        """
+        self._run(self._calls.remove_acls(acls))
+
+    def list_acls(self, user: str | None = None) -> list[Acl]:
+        """Return the rules of one user or of all that `list_users` returns."""
+        return self._run(self._calls.list_acls(user))
 
     def _run(self, call: operations.Steps[T]) -> T:
         return operations.run(self._client, None, call)

@@ -20,6 +20,7 @@ from ringlog.client.aio.operations import run
 from ringlog.client.network.engine import closed_error, monotonic_ms, wall_ms
 from ringlog.client.network.operations import Steps
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
+from ringlog.client.runtime.credentials import CredentialsSource, credentials_from
 from ringlog.client.runtime.no_copy import NotCopyable
 
 P = ParamSpec("P")
@@ -55,6 +56,7 @@ class AsyncAdmin(NotCopyable):
         self,
         bootstrap_servers: str | Sequence[str] | None = None,
         *,
+        credentials: CredentialsSource = None,
         client_id: str = "ringlog-admin",
         request_timeout_ms: int = 30_000,
         bootstrap_timeout_ms: int = 10_000,
@@ -65,6 +67,8 @@ class AsyncAdmin(NotCopyable):
         Args:
             bootstrap_servers: A list of `host:port` addresses, or one comma-separated string. The
                 default is `RINGLOG_BOOTSTRAP_SERVERS`, or 127.0.0.1:5555 if that is not set.
+            credentials: The key file for brokers that require keys. The default is
+                `RINGLOG_CREDENTIALS`, and an empty string means none.
             client_id: The name of this client in the broker's logs.
             request_timeout_ms: Time limit for one call, including retries.
             bootstrap_timeout_ms: Time limit for the first call to find a broker.
@@ -77,6 +81,7 @@ class AsyncAdmin(NotCopyable):
             ClientConfig(
                 bootstrap_addresses(bootstrap_servers, os.environ),
                 client_id=client_id,
+                credentials=credentials_from(credentials, os.environ),
                 request_timeout_ms=request_timeout_ms,
                 bootstrap_timeout_ms=bootstrap_timeout_ms,
                 connect_timeout_ms=connect_timeout_ms,
@@ -142,6 +147,16 @@ class AsyncAdmin(NotCopyable):
     count_dead_letters = _async_method(Admin.count_dead_letters)
     purge_dead_letters = _async_method(Admin.purge_dead_letters)
     redrive = _async_method(Admin.redrive)
+
+    add_user = _async_method(Admin.add_user)
+    alter_user = _async_method(Admin.alter_user)
+    remove_user = _async_method(Admin.remove_user)
+    list_users = _async_method(Admin.list_users)
+    whoami = _async_method(Admin.whoami)
+    allow = _async_method(Admin.allow)
+    deny = _async_method(Admin.deny)
+    remove_acls = _async_method(Admin.remove_acls)
+    list_acls = _async_method(Admin.list_acls)
 
     async def _run(self, call: Steps[T]) -> T:
         return await run(self._client, None, call)

@@ -56,6 +56,7 @@ from ringlog.client.protocol.messages import EARLIEST, LATEST
 from ringlog.client.record import Record
 from ringlog.client.runtime.arguments import check_timeout
 from ringlog.client.runtime.config import check_function, check_number
+from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.storage.types import TopicPartition
 
 T = TypeVar("T")
@@ -137,6 +138,7 @@ class AsyncConsumer(ConsumerCore):
         *,
         bootstrap_servers: str | Sequence[str] | None = None,
         group_id: str | None = None,
+        credentials: CredentialsSource = None,
         client_id: str = "ringlog-consumer",
         auto_offset_reset: OffsetReset | None = None,
         group_mode: str | None = None,

@@ -95,9 +95,8 @@ async def dial(
             found = await run_in_thread(loop, resolve, daemon=True)
     except (OSError, UnicodeError) as error:
         return dns_failure(host, error)
-    with closing(
-        attempt(order_addresses(found, port, failed_endpoints), port, timeout_s, loop.time)
-    ) as steps:
+    addresses = order_addresses(found, port, failed_endpoints)
+    with closing(attempt(addresses, port, timeout_s, loop.time, progress)) as steps:
         while not isinstance(step := next(steps), ProbeResult):
             await _writable(loop, *step)
     return step

@@ -21,6 +21,7 @@ from ringlog.client.runtime.config import (
     check_number,
     function_or_json,
 )
+from ringlog.client.runtime.credentials import credentials_from
 
 MIB = 1024 * 1024
 MEMBER_PING_MS = 1_000
@@ -189,6 +190,7 @@ def configure(arguments: Mapping[str, Any]) -> tuple[ConsumerConfig, ClientConfi
         values["auto_offset_reset"] = "latest" if group is None else "earliest"
     io_config = ClientConfig(
         bootstrap_addresses(arguments["bootstrap_servers"], os.environ),
+        credentials=credentials_from(arguments["credentials"], os.environ),
         retry_backoff_ms=arguments["reconnect_backoff_ms"],
         retry_backoff_max_ms=arguments["reconnect_backoff_max_ms"],
         **{name: arguments[name] for name in _CLIENT_SETTINGS},

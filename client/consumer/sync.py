@@ -40,6 +40,7 @@ from ringlog.client.protocol.messages import EARLIEST, LATEST
 from ringlog.client.record import Record
 from ringlog.client.runtime.arguments import check_timeout
 from ringlog.client.runtime.config import check_function, check_number
+from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.runtime.signal_safe import ReentryGuard
 from ringlog.storage.types import TopicPartition
 
@@ -76,6 +77,7 @@ class Consumer(ConsumerCore):
         *,
         bootstrap_servers: str | Sequence[str] | None = None,
         group_id: str | None = None,
+        credentials: CredentialsSource = None,
         client_id: str = "ringlog-consumer",
         auto_offset_reset: OffsetReset | None = None,
         group_mode: str | None = None,

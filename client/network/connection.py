@@ -59,6 +59,22 @@ CORRUPTED = "messages are being corrupted in transit"
 WRONG_CLUSTER = "the broker belongs to another cluster"
 """The prefix of the failure reason when the handshake returns an unexpected cluster id."""
 
+NEEDS_KEY = "the broker requires a key, and this client has none"
+KEY_REFUSED = "the broker refused this client's key"
+NOT_ENCRYPTED = "the broker does not use keys, and the key file does not allow plaintext"
+UNTRUSTED_BROKER = "the broker's key is not in this client's key file (or it is at max_connections)"
+AUTHENTICATION_HINTS = {
+    NEEDS_KEY: "pass a key file as credentials=, --credentials or RINGLOG_CREDENTIALS; an "
+    "administrator creates one with ringlog user add",
+    KEY_REFUSED: "the user or its key was removed, or this is the inter-broker port; an "
+    "administrator can check with ringlog user list",
+    NOT_ENCRYPTED: "check the address, or connect without credentials; while a cluster is "
+    "switched to keys, run ringlog keys trust FILE --add plaintext",
+    UNTRUSTED_BROKER: "use a key file of this cluster; if the brokers' key was replaced, run "
+    "ringlog keys trust FILE --add NEW_KEY",
+}
+"""The next step for each failure reason that concerns keys."""
+
 NO_THREAD = "no thread can be started"
 NO_FILE = "too many open files"
 """Prefixes of the failure reasons for local resource limits. `NO_FILE` matches `os.strerror`."""

@@ -359,6 +359,8 @@ class NetworkClient:
                 request, error, now_ms, after_ms=connection.retry_at_ms
             )
             self._refresh_route(request, now_ms)
+        if (refused := self._pool.authentication_error()) is not None:
+            self._requests.fail_all(refused)
         if self._needs_any_broker():
             self._try_candidate(now_ms)
 

@@ -15,11 +15,19 @@ import random
 from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
-from ringlog.client.errors import BrokerError, NoBrokerReachable, RinglogError, UnsupportedVersion
+from ringlog.client.errors import (
+    AuthenticationFailed,
+    BrokerError,
+    NoBrokerReachable,
+    RinglogError,
+    UnsupportedVersion,
+)
 from ringlog.client.network.connection import (
     ACCEPTS,
+    AUTHENTICATION_HINTS,
     CORRUPTED,
     DNS_PENDING,
+    KEY_REFUSED,
     NO_FILE,
     NO_RESPONSE,
     NO_THREAD,
@@ -81,6 +89,9 @@ class ConnectionLogger:
         )
         log.warning(text, new, old)
 
+
+AUTHENTICATION_ATTEMPTS = 4
+"""Attempts before a client gives up over keys. A new user needs a moment to reach all brokers."""
 
 NEXT_CANDIDATE_MS = 250
 """How long to wait for a connection attempt before trying another address in parallel."""
@@ -200,6 +211,23 @@ class ConnectionPool:
         failed = [connection for connection in connections if connection.reason]
         is_any_ready = any(connection.state is ConnectionState.READY for connection in connections)
         return unreachable(failed) if failed and not is_any_ready else None
+
+    def authentication_error(self) -> NoBrokerReachable | None:
+        """Return the error if retrying is pointless, because every address fails over keys.
+
+        Once the client has been connected, only a refusal of its own key counts, since the other
+        failures can be temporary while brokers restart with new settings.
+        """
+        final = (KEY_REFUSED,) if self.has_connected else AUTHENTICATION_HINTS
+        candidates = self.candidates()
+        failed = [one for one in candidates if one.reason in final]
+        if (
+            failed
+            and all(one.attempts >= AUTHENTICATION_ATTEMPTS for one in candidates)
+            and all(one in failed or one.reason == "connection refused" for one in candidates)
+        ):
+            return unreachable(failed)
+        return None
 
     def ready_broker(self, broker_id: int) -> Connection | None:
         """Return a ready connection to a broker at any address, or None."""
@@ -449,6 +477,9 @@ def no_broker_error(
     text = "; ".join(f"{address}: {reason}" for address, reason in rows)
     if len(rows) != 1:
         text = f"no broker can be reached: {text}"
+    if rows and all(reason.startswith(tuple(AUTHENTICATION_HINTS)) for _, reason in rows):
+        hints = [hint for why, hint in AUTHENTICATION_HINTS.items() if why in text]
+        return AuthenticationFailed(text, reasons=tuple(rows), hint="; ".join(hints))
     hint = "check the address, and that `ringlog broker` is running there"
     if rows and all(reason.startswith(DNS_PENDING) for _, reason in rows):
         hint = "check the host name and this machine's DNS settings (/etc/resolv.conf)"

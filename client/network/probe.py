@@ -22,6 +22,11 @@ from typing import Any
 from ringlog.client.runtime.config import split_address
 
 NO_ADDRESS = "the host name has no IP address"
+GREETING_S, GREETING_POLL_S = 0.5, 0.005
+_SIGNATURE = b"\xff" + bytes(7) + b"\x01\x7f\x03"
+"""The start of a ZMTP 3 greeting, after which the other side sends all of its own (RFC 37)."""
+_MECHANISM = slice(12, 32)
+
 SHARES = 3
 """The last IP address gets 1/SHARES of the timeout, or more if there are fewer addresses."""
 
@@ -32,11 +37,13 @@ AddressInfo = tuple[socket.AddressFamily, socket.SocketKind, int, str, Any]
 class ProbeResult:
     """The result of a probe: a ZeroMQ endpoint, or None and the reason for the failure."""
 
-    __slots__ = ("endpoint", "reason")
+    __slots__ = ("endpoint", "is_encrypted", "reason")
 
     def __init__(self, endpoint: str | None, reason: str = "") -> None:
         self.endpoint = endpoint
         self.reason = reason
+        self.is_encrypted: bool | None = None
+        """Whether the endpoint requires keys, or None if its greeting was not read."""
 
 
 class ProbeState:
@@ -44,6 +51,8 @@ class ProbeState:
 
     is_late = False
     """True if the probe was abandoned during the DNS lookup."""
+    reads_greeting = False
+    """True if the probe should find out whether the endpoint requires keys."""
     _is_resolving = False
 
     def is_resolving(self) -> bool:
@@ -80,16 +89,19 @@ def probe_address(
     except (OSError, UnicodeError) as error:
         return dns_failure(host, error)
     clock_s = time.monotonic  # noqa: TID251 this function does blocking I/O
-    with closing(
-        attempt(order_addresses(found, port, unverified), port, timeout_s, clock_s)
-    ) as steps:
+    addresses = order_addresses(found, port, unverified)
+    with closing(attempt(addresses, port, timeout_s, clock_s, progress)) as steps:
         while not isinstance(step := next(steps), ProbeResult):
             _writable(*step)
     return step
 
 
 def attempt(
-    addresses: Sequence[AddressInfo], port: int, timeout_s: float, clock_s: Callable[[], float]
+    addresses: Sequence[AddressInfo],
+    port: int,
+    timeout_s: float,
+    clock_s: Callable[[], float],
+    progress: ProbeState | None = None,
 ) -> Generator[Wait | ProbeResult, None, None]:
     """Probe the given addresses with staggered, overlapping connects.
 
@@ -117,10 +129,29 @@ def attempt(
                 probe, found = probes.pop(descriptor)
                 code = probe.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
                 if code == 0:
+                    if progress is not None and progress.reads_greeting:
+                        until_s = clock_s() + min(GREETING_S, timeout_s / 4)
+                        found.is_encrypted = yield from _read_greeting(probe, until_s, clock_s)
                     yield found
                     return
                 reason = os.strerror(code).lower()
     yield ProbeResult(None, connect_failure_reason(TimeoutError(), timeout_s) if probes else reason)
+
+
+def _read_greeting(
+    probe: socket.socket, until_s: float, clock_s: Callable[[], float]
+) -> Generator[Wait, None, bool | None]:
+    """Return whether a connected ZeroMQ socket uses CURVE, or None if it does not say in time."""
+    greeting = b""
+    with suppress(OSError):
+        probe.send(_SIGNATURE)
+        while len(greeting) < _MECHANISM.stop and clock_s() < until_s:
+            yield [], GREETING_POLL_S
+            with suppress(BlockingIOError):
+                if not (data := probe.recv(64)):
+                    break
+                greeting += data
+    return {b"CURVE": True, b"NULL": False}.get(greeting[_MECHANISM].rstrip(b"\0"))
 
 
 def _start_connect(probe: socket.socket, sockaddr: tuple[object, ...]) -> None:

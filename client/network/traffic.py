@@ -13,8 +13,8 @@ from typing import NamedTuple
 from ringlog.storage.portable import TcpCounters
 from ringlog.storage.types import Buffer
 
-PING_BYTES_PER_S = 256
-"""The allowance for ten pings and ten pongs, at a broker's shortest `heartbeat_interval_ms`."""
+PING_BYTES_PER_S = 1_024
+"""The allowance for ten encrypted pings and pongs, at the shortest `heartbeat_interval_ms`."""
 FEW_BYTES = 1_024
 STALL_MS = 3_000
 """Longer than TCP's retransmission delay after a lost packet."""
@@ -36,20 +36,22 @@ class TransferState(NamedTuple):
 class Traffic:
     """Counts one connection's message bytes for comparison with the kernel's counters."""
 
-    __slots__ = ("_leaving_ms", "_read_bytes", "_sent_bytes", "_updated_ms")
+    __slots__ = ("_extra_bytes", "_leaving_ms", "_read_bytes", "_sent_bytes", "_updated_ms")
 
-    def __init__(self) -> None:
+    def __init__(self, extra_bytes: int = 0) -> None:
+        """`extra_bytes` is what encryption adds to each frame."""
+        self._extra_bytes = extra_bytes
         self._sent_bytes = self._read_bytes = 0
         self._updated_ms: int | None = None
         self._leaving_ms: int | None = None
 
     def on_sent(self, frames: Sequence[Buffer]) -> None:
         """Count a message that was passed to ZeroMQ."""
-        self._sent_bytes += sum(map(wire_bytes, map(len, frames)))
+        self._sent_bytes += sum(wire_bytes(len(frame) + self._extra_bytes) for frame in frames)
 
     def on_received(self, frames: Sequence[Buffer]) -> None:
         """Count a message that was read from ZeroMQ."""
-        self._read_bytes += sum(map(wire_bytes, map(len, frames)))
+        self._read_bytes += sum(wire_bytes(len(frame) + self._extra_bytes) for frame in frames)
 
     def update(self, counters: TcpCounters, now_ms: int) -> TransferState:
         """Return the transfer state for the given counters.

@@ -8,6 +8,7 @@ from typing import Any, Literal, get_args
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.protocol.messages import ACKS_ALL
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses, check_number
+from ringlog.client.runtime.credentials import credentials_from
 
 MAX_IN_FLIGHT = 16
 """Number of recent batches that a broker remembers per producer and partition to detect retries."""
@@ -127,9 +128,14 @@ def configure(arguments: Mapping[str, Any]) -> tuple[ProducerConfig, ClientConfi
         InvalidArgument: A setting is invalid.
     """
     own = {field.name for field in fields(ProducerConfig)}
-    of_client = {field.name for field in fields(ClientConfig)} - {"bootstrap", "ping_ms"}
+    of_client = {field.name for field in fields(ClientConfig)} - {
+        "bootstrap",
+        "ping_ms",
+        "credentials",
+    }
     connections = ClientConfig(
         bootstrap_addresses(arguments["bootstrap_servers"], os.environ),
+        credentials=credentials_from(arguments.get("credentials"), os.environ),
         **{name: arguments[name] for name in of_client},
     )
     return ProducerConfig(**{name: arguments[name] for name in own}), connections

@@ -41,3 +41,7 @@ class ApiKey(enum.IntEnum):
     DIGEST_REPLICA = 32
     REFETCH_REPLICA = 33
     FORCE_REPLICA = 34
+    ALTER_USER = 45
+    REMOVE_USER = 46
+    ALTER_ACLS = 47
+    DESCRIBE_ACCESS = 48

@@ -13,6 +13,13 @@ fields with defaults, which older readers ignore. The docstrings become docs/pro
 from typing import NamedTuple
 
 from ringlog.client.errors import ErrorInfo
+from ringlog.client.protocol.access import (
+    AlterAclsRequest,
+    AlterUserRequest,
+    DescribeAccessRequest,
+    DescribeAccessResponse,
+    RemoveUserRequest,
+)
 from ringlog.client.protocol.api_keys import ApiKey as ApiKey
 from ringlog.client.protocol.cluster import (
     ApplyPlanRequest,
@@ -67,6 +74,9 @@ LATEST = -1
 
 EARLIEST = -2
 """The ListOffsets timestamp that selects the log start offset."""
+
+MAX_NAMES = 20_000
+"""The maximum number of topics that a Metadata request may name."""
 
 ACKS_ALL = -1
 """The `acks` value that waits until a majority of the replicas has flushed the batch."""
@@ -472,4 +482,8 @@ APIS: dict[ApiKey, Api] = {
     ApiKey.DIGEST_REPLICA: Api(DigestReplicaRequest, DigestReplicaResponse),
     ApiKey.REFETCH_REPLICA: Api(RefetchReplicaRequest, Done),
     ApiKey.FORCE_REPLICA: Api(ForceReplicaRequest, ForceReplicaResponse),
+    ApiKey.ALTER_USER: Api(AlterUserRequest, Done),
+    ApiKey.REMOVE_USER: Api(RemoveUserRequest, Done),
+    ApiKey.ALTER_ACLS: Api(AlterAclsRequest, Done),
+    ApiKey.DESCRIBE_ACCESS: Api(DescribeAccessRequest, DescribeAccessResponse),
 }

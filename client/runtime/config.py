@@ -16,6 +16,7 @@ from types import AsyncGeneratorType, CodeType, CoroutineType, GeneratorType
 from typing import Literal, TypeVar
 
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.runtime.credentials import Credentials
 
 F = TypeVar("F", bound=Callable[..., object])
 
@@ -60,6 +61,10 @@ class ClientConfig:
     """
     ping_ms: int = 5_000
     """The interval between ZeroMQ's pings. It is not an argument of any client."""
+    credentials: Credentials | None = None
+    """The path of the key file for brokers that require keys, or a `Credentials`. The default is
+    `RINGLOG_CREDENTIALS`, and an empty string means none.
+    """
 
     def __post_init__(self) -> None:
         """Validate all settings. Raises InvalidArgument."""

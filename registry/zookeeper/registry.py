@@ -13,11 +13,12 @@ from functools import partial
 from random import Random
 from typing import Final, cast
 
+from ringlog.registry.access import AccessState, adopt_access
 from ringlog.registry.adoption import adopt_topic, check_adoptable
 from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
 from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.interface import Membership
-from ringlog.registry.model import BrokerInfo, RegistryState, TopicInfo
+from ringlog.registry.model import BrokerInfo, RegistryState, TopicInfo, change_access
 from ringlog.registry.plan import Plan, unknown_plan
 from ringlog.registry.topic_changes import Change, TopicChanges
 from ringlog.registry.zookeeper import znodes
@@ -208,6 +209,11 @@ class ZooKeeperRegistry(TopicChanges):
         self._thread.submit(check)
         for topic in topics:
             self._adopt_one(topic)
+
+    def adopt_access(self, local: AccessState) -> None:
+        """Add a standalone broker's users and ACLs. Raises RegistryRefused for a conflict."""
+        merge = partial(adopt_access, local=local)
+        self._change(lambda state: change_access(state, merge), by_controller=False)
 
     def store_plan(self, plan: Plan) -> None:
         """Store a new reassignment plan, and delete finished plans beyond the newest 16."""

@@ -70,7 +70,8 @@ def republish(
         version = link.transact(last)[0]
     except Rejected as error:
         raise _raced() from error
-    state = msgspec.structs.replace(cached.state, version=journal.version)
+    access = msgspec.structs.replace(cached.state.access, error="")
+    state = msgspec.structs.replace(cached.state, version=journal.version, access=access)
     return msgspec.structs.replace(cached, state=state, journal=journal), version
 
 
@@ -119,7 +120,7 @@ def _write_fixed_nodes(link: ZooKeeperLink, feature_level: int, epoch: int) -> N
 
 def _write_items(link: ZooKeeperLink, cached: CachedRegistry) -> None:
     items = znodes.state_items(cached.state)
-    present: set[str] = set()
+    present = set() if link.get(znodes.ACCESS) is None else {znodes.ACCESS_ITEM}
     for parent_name in ("topics", "deleted"):
         listed = link.children(f"{znodes.ROOT}/{parent_name}")
         names = [] if listed is None else listed[0]

@@ -20,7 +20,8 @@ that was restored and then changed again.
 
 After CHANGED, only the znodes named in the journal need to be read. After GAP, all znodes are read
 and `rolled_back` compares them with the cache. A znode that cannot be decoded keeps its cached
-value and does not affect the others.
+value and does not affect the others. If it holds the users and ACLs, or if those have vanished,
+the cached value is marked as unreadable, and brokers refuse all users.
 """
 
 import enum
@@ -28,8 +29,9 @@ from collections.abc import Collection, Mapping
 
 import msgspec
 
+from ringlog.registry.access import AccessState
 from ringlog.registry.model import DeletedTopic, RegistryState, TopicInfo, TopicState
-from ringlog.registry.zookeeper.znodes import Journal, state_items
+from ringlog.registry.zookeeper.znodes import ACCESS, ACCESS_ITEM, Item, Journal, state_items
 
 
 class SyncStatus(enum.Enum):
@@ -104,7 +106,7 @@ def compare(known: Known, cluster_id: str | None, journal: Journal | None) -> Co
 def merged(
     known: RegistryState,
     version: int,
-    found: Mapping[str, TopicInfo | DeletedTopic | None],
+    found: Mapping[str, Item | None],
     *,
     unreadable: Collection[str] = (),
     everything: bool = False,
@@ -132,7 +134,13 @@ def merged(
         for item in items.values()
         if isinstance(item, DeletedTopic)
     }
-    return RegistryState(version, topics, deleted)
+    access = items.get(ACCESS_ITEM, AccessState())
+    if ACCESS_ITEM in unreadable or (known.access.version and ACCESS_ITEM not in items):
+        access = msgspec.structs.replace(
+            known.access, error=f"znode {ACCESS} is invalid or missing"
+        )
+    assert isinstance(access, AccessState)
+    return RegistryState(version, topics, deleted, access)
 
 
 def rolled_back(
@@ -142,6 +150,8 @@ def rolled_back(
 
     `names` lists the data directory, in which partitions are named `<topic>-<partition>`.
     """
+    if found.access.version < known.access.version:
+        return "the registry was rolled back: its users and ACLs are older than this broker's"
     for topic in known.topics.values():
         present = found.topics.get(topic.name)
         if present is None or present.topic_uuid != topic.topic_uuid:

@@ -1,7 +1,7 @@
 """Reading, caching and changing the topic metadata in ZooKeeper.
 
-This module handles `topics` (the journal), `topics/*` and `deleted/*`. It runs only on the registry
-thread.
+This module handles `topics` (the journal), `topics/*`, `deleted/*` and `access`. It runs only on
+the registry thread.
 
 - A read is a consistent snapshot, because it is repeated if the journal changes during it.
 - A new state is saved to `cluster.json` before it becomes visible. It is not adopted if
@@ -19,7 +19,7 @@ import msgspec
 
 from ringlog.registry.errors import RegistryLost, RegistryRefused
 from ringlog.registry.features import FEATURE_LEVEL
-from ringlog.registry.model import BrokerInfo, DeletedTopic, RegistryState, TopicInfo
+from ringlog.registry.model import BrokerInfo, RegistryState
 from ringlog.registry.zookeeper import resync, znodes
 from ringlog.registry.zookeeper.bootstrap import read_identity
 from ringlog.registry.zookeeper.connection import LinkLost, Node, Signal, ZooKeeperLink
@@ -154,6 +154,9 @@ class TopicWatcher:
         node, journal = (None, None) if cluster_id is None else self._read_journal()
         known = Known(self.cached.cluster_id, self.state.version, self.cached.journal.stamp)
         comparison = resync.compare(known, cluster_id, journal)
+        if self.state.access.error and comparison.verdict in {SyncStatus.SAME, SyncStatus.CHANGED}:
+            # A repair of the znode is not in the journal, so keep reading it.
+            comparison = Comparison(SyncStatus.CHANGED, (*comparison.paths, znodes.ACCESS_ITEM))
         if comparison.verdict.is_lost or comparison.verdict is SyncStatus.SAME:
             if node is not None and not comparison.verdict.is_lost:
                 self._adopt(self.state, self.cached.journal, node)
@@ -196,8 +199,8 @@ class TopicWatcher:
             ) from error
 
     def _all_paths(self) -> list[str]:
-        """Return the relative paths of all topic and tombstone znodes, ignoring invalid names."""
-        paths = []
+        """Return the relative paths of all items, ignoring znodes with invalid names."""
+        paths = [znodes.ACCESS_ITEM]
         for parent_name in ("topics", "deleted"):
             listed = self._link.children(f"{znodes.ROOT}/{parent_name}")
             names = [] if listed is None else sorted(listed[0])
@@ -207,8 +210,10 @@ class TopicWatcher:
         return paths
 
     def _read_items(self, paths: Sequence[str], version: int, *, everything: bool) -> RegistryState:
+        if znodes.ACCESS_ITEM in paths:
+            self._link.get(znodes.ACCESS, watch=Signal.JOURNAL)  # to notice its repair
         nodes = self._link.get_many([f"{znodes.ROOT}/{path}" for path in paths])
-        found: dict[str, TopicInfo | DeletedTopic | None] = {}
+        found: dict[str, znodes.Item | None] = {}
         unreadable: dict[str, str] = {}
         for path, node in zip(paths, nodes, strict=True):
             try:

@@ -9,6 +9,7 @@
       topics              the journal: {format, version, stamp, recent}
       topics/<name>       {format, topic_uuid, state, partitions, ...}
       deleted/<uuid>      a tombstone: {format, topic, pending}
+      access              {format, version, users, rules}; created with the first user
       plans/<plan id>     {format, kind, moves, ...}
 
 - Znode data is untrusted. Decoders raise only BadZnode, for data that is too large, is not JSON,
@@ -29,6 +30,7 @@ from typing import Annotated, Final, TypeVar
 import msgspec
 from msgspec import Meta
 
+from ringlog.registry.access import AccessState, Rule, User
 from ringlog.registry.errors import BadTopicName, RegistryRefused
 from ringlog.registry.model import (
     Assignment,
@@ -56,6 +58,8 @@ BROKER_IDS: Final = f"{BROKERS}/ids"
 TOPICS: Final = f"{ROOT}/topics"
 DELETED: Final = f"{ROOT}/deleted"
 PLANS: Final = f"{ROOT}/plans"
+ACCESS_ITEM: Final = "access"
+ACCESS: Final = f"{ROOT}/{ACCESS_ITEM}"
 
 FIXED_NODES: Final = (
     *(ROOT, CLUSTER_ID, FEATURE_LEVEL, CONTROLLER_EPOCH),
@@ -64,6 +68,9 @@ FIXED_NODES: Final = (
 """The znodes that every registry has, with parents before their children."""
 
 T = TypeVar("T", bound=msgspec.Struct)
+
+Item = TopicInfo | DeletedTopic | AccessState
+"""A part of the registry state that has a znode of its own."""
 
 BrokerId = Annotated[int, Meta(ge=0, le=2**31 - 1)]
 Count = Annotated[int, Meta(ge=0, le=2**62)]
@@ -105,7 +112,7 @@ class JournalEntry(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_
     version: Count
     stamp: Stamp
     paths: tuple[ShortText, ...]
-    """Paths relative to the root: `topics/<name>` or `deleted/<uuid>`."""
+    """Paths relative to the root: `topics/<name>`, `deleted/<uuid>` or `access`."""
 
 
 class Journal(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -220,6 +227,13 @@ class _Deleted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     name: ShortText
     topic: _Topic
     pending: Annotated[tuple[BrokerId, ...], Meta(min_length=1, max_length=10_000)]
+
+
+class _Access(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    format: int
+    version: Annotated[int, Meta(ge=1, le=2**62)]
+    users: tuple[User, ...]
+    rules: tuple[Rule, ...]
 
 
 def topic_path(name: str) -> str:
@@ -352,14 +366,17 @@ def decode_journal(data: bytes) -> Journal:
     return journal
 
 
-def decode_item(relative: str, data: bytes) -> TopicInfo | DeletedTopic:
-    """Decode the topic or tombstone at a relative path. Raise BadZnode if it is invalid."""
+def decode_item(relative: str, data: bytes) -> Item:
+    """Decode the item at a relative path. Raise BadZnode if it is invalid."""
+    if relative == ACCESS_ITEM:
+        node = decode(ACCESS, data, _Access)
+        return AccessState({user.name: user for user in node.users}, node.rules, node.version)
     parent_name, _, name = relative.partition("/")
     return decode_topic(name, data) if parent_name == "topics" else decode_deleted(name, data)
 
 
 def is_item(relative: str) -> bool:
-    """Return True if a relative path is valid for a topic or a tombstone."""
+    """Return True if a relative path is valid for an item."""
     try:
         _check_relative(relative)
     except BadZnode:
@@ -367,16 +384,18 @@ def is_item(relative: str) -> bool:
     return True
 
 
-def state_items(state: RegistryState) -> dict[str, TopicInfo | DeletedTopic]:
-    """Return a state's topics and tombstones, keyed by path relative to the root."""
-    items: dict[str, TopicInfo | DeletedTopic] = {}
+def state_items(state: RegistryState) -> dict[str, Item]:
+    """Return a state's items, keyed by path relative to the root."""
+    items: dict[str, Item] = {ACCESS_ITEM: state.access} if state.access.version else {}
     items.update((f"topics/{name}", topic) for name, topic in state.topics.items())
     items.update((f"deleted/{key}", row) for key, row in state.deleted.items())
     return items
 
 
-def encode_item(item: TopicInfo | DeletedTopic) -> bytes:
-    """Encode a topic or a tombstone as znode data."""
+def encode_item(item: Item) -> bytes:
+    """Encode an item as znode data."""
+    if isinstance(item, AccessState):
+        return encode(ACCESS, _Access(FORMAT, item.version, tuple(item.users.values()), item.rules))
     return encode_topic(item) if isinstance(item, TopicInfo) else encode_deleted(item)
 
 
@@ -412,6 +431,8 @@ def root_operations(cluster_id: str, feature_level: int, journal: Journal) -> li
 
 
 def _check_relative(relative: str) -> None:
+    if relative == ACCESS_ITEM:
+        return
     parent_name, _, name = relative.partition("/")
     if parent_name == "deleted":
         if len(name) == 32 and set(name) <= set("0123456789abcdef"):

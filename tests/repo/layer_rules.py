@@ -31,7 +31,7 @@ PACKAGE_ORDER = {
         *("group", "consumer", "admin", "aio"),
     ),
     "broker": (
-        *("config", "runtime", "network", "peers", "replicas"),
+        *("config", "runtime", "security", "network", "peers", "replicas"),
         *("cluster", "groups.state", "groups", "handlers", "kafka", "metrics"),
     ),
     "tools": ("launch", "history", "simulator", "soak", "bench", "console", "cli", "pages"),
@@ -48,6 +48,8 @@ LIBRARY_HOMES = {
     "zmq": (
         "client/network/io_thread.py",
         "client/network/zmq_transport.py",
+        "client/runtime/credentials.py",
+        "broker/network/authenticator.py",
         "broker/network/reactor.py",
         "broker/peers/link.py",
         "broker/peers/transport.py",

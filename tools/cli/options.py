@@ -80,13 +80,30 @@ def time_ms(text: str) -> int:
 
 
 def bootstrap_option(command: Callable[P, R]) -> Callable[P, R]:
-    """Add the `-b/--bootstrap-servers` option."""
+    """Add the `-b/--bootstrap-servers` option, and `--credentials` with it."""
+    command = click.option(
+        "--credentials",
+        metavar="FILE",
+        expose_value=False,
+        callback=_use_credentials,
+        help="Key file, if the brokers require keys. Default: $RINGLOG_CREDENTIALS.",
+    )(command)
     return click.option(
         "-b",
         "--bootstrap-servers",
         metavar="HOST:PORT[,...]",
         help="Broker addresses. Default: $RINGLOG_BOOTSTRAP_SERVERS or 127.0.0.1:5555.",
     )(command)
+
+
+def _use_credentials(context: click.Context, _option: click.Parameter, path: str | None) -> None:
+    """Make the key file the default of every client that the command or its children create."""
+    if path is not None:
+        name = "RINGLOG_CREDENTIALS"
+        before, os.environ[name] = os.environ.get(name), path
+        context.call_on_close(
+            lambda: os.environ.pop(name) if before is None else os.environ.update({name: before})
+        )
 
 
 def json_option(command: Callable[P, R]) -> Callable[P, R]:

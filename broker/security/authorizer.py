@@ -1,0 +1,216 @@
+"""Decides which user a key belongs to, and what a user may do.
+
+- Everything is denied unless a rule allows it, and a `deny` rule overrides any `allow` rule.
+- The built-in users, whose keys are in the broker's key file, may do everything. Only they are
+  served while the stored users and ACLs cannot be read.
+- An operation on a dead-letter topic needs the same right on its source topic, and the right to
+  read (or, to describe it, describe) its group. The group that tracks a redrive follows the group
+  whose dead letters it redrives.
+- Internal topics need the right to alter the cluster, except that everyone may describe `__groups`
+  to find a coordinator.
+"""
+
+import shlex
+from collections import defaultdict
+from collections.abc import Callable
+from typing import NamedTuple
+
+from ringlog.broker.runtime.audit import AuditLog
+from ringlog.broker.security.keys import KEY_CHARACTERS, KeyRing
+from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, REDRIVE_SUFFIX
+from ringlog.client.consumer.dead_letters import DEAD_LETTER_SUFFIX
+from ringlog.client.errors import NotAuthorized
+from ringlog.client.protocol.groups import GROUPS_TOPIC
+from ringlog.registry.access import (
+    SUPERUSERS,
+    UNREADABLE_HINT,
+    AccessState,
+    Operation,
+    Resource,
+    Rule,
+    User,
+)
+from ringlog.registry.model import INTERNAL_PREFIX, RegistryState
+from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
+
+MAX_CACHED = 50_000
+
+
+class Need(NamedTuple):
+    """A right that a request needs."""
+
+    operation: Operation
+    resource: Resource
+    name: str = ""
+
+
+class Authorizer:
+    """Answers questions about users and rights from the latest registry view. Reactor thread only.
+
+    Only a broker that requires keys has one.
+    """
+
+    def __init__(
+        self,
+        keys: KeyRing,
+        view: Callable[[], RegistryState],
+        audit: AuditLog,
+        *,
+        auto_create: bool,
+    ) -> None:
+        self.audit = audit
+        self.auto_create = auto_create
+        """Whether asking for the metadata of a missing topic creates it."""
+        self._keys = keys
+        self._view = view
+        self._state = RegistryState()
+        self._names: dict[str, str] = {}
+        """The owner of each public key."""
+        self._rules: dict[str, list[Rule]] = {}
+        self._allowed: set[tuple[str, Operation, Resource, str]] = set()
+        self._announced: tuple[AccessState, object] | None = None
+        self._subscribers: list[Callable[[], None]] = []
+
+    def state(self) -> RegistryState:
+        """Return the latest registry view, which all answers are based on."""
+        state = self._view()
+        if state is not self._state:
+            access = state.access
+            self._state, self._rules = state, defaultdict(list)
+            self._names = {key: u.name for u in access.users.values() for key in u.public_keys}
+            for rule in access.rules:
+                self._rules[rule.user].append(rule)
+            self._allowed.clear()
+        return state
+
+    def subscribe(self, on_change: Callable[[], None]) -> None:
+        """Register a callback to run after the users, the ACLs or the trusted keys change."""
+        self._subscribers.append(on_change)
+
+    def on_change(self) -> None:
+        """Notify the subscribers if the registry or the key file has changed who may do what."""
+        current = (self.state().access, self._keys.credentials)
+        if current != self._announced:
+            self._announced = current
+            for on_change in self._subscribers:
+                on_change()
+
+    def name_of(self, public_key: str) -> str | None:
+        """Return the name of the user that has this key, or None if it is not accepted."""
+        if name := self._keys.superuser(public_key):
+            return name
+        name = None if self.state().access.error else self._names.get(public_key)
+        return None if name in SUPERUSERS else name
+
+    def name_of_sender(self, sender: bytes) -> str | None:
+        """Return the user of a native connection, or None if its key is no longer accepted."""
+        return self.name_of(sender[-KEY_CHARACTERS:].decode("latin-1"))
+
+    def user(self, name: str) -> User | None:
+        """Return a stored user, or None if there is none or the users cannot be read."""
+        access = self.state().access
+        return None if access.error or name in SUPERUSERS else access.users.get(name)
+
+    def allows(self, user: str, operation: Operation, resource: Resource, name: str = "") -> bool:
+        """Return True if the user may perform the operation on the named resource."""
+        if user in SUPERUSERS:
+            return True
+        self.state()
+        question = (user, operation, resource, name)
+        if question in self._allowed:
+            return True
+        if self.user(user) is None or self._missing(user, Need(operation, resource, name)):
+            return False
+        if len(self._allowed) >= MAX_CACHED:
+            self._allowed.clear()
+        if len(name) <= MAX_TOPIC_NAME_LENGTH:
+            self._allowed.add(question)
+        return True
+
+    def require(self, user: str, operation: Operation, resource: Resource, name: str = "") -> None:
+        """Raise NotAuthorized unless the user may perform the operation."""
+        if not self.allows(user, operation, resource, name):
+            raise self.refusal(user, Need(operation, resource, name))
+
+    def refusal(self, user: str, need: Need, *, suggest: str = "") -> NotAuthorized:
+        """Audit a refused operation, and return the error with the command that would allow it.
+
+        `suggest` replaces the operations that the command would allow.
+        """
+        need = need._replace(name=need.name[:MAX_TOPIC_NAME_LENGTH])
+        self.audit.denied(user, need.operation, f"{need.resource} {need.name}".rstrip())
+        cause = f"user {user!r} may not {_describe(need)}"
+        if why := self.state().access.error:
+            return NotAuthorized(f"{cause}: the ACLs cannot be read: {why}", hint=UNREADABLE_HINT)
+        if self.user(user) is None:
+            return NotAuthorized(f"{cause}: the user was removed", hint="see ringlog user list")
+        missing = self._missing(user, need) or need
+        if missing != need:
+            cause += f", which needs the right to {_describe(missing)}"
+        if (rule := self._denial(user, missing)) is not None:
+            options = _options(Need(rule.operation, rule.resource, rule.pattern))
+            command = f"ringlog acl remove {user} --deny {options}"
+            return NotAuthorized(f"{cause}: a rule denies it", hint=f"to allow it, run: {command}")
+        options = _options(missing, suggest if missing == need else "")
+        return NotAuthorized(cause, hint=f"to allow it, run: ringlog acl allow {user} {options}")
+
+    def _missing(self, user: str, need: Need) -> Need | None:
+        """Return the right that the user lacks for `need`, or None if it has them all."""
+        operation, resource, name = need
+        if resource is Resource.TOPIC and name.startswith(INTERNAL_PREFIX):
+            if name == GROUPS_TOPIC and operation is Operation.DESCRIBE:
+                return None
+            return self._missing(user, Need(Operation.ALTER, Resource.CLUSTER))
+        if self._denial(user, need) is not None:
+            return need
+        topic = self._state.topics.get(name) if resource is Resource.TOPIC else None
+        if topic is not None and DEAD_LETTER_OF in topic.config:
+            source_uuid, _, group = topic.config[DEAD_LETTER_OF].partition(":")
+            topics = self._state.topics.values()
+            # If the source topic was deleted, the dead-letter topic's own name takes its place.
+            source = next((t.name for t in topics if t.topic_uuid.hex() == source_uuid), name)
+            return self._missing_for_dead_letters(user, operation, source, group)
+        if self._is_allowed(user, need):
+            return None
+        if resource is Resource.GROUP and name.endswith(REDRIVE_SUFFIX):
+            redriven = need._replace(name=name.removesuffix(REDRIVE_SUFFIX))
+            return None if self._is_allowed(user, redriven) else redriven
+        if resource is Resource.TOPIC and operation is Operation.DESCRIBE and topic is None:
+            return None if self._would_hold_dead_letters(user, name) else need
+        return need
+
+    def _missing_for_dead_letters(
+        self, user: str, operation: Operation, source: str, group: str
+    ) -> Need | None:
+        on_group = operation if operation is Operation.DESCRIBE else Operation.READ
+        needs = (Need(operation, Resource.TOPIC, source), Need(on_group, Resource.GROUP, group))
+        return next((need for need in needs if not self._is_allowed(user, need)), None)
+
+    def _would_hold_dead_letters(self, user: str, name: str) -> bool:
+        """Return True if `name` is `<topic>.<group>.dlq` for a topic and group of this user."""
+        if not name.endswith(DEAD_LETTER_SUFFIX) or len(name) > MAX_TOPIC_NAME_LENGTH:
+            return False
+        stem = name.removesuffix(DEAD_LETTER_SUFFIX)
+        return any(
+            not self._missing_for_dead_letters(user, Operation.DESCRIBE, stem[:at], stem[at + 1 :])
+            for at, character in enumerate(stem)
+            if character == "." and stem[:at] in self._state.topics
+        )
+
+    def _is_allowed(self, user: str, need: Need) -> bool:
+        effects = {rule.effect for rule in self._rules.get(user, ()) if rule.applies(*need)}
+        return effects == {"allow"}
+
+    def _denial(self, user: str, need: Need) -> Rule | None:
+        rules = self._rules.get(user, ())
+        return next((one for one in rules if one.effect == "deny" and one.applies(*need)), None)
+
+
+def _describe(need: Need) -> str:
+    what = "the cluster" if need.resource is Resource.CLUSTER else f"{need.resource} {need.name!r}"
+    return f"{need.operation} {what}"
+
+
+def _options(need: Need, operations: str = "") -> str:
+    name = "" if need.resource is Resource.CLUSTER else f" {shlex.quote(need.name)}"
+    return f"--{need.resource}{name} --operations {operations or need.operation}"

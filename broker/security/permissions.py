@@ -1,0 +1,341 @@
+"""The rights that each native request needs, and the wrapper that enforces them.
+
+- A request type that has no row in `PERMISSIONS` is refused, even for the built-in users.
+- A request for the partitions or metadata of several topics is served for the topics that are
+  allowed. The others get an error each, whether or not they exist.
+- Listings leave out the topics and groups that the user may not describe.
+- A request that waits for records is checked again before its response is sent.
+"""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from ringlog.broker.runtime.interface import Handler, Reply
+from ringlog.broker.security.authorizer import Authorizer, Need
+from ringlog.client.consumer.dead_letters import DEAD_LETTER_SUFFIX
+from ringlog.client.errors import BrokerError, ErrorInfo, NotAuthorized
+from ringlog.client.protocol import access as a
+from ringlog.client.protocol import cluster as c
+from ringlog.client.protocol import group_admin as ga
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol import replicas as r
+from ringlog.registry.access import Operation, Resource
+from ringlog.storage.types import Buffer
+
+READ, WRITE, CREATE = Operation.READ, Operation.WRITE, Operation.CREATE
+DELETE, ALTER, DESCRIBE = Operation.DELETE, Operation.ALTER, Operation.DESCRIBE
+TOPIC, GROUP, CLUSTER = Resource.TOPIC, Resource.GROUP, Resource.CLUSTER
+
+Needs = Callable[[Any], Iterable[Need]]
+"""Returns the rights that a request needs."""
+
+Sees = Callable[[Resource, str], bool]
+"""Returns True if the user may describe the named resource."""
+
+
+class PerPartition(NamedTuple):
+    """How to authorize a request whose `partitions` each get a row in the response's `results`."""
+
+    operation: Operation
+    response: Callable[[list[Any]], m.Message]
+    refused: Callable[[ErrorInfo], m.Message]
+
+
+class Permission(NamedTuple):
+    """What a request type needs. The default is only that the user is authenticated."""
+
+    needs: Sequence[Needs] = ()
+    per_partition: PerPartition | None = None
+    visible: Callable[[Any, Sees, str], m.Message] | None = None
+    """Given the response, `Sees` and the user, returns the part that the user may see."""
+    waits: bool = False
+    """Whether the request can wait for records, and must be checked again afterwards."""
+    changes: bool = False
+    """Whether the request is an administrative action."""
+
+
+def cluster(operation: Operation) -> Needs:
+    """Need a right on the cluster."""
+    return lambda _request: [Need(operation, CLUSTER)]
+
+
+def group(operation: Operation) -> Needs:
+    """Need a right on the request's `group_id`."""
+    return lambda request: [Need(operation, GROUP, request.group_id)]
+
+
+def topic(operation: Operation, field: str = "topic") -> Needs:
+    """Need a right on the topic that a field of the request names."""
+    return lambda request: [Need(operation, TOPIC, getattr(request, field))]
+
+
+def topics(operation: Operation) -> Needs:
+    """Need a right on each of the request's `topics`."""
+    return lambda request: [Need(operation, TOPIC, name) for name in request.topics or ()]
+
+
+def partitions(operation: Operation) -> Needs:
+    """Need a right on the topic of each of the request's `partitions`."""
+    return lambda request: [Need(operation, TOPIC, row.topic) for row in request.partitions]
+
+
+def _dead_letter_topic(request: Any) -> Iterator[Need]:  # noqa: ANN401  any group request
+    """Need the right to create a dead-letter topic whose name the user has chosen."""
+    name = getattr(getattr(request, "settings", request), "dead_letter_topic", None)
+    if name and name != "auto":
+        yield Need(CREATE, TOPIC, name)
+
+
+def _visible_topics(response: m.MetadataResponse, sees: Sees, _user: str) -> m.Message:
+    return replace(response, topics=[one for one in response.topics if sees(TOPIC, one.name)])
+
+
+def _visible_offsets(response: g.FetchCommittedResponse, sees: Sees, _user: str) -> m.Message:
+    return replace(response, partitions=[p for p in response.partitions if sees(TOPIC, p.topic)])
+
+
+def _visible_groups(response: ga.ListGroupsResponse, sees: Sees, _user: str) -> m.Message:
+    rows = [
+        replace(row, topics=[name for name in row.topics if sees(TOPIC, name)])
+        for row in response.groups
+        if sees(GROUP, row.group_id)
+    ]
+    return replace(response, groups=rows)
+
+
+def _visible_group(response: ga.DescribeGroupResponse, sees: Sees, _user: str) -> m.Message:
+    members = [
+        replace(
+            member,
+            topics=[name for name in member.topics if sees(TOPIC, name)],
+            owned=[one for one in member.owned if sees(TOPIC, one.topic)],
+        )
+        for member in response.members
+    ]
+    rows = [row for row in response.partitions if sees(TOPIC, row.topic)]
+    return replace(response, members=members, partitions=rows)
+
+
+def _visible_access(response: a.DescribeAccessResponse, sees: Sees, user: str) -> m.Message:
+    if sees(CLUSTER, ""):
+        return replace(response, caller=user)
+    users = [one for one in response.users if one.name == user]
+    return a.DescribeAccessResponse(user, users, [one for one in response.acls if one.user == user])
+
+
+ADMINISTER = Permission([cluster(ALTER)], changes=True)
+INSPECT = Permission([cluster(DESCRIBE)])
+
+PERMISSIONS: dict[type[m.Message], Permission] = {
+    m.VersionsRequest: Permission(),
+    m.MetadataRequest: Permission(visible=_visible_topics),  # named topics: see `_Guard`
+    m.InitProducerIdRequest: Permission(),
+    # Records.
+    m.ProduceRequest: Permission(
+        per_partition=PerPartition(WRITE, m.ProduceResponse, partial(m.ProduceResult, -1, -1))
+    ),
+    m.FetchRequest: Permission(
+        per_partition=PerPartition(READ, m.FetchResponse, partial(m.FetchResult, -1, -1, -1)),
+        waits=True,
+    ),
+    m.ListOffsetsRequest: Permission(
+        per_partition=PerPartition(
+            DESCRIBE, m.ListOffsetsResponse, partial(m.ListOffsetsResult, -1, -1)
+        )
+    ),
+    r.WatchEndsRequest: Permission([partitions(DESCRIBE)], waits=True),
+    # Topics.
+    m.CreateTopicRequest: Permission([topic(CREATE, "name")], changes=True),
+    m.DeleteTopicRequest: Permission([topic(DELETE, "name")], changes=True),
+    m.DescribeTopicRequest: Permission([topic(DESCRIBE, "name")]),
+    m.AlterTopicRequest: Permission([topic(ALTER, "name")], changes=True),
+    m.AddPartitionsRequest: Permission([topic(ALTER, "name")], changes=True),
+    m.DeleteRecordsRequest: Permission([topic(DELETE)], changes=True),
+    # Groups.
+    g.PrepareGroupRequest: Permission([group(READ), topics(READ), _dead_letter_topic]),
+    g.GroupHeartbeatRequest: Permission([group(READ), topics(READ), _dead_letter_topic]),
+    g.SettleRequest: Permission([group(READ)]),
+    g.AcquireRequest: Permission([group(READ)], waits=True),
+    g.CommitOffsetsRequest: Permission([group(READ), partitions(READ)]),
+    g.FetchCommittedRequest: Permission([group(DESCRIBE)], visible=_visible_offsets),
+    ga.ListGroupsRequest: Permission(visible=_visible_groups),
+    ga.DescribeGroupRequest: Permission([group(DESCRIBE)], visible=_visible_group),
+    ga.AlterGroupRequest: Permission([group(ALTER), _dead_letter_topic], changes=True),
+    ga.ResetGroupRequest: Permission([group(READ), topic(READ)], changes=True),
+    ga.DeleteGroupRequest: Permission([group(DELETE)], changes=True),
+    # The cluster.
+    m.DescribeBrokerRequest: INSPECT,
+    c.DescribeClusterRequest: INSPECT,
+    c.ListPlansRequest: INSPECT,
+    c.MakePlanRequest: ADMINISTER,
+    c.ApplyPlanRequest: ADMINISTER,
+    c.CancelPlanRequest: ADMINISTER,
+    c.RepublishRequest: ADMINISTER,
+    r.TransferLeaderRequest: ADMINISTER,
+    r.DigestReplicaRequest: Permission([cluster(DESCRIBE), topic(READ)]),
+    r.RefetchReplicaRequest: ADMINISTER,
+    r.ForceReplicaRequest: ADMINISTER,
+    # Users and ACLs.
+    a.DescribeAccessRequest: Permission(visible=_visible_access),
+    a.AlterUserRequest: ADMINISTER,
+    a.RemoveUserRequest: ADMINISTER,
+    a.AlterAclsRequest: ADMINISTER,
+}
+"""The permission of each request type."""
+
+
+def check(authorizer: Authorizer, user: str, request: m.Message) -> Permission:
+    """Return the request's permission, or raise NotAuthorized if the user lacks one of its `needs`.
+
+    Rights on single partitions and on the topics of a Metadata request are left to `serve`.
+    """
+    permission = PERMISSIONS.get(type(request))
+    if permission is None:
+        raise NotAuthorized(
+            f"no user may send a {type(request).__name__}, because it has no permission",
+            hint="this is a bug of the broker, please report it",
+        )
+    for needs in permission.needs:
+        for need in needs(request):
+            authorizer.require(user, *need)
+    return permission
+
+
+def serve(
+    authorizer: Authorizer,
+    user: str,
+    handler: Handler,
+    request: Any,  # noqa: ANN401  any request
+    frames: list[memoryview],
+    reply: Reply,
+    now_ms: int,
+) -> None:
+    """Call `handler` for the part of the request that the user may make, or raise."""
+    permission = check(authorizer, user, request)
+    if permission.visible or permission.waits or permission.per_partition:
+        reply = guard = _Guard(authorizer, user, permission, request, reply)
+        if isinstance(request, m.MetadataRequest) and request.topics:
+            request = guard.allowed_metadata(request)
+        elif permission.per_partition:
+            request, frames = guard.allowed_partitions(frames)
+            if guard.refused and not request.partitions:
+                guard.send(permission.per_partition.response([]))
+                return
+    handler(request, frames, reply, now_ms)
+
+
+class _Guard:
+    """A `Reply` that completes a response with the refusals, and removes what must not be seen."""
+
+    __slots__ = ("_authorizer", "_permission", "_reply", "_request", "_state", "refused", "user")
+
+    def __init__(
+        self,
+        authorizer: Authorizer,
+        user: str,
+        permission: Permission,
+        request: Any,  # noqa: ANN401  any request
+        reply: Reply,
+    ) -> None:
+        self.user = user
+        self.refused: dict[str, ErrorInfo] = {}
+        """The error for each topic that was left out of the request."""
+        self._authorizer = authorizer
+        self._permission = permission
+        self._request = request
+        self._reply = reply
+        self._state = authorizer.state()
+
+    @property
+    def done(self) -> bool:
+        return self._reply.done
+
+    @property
+    def sender(self) -> bytes:
+        return self._reply.sender
+
+    @property
+    def is_connected(self) -> bool:
+        return self._reply.is_connected
+
+    @property
+    def available_bytes(self) -> int:
+        return self._reply.available_bytes
+
+    def allowed_partitions(self, frames: list[memoryview]) -> tuple[Any, list[memoryview]]:
+        """Return the request and its frames without the partitions of refused topics."""
+        request, self.refused = self._request, self._refused_topics()
+        if not self.refused:
+            return request, frames
+        kept = [row.topic not in self.refused for row in request.partitions]
+        if len(frames) == len(kept):  # otherwise the frames are not the partitions' batches
+            frames = [frame for frame, is_kept in zip(frames, kept, strict=True) if is_kept]
+        rows = [row for row in request.partitions if row.topic not in self.refused]
+        at_once = {"max_wait_ms": 0} if isinstance(request, m.FetchRequest) else {}
+        return replace(request, partitions=rows, **at_once), frames
+
+    def allowed_metadata(self, request: m.MetadataRequest) -> m.MetadataRequest:
+        """Return the request without the topics that the user may not see, or would create."""
+        authorizer, user = self._authorizer, self.user
+        names = list(dict.fromkeys(request.topics or ()))
+        if len(names) > m.MAX_NAMES:
+            return request  # the handler rejects it
+        for name in names:
+            is_new = name not in self._state.topics and authorizer.auto_create
+            is_new = is_new and name != g.GROUPS_TOPIC and not name.endswith(DEAD_LETTER_SUFFIX)
+            if not self._sees(TOPIC, name):
+                # Producers and consumers ask for metadata first, so suggest what they need.
+                suggest = "read,write" if request.for_use else ""
+                error = authorizer.refusal(user, Need(DESCRIBE, TOPIC, name), suggest=suggest)
+                self.refused[name] = error.info()
+            elif is_new and not authorizer.allows(user, CREATE, TOPIC, name):
+                self.refused[name] = authorizer.refusal(user, Need(CREATE, TOPIC, name)).info()
+        return replace(request, topics=[name for name in names if name not in self.refused])
+
+    def send(self, body: Any, frames: Sequence[Buffer] = ()) -> None:  # noqa: ANN401  any response
+        permission, request = self._permission, self._request
+        revoked: dict[str, ErrorInfo] = {}
+        if permission.waits and self._authorizer.state() is not self._state:
+            try:
+                check(self._authorizer, self.user, request)
+            except NotAuthorized as error:
+                self.fail(error)
+                return
+            revoked = self._refused_topics()
+        if permission.per_partition and (self.refused or revoked):
+            served, frames, results = iter(body.results), list(frames), []
+            for row in request.partitions:
+                result = None if row.topic in self.refused else next(served)
+                if refusal := self.refused.get(row.topic) or revoked.get(row.topic):
+                    if isinstance(result, m.FetchResult) and result.frame >= 0:
+                        frames[result.frame] = b""
+                    result = permission.per_partition.refused(refusal)
+                results.append(result)
+            body = replace(body, results=results)
+        elif isinstance(request, m.MetadataRequest) and request.topics:
+            rows = {row.name: row for row in body.topics}
+            rows |= {name: m.TopicMetadata(name, b"", [], e) for name, e in self.refused.items()}
+            body = replace(body, topics=[rows[name] for name in dict.fromkeys(request.topics)])
+        elif permission.visible:
+            body = permission.visible(body, self._sees, self.user)
+        self._reply.send(body, frames)
+
+    def fail(self, error: BrokerError) -> None:
+        self._reply.fail(error)
+
+    def _sees(self, resource: Resource, name: str) -> bool:
+        return self._authorizer.allows(self.user, DESCRIBE, resource, name)
+
+    def _refused_topics(self) -> dict[str, ErrorInfo]:
+        if self._permission.per_partition is None:
+            return {}
+        authorizer, operation = self._authorizer, self._permission.per_partition.operation
+        return {
+            name: authorizer.refusal(self.user, Need(operation, TOPIC, name)).info()
+            for name in {row.topic for row in self._request.partitions}
+            if not authorizer.allows(self.user, operation, TOPIC, name)
+        }

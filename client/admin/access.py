@@ -1,0 +1,160 @@
+"""The admin operations for users and ACLs."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from ringlog.client.admin.dead_letters import DeadLetterCalls
+from ringlog.client.errors import InvalidArgument, RegistryLost, UnknownAcl, UnknownUser
+from ringlog.client.network.operations import Steps
+from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Response, Route
+from ringlog.client.protocol.access import (
+    Acl,
+    AlterAclsRequest,
+    AlterUserRequest,
+    DescribeAccessRequest,
+    DescribeAccessResponse,
+    RemoveUserRequest,
+    ScramVerifier,
+    UserInfo,
+)
+from ringlog.client.protocol.messages import Done, Message
+from ringlog.client.runtime.config import check_text
+from ringlog.storage.types import Quota
+
+
+class AccessCalls(DeadLetterCalls):
+    """The user and ACL operations of `AdminCalls`."""
+
+    _ask: Callable[[Route, Message], Steps[Response]]
+    _send_change: Callable[[Route, Any], Steps[Response]]
+
+    def add_user(self, name: str, public_key: str | None = None) -> Steps[None]:
+        """Implement `Admin.add_user`."""
+        keys = [] if public_key is None else [check_text("public_key", public_key)]
+        name = check_text("name", name)
+        body = AlterUserRequest(name, create=True, timeout_ms=self._timeout_ms, public_keys=keys)
+        return self._change_access(body)
+
+    def alter_user(
+        self,
+        name: str,
+        *,
+        public_keys: Sequence[str] | None = None,
+        scram: Sequence[ScramVerifier] | None = None,
+        quota: Quota | None = None,
+    ) -> Steps[None]:
+        """Implement `Admin.alter_user`."""
+        body = AlterUserRequest(
+            check_text("name", name),
+            create=False,
+            timeout_ms=self._timeout_ms,
+            public_keys=None if public_keys is None else _texts("public_keys", public_keys),
+            scram=None if scram is None else list(scram),
+            quota=quota,
+        )
+        return self._change_access(body)
+
+    def remove_user(self, name: str) -> Steps[None]:
+        """Implement `Admin.remove_user`."""
+        body = RemoveUserRequest(check_text("name", name), self._timeout_ms)
+        return self._change_access(body, gone=UnknownUser)
+
+    def list_users(self) -> Steps[list[UserInfo]]:
+        """Implement `Admin.list_users`."""
+        return (yield from self._describe_access()).users
+
+    def whoami(self) -> Steps[str]:
+        """Implement `Admin.whoami`."""
+        response = yield from self._ask(ANY_BROKER, DescribeAccessRequest())
+        return response.expect(DescribeAccessResponse).caller
+
+    def allow(
+        self,
+        user: str,
+        operations: str | Sequence[str],
+        *,
+        topic: str | Sequence[str] = (),
+        group: str | Sequence[str] = (),
+        cluster: bool = False,
+    ) -> Steps[list[Acl]]:
+        """Implement `Admin.allow`."""
+        return self._add_acls(acls_for(user, "allow", operations, topic, group, cluster=cluster))
+
+    def deny(
+        self,
+        user: str,
+        operations: str | Sequence[str],
+        *,
+        topic: str | Sequence[str] = (),
+        group: str | Sequence[str] = (),
+        cluster: bool = False,
+    ) -> Steps[list[Acl]]:
+        """Implement `Admin.deny`."""
+        return self._add_acls(acls_for(user, "deny", operations, topic, group, cluster=cluster))
+
+    def remove_acls(self, acls: Sequence[Acl]) -> Steps[None]:
+        """Implement `Admin.remove_acls`."""
+        body = AlterAclsRequest([], list(acls), self._timeout_ms)
+        return self._change_access(body, gone=UnknownAcl)
+
+    def list_acls(self, user: str | None = None) -> Steps[list[Acl]]:
+        """Implement `Admin.list_acls`."""
+        found = yield from self._describe_access()
+        if user is not None and all(one.name != user for one in found.users):
+            raise UnknownUser(
+                f"user {user!r} does not exist, or you may not see it",
+                hint="list the users with ringlog user list",
+            )
+        return [acl for acl in found.acls if user in {None, acl.user}]
+
+    def _add_acls(self, acls: list[Acl]) -> Steps[list[Acl]]:
+        yield from self._change_access(AlterAclsRequest(acls, [], self._timeout_ms))
+        return acls
+
+    def _change_access(self, body: Message, gone: type[Exception] | None = None) -> Steps[None]:
+        """Send a change. The error `gone` means success if an earlier attempt got no response."""
+        response = yield from self._send_change(AT_CONTROLLER, body)
+        if not (response.lost and type(response.error) is gone):
+            response.expect(Done)
+
+    def _describe_access(self) -> Steps[DescribeAccessResponse]:
+        response = yield from self._ask(ANY_BROKER, DescribeAccessRequest())
+        found = response.expect(DescribeAccessResponse)
+        if found.error:
+            raise RegistryLost(found.error, hint="all users are refused until this is repaired")
+        return found
+
+
+def acls_for(
+    user: str,
+    effect: str,
+    operations: str | Sequence[str],
+    topic: str | Sequence[str],
+    group: str | Sequence[str],
+    *,
+    cluster: bool,
+) -> list[Acl]:
+    """Return one rule for each resource and operation. Raises InvalidArgument.
+
+    Only topics can be written or created, so those operations are skipped for other resources
+    when topics are named too.
+    """
+    names = [one.strip() for text in _texts("operations", operations) for one in text.split(",")]
+    topics = [("topic", pattern) for pattern in _texts("topic", topic)]
+    others = [("group", pattern) for pattern in _texts("group", group)]
+    others += [("cluster", "")] * bool(cluster)
+    if not names or not topics + others:
+        raise InvalidArgument(
+            "a rule needs an operation and a resource",
+            hint="name a topic, a group or the cluster, and operations such as read,write",
+        )
+    shared = [name for name in names if not (topics and name in {"write", "create"})] or names
+    pairs = [(one, name) for one in topics for name in names]
+    pairs += [(one, name) for one in others for name in shared]
+    user = check_text("user", user)
+    return [Acl(user, effect, *one, name) for one, name in dict.fromkeys(pairs)]
+
+
+def _texts(name: str, given: str | Sequence[str]) -> list[str]:
+    items = given if isinstance(given, list | tuple | set | frozenset) else [given]
+    return [check_text(name, item) for item in items]

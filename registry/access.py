@@ -1,0 +1,242 @@
+"""Users and ACLs as an immutable value, and pure functions that return changed copies.
+
+- A public key belongs to at most one user, and every rule belongs to an existing user.
+- Nothing here is secret, except that SCRAM verifiers allow guessing a password offline.
+- A change that is repeated has no further effect, except that removing something twice fails.
+"""
+
+import enum
+import re
+from collections.abc import Iterable, Sequence
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+from msgspec import Meta
+from msgspec.structs import replace
+
+from ringlog.registry.errors import (
+    BadAccessChange,
+    RegistryRefused,
+    RuleMissing,
+    UserExists,
+    UserMissing,
+)
+from ringlog.storage.types import Quota
+
+SUPERUSERS: Final = frozenset({"admin", "broker"})
+"""The users that the brokers' key file defines. They may do everything, and have no record here."""
+
+MAX_BYTES: Final = 800 * 1024
+"""The limit on the encoded size of all users and rules, which share one znode."""
+
+UNREADABLE_HINT: Final = (
+    "restore the contents of the znode /ringlog/access, or remove /ringlog with zkCli.sh "
+    "(deleteall) and run `ringlog cluster republish` on the broker with the newest copy"
+)
+
+_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._@-]{0,63}")
+_PATTERN = re.compile(r"[A-Za-z0-9._-]{1,249}\*?|\*")
+
+
+class Resource(enum.StrEnum):
+    """What a rule applies to."""
+
+    TOPIC = "topic"
+    GROUP = "group"
+    CLUSTER = "cluster"
+
+
+class Operation(enum.StrEnum):
+    """What a rule allows or denies. Allowing any operation also allows `describe`."""
+
+    READ = "read"
+    WRITE = "write"
+    CREATE = "create"
+    DELETE = "delete"
+    ALTER = "alter"
+    DESCRIBE = "describe"
+    ALL = "all"
+
+
+OPERATIONS: Final = {
+    Resource.TOPIC: ("read", "write", "create", "delete", "alter", "describe", "all"),
+    Resource.GROUP: ("read", "delete", "alter", "describe", "all"),
+    Resource.CLUSTER: ("alter", "describe", "all"),
+}
+
+
+class ScramVerifier(msgspec.Struct, frozen=True, array_like=True):
+    """What a broker needs to check a Kafka client's password (RFC 5802)."""
+
+    mechanism: Literal["SCRAM-SHA-256", "SCRAM-SHA-512"]
+    iterations: Annotated[int, Meta(ge=4096, le=16384)]
+    salt: Annotated[bytes, Meta(min_length=1, max_length=64)]
+    stored_key: Annotated[bytes, Meta(min_length=32, max_length=64)]
+    server_key: Annotated[bytes, Meta(min_length=32, max_length=64)]
+
+    def __repr__(self) -> str:
+        """Leave out the keys."""
+        return f"ScramVerifier({self.mechanism!r})"
+
+
+class User(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    """A user. It has more than one public key only while its key is replaced."""
+
+    name: str
+    public_keys: Annotated[
+        tuple[Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")], ...], Meta(max_length=8)
+    ] = ()
+    scram: Annotated[tuple[ScramVerifier, ...], Meta(max_length=2)] = ()
+    quota: Quota = Quota()
+
+
+class Rule(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unknown_fields=True):
+    """One ACL entry. `pattern` is a name, a prefix followed by `*`, or empty for the cluster."""
+
+    user: str
+    effect: Literal["allow", "deny"]
+    resource: Resource
+    pattern: str
+    operation: Operation
+
+    def applies(self, operation: Operation, resource: Resource, name: str) -> bool:
+        """Return True if this rule has a say in the operation on the named resource."""
+        is_implied = operation is Operation.DESCRIBE and self.effect == "allow"
+        return (
+            resource is self.resource
+            and (is_implied or self.operation in {operation, Operation.ALL})
+            and (
+                name.startswith(self.pattern[:-1])
+                if self.pattern.endswith("*")
+                else name == self.pattern
+            )
+        )
+
+
+class AccessState(msgspec.Struct, frozen=True, omit_defaults=True):
+    """All users, by name, and all rules, sorted."""
+
+    users: dict[str, User] = {}
+    rules: tuple[Rule, ...] = ()
+    version: int = 0
+    """The registry version of the last change, or 0 if there was none."""
+    error: str = ""
+    """Why the stored value cannot be read. The other fields then hold an older one."""
+
+
+def new_rule(user: str, effect: str, resource: str, pattern: str, operation: str) -> Rule:
+    """Return the rule with these fields, or raise BadAccessChange."""
+    if effect not in {"allow", "deny"} or resource not in OPERATIONS:
+        raise BadAccessChange("a rule must allow or deny, on a topic, a group or the cluster")
+    kind = Resource(resource)
+    if operation not in OPERATIONS[kind]:
+        raise BadAccessChange(
+            f"{operation[:64]!r} is not an operation on a {kind}",
+            hint=f"valid operations: {', '.join(OPERATIONS[kind])}",
+        )
+    if pattern if kind is Resource.CLUSTER else _PATTERN.fullmatch(pattern) is None:
+        raise BadAccessChange(
+            f"{pattern[:256]!r} is not a valid {kind} pattern",
+            hint="use a name such as orders, or a prefix with one * at its end, such as 'orders*'",
+        )
+    return Rule(user, "allow" if effect == "allow" else "deny", kind, pattern, Operation(operation))
+
+
+def add_user(access: AccessState, name: str, fields: dict[str, Any]) -> AccessState:
+    """Add a user with the given fields of `User`. Raises BadAccessChange or UserExists."""
+    _reject_superuser(name)
+    if _NAME.fullmatch(name) is None:
+        raise BadAccessChange(
+            f"{name[:80]!r} is not a valid user name",
+            hint="use 1 to 64 letters, digits, '_', '.', '@' and '-', starting with a letter, "
+            "a digit or '_'",
+        )
+    user = _validated(User(name), fields)
+    if access.users.get(name, user) != user:
+        raise UserExists(
+            f"user {name!r} already exists",
+            hint=f"give it a new key with ringlog user rotate {name} --out FILE",
+        )
+    return _with_user(access, user)
+
+
+def alter_user(access: AccessState, name: str, fields: dict[str, Any]) -> AccessState:
+    """Replace the given fields of a user. Raises BadAccessChange or UserMissing."""
+    return _with_user(access, _validated(_require_user(access, name), fields))
+
+
+def remove_user(access: AccessState, name: str) -> AccessState:
+    """Remove a user and its rules. Raises UserMissing."""
+    _require_user(access, name)
+    users = {other: user for other, user in access.users.items() if other != name}
+    return replace(access, users=users, rules=tuple(r for r in access.rules if r.user != name))
+
+
+def alter_rules(access: AccessState, add: Iterable[Rule], remove: Sequence[Rule]) -> AccessState:
+    """Add and remove rules. Raises UserMissing or RuleMissing."""
+    rules = set(access.rules)
+    for rule in remove:
+        if rule not in rules:
+            raise RuleMissing(
+                f"user {rule.user!r} has no rule to {rule.effect} {rule.operation} on "
+                f"{rule.resource} {rule.pattern}".rstrip(),
+                hint="list the rules with ringlog acl list",
+            )
+    rules.difference_update(remove)
+    for rule in add:
+        _require_user(access, rule.user)
+        rules.add(rule)
+    return replace(access, rules=tuple(sorted(rules)))
+
+
+def adopt_access(access: AccessState, local: AccessState) -> AccessState:
+    """Add a standalone broker's users and rules. Raises RegistryRefused for a conflict."""
+    try:
+        for name, user in local.users.items():
+            access = add_user(access, name, msgspec.structs.asdict(user))
+    except (UserExists, BadAccessChange) as error:
+        raise RegistryRefused(
+            f"cannot adopt this broker's users: in the cluster, {error}; nothing was published",
+            hint="remove the user from the cluster or from the standalone broker with "
+            "ringlog user remove",
+        ) from error
+    return alter_rules(access, local.rules, ())
+
+
+def _validated(user: User, fields: dict[str, Any]) -> User:
+    try:
+        return msgspec.convert(msgspec.to_builtins(replace(user, **fields)), User)
+    except msgspec.ValidationError as error:
+        raise BadAccessChange(
+            f"invalid value for user {user.name!r}: {error}",
+            hint="a public key has 64 hexadecimal digits, as ringlog keys show prints it",
+        ) from None
+
+
+def _with_user(access: AccessState, user: User) -> AccessState:
+    keys = set(user.public_keys)
+    for other in access.users.values():
+        if other.name != user.name and not keys.isdisjoint(other.public_keys):
+            raise BadAccessChange(
+                f"the key of user {user.name!r} already belongs to user {other.name!r}",
+                hint="give each user its own key",
+            )
+    return replace(access, users={**access.users, user.name: user})
+
+
+def _require_user(access: AccessState, name: str) -> User:
+    _reject_superuser(name)
+    if name not in access.users:
+        raise UserMissing(
+            f"user {name[:80]!r} does not exist",
+            hint="list the users with ringlog user list, or add one with ringlog user add",
+        )
+    return access.users[name]
+
+
+def _reject_superuser(name: str) -> None:
+    if name in SUPERUSERS:
+        raise BadAccessChange(
+            f"{name!r} is a built-in user, which may do everything and cannot be changed",
+            hint="choose another name; the keys of built-in users are listed in broker.key",
+        )

@@ -1,0 +1,130 @@
+"""`ringlog user`: add, list and remove users, and replace their keys."""
+
+import os
+import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import click
+import msgspec
+
+from ringlog.client.errors import InvalidArgument, RinglogError, UnknownUser
+from ringlog.client.runtime.credentials import Credentials, credentials_from
+from ringlog.tools.cli.exits import Exit, exit_of
+from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
+from ringlog.tools.cli.output import counted, print_json, print_table, say
+from ringlog.tools.cli.security.keys import FILE, write_new
+
+
+@click.group(name="user")
+def command() -> None:
+    """Add, list and remove users, and replace their keys."""
+
+
+@command.command()
+@click.argument("name")
+@click.option("--out", type=FILE, help="The key file to create for the user. It must not exist.")
+@click.option("--no-key", is_flag=True, help="Add a user for Kafka clients only, without a key.")
+@bootstrap_option
+def add(name: str, out: Path | None, bootstrap_servers: str | None, *, no_key: bool) -> None:
+    """Add a user and write its key file. It has no rights until `ringlog acl allow`.
+
+    The secret key is created here and is never sent to a broker. The file trusts the same brokers
+    as your own key file.
+
+    Example: ringlog user add billing --out billing.key --credentials ./keys/admin.key
+    """
+    if (out is None) != no_key:
+        raise click.UsageError("give either --out FILE or --no-key")
+    with open_admin(bootstrap_servers) as admin:
+        if out is None:
+            admin.add_user(name)
+        else:
+            with _new_key(name, out) as public_key:
+                admin.add_user(name, public_key)
+    say(f"added user {name}" + (f" and wrote {out}" if out else ""))
+    say(f"give it rights with: ringlog acl allow {name} --topic NAME --operations read,write")
+
+
+@command.command()
+@click.argument("name")
+@click.option("--out", type=FILE, help="The new key file. It must not exist.")
+@click.option("--finish", is_flag=True, help="Stop accepting all but the user's newest key.")
+@bootstrap_option
+def rotate(name: str, out: Path | None, bootstrap_servers: str | None, *, finish: bool) -> None:
+    """Replace a user's key without downtime.
+
+    With --out, the user gets a second key. Move the new file over the old one wherever it is used,
+    and then run the command with --finish. Running clients reconnect with the new file. If the old
+    key was stolen, give both options at once.
+
+    Example: ringlog user rotate billing --out billing.new
+    """
+    if out is None and not finish:
+        raise click.UsageError("give --out FILE, --finish or both")
+    with open_admin(bootstrap_servers) as admin:
+        keys = next((one.public_keys for one in admin.list_users() if one.name == name), None)
+        if keys is None:
+            raise UnknownUser(
+                f"user {name!r} does not exist, or you may not see it",
+                hint="list the users with ringlog user list",
+            )
+        if out is None:
+            admin.alter_user(name, public_keys=keys[-1:])
+        else:
+            with _new_key(name, out) as public_key:
+                admin.alter_user(name, public_keys=[*([] if finish else keys), public_key])
+            say(f"wrote {out}")
+    if finish:
+        say(f"stopped accepting {counted(len(keys if out else keys[:-1]), 'old key')} of {name}")
+    else:
+        say(f"once it is in use, run: ringlog user rotate {shlex.quote(name)} --finish")
+
+
+@command.command()
+@click.argument("name")
+@bootstrap_option
+def remove(name: str, bootstrap_servers: str | None) -> None:
+    """Remove a user and its ACLs, and close its connections. Its topics and groups stay."""
+    with open_admin(bootstrap_servers) as admin:
+        admin.remove_user(name)
+    say(f"removed user {name}")
+
+
+@command.command(name="list")
+@bootstrap_option
+@json_option
+def list_users(bootstrap_servers: str | None, *, as_json: bool) -> None:
+    """List the users. The built-in users `admin` and `broker` are not shown."""
+    with open_admin(bootstrap_servers) as admin:
+        users = admin.list_users()
+    if as_json:
+        print_json([msgspec.structs.asdict(one) | {"quota": one.quota._asdict()} for one in users])
+    else:
+        rows = [
+            (one.name, " ".join(one.public_keys), "yes" if one.scram_mechanisms else "no")
+            for one in users
+        ]
+        print_table(("user", "public keys", "password"), rows)
+
+
+@contextmanager
+def _new_key(name: str, out: Path) -> Iterator[str]:
+    """Write a key file and yield its public key. Remove it if the block certainly had no effect."""
+    own = credentials_from(None, os.environ)
+    if own is None:
+        raise InvalidArgument(
+            "the new key file must name the brokers' key, which is taken from your own key file",
+            hint="pass --credentials ./keys/admin.key; ringlog keys init ./keys creates it",
+        )
+    credentials = Credentials.generate(name, own.broker_keys)
+    write_new(out, credentials)
+    try:
+        yield credentials.public_key
+    except RinglogError as error:
+        if exit_of(error) is Exit.UNKNOWN:
+            say(f"keeping {out}, because its key may have been added; see ringlog user list")
+        else:
+            out.unlink()
+        raise
