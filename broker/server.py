@@ -61,6 +61,7 @@ from ringlog.broker.runtime.process_limits import (
 from ringlog.broker.runtime.ready_file import ReadyFile
 from ringlog.broker.runtime.timers import HeapTimer
 from ringlog.broker.runtime.workers import Workers
+from ringlog.broker.security.keys import KeyRing
 from ringlog.client.errors import BrokerError, BrokerStopping, StorageFailed
 from ringlog.client.protocol.messages import ApiKey
 from ringlog.client.runtime.interpreter import check_runtime
@@ -137,6 +138,7 @@ class Server:
         self._directory: RealDirectory | None = None
         self._data: DataDirectory | None = None
         self._registry: Registry | None = None
+        self._keys: KeyRing | None = None
         self._peers: PeerTransport | None = None
         self._marks: DurableMarks | None = None
         self._flusher: Flusher | None = None
@@ -234,6 +236,7 @@ class Server:
     def _open(self) -> None:
         config = self._config
         self._reactor.on_broken = self._begin_fatal
+        self._load_keys()
         rng = random.SystemRandom()
         directory = RealDirectory(
             config.data_dir,
@@ -278,15 +281,34 @@ class Server:
             silence=self._reactor.connections.silent_ms,
             links=self._peers or NoPeers(),
             internal_client=NetworkInternalClient(
-                runtime, lambda: [own_address(str(bound), me.endpoint)]
+                runtime,
+                lambda: [own_address(str(bound), me.endpoint)],
+                self._keys.credentials if self._keys else None,
             ),
+            keys=self._keys,
         )
+        self._watch_access(context)
         self._core = self._build_core(context)
         self._dispatcher = self._make_dispatcher(context, self._core)
         if self._kafka is not None:
             self._kafka.attach(context, self._core)
         self._export_metrics(context)
         self._core.start(self._core_started)
+
+    def _load_keys(self) -> None:
+        if self._config.broker_key:
+            self._keys = KeyRing(self._config)
+            if self._config.require_keys:
+                self._reactor.require_keys(self._keys)
+
+    def _watch_access(self, context: Context) -> None:
+        """Let users in, and follow changes to them and to the key file."""
+        authorizer, runtime = context.authorizer, context.runtime
+        if authorizer is not None:
+            self._reactor.admit_users(authorizer)
+            context.registry.subscribe(lambda: runtime.post(authorizer.on_change))
+        if self._keys is not None:
+            self._keys.watch(runtime, authorizer.on_change if authorizer else lambda: None)
 
     def _listen_for_metrics(self) -> None:
         if (endpoint := self._config.metrics_endpoint) is not None:
@@ -338,6 +360,8 @@ class Server:
             self._reactor.process_connection_events()
             # No requests are read during this wait, so no connection can identify itself.
             self._reactor.connections.close_provisional(self._reactor.monotonic_ms(), at_once=True)
+            if self._reactor.authenticator is not None:
+                self._reactor.authenticator.serve()
             if self._peers is not None:
                 self._peers.process_connection_events()
 
@@ -348,7 +372,7 @@ class Server:
         config = self._config
         peer_endpoint, kafka = "", self.kafka_endpoint
         if config.zookeeper:
-            self._peers = PeerTransport(self._reactor, config)
+            self._peers = PeerTransport(self._reactor, config, self._keys)
             peer_bound = self._peers.bind(config.peer_listen_endpoint)
             peer_endpoint = str(config.peer_endpoint(peer_bound))
         return BrokerInfo(
@@ -372,6 +396,7 @@ class Server:
             now_ms=self._reactor.now_ms,
             monotonic_ms=self._reactor.monotonic_ms,
             is_connected=self._reactor.connections.is_connected,
+            authorizer=context.authorizer,
         )
 
     def _core_started(self, error: Exception | None) -> None:
@@ -385,6 +410,7 @@ class Server:
         assert self._data is not None
         self._reactor.receive_from(self._dispatcher.on_message, self._dispatcher.on_oversized)
         self._announce_data_directory(self._data.directory.path)
+        self._announce_access()
         if self._kafka is not None:
             self._kafka.start()
             self._announce(f"Kafka clients can connect to {self._kafka.description}")
@@ -393,6 +419,17 @@ class Server:
         self._announce(f"listening on {self.endpoint}")
         self._ready_file.announce(str(self.endpoint))
         self._ready.set()
+
+    def _announce_access(self) -> None:
+        config, zookeeper = self._config, self._config.zookeeper_address
+        if config.is_secured:
+            self._announce("connections are encrypted, clients need a key, and ACLs apply")
+            if zookeeper and not zookeeper.is_loopback and not config.zookeeper_auth_file:
+                _log.warning(
+                    "anyone who can reach ZooKeeper can add users and ACLs; set zookeeper_auth_file"
+                )
+        elif config.broker_key or not config.listen_endpoint.is_loopback:
+            _log.warning("keys are not required: anyone who can connect may do everything")
 
     def _announce_data_directory(self, path: str) -> None:
         self._announce(f"data directory {path}")

@@ -22,7 +22,7 @@ import contextlib
 import errno
 import logging
 import socket
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
@@ -170,6 +170,16 @@ class Connections:
             return _read_tcp_stats(borrowed).received_bytes
         finally:
             borrowed.detach()
+
+    def close(self, descriptor: int) -> None:
+        """Close a connection."""
+        self._shut_down(descriptor)
+
+    def close_revoked(self, is_revoked: Callable[[bytes], bool]) -> None:
+        """Close the connections of revoked senders, and those whose sender is still unknown."""
+        for descriptor, peers in self._open.items():
+            if not peers or any(map(is_revoked, peers)):
+                self._shut_down(descriptor)
 
     def close_silent(self, now_ms: int) -> None:
         """Close the connections that have sent nothing for too long."""

@@ -12,6 +12,8 @@ reactor thread may use the socket.
   than any valid batch or header.
 - An exception from a callback may have interrupted a state change, so it is passed to `on_broken`,
   which stops the broker.
+- With keys, a client (`peer`) is its routing ID followed by its public key. A client can choose its
+  routing ID, so a response is only sent while the connection of its request is still open.
 
 The socket options work around some behaviours of ZeroMQ:
 
@@ -35,11 +37,14 @@ from zmq.utils.monitor import parse_monitor_message
 
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.endpoint import Endpoint, listen_failed
+from ringlog.broker.network.authenticator import CLIENT, Authenticator, key_of
 from ringlog.broker.network.connections import COORDINATOR_SLOTS, Connections
 from ringlog.broker.network.flow_control import PeerBlocked, PeerGone, Sessions, Transit
 from ringlog.broker.network.read_ahead import ReadAhead
 from ringlog.broker.runtime.completions import Completions
 from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
+from ringlog.broker.security.authorizer import Authorizer
+from ringlog.broker.security.keys import KEY_CHARACTERS, KeyRing
 from ringlog.client.network.traffic import wire_bytes
 from ringlog.client.network.zmq_transport import (
     NOBLOCK,
@@ -49,6 +54,7 @@ from ringlog.client.network.zmq_transport import (
     send_copy,
 )
 from ringlog.client.protocol.framing import MAX_HEADER_BYTES, MAX_PAYLOAD_FRAMES
+from ringlog.client.runtime.credentials import CURVE_BYTES
 from ringlog.storage.types import Buffer
 
 MESSAGES_PER_ITERATION = 256
@@ -127,6 +133,10 @@ class Reactor:
         self.kafka_backlog_since_ms: int | None = None
         """When the Kafka listener fell behind, or None if it has not."""
         self._receiving = False
+        self.authenticator: Authenticator | None = None
+        """Set if the listeners require keys."""
+        self._extra_bytes = 0
+        """What encryption adds to each frame."""
         self._on_message: OnMessage | None = None
         self._on_oversized: OnOversized | None = None
         self.on_broken: Callable[[Exception], None] = _raise
@@ -171,6 +181,24 @@ class Reactor:
         self._completions.post(call)
 
     # -- Life cycle ----------------------------------------------------------------------
+
+    def require_keys(self, keys: KeyRing) -> None:
+        """Encrypt the listener and require an accepted key. Call this before `bind`."""
+        self.authenticator = Authenticator(self._context.socket(zmq.REP), keys)
+        self.authenticator.protect(self._socket, CLIENT)
+        self.watch(self.authenticator.socket, self.authenticator.serve)
+        self._extra_bytes = CURVE_BYTES
+
+    def admit_users(self, authorizer: Authorizer) -> None:
+        """Start accepting users' keys, and close a connection when its key is revoked."""
+        assert self.authenticator is not None
+        self.authenticator.authorizer = authorizer
+
+        def close_revoked() -> None:
+            self.process_connection_events()
+            self.connections.close_revoked(lambda peer: authorizer.name_of_sender(peer) is None)
+
+        authorizer.subscribe(close_revoked, only_revocations=True)
 
     def bind(self, endpoint: Endpoint) -> Endpoint:
         """Bind the listener and return its address. Requests are read after `receive_from`.
@@ -249,6 +277,8 @@ class Reactor:
         self._socket.disable_monitor()
         self._monitor.close(linger=0)
         self._socket.close(linger=LINGER_MS)
+        if self.authenticator is not None:
+            self.authenticator.socket.close(linger=0)
         self._context.term()
         self._completions.close()
 
@@ -340,6 +370,9 @@ class Reactor:
         # A ROUTER delivers the routing ID followed by at least one frame, and all frames of a
         # message arrive together, so none of these calls blocks.
         first = recv(copy=False)
+        extra_bytes = self._extra_bytes
+        if extra_bytes:
+            peer += key_of(first).encode().rjust(KEY_CHARACTERS)
         descriptor = self.connections.descriptor_of(peer)
         if descriptor is None:
             descriptor = descriptor_of(first)
@@ -349,13 +382,13 @@ class Reactor:
         # Small frames are copied, so that keeping one does not pin ZeroMQ's receive buffer.
         header = first.bytes if len(first) <= MAX_HEADER_BYTES else first.buffer
         frames: list[memoryview] = []
-        size_bytes, taken_bytes = 0, wire_bytes(len(header))
+        size_bytes, taken_bytes = 0, wire_bytes(len(header) + extra_bytes)
         more = first.more
         while more:
             frame = recv(copy=False)
             more, frame_bytes = frame.more, len(frame)
             size_bytes += frame_bytes
-            taken_bytes += wire_bytes(frame_bytes)
+            taken_bytes += wire_bytes(frame_bytes + extra_bytes)
             if refusal := self._refusal(len(frames) + 1, size_bytes, frame_bytes):
                 self._read_ahead.record_read(peer, descriptor, taken_bytes, len(frames) + 2)
                 self._skipping = _Skipped(peer, descriptor, header, *refusal)
@@ -387,7 +420,7 @@ class Reactor:
         while more and taken < SKIPPED_FRAMES_PER_ITERATION:
             frame = self._socket.recv(copy=False)
             more = frame.more
-            taken_bytes += wire_bytes(len(frame.buffer))
+            taken_bytes += wire_bytes(len(frame.buffer) + self._extra_bytes)
             taken += 1
         skipped = self._skipping
         self._read_ahead.record_read(skipped.peer, skipped.descriptor, taken_bytes, taken)
@@ -404,6 +437,12 @@ class Reactor:
 
     def _transmit(self, peer: bytes, frames: Sequence[Buffer]) -> Transit | None:
         """Hand one response to ZeroMQ. Implements `flow_control.Transmit`."""
+        if self.authenticator is not None:
+            if is_readable(self._monitor):
+                self.process_connection_events()
+            if not self.connections.is_connected(peer):
+                raise PeerGone
+            peer = peer[:-KEY_CHARACTERS]
         try:
             send_copy(self._socket, peer, NOBLOCK_SNDMORE)
         except zmq.Again:
@@ -474,7 +513,7 @@ class Reactor:
             (zmq.ROUTER_MANDATORY, 1),
             (zmq.RCVHWM, 0),  # a full queue can crash libzmq; see the module docstring
             (zmq.SNDHWM, config.send_queue),
-            (zmq.MAXMSGSIZE, max(config.max_message_bytes, MAX_HEADER_BYTES)),
+            (zmq.MAXMSGSIZE, max(config.max_message_bytes, MAX_HEADER_BYTES) + self._extra_bytes),
             (zmq.HANDSHAKE_IVL, config.handshake_timeout_ms),
             (zmq.HEARTBEAT_IVL, config.heartbeat_interval_ms),
             (zmq.HEARTBEAT_TIMEOUT, 0),  # disabled: `Connections` closes silent connections

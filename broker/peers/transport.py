@@ -25,6 +25,7 @@ import zmq
 
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.endpoint import Endpoint, listen_failed
+from ringlog.broker.network.authenticator import PEER, key_of
 from ringlog.broker.network.connections import Connections
 from ringlog.broker.network.reactor import (
     ZERO_COPY_BYTES,
@@ -36,8 +37,10 @@ from ringlog.broker.network.reactor import (
 from ringlog.broker.peers.link import LINGER_MS, MISSED_HEARTBEATS, PeerLink, set_options
 from ringlog.broker.runtime.links import PeerEvents
 from ringlog.broker.runtime.timers import HeapTimer
+from ringlog.broker.security.keys import KeyRing
 from ringlog.client.network.zmq_transport import is_readable
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
+from ringlog.client.runtime.credentials import CURVE_BYTES
 from ringlog.storage.types import Buffer
 
 MAX_PEER_CONNECTIONS = 128
@@ -63,7 +66,8 @@ UNIDENTIFIED_CHECK_MS = 100
 class PeerTransport:
     """The ZeroMQ implementation of `broker.runtime.links.Links`. Reactor thread only."""
 
-    def __init__(self, reactor: Reactor, config: BrokerConfig) -> None:
+    def __init__(self, reactor: Reactor, config: BrokerConfig, keys: KeyRing | None = None) -> None:
+        self._keys = keys
         self._reactor = reactor
         self._config = config
         self._router = reactor.make_socket(zmq.ROUTER)
@@ -90,10 +94,12 @@ class PeerTransport:
             ListenFailed: The port is in use or privileged, or the address is not local.
         """
         set_options(self._router, self._config)
+        if self._reactor.authenticator is not None:
+            self._reactor.authenticator.protect(self._router, PEER)
         for option, value in (
             (zmq.RCVHWM, 0),  # a full queue can crash libzmq; see the module docstring
             (zmq.HEARTBEAT_TIMEOUT, 0),  # disabled: `Connections` closes silent connections
-            (zmq.MAXMSGSIZE, MAX_FRAME_BYTES),
+            (zmq.MAXMSGSIZE, MAX_FRAME_BYTES + CURVE_BYTES),
             (zmq.BACKLOG, MAX_PEER_CONNECTIONS),
             (zmq.IPV6, int(":" in endpoint.host)),
         ):
@@ -150,6 +156,7 @@ class PeerTransport:
             send_queue=SEND_QUEUE,
             on_up=lambda: events.on_up(broker_id),
             on_down=lambda reason: events.on_down(broker_id, reason),
+            keys=self._keys,
         )
         bulk = PeerLink(
             self._reactor,
@@ -158,6 +165,7 @@ class PeerTransport:
             send_queue=BULK_SEND_QUEUE,
             on_up=lambda: events.on_bulk_up(broker_id),
             on_down=lambda _: events.on_bulk_down(broker_id),
+            keys=self._keys,
         )
         self._links[broker_id] = control
         self._bulk_links[broker_id] = bulk
@@ -205,11 +213,14 @@ class PeerTransport:
         connection = self._router.recv(zmq.NOBLOCK)
         # All frames of a message arrive together, so none of these calls blocks.
         frames: list[Buffer] = []
-        size_bytes, descriptor = 0, -1
+        size_bytes, descriptor, key = 0, -1, ""
+        authenticator = self._reactor.authenticator
         more = True
         while more and len(frames) < MAX_FRAMES and size_bytes <= LARGEST_MESSAGE_BYTES:
             frame = self._router.recv(copy=False)
             more, descriptor = frame.more, descriptor_of(frame)
+            if authenticator is not None and not frames:
+                key = key_of(frame)
             size_bytes += len(frame.buffer)
             # Copy a small frame, so that keeping it does not pin ZeroMQ's receive buffer.
             is_large = len(frame.buffer) >= ZERO_COPY_BYTES
@@ -218,7 +229,9 @@ class PeerTransport:
         if more or size_bytes > LARGEST_MESSAGE_BYTES:
             frames.clear()
         assert self._events is not None
-        if self._events.on_message(connection, frames):
+        if authenticator is not None and not authenticator.is_broker(key):
+            self.connections.close(descriptor)  # its key was removed from the key file
+        elif self._events.on_message(connection, frames):
             self._unidentified.pop(descriptor, None)
         return size_bytes
 

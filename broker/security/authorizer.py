@@ -24,7 +24,6 @@ from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.registry.access import (
     SUPERUSERS,
     UNREADABLE_HINT,
-    AccessState,
     Operation,
     Resource,
     Rule,
@@ -68,8 +67,9 @@ class Authorizer:
         """The owner of each public key."""
         self._rules: dict[str, list[Rule]] = {}
         self._allowed: set[tuple[str, Operation, Resource, str]] = set()
-        self._announced: tuple[AccessState, object] | None = None
-        self._subscribers: list[Callable[[], None]] = []
+        self._subscribers: list[tuple[Callable[[], None], bool]] = []
+        self._announced = (self.state().access, keys.credentials)
+        self._accepted = self._accepted_keys()
 
     def state(self) -> RegistryState:
         """Return the latest registry view, which all answers are based on."""
@@ -83,17 +83,26 @@ class Authorizer:
             self._allowed.clear()
         return state
 
-    def subscribe(self, on_change: Callable[[], None]) -> None:
-        """Register a callback to run after the users, the ACLs or the trusted keys change."""
-        self._subscribers.append(on_change)
+    def subscribe(self, on_change: Callable[[], None], *, only_revocations: bool = False) -> None:
+        """Register a callback to run after the users, the ACLs or the trusted keys change.
+
+        With `only_revocations`, it runs only when a public key is no longer accepted.
+        """
+        self._subscribers.append((on_change, only_revocations))
 
     def on_change(self) -> None:
         """Notify the subscribers if the registry or the key file has changed who may do what."""
         current = (self.state().access, self._keys.credentials)
         if current != self._announced:
             self._announced = current
-            for on_change in self._subscribers:
-                on_change()
+            before, self._accepted = self._accepted, self._accepted_keys()
+            for on_change, only_revocations in self._subscribers:
+                if not only_revocations or before - self._accepted:
+                    on_change()
+
+    def _accepted_keys(self) -> set[str]:
+        own = self._keys.credentials
+        return set(filter(self.name_of, [*self._names, *own.broker_keys, *own.admin_keys]))
 
     def name_of(self, public_key: str) -> str | None:
         """Return the name of the user that has this key, or None if it is not accepted."""

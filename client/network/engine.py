@@ -24,6 +24,7 @@ from typing import Protocol
 
 from ringlog import __version__
 from ringlog.client.errors import ClientClosed, ClientForked, RinglogError
+from ringlog.client.network.broker_keys import BrokerKeys
 from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.network.network_client import NetworkClient
 from ringlog.client.network.pool import Close, Completed, Effect, Open, Send
@@ -34,6 +35,7 @@ from ringlog.client.network.zmq_transport import (
     HANDSHAKE_REFUSED,
     HEARTBEAT_MS,
     HUNG_UP,
+    NOT_A_BROKER,
     SILENT,
     SILENT_MS,
     Transport,
@@ -168,6 +170,7 @@ class Engine:
         """The error with which the client stopped, or None if it has not."""
         self._transport_factory = TransportFactory(config.connect_timeout_ms, config.ping_ms)
         self._transports: dict[str, Transport] = {}
+        self._broker_keys = BrokerKeys(config.credentials)
         self._late_probes: dict[str, ProbeResult] = {}
         """Address -> result of a probe that outlasted its attempt, for the next attempt to use."""
         self._probes: dict[str, ProbeState] = {}
@@ -241,6 +244,7 @@ class Engine:
             if transport in self._handshaking and self.network.is_ready(address):
                 self._handshaking.remove(transport)
                 self._unverified[address].pop()
+                self._broker_keys.on_key_matched(address)
 
     def _check_disconnect(self, address: str, transport: Transport, now_ms: int) -> None:
         """Handle a disconnect, if there was one, after reading the remaining messages."""
@@ -250,10 +254,13 @@ class Engine:
                 # A broker at its connection limit may disconnect during or after the ZMTP
                 # handshake.
                 is_turned_away = reason == HUNG_UP and transport in self._handshaking
+                why = HANDSHAKE_REFUSED if is_turned_away else reason
+                if why in {HANDSHAKE_REFUSED, NOT_A_BROKER}:
+                    why = self._broker_keys.on_handshake_failed(address, why)
+                else:
+                    self._broker_keys.on_key_matched(address)
                 self._drop(address)
-                self.network.on_closed(
-                    address, HANDSHAKE_REFUSED if is_turned_away else reason, now_ms
-                )
+                self.network.on_closed(address, why, now_ms)
             return
 
     def _close_silent(self, now_ms: int) -> None:
@@ -282,6 +289,7 @@ class Engine:
 
     def _open(self, address: str, now_ms: int) -> None:
         token = self._probes[address] = ProbeState()
+        token.reads_greeting = self._broker_keys.has_failed(address)
         self.network.on_probing(address, token.is_resolving)
         if (found := self._late_probes.pop(address, None)) is not None:
             self._on_probed(address, token, found, now_ms)
@@ -299,11 +307,16 @@ class Engine:
         if found.endpoint is None:
             self.network.on_closed(address, found.reason, now_ms)
             return
+        options, refusal = self._broker_keys.choose(address, is_encrypted=found.is_encrypted)
+        if refusal:
+            self.network.on_closed(address, refusal, now_ms)
+            return
         try:
-            transport = self._transports[address] = self._transport_factory.connect(found.endpoint)
+            transport = self._transport_factory.connect(found.endpoint, options)
         except OSError as error:
             self.network.on_closed(address, connect_failure_reason(error, 0), now_ms)
             return
+        self._transports[address] = transport
         others = [one for one in self._unverified.get(address, ()) if one != found.endpoint]
         self._unverified[address] = [*others, found.endpoint][-MAX_UNVERIFIED:]
         self._handshaking.add(transport)

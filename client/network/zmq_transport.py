@@ -22,9 +22,10 @@ from collections.abc import Callable, Iterator, Sequence
 import zmq
 import zmq.backend
 
-from ringlog.client.network.connection import ACCEPTS, NO_THREAD
+from ringlog.client.network.connection import ACCEPTS, KEY_REFUSED, NO_THREAD
 from ringlog.client.network.traffic import Traffic, TransferState
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
+from ringlog.client.runtime.credentials import CURVE_BYTES
 from ringlog.storage.portable import HAS_TCP_INFO, tcp_counters
 from ringlog.storage.types import Buffer
 
@@ -49,6 +50,11 @@ SILENT = f"the connection was closed after receiving nothing for {SILENT_MS // 1
 HUNG_UP = "the connection was closed by the peer"
 HANDSHAKE_REFUSED = f"{ACCEPTS}, but is not a ringlog broker or has reached max_connections"
 
+NOT_A_BROKER = f"{ACCEPTS}, but is not a ringlog broker"
+CANNOT_AUTHENTICATE = "the broker cannot check keys: it is starting, or cannot read its users"
+_UNKNOWN_KEY = 400
+"""The ZAP status of a refused key."""
+
 _RESET = struct.pack("ii", 1, 0)
 """The SO_LINGER value that makes the kernel discard unsent data on close."""
 _EVENT = struct.Struct("=HI")
@@ -57,8 +63,8 @@ _EVENT = struct.Struct("=HI")
 _FAILED_EVENTS: dict[int, str] = {
     zmq.EVENT_DISCONNECTED: HUNG_UP,
     zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL: HANDSHAKE_REFUSED,
-    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: f"{ACCEPTS}, but is not a ringlog broker",
-    zmq.EVENT_HANDSHAKE_FAILED_AUTH: "rejected this client (authentication failed)",
+    zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL: NOT_A_BROKER,
+    zmq.EVENT_HANDSHAKE_FAILED_AUTH: CANNOT_AUTHENTICATE,
     zmq.EVENT_CLOSED: "the connection was closed",
     zmq.EVENT_CONNECT_RETRIED: "the connection could not be made",
 }
@@ -72,7 +78,9 @@ class Transport:
 
     __slots__ = ("_descriptor", "_traffic", "dealer", "monitor", "outstanding")
 
-    def __init__(self, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]") -> None:
+    def __init__(
+        self, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]", extra_bytes: int = 0
+    ) -> None:
         self.dealer = dealer
         self.monitor = monitor
         self.outstanding = 0
@@ -81,7 +89,7 @@ class Transport:
         A broker responds to each at most once.
         """
         self._descriptor = -1
-        self._traffic = Traffic()
+        self._traffic = Traffic(extra_bytes)
 
     def descriptors(self) -> tuple[int, int]:
         """Return the descriptors that signal a change in `has_message` or `disconnect_reasons`.
@@ -132,6 +140,8 @@ class Transport:
             event, value = _EVENT.unpack(fact)
             if event == zmq.EVENT_CONNECTED:
                 self._descriptor = value
+            elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH and value == _UNKNOWN_KEY:
+                yield KEY_REFUSED
             elif (reason := _FAILED_EVENTS.get(event)) is not None:
                 yield reason
 
@@ -173,8 +183,12 @@ class TransportFactory:
         self._handshake_ms = handshake_ms
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
 
-    def connect(self, endpoint: str) -> Transport:
-        """Start connecting to `tcp://IP:PORT`. Raises OSError if out of descriptors or threads."""
+    def connect(self, endpoint: str, keys: Sequence[tuple[int, bytes]] = ()) -> Transport:
+        """Start connecting to `tcp://IP:PORT`, with the socket options for encryption, if any.
+
+        Raises:
+            OSError: The process is out of descriptors or threads.
+        """
         # Check first, because libzmq can abort the process when it runs out of either.
         if self._context is None:
             _try_threads()
@@ -183,18 +197,21 @@ class TransportFactory:
                 spare.enter_context(sockets.socket())
         with contextlib.ExitStack() as half_made:
             try:
-                transport = self._make(endpoint, half_made)
+                transport = self._make(endpoint, keys, half_made)
             except zmq.ZMQError as error:
                 raise OSError(error.errno, error.strerror) from error
             half_made.pop_all()
         return transport
 
-    def _make(self, endpoint: str, half_made: contextlib.ExitStack) -> Transport:
+    def _make(
+        self, endpoint: str, keys: Sequence[tuple[int, bytes]], half_made: contextlib.ExitStack
+    ) -> Transport:
         if self._context is None:
             self._context = zmq.Context(io_threads=1)
             _open_contexts.add(self._context)
         dealer: zmq.Socket[bytes] = self._context.socket(zmq.DEALER)
         half_made.enter_context(dealer)
+        extra_bytes = CURVE_BYTES if keys else 0
         dealer.setsockopt(zmq.LINGER, 0)
         dealer.setsockopt(zmq.IPV6, 1)
         dealer.setsockopt(zmq.RECONNECT_IVL, NEVER_MS)  # -1 can drop messages in libzmq 4.3.5
@@ -203,7 +220,9 @@ class TransportFactory:
         # request sizes.
         dealer.setsockopt(zmq.SNDHWM, 0)
         dealer.setsockopt(zmq.RCVHWM, 0)
-        dealer.setsockopt(zmq.MAXMSGSIZE, MAX_FRAME_BYTES)
+        dealer.setsockopt(zmq.MAXMSGSIZE, MAX_FRAME_BYTES + extra_bytes)
+        for option, key in keys:
+            dealer.setsockopt(option, key)
         dealer.setsockopt(zmq.HANDSHAKE_IVL, self._handshake_ms)
         dealer.setsockopt(zmq.HEARTBEAT_IVL, self._ping_ms)
         # ZeroMQ's timeout ignores partial frames, so it is only a fallback.
@@ -213,7 +232,7 @@ class TransportFactory:
             mask |= event
         monitor = half_made.enter_context(dealer.get_monitor_socket(mask))
         dealer.connect(endpoint)
-        return Transport(dealer, monitor)
+        return Transport(dealer, monitor, extra_bytes)
 
     @property
     def is_open(self) -> bool:

@@ -93,8 +93,16 @@ Add a standalone broker to a cluster, keeping its topics:
     help="Bring a standalone data directory into the cluster. Cannot be undone.",
 )
 @click.option(
-    "--insecure", is_flag=True, help="Allow listening on an address that other machines can reach."
+    "--broker-key",
+    metavar="FILE",
+    help="Encrypt connections, and require keys and ACLs. `ringlog keys init` writes the file.",
 )
+@click.option(
+    "--require-keys/--no-require-keys",
+    default=None,
+    help="Use --no-require-keys only while switching a running cluster to keys.",
+)
+@click.option("--insecure", is_flag=True, help="Allow other machines to connect without keys.")
 @click.option(
     "--metrics-listen",
     metavar="HOST:PORT",

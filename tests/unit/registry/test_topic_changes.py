@@ -19,6 +19,9 @@ class InMemory(TopicChanges):
         self.state = RegistryState()
         self.is_deleted_behind = False
 
+    def require_feature_level(self, action: str) -> None:
+        raise AssertionError(action)
+
     def _change(self, change: Change) -> RegistryState:
         self.state = change(self.state)
         if self.is_deleted_behind:

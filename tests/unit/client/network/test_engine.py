@@ -54,7 +54,7 @@ class FakeEngine(Engine):
         self.transport = FakeTransport()
         self._transport_factory = cast("TransportFactory", self)
 
-    def connect(self, _endpoint: str) -> Transport:
+    def connect(self, _endpoint: str, _keys: object) -> Transport:
         return cast("Transport", self.transport)
 
     def _start_probe(self, address: str, token: ProbeState, unverified: Sequence[str]) -> None:
