@@ -2,11 +2,13 @@
 
 from setuptools import Extension, setup
 
+SOURCES = ("module", "method", "encode", "decode", "append", "ack")
+
 setup(
     ext_modules=[
         Extension(
             "ringlog.speedups._c",
-            [f"ringlog/speedups/{name}.c" for name in ("module", "encode", "decode", "append")],
+            [f"ringlog/speedups/{name}.c" for name in SOURCES],
             depends=["ringlog/speedups/speedups.h"],
             optional=True,  # without a compiler, the Python code is used
             py_limited_api=True,

@@ -21,6 +21,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Self
 
+from ringlog import speedups
 from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.consumer.dead_letters import create_if_dead_letter_topic
 from ringlog.client.consumer.end_watch import EndWatch
@@ -55,7 +56,7 @@ from ringlog.client.group.failure_pause import FailurePause
 from ringlog.client.group.failure_reasons import Reason, text_of
 from ringlog.client.group.health import health_in_group, range_fetch_states
 from ringlog.client.group.in_flight import InFlightRecords
-from ringlog.client.group.in_flight_blocks import ACKED
+from ringlog.client.group.in_flight_blocks import ACKED, Block
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.membership import Member
 from ringlog.client.group.rebalance_listener import Callbacks
@@ -519,6 +520,7 @@ class ConsumerCore(NotCopyable):
 
     # -- Acknowledgements --------------------------------------------------------------------
 
+    @speedups.with_fast_path(speedups.make_ack(Record, Block))
     def ack(self, record: Record) -> bool:
         """Mark a record as processed, so that the group does not receive it again.
 

@@ -19,6 +19,7 @@ from ringlog.client.protocol.groups import (
 from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse
 from ringlog.client.record import Record
 from ringlog.storage.records.batch import BatchHeader
+from ringlog.storage.records.lazy import LazyRecords
 
 AUTO = "auto"
 DEAD_LETTER_SUFFIX = ".dlq"
@@ -27,7 +28,9 @@ ONE_GROUP_EPOCH = 2**15 - 1
 ONE_GROUP_HEADER = "ringlog.redrive.group"
 
 
-def is_for_other_group(header: BatchHeader, records: list[Record], group_id: str) -> bool:
+def is_for_other_group(
+    header: BatchHeader, records: list[Record] | LazyRecords[Record], group_id: str
+) -> bool:
     """Return True if a batch was redriven for one group, which is not `group_id`."""
     if header.producer_epoch != ONE_GROUP_EPOCH or not records:
         return False

@@ -47,7 +47,7 @@ from ringlog.client.record import Record
 from ringlog.client.runtime.config import check_callback_result
 from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.records.batch import check_batch
-from ringlog.storage.records.codec import decode_as
+from ringlog.storage.records.lazy import decode_lazily
 
 log = logging.getLogger("ringlog.client")
 
@@ -261,12 +261,13 @@ class RecordDecoder:
         problem: CorruptRecord | None = None
         try:
             header = check_batch(chunk.data, chunk.position_bytes, max_bytes=len(chunk.data))
-            batch = decode_as(
-                partial(Record, *fetch_state.partition),
+            batch = decode_lazily(
+                Record,
                 chunk.data,
                 chunk.position_bytes,
                 header,
                 from_offset=chunk.offset,
+                leading=fetch_state.partition,
             )
         except CorruptBatch as error:
             problem = CorruptRecord(

@@ -27,6 +27,7 @@ from ringlog.client.protocol.messages import LATEST
 from ringlog.client.record import Record
 from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.records.batch import iter_batches, read_header
+from ringlog.storage.records.lazy import LazyRecords
 from ringlog.storage.types import TopicPartition
 
 NO_OFFSET = -1
@@ -141,7 +142,7 @@ class Chunk:
         self.data = fetched.data
         self.position_bytes = 0
         """Byte position of the next batch to decode."""
-        self.batch: list[Record] = []
+        self.batch: list[Record] | LazyRecords[Record] = []
         """Records of the last decoded batch. Those before `index` have been consumed."""
         self.index = 0
         self.is_skipped = False

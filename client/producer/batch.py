@@ -31,6 +31,7 @@ from typing import Protocol
 
 from msgspec import structs
 
+from ringlog import speedups
 from ringlog.client.errors import RinglogError
 from ringlog.client.network.requests import Request
 from ringlog.client.producer.callback_watch import CallbackWatch
@@ -308,15 +309,17 @@ class Batch(Completion):
         return self.measured_bytes
 
     def _measure(self, part: slice) -> int:
-        values, packed = self.values[part], self.packed
-        try:
-            size = sum(map(len, values))  # type: ignore[arg-type]  # None and EMPTY raise TypeError
-        except TypeError:
-            size = sum(
-                self.slot_bytes if isinstance(value, _Empty) else len(value or b"")
-                for value in values
-            )
-        size += len(values) * _BYTES_OVERHEAD
+        values, packed = self.values, self.packed
+        size = speedups.total_size(values, part.start, part.stop)
+        if size is None:
+            try:
+                size = sum(map(len, values[part]))  # type: ignore[arg-type]  # see `except`
+            except TypeError:  # None or EMPTY
+                size = sum(
+                    self.slot_bytes if isinstance(value, _Empty) else len(value or b"")
+                    for value in values[part]
+                )
+        size += len(range(len(values))[part]) * _BYTES_OVERHEAD
         if packed is not None:
             size += sum(packed[part]) * PACKED_BYTES
         if self.timestamps is not None:
@@ -340,8 +343,9 @@ class Batch(Completion):
             now_ms: Wall-clock time, used for records that have no timestamp.
         """
         self.close()
-        values = self.values[: self.count]
-        if not all(values) and any(value is EMPTY for value in values):
+        values = self.values if self.count == len(self.values) else self.values[: self.count]
+        is_written = speedups.total_size(values, 0, self.count) is not None or all(values)
+        if not is_written and any(value is EMPTY for value in values):
             return None
         self.timestamp = now_ms
         return self._columns(range(self.count), values, now_ms)

@@ -32,7 +32,7 @@ from ringlog.client.network.engine import Driver, monotonic_ms
 from ringlog.client.network.partition_watch import PartitionWatch
 from ringlog.client.network.requests import Response
 from ringlog.client.producer.accumulator import ANY_PARTITION, Accumulator, Record, Topic
-from ringlog.client.producer.batch import PACKED_BYTES, TIMESTAMP_BYTES
+from ringlog.client.producer.batch import PACKED_BYTES, TIMESTAMP_BYTES, Batch
 from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.io_driver import ProducerAgent
@@ -176,8 +176,8 @@ class SendPath:
         kind = _COMPILED_PARTITIONERS.get(self.partitioner, 0)
         return speedups.make_appender(
             (
-                *(self.topics, self.accumulator, self.accumulator.sticky, Delivery, kind),
-                *(PACKED_BYTES, TIMESTAMP_BYTES, MIN_TIMESTAMP_MS, MAX_TIMESTAMP),
+                *(self.topics, self.accumulator, self.accumulator.sticky, Topic, Batch, Delivery),
+                *(kind, PACKED_BYTES, TIMESTAMP_BYTES, MIN_TIMESTAMP_MS, MAX_TIMESTAMP),
             )
         )
 

@@ -18,6 +18,7 @@ import types
 from collections.abc import Callable, Sequence
 from typing import Self
 
+from ringlog import speedups
 from ringlog.client.errors import ClientClosed, ClientForked, DeadlineExceeded, RinglogError
 from ringlog.client.health import Health
 from ringlog.client.metrics import ProducerMetrics
@@ -107,7 +108,8 @@ class BatchProducer(NotCopyable):
         self._agent, self._accumulator = send_path.agent, send_path.accumulator
         # Cached so that the fast path needs only one attribute lookup for each.
         self._sticky = self._accumulator.sticky
-        self._plain_type, self._append = send_path.plain_type, send_path.append
+        self._plain_type = send_path.plain_type
+        self._append = send_path.append  # called by `speedups.send`
         self._closed = False
         self._client.attach(self._agent)
         shutdown.producers.add(self)
@@ -142,6 +144,7 @@ class BatchProducer(NotCopyable):
 
     # -- Sending --
 
+    @speedups.with_fast_path(speedups.send)
     def send(
         self,
         topic: str,
@@ -197,10 +200,6 @@ class BatchProducer(NotCopyable):
                         # This thread was suspended for so long that the batch was sent without it.
                         break
                     return Delivery(batch, index)
-        elif (append := self._append) is not None:
-            delivery = append(topic, value, key, headers, partition, timestamp_ms)
-            if delivery is not None:
-                return delivery
         return self._send(topic, value, key, headers, partition, timestamp_ms)
 
     def _send(

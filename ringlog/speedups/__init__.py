@@ -6,13 +6,26 @@ code, which gives the same result for all input that the C function accepts.
 """
 
 import os
+from collections.abc import Callable
+from typing import TypeVar
+
+F = TypeVar("F", bound=Callable[..., object])
 
 EXTENSION_LOADED = False
 """True if the functions below are the compiled ones. Otherwise they always return None."""
 
 if os.environ.get("RINGLOG_PURE_PYTHON", "") in {"", "0"}:
     try:
-        from ringlog.speedups._c import decode, encode, make_appender
+        from ringlog.speedups._c import (
+            decode,
+            encode,
+            locate,
+            make_ack,
+            make_appender,
+            make_method,
+            send,
+            total_size,
+        )
     except ImportError:
         _reason = "the C extension was not built"
     else:
@@ -25,11 +38,27 @@ if not EXTENSION_LOADED:
     def _decline(*_arguments: object) -> None:
         return None
 
-    decode = encode = make_appender = _decline
+    decode = encode = locate = make_ack = make_appender = send = total_size = _decline
 
-__all__ = ["EXTENSION_LOADED", "decode", "describe", "encode", "make_appender"]
+__all__ = [
+    "EXTENSION_LOADED",
+    "decode",
+    "describe",
+    "encode",
+    "locate",
+    "make_ack",
+    "make_appender",
+    "send",
+    "total_size",
+    "with_fast_path",
+]
 
 
 def describe() -> str:
     """Say which implementation is in use."""
     return "C extension" if EXTENSION_LOADED else f"pure Python: {_reason}"
+
+
+def with_fast_path(fast: Callable[..., object] | None) -> Callable[[F], F]:
+    """Decorate a method so that it runs only if `fast`, given the same arguments, returns None."""
+    return lambda method: make_method(method, fast) if EXTENSION_LOADED else method

@@ -8,28 +8,35 @@
 #include "speedups.h"
 
 #define MAX_HEADERS 32
+#define MAX_BORROWED_CHARACTERS 128
 
 /* The items of the context tuple, which `SendPath` builds. */
 enum {
-    TOPICS, ACCUMULATOR, STICKY, DELIVERY, PARTITIONER,
-    PACKED_BYTES, TIMESTAMP_BYTES, MIN_TIMESTAMP, MAX_TIMESTAMP, CONTEXT_SIZE,
+    TOPICS, ACCUMULATOR, STICKY, TOPIC_CLASS, BATCH_CLASS, DELIVERY_CLASS,
+    PARTITIONER, PACKED_BYTES, TIMESTAMP_BYTES, MIN_TIMESTAMP, MAX_TIMESTAMP, CONTEXT_SIZE,
 };
 enum { OTHER_PARTITIONER, CRC32, MURMUR2 };
 
-enum { CLOSED_ERROR, OPEN, PARTITIONS, SLOT_BYTES, SLOTS, PACKED, TIMESTAMPS, VALUES, NAMES };
+enum { OPEN, PARTITIONS };
+enum { PACKED, TIMESTAMPS, VALUES, SLOTS, SLOT_BYTES };
+static Layout topics, batches;
+
+/* The parameters of `send`, and then two attributes. */
+enum { PARAMETER_COUNT = 6, CLOSED_ERROR = PARAMETER_COUNT, APPEND, NAMES };
 static const char *const spellings[NAMES] = {
-    "closed_error", "open", "partitions", "slot_bytes", "slots", "packed", "timestamps", "values",
+    "topic", "value", "key", "headers", "partition", "timestamp_ms", "closed_error", "_append",
 };
 static PyObject *names[NAMES];
-static uint32_t crc_table[256];
+
+/* Table `n` gives the CRC of a byte that is followed by `n` zeros ("slicing by 4"). */
+static uint32_t crc_tables[4][256];
 
 bool ringlog_init_append(void)
 {
     for (uint32_t byte = 0; byte < 256; byte++) {
         uint32_t crc = byte;
-        for (int bit = 0; bit < 8; bit++)
-            crc = (crc >> 1) ^ (crc & 1 ? 0xEDB88320 : 0);
-        crc_table[byte] = crc;
+        for (int bit = 0; bit < 32; bit++)
+            crc_tables[bit / 8][byte] = crc = (crc >> 1) ^ (crc & 1 ? 0xEDB88320 : 0);
     }
     for (int i = 0; i < NAMES; i++) {
         if ((names[i] = PyUnicode_InternFromString(spellings[i])) == NULL)
@@ -41,8 +48,14 @@ bool ringlog_init_append(void)
 static uint32_t crc32_of(const uint8_t *data, Py_ssize_t size)
 {
     uint32_t crc = UINT32_MAX;
+    for (; size >= 4; size -= 4, data += 4) {
+        uint32_t next = 0;
+        for (int i = 0; i < 4; i++)
+            next ^= crc_tables[3 - i][((crc >> (8 * i)) ^ data[i]) & 0xFF];
+        crc = next;
+    }
     for (Py_ssize_t i = 0; i < size; i++)
-        crc = (crc >> 8) ^ crc_table[(crc ^ data[i]) & 0xFF];
+        crc = (crc >> 8) ^ crc_tables[0][(crc ^ data[i]) & 0xFF];
     return ~crc;
 }
 
@@ -71,20 +84,11 @@ static inline int64_t constant(PyObject *context, int index)
     return PyLong_AsLongLong(PyTuple_GetItem(context, index));
 }
 
-static inline bool read_integer(PyObject *owner, int name, int64_t low, int64_t *number)
-{
-    PyObject *object = PyObject_GetAttr(owner, names[name]);
-    bool is_valid = object != NULL && integer_of(object, low, INT64_MAX, number);
-    Py_XDECREF(object);
-    return is_valid;
-}
-
 /* A record's key, value, and each header's name and value. */
 typedef struct {
     Field key, value, headers[2 * MAX_HEADERS];
     Py_ssize_t header_count;
-    /* UTF-8 copies of str objects. Borrowing would leave a copy in each non-ASCII str for good. */
-    PyObject *copies[2 + MAX_HEADERS];
+    PyObject *copies[2 + MAX_HEADERS]; /* UTF-8 copies of str objects */
     int copy_count;
 } Record;
 
@@ -99,13 +103,22 @@ static inline bool read_content(Record *record, PyObject *object, Field *field)
     return field_of(object, field);
 }
 
+/* Like `read_content`, but borrow the bytes of a short str. That leaves a copy in a non-ASCII str
+ * for good, so it does not suit long ones. */
+static inline bool borrow_content(Record *record, PyObject *object, Field *field)
+{
+    if (PyUnicode_CheckExact(object) && PyUnicode_GetLength(object) <= MAX_BORROWED_CHARACTERS)
+        return (field->data = PyUnicode_AsUTF8AndSize(object, &field->size)) != NULL;
+    return read_content(record, object, field);
+}
+
 static inline bool read_header(Record *record, PyObject *name, PyObject *value)
 {
     if (record->header_count == MAX_HEADERS || !PyUnicode_CheckExact(name))
         return false;
     Field *pair = &record->headers[2 * record->header_count++];
     return (pair->data = PyUnicode_AsUTF8AndSize(name, &pair->size)) != NULL &&
-           read_content(record, value, pair + 1);
+           borrow_content(record, value, pair + 1);
 }
 
 /* Read None, a dict, or a list or tuple of pairs. */
@@ -114,8 +127,8 @@ static inline bool read_headers(Record *record, PyObject *headers)
     Py_ssize_t at = 0;
     PyObject *name, *value;
     if (PyDict_CheckExact(headers)) {
-        while (PyDict_Next(headers, &at, &name, &value)) {
-            if (!read_header(record, name, value))
+        for (Py_ssize_t left = PyDict_Size(headers); left > 0; left--) {
+            if (!PyDict_Next(headers, &at, &name, &value) || !read_header(record, name, value))
                 return false;
         }
         return true;
@@ -145,7 +158,8 @@ static inline void put_record(Output *out, const Record *record)
 static inline PyObject *partition_of(PyObject *context, PyObject *topic, Field key)
 {
     int64_t partitioner = constant(context, PARTITIONER), partitions;
-    if (partitioner == OTHER_PARTITIONER || !read_integer(topic, PARTITIONS, 1, &partitions))
+    if (partitioner == OTHER_PARTITIONER || !slot_integer(&topics, topic, PARTITIONS, &partitions) ||
+        partitions == 0)
         return NULL;
     uint32_t hash = (partitioner == CRC32 ? crc32_of : murmur2_of)((uint8_t *)key.data, key.size);
     return PyLong_FromLongLong(hash % partitions);
@@ -154,21 +168,20 @@ static inline PyObject *partition_of(PyObject *context, PyObject *topic, Field k
 /* Return the open batch that a record belongs in, or NULL. */
 static inline PyObject *find_batch(PyObject *context, PyObject *name, Field key, PyObject *given)
 {
+    if (given == Py_None && key.size < 0) /* a closed accumulator has no sticky batches */
+        return Py_XNewRef(PyDict_GetItemWithError(PyTuple_GetItem(context, STICKY), name));
     PyObject *topic = PyDict_GetItemWithError(PyTuple_GetItem(context, TOPICS), name);
     if (topic == NULL)
         return NULL;
     PyObject *error = PyObject_GetAttr(PyTuple_GetItem(context, ACCUMULATOR), names[CLOSED_ERROR]);
     bool is_open = error == Py_None;
     Py_XDECREF(error);
-    if (!is_open)
+    PyObject *open = slot_of(&topics, topic, OPEN);
+    if (!is_open || !PyDict_CheckExact(open))
         return NULL;
-    if (given == Py_None && key.size < 0)
-        return Py_XNewRef(PyDict_GetItemWithError(PyTuple_GetItem(context, STICKY), name));
     PyObject *number = given == Py_None ? partition_of(context, topic, key) : Py_NewRef(given);
-    PyObject *open = number ? PyObject_GetAttr(topic, names[OPEN]) : NULL;
-    PyObject *batch = open ? Py_XNewRef(PyDict_GetItemWithError(open, number)) : NULL;
+    PyObject *batch = number ? Py_XNewRef(PyDict_GetItemWithError(open, number)) : NULL;
     Py_XDECREF(number);
-    Py_XDECREF(open);
     return batch;
 }
 
@@ -176,25 +189,20 @@ static inline PyObject *find_batch(PyObject *context, PyObject *name, Field key,
  * with NULL to leave a default. Return the slot's index, or NULL. */
 static inline PyObject *fill_slot(PyObject *batch, PyObject *const cells[3])
 {
-    PyObject *columns[3] = {NULL}, *slots = NULL, *index = NULL;
-    int64_t place = 0;
-    bool fits = true;
-    for (int i = 0; fits && i < 3; i++) {
-        if (cells[i] != NULL) {
-            columns[i] = PyObject_GetAttr(batch, names[PACKED + i]);
-            fits = columns[i] != NULL && PyList_CheckExact(columns[i]);
-        }
+    for (int i = PACKED; i <= VALUES; i++) {
+        if (cells[i] != NULL && !PyList_CheckExact(slot_of(&batches, batch, i)))
+            return NULL;
     }
-    fits = fits && (slots = PyObject_GetAttr(batch, names[SLOTS])) != NULL && PyIter_Check(slots) &&
-           (index = PyIter_Next(slots)) != NULL && integer_of(index, 0, INT32_MAX, &place);
-    for (int i = 0; i < 3; i++) {
-        if (fits && columns[i] != NULL) {
-            fits = place < Py_SIZE(columns[i]) &&
-                   PyList_SetItem(columns[i], (Py_ssize_t)place, Py_NewRef(cells[i])) == 0;
-        }
-        Py_XDECREF(columns[i]);
+    PyObject *slots = slot_of(&batches, batch, SLOTS);
+    PyObject *index = PyIter_Check(slots) ? PyIter_Next(slots) : NULL;
+    int64_t place;
+    bool fits = index != NULL && integer_of(index, 0, INT32_MAX, &place);
+    for (int i = PACKED; fits && i <= VALUES; i++) {
+        PyObject *column = slot_of(&batches, batch, i);
+        fits = cells[i] == NULL ||
+               (PyList_CheckExact(column) && place < Py_SIZE(column) &&
+                PyList_SetItem(column, (Py_ssize_t)place, Py_NewRef(cells[i])) == 0);
     }
-    Py_XDECREF(slots);
     if (!fits)
         Py_CLEAR(index);
     return index;
@@ -210,9 +218,9 @@ static inline PyObject *put(PyObject *context, PyObject *batch, const Record *re
         put_record(&content, record);
     else
         put_bytes(&content, record->value);
-    int64_t slot_bytes, size = content.size + packed * constant(context, PACKED_BYTES) +
+    int64_t slot_bytes, size = content.size + (packed ? packed * constant(context, PACKED_BYTES) : 0) +
                                (timestamp ? constant(context, TIMESTAMP_BYTES) : 0);
-    if (!read_integer(batch, SLOT_BYTES, 0, &slot_bytes) || size > slot_bytes)
+    if (!slot_integer(&batches, batch, SLOT_BYTES, &slot_bytes) || size > slot_bytes)
         return NULL;
     if (!packed)
         return fill_slot(batch, (PyObject *[]){NULL, timestamp, value});
@@ -231,7 +239,7 @@ static inline PyObject *put(PyObject *context, PyObject *batch, const Record *re
 static PyObject *append(PyObject *context, PyObject *const *args, Py_ssize_t nargs)
 {
     int64_t time;
-    if (!check_argument_count(nargs, 6) || !PyUnicode_CheckExact(args[0]) ||
+    if (!check_argument_count(nargs, PARAMETER_COUNT) || !PyUnicode_CheckExact(args[0]) ||
         (args[4] != Py_None && !PyLong_CheckExact(args[4])))
         return decline();
     PyObject *timestamp = args[5] == Py_None ? NULL : args[5];
@@ -242,13 +250,15 @@ static PyObject *append(PyObject *context, PyObject *const *args, Py_ssize_t nar
     record.header_count = record.copy_count = 0;
     PyObject *batch = NULL, *index = NULL, *delivery = NULL;
     if (read_content(&record, args[1], &record.value) &&
-        read_content(&record, args[2], &record.key) && read_headers(&record, args[3]) &&
+        borrow_content(&record, args[2], &record.key) && read_headers(&record, args[3]) &&
         (batch = find_batch(context, args[0], record.key, args[4])) != NULL) {
         PyObject *value = PyUnicode_CheckExact(args[1]) ? record.copies[0] : args[1];
         index = put(context, batch, &record, value, timestamp);
     }
-    if (index != NULL)
-        delivery = PyObject_CallFunctionObjArgs(PyTuple_GetItem(context, DELIVERY), batch, index, NULL);
+    if (index != NULL) {
+        PyObject *type = PyTuple_GetItem(context, DELIVERY_CLASS);
+        delivery = PyObject_Vectorcall(type, (PyObject *[]){batch, index}, 2, NULL);
+    }
     while (record.copy_count > 0)
         Py_DECREF(record.copies[--record.copy_count]);
     Py_XDECREF(batch);
@@ -256,11 +266,34 @@ static PyObject *append(PyObject *context, PyObject *const *args, Py_ssize_t nar
     return delivery ? delivery : decline();
 }
 
+/* send(producer, topic, value, key=None, ...): call the producer's `_append`, if it has one. */
+PyObject *ringlog_send(PyObject *module, PyObject *const *args, Py_ssize_t nargs, PyObject *keywords)
+{
+    (void)module;
+    PyObject *given[PARAMETER_COUNT] = {NULL, NULL, Py_None, Py_None, Py_None, Py_None};
+    if (nargs < 1 || nargs > 1 + PARAMETER_COUNT)
+        return decline();
+    for (Py_ssize_t i = 1; i < nargs; i++)
+        given[i - 1] = args[i];
+    for (Py_ssize_t i = 0; keywords != NULL && i < Py_SIZE(keywords); i++) {
+        Py_ssize_t place = nargs - 1; /* keywords in source code are interned, as `names` are */
+        while (place < PARAMETER_COUNT && names[place] != PyTuple_GetItem(keywords, i))
+            place++;
+        if (place == PARAMETER_COUNT)
+            return decline();
+        given[place] = args[nargs + i];
+    }
+    PyObject *function = given[0] && given[1] ? PyObject_GetAttr(args[0], names[APPEND]) : NULL;
+    PyObject *delivery = function == NULL || function == Py_None
+                             ? decline()
+                             : PyObject_Vectorcall(function, given, PARAMETER_COUNT, NULL);
+    Py_XDECREF(function);
+    return delivery;
+}
+
 PyObject *ringlog_make_appender(PyObject *module, PyObject *context)
 {
-    static PyMethodDef definition = {
-        "append", (PyCFunction)(void (*)(void))append, METH_FASTCALL, NULL,
-    };
+    static PyMethodDef definition = {"append", FASTCALL(append), NULL};
     (void)module;
     bool is_valid = PyTuple_CheckExact(context) && Py_SIZE(context) == CONTEXT_SIZE &&
                     PyDict_CheckExact(PyTuple_GetItem(context, TOPICS)) &&
@@ -270,5 +303,9 @@ PyObject *ringlog_make_appender(PyObject *module, PyObject *context)
         is_valid = integer_of(PyTuple_GetItem(context, i), 0, INT64_C(1) << 50, &number);
     if (!is_valid)
         return PyErr_Format(PyExc_TypeError, "invalid context for make_appender");
+    if (!FIND_SLOTS(&topics, PyTuple_GetItem(context, TOPIC_CLASS), "open", "partitions") ||
+        !FIND_SLOTS(&batches, PyTuple_GetItem(context, BATCH_CLASS), "packed", "timestamps",
+                    "values", "slots", "slot_bytes"))
+        return NULL;
     return PyCFunction_NewEx(&definition, context, NULL);
 }

@@ -9,6 +9,8 @@
 #define MAX_TIME_BYTES 8
 #define MAX_BASE (INT64_C(1) << 62)
 #define CACHED_NAMES 16
+#define MAX_LEADING 2
+#define FIELD_COUNT 5
 #define LOG_APPEND_TIME_FLAG 0x08
 
 typedef struct {
@@ -16,7 +18,10 @@ typedef struct {
 } Input;
 
 typedef struct {
-    PyObject *make;
+    /* `make` is called with the leading arguments and then the record's fields. */
+    PyObject *make, *arguments[MAX_LEADING + FIELD_COUNT];
+    Py_ssize_t leading_count;
+    PyObject *records; /* the result, or NULL if the records are only validated */
     int64_t base_offset, base_timestamp, max_timestamp, attributes, last_delta, count;
     int64_t from_offset, headers_left, delta;
     /* Consecutive records often have the same timestamp, headers or header names, and then share
@@ -87,7 +92,8 @@ static inline PyObject *new_pair(PyObject *name, PyObject *value)
     return pair;
 }
 
-static inline PyObject *new_name(Decoder *decoder, Py_ssize_t index, Field name)
+/* Borrow the decoded name of the header at `index`. */
+static inline PyObject *name_of(Decoder *decoder, Py_ssize_t index, Field name)
 {
     Py_ssize_t slot = index % CACHED_NAMES;
     if (decoder->names[slot] == NULL || !are_equal(decoder->name_bytes[slot], name)) {
@@ -95,7 +101,22 @@ static inline PyObject *new_name(Decoder *decoder, Py_ssize_t index, Field name)
         decoder->names[slot] = PyUnicode_DecodeUTF8(name.data, name.size, NULL);
         decoder->name_bytes[slot] = name;
     }
-    return Py_XNewRef(decoder->names[slot]);
+    return decoder->names[slot];
+}
+
+/* Validate the rest of a record. */
+static inline bool check_headers(Decoder *decoder, Input *in)
+{
+    Field name, value;
+    int64_t count;
+    if (!read_count(in, &count) || (decoder->headers_left -= count) < 0)
+        return false;
+    for (Py_ssize_t i = 0; i < count; i++) {
+        if (!read_field(in, &name) || name.size < 0 || !read_field(in, &value) ||
+            name_of(decoder, i, name) == NULL)
+            return false;
+    }
+    return in->next == in->end;
 }
 
 /* Decode the rest of a record into `decoder->headers`. */
@@ -117,7 +138,7 @@ static inline bool read_headers(Decoder *decoder, Input *in)
     for (Py_ssize_t i = 0; i < count; i++) {
         if (!read_field(in, &name) || name.size < 0 || !read_field(in, &value))
             return false;
-        PyObject *text = new_name(decoder, i, name);
+        PyObject *text = Py_XNewRef(name_of(decoder, i, name));
         PyObject *pair = text ? new_pair(text, new_bytes(value)) : NULL;
         if (pair == NULL)
             return false;
@@ -138,8 +159,8 @@ static inline bool set_timestamp(Decoder *decoder, int64_t raw_delta)
     return decoder->timestamp_object != NULL;
 }
 
-/* Decode one record, and append it to `records` unless it precedes `from_offset`. */
-static inline bool read_record(Decoder *decoder, Input *batch, PyObject *records)
+/* Decode one record, and append it to the result unless it precedes `from_offset`. */
+static inline bool read_record(Decoder *decoder, Input *batch)
 {
     Field whole, key, value;
     int64_t attributes, time, delta;
@@ -152,16 +173,23 @@ static inline bool read_record(Decoder *decoder, Input *batch, PyObject *records
     decoder->delta = delta;
     if (decoder->base_offset + delta < decoder->from_offset)
         return true;
+    if (decoder->records == NULL)
+        return read_field(&in, &value) && check_headers(decoder, &in);
     if (!read_field(&in, &value) || !read_headers(decoder, &in) || !set_timestamp(decoder, time))
         return false;
     PyObject *offset = PyLong_FromLongLong(decoder->base_offset + delta);
     PyObject *key_object = offset ? new_bytes(key) : NULL;
     PyObject *value_object = key_object ? new_bytes(value) : NULL;
     PyObject *record = NULL;
-    if (value_object != NULL)
-        record = PyObject_CallFunctionObjArgs(decoder->make, offset, decoder->timestamp_object,
-                                              key_object, value_object, decoder->headers, NULL);
-    bool is_appended = record != NULL && PyList_Append(records, record) == 0;
+    if (value_object != NULL) {
+        PyObject *fields[FIELD_COUNT] = {
+            offset, decoder->timestamp_object, key_object, value_object, decoder->headers,
+        };
+        memcpy(decoder->arguments + decoder->leading_count, fields, sizeof(fields));
+        record = PyObject_Vectorcall(decoder->make, decoder->arguments,
+                                     (size_t)decoder->leading_count + FIELD_COUNT, NULL);
+    }
+    bool is_appended = record != NULL && PyList_Append(decoder->records, record) == 0;
     Py_XDECREF(offset);
     Py_XDECREF(key_object);
     Py_XDECREF(value_object);
@@ -177,36 +205,75 @@ static bool read_attribute(PyObject *header, const char *name, int64_t *number)
     return is_valid;
 }
 
-/* decode(data, make, header, from_offset, max_headers) */
+/* Read the arguments header, from_offset and max_headers. */
+static bool set_up(Decoder *decoder, PyObject *const *args)
+{
+    return read_attribute(args[0], "base_offset", &decoder->base_offset) &&
+           read_attribute(args[0], "base_timestamp", &decoder->base_timestamp) &&
+           read_attribute(args[0], "max_timestamp", &decoder->max_timestamp) &&
+           read_attribute(args[0], "attributes", &decoder->attributes) &&
+           read_attribute(args[0], "last_offset_delta", &decoder->last_delta) &&
+           read_attribute(args[0], "record_count", &decoder->count) &&
+           integer_of(args[1], INT64_MIN, INT64_MAX, &decoder->from_offset) &&
+           integer_of(args[2], 0, INT64_MAX, &decoder->headers_left);
+}
+
+/* Read all records. If `starts` is given, add the positions of the wanted ones and of the end. */
+static bool read_records(Decoder *decoder, const Py_buffer *data, Output *starts)
+{
+    Input in = {data->buf, (const char *)data->buf + data->len};
+    int64_t position = 0;
+    Field entry = {(const char *)&position, sizeof(position)};
+    bool is_valid = true;
+    for (int64_t i = 0; is_valid && i < decoder->count; i++) {
+        is_valid = read_record(decoder, &in);
+        if (starts != NULL && decoder->base_offset + decoder->delta >= decoder->from_offset)
+            put_bytes(starts, entry);
+        position = in.next - (const char *)data->buf;
+    }
+    if (starts != NULL)
+        put_bytes(starts, entry);
+    Py_XDECREF(decoder->timestamp_object);
+    Py_XDECREF(decoder->headers);
+    for (int i = 0; i < CACHED_NAMES; i++)
+        Py_XDECREF(decoder->names[i]);
+    return is_valid && in.next == in.end && decoder->delta <= decoder->last_delta;
+}
+
+/* decode(data, make, header, from_offset, max_headers, *leading) */
 PyObject *ringlog_decode(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
+{
+    (void)module;
+    Decoder decoder = {.delta = -1, .leading_count = nargs - 5};
+    Py_buffer data;
+    if (decoder.leading_count < 0 || decoder.leading_count > MAX_LEADING ||
+        !set_up(&decoder, args + 2) || PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE) != 0)
+        return decline();
+    decoder.make = args[1];
+    memcpy(decoder.arguments, args + 5, (size_t)decoder.leading_count * sizeof(PyObject *));
+    if ((decoder.records = PyList_New(0)) != NULL && !read_records(&decoder, &data, NULL))
+        Py_CLEAR(decoder.records);
+    PyBuffer_Release(&data);
+    return decoder.records ? decoder.records : decline();
+}
+
+/* locate(data, header, from_offset, max_headers): validate the records without decoding them.
+ * Return an array of int64_t, with the position of each wanted record and then of the end. */
+PyObject *ringlog_locate(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
 {
     (void)module;
     Decoder decoder = {.delta = -1};
     Py_buffer data;
-    if (!check_argument_count(nargs, 5) ||
-        !read_attribute(args[2], "base_offset", &decoder.base_offset) ||
-        !read_attribute(args[2], "base_timestamp", &decoder.base_timestamp) ||
-        !read_attribute(args[2], "max_timestamp", &decoder.max_timestamp) ||
-        !read_attribute(args[2], "attributes", &decoder.attributes) ||
-        !read_attribute(args[2], "last_offset_delta", &decoder.last_delta) ||
-        !read_attribute(args[2], "record_count", &decoder.count) ||
-        !integer_of(args[3], INT64_MIN, INT64_MAX, &decoder.from_offset) ||
-        !integer_of(args[4], 0, INT64_MAX, &decoder.headers_left) ||
+    if (!check_argument_count(nargs, 4) || !set_up(&decoder, args + 1) ||
         PyObject_GetBuffer(args[0], &data, PyBUF_SIMPLE) != 0)
         return decline();
-    decoder.make = args[1];
-    Input in = {data.buf, (const char *)data.buf + data.len};
-    PyObject *records = PyList_New(0);
-    bool is_valid = records != NULL;
-    for (int64_t i = 0; is_valid && i < decoder.count; i++)
-        is_valid = read_record(&decoder, &in, records);
+    Output starts = {NULL, 0};
+    PyObject *result = NULL;
+    if (0 <= decoder.count && decoder.count <= data.len)
+        starts.data = PyMem_Calloc((size_t)decoder.count + 1, sizeof(int64_t));
+    if (starts.data != NULL && read_records(&decoder, &data, &starts))
+        result = PyBytes_FromStringAndSize(starts.data, (Py_ssize_t)starts.size);
+    PyMem_Free(starts.data);
     PyBuffer_Release(&data);
-    Py_XDECREF(decoder.timestamp_object);
-    Py_XDECREF(decoder.headers);
-    for (int i = 0; i < CACHED_NAMES; i++)
-        Py_XDECREF(decoder.names[i]);
-    if (is_valid && in.next == in.end && decoder.delta <= decoder.last_delta)
-        return records;
-    Py_XDECREF(records);
-    return decline();
+    return result ? result : decline();
 }

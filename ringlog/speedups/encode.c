@@ -82,3 +82,22 @@ PyObject *ringlog_encode(PyObject *module, PyObject *const *args, Py_ssize_t nar
     PyMem_Free(rows);
     return result ? result : decline();
 }
+
+/* total_size(values, start, end): the total length of the bytes in `values[start:end]`. None counts
+ * as empty. The Python code needs several passes, each of which misses the processor's cache. */
+PyObject *ringlog_total_size(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
+{
+    (void)module;
+    int64_t index, end, total = 0;
+    if (!check_argument_count(nargs, 3) || !PyList_CheckExact(args[0]) ||
+        !integer_of(args[1], 0, INT64_MAX, &index) || !integer_of(args[2], 0, Py_SIZE(args[0]), &end))
+        return decline();
+    for (; index < end; index++) {
+        PyObject *value = PyList_GetItem(args[0], (Py_ssize_t)index);
+        if (PyBytes_CheckExact(value))
+            total += Py_SIZE(value);
+        else if (value != Py_None)
+            return decline();
+    }
+    return PyLong_FromLongLong(total);
+}

@@ -2,12 +2,36 @@
 
 #include "speedups.h"
 
-#define FASTCALL(function) (PyCFunction)(void (*)(void))(function), METH_FASTCALL
+bool ringlog_find_slots(Layout *layout, PyObject *type, const char *const *names)
+{
+    Layout found = {(PyTypeObject *)type, {0}};
+    PyMemberDef *members = PyType_Check(type) ? PyType_GetSlot(found.type, Py_tp_members) : NULL;
+    for (int i = 0; names[i] != NULL; i++) {
+        const PyMemberDef *member = members;
+        while (member != NULL && member->name != NULL && strcmp(member->name, names[i]) != 0)
+            member++;
+        if (member == NULL || member->name == NULL || member->type != T_OBJECT_EX) {
+            PyErr_Format(PyExc_TypeError, "%R has no slot named %s", type, names[i]);
+            return false;
+        }
+        found.offsets[i] = member->offset;
+    }
+    PyObject *previous = (PyObject *)layout->type;
+    Py_INCREF(type);
+    *layout = found;
+    Py_XDECREF(previous);
+    return true;
+}
 
 static PyMethodDef functions[] = {
     {"encode", FASTCALL(ringlog_encode), "Encode records, or return None."},
     {"decode", FASTCALL(ringlog_decode), "Decode records, or return None."},
+    {"locate", FASTCALL(ringlog_locate), "Validate and locate records, or return None."},
+    {"total_size", FASTCALL(ringlog_total_size), "Add up the sizes of values, or return None."},
+    {"send", FASTCALL(ringlog_send) | METH_KEYWORDS, "The fast path of `BatchProducer.send`."},
     {"make_appender", ringlog_make_appender, METH_O, "Build a producer's fast path."},
+    {"make_ack", FASTCALL(ringlog_make_ack), "Build the fast path of `ConsumerCore.ack`."},
+    {"make_method", FASTCALL(ringlog_make_method), "Put a fast path in front of a method."},
     {NULL, NULL, 0, NULL},
 };
 
@@ -20,5 +44,5 @@ static PyModuleDef definition = {
 
 PyMODINIT_FUNC PyInit__c(void)
 {
-    return ringlog_init_append() ? PyModule_Create(&definition) : NULL;
+    return ringlog_init_append() && ringlog_init_method() ? PyModule_Create(&definition) : NULL;
 }

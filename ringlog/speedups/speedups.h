@@ -5,10 +5,21 @@
 #define PY_SSIZE_T_CLEAN
 #define Py_LIMITED_API 0x030B0000
 #include <Python.h>
+#include <structmember.h>
 
 #include <stdbool.h>
+#include <stddef.h>
 #include <stdint.h>
 #include <string.h>
+
+/* Vectorcall joined the stable ABI in Python 3.12. Python 3.11 exports it in the same form. */
+PyAPI_FUNC(PyObject *) PyObject_Vectorcall(PyObject *, PyObject *const *, size_t, PyObject *);
+PyAPI_FUNC(PyObject *) PyVectorcall_Call(PyObject *, PyObject *, PyObject *);
+#ifndef Py_TPFLAGS_HAVE_VECTORCALL
+#define Py_TPFLAGS_HAVE_VECTORCALL (1UL << 11)
+#endif
+
+#define FASTCALL(function) (PyCFunction)(void (*)(void))(function), METH_FASTCALL
 
 /* The bytes of a key, value or header. `size` is -1 for null. */
 typedef struct {
@@ -78,6 +89,33 @@ static inline bool integer_of(PyObject *object, int64_t low, int64_t high, int64
     return !overflow && low <= *number && *number <= high;
 }
 
+/* Where the instances of a class store some of their `__slots__`. Reading a slot directly is
+ * several times faster than looking up an attribute, and cannot run Python code. */
+typedef struct {
+    PyTypeObject *type;
+    Py_ssize_t offsets[8];
+} Layout;
+
+/* Fill `layout` with the named slots of `type`, in the order given, or raise TypeError. */
+#define FIND_SLOTS(layout, type, ...) \
+    ringlog_find_slots(layout, type, (const char *[]){__VA_ARGS__, NULL})
+bool ringlog_find_slots(Layout *layout, PyObject *type, const char *const *names);
+
+/* Borrow a slot's value. Return None if the slot is unset or the object has another class. */
+static inline PyObject *slot_of(const Layout *layout, PyObject *object, int slot)
+{
+    if (Py_TYPE(object) != layout->type)
+        return Py_None;
+    PyObject *value = *(PyObject **)((char *)object + layout->offsets[slot]);
+    return value ? value : Py_None;
+}
+
+/* Read a slot that holds an int of at least 0. */
+static inline bool slot_integer(const Layout *layout, PyObject *object, int slot, int64_t *number)
+{
+    return integer_of(slot_of(layout, object, slot), 0, INT64_MAX, number);
+}
+
 /* Leave the input to the Python code, which also raises the error for invalid Unicode. Other
  * errors, such as MemoryError, propagate. */
 static inline PyObject *decline(void)
@@ -99,5 +137,11 @@ static inline bool check_argument_count(Py_ssize_t given, Py_ssize_t wanted)
 
 PyObject *ringlog_encode(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_decode(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
+PyObject *ringlog_locate(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
+PyObject *ringlog_total_size(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
+PyObject *ringlog_send(PyObject *module, PyObject *const *args, Py_ssize_t nargs, PyObject *names);
 PyObject *ringlog_make_appender(PyObject *module, PyObject *context);
+PyObject *ringlog_make_ack(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
+PyObject *ringlog_make_method(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 bool ringlog_init_append(void);
+bool ringlog_init_method(void);

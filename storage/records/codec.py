@@ -21,6 +21,7 @@ The per-record work is done by `ringlog.speedups` if possible, and otherwise by 
 """
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import pairwise, starmap
 from typing import TypeVar
 
@@ -311,7 +312,7 @@ def decode_records(
     buffer: Buffer, position: int = 0, header: BatchHeader | None = None, **options: int
 ) -> list[Record]:
     """Decode a batch into `Record` objects. `options` are passed to `decode_as`."""
-    return decode_as(Record, buffer, position, header, **options)
+    return decode_as(Record, buffer, position, header, leading=(), **options)
 
 
 def decode_as(
@@ -323,6 +324,7 @@ def decode_as(
     max_decompressed_bytes: int = DEFAULT_MAX_DECOMPRESSED_BYTES,
     max_ratio: int = DEFAULT_MAX_RATIO,
     from_offset: int | None = None,
+    leading: Sequence[object] = (),
 ) -> list[R]:
     """Decode the records of the batch at `position`, in offset order.
 
@@ -334,6 +336,7 @@ def decode_as(
         max_decompressed_bytes: The maximum size of the decompressed records.
         max_ratio: The maximum compression ratio, as in `compression.decompress`.
         from_offset: Skip records below this offset. They may not be fully validated.
+        leading: Arguments that `make` gets before the fields. This is faster than a `partial`.
 
     Raises:
         CorruptBatch: The batch or a record is invalid. The error's `position` is the batch's.
@@ -352,11 +355,13 @@ def decode_as(
         if header.record_count * MIN_RECORD_BYTES > len(data):
             raise CorruptBatch(f"{header.record_count} records do not fit in {len(data)} bytes")
         start = header.base_offset if from_offset is None else from_offset
-        arguments = make, header, start, MAX_HEADER_COUNT
-        records = speedups.decode(data, *arguments)
-        return read_records(bytes(data), *arguments) if records is None else records
+        records = speedups.decode(data, make, header, start, MAX_HEADER_COUNT, *leading)
+        if records is None:
+            make = partial(make, *leading) if leading else make
+            records = read_records(bytes(data), make, header, start, MAX_HEADER_COUNT)
     except IndexError:
         raise CorruptBatch("the batch ends in the middle of a record", position=position) from None
     except CorruptBatch as error:
         error.position = position
         raise
+    return records

@@ -13,6 +13,7 @@ from ringlog.storage.errors import CorruptBatch, TooLarge
 from ringlog.storage.records.batch import HEADER_SIZE, read_header
 from ringlog.storage.records.codec import Record, encode_batch
 from ringlog.storage.records.decoder import read_records
+from ringlog.storage.records.lazy import LazyRecords
 
 EDGE_NUMBERS = (-(2**63), -1, 0, 1, 2**31 - 1, 2**62, 2**63 - 1)
 
@@ -25,6 +26,10 @@ def compare_decoders(data, header, from_offset, max_headers):
     except (CorruptBatch, TooLarge, IndexError):
         expected = None
     assert found is None or found == expected, (data, header, from_offset, max_headers)
+    if starts := speedups.locate(data, header, from_offset, max_headers):
+        lazy = LazyRecords(Record, (), memoryview(data), header, memoryview(starts).cast("q"))
+        one_by_one = [lazy[index] for index in range(len(lazy))]
+        assert lazy[:] == one_by_one == expected, (data, header, from_offset, max_headers)
     return found
 
 

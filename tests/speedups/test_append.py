@@ -20,7 +20,12 @@ NOW_MS = 1_700_000_000_000
 ODD_HEADERS = [["ab"], 7, [["a", "b"]], [("a", "b")] * 32, [("a", "b")] * 33]
 
 texts = st.text(st.characters(), max_size=6)  # includes lone surrogates
-fields = st.none() | st.binary(max_size=9) | texts | st.sampled_from([b"x" * 900, bytearray(2), 7])
+fields = (
+    st.none()
+    | st.binary(max_size=9)
+    | texts
+    | st.sampled_from([b"x" * 900, "ä" * 129, bytearray(2), 7])
+)
 pairs = st.lists(st.tuples(texts | st.just(b"name"), fields), max_size=3)
 headers = st.none() | pairs | pairs.map(tuple) | pairs.map(dict) | st.sampled_from(ODD_HEADERS)
 sends = st.tuples(
@@ -77,7 +82,7 @@ def run(partitioner, calls):
 
 @given(st.sampled_from(["crc32", "murmur2", "md5"]), st.lists(sends, max_size=25))
 def test_both_paths_fill_the_same_batches(partitioner, calls):
-    with mock.patch.multiple(speedups, make_appender=lambda _: None):
+    with mock.patch.multiple(speedups, make_appender=lambda _: None, total_size=lambda *_: None):
         expected = run(partitioner, calls)
     assert run(partitioner, calls) == expected
 

@@ -62,6 +62,13 @@ def test_encoder_declines_unusual_input(columns):
     assert speedups.encode(*columns) is None
 
 
+@given(st.lists(st.none() | st.binary(), max_size=6), st.integers(0, 7), st.integers(0, 7))
+def test_total_size_counts_a_range_of_values(values, start, end):
+    expected = sum(len(value or b"") for value in values[start:end])
+    assert speedups.total_size(values, start, end) == (expected if end <= len(values) else None)
+    assert speedups.total_size([*values, object()], 0, len(values) + 1) is None
+
+
 @given(record_lists(gaps=True), st.integers(0, 11))
 def test_decoder_accepts_every_valid_batch(records, skipped):
     batch, wanted = encode_records(records), records[skipped % len(records) :]

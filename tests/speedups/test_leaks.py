@@ -7,12 +7,15 @@ import sys
 import pytest
 
 from ringlog import speedups
+from ringlog.client import Record as ClientRecord
 from ringlog.storage.records.codec import Record
 from tests.speedups.comparison import damage, random_batch
+from tests.speedups.test_ack import consumer_with_block, fast_ack
 from tests.speedups.test_append import NOW_MS, make_send_path, send
+from tests.speedups.test_method import Producer, accept
 
 VALUE, NAME = bytes(20), "näme" * 3
-WATCHED = (VALUE, NAME, Record, None)
+WATCHED = (VALUE, NAME, Record, None, True, accept)
 ROUNDS = 2_000
 
 
@@ -21,24 +24,41 @@ def decode(rng):
     for _ in range(ROUNDS):
         data, header = damage(rng, batch)
         speedups.decode(data, Record, header, 0, 1000)
+        speedups.decode(data, ClientRecord, header, 0, 1000, NAME, 0)
+        speedups.locate(data, header, 0, 1000)
 
 
 def encode(_rng):
     for last in (VALUE, "not bytes") * ROUNDS:
         speedups.encode([VALUE, None, last], [1, 0, 0], None, None)
+        speedups.total_size([VALUE, None, last], 0, 3)
 
 
 def append(rng):
     send_path = make_send_path()
     send(send_path, "t", VALUE, VALUE, {NAME: VALUE}, 0, NOW_MS)
-    fields = (None, VALUE, NAME, "\ud800", 7, bytes(5000))
+    fields = (None, VALUE, NAME, NAME * 20, "\ud800", 7, bytes(5000))
     for _ in range(5 * ROUNDS):
         value, key, content = rng.choices(fields, k=3)
         headers = rng.choice((None, {NAME: content}, [(NAME, VALUE), (NAME, content)]))
         send_path.append("t", value, key, headers, rng.choice((None, 0, 9)), NOW_MS)
 
 
-@pytest.mark.parametrize("work", [decode, encode, append])
+def ack(_rng):
+    for _ in range(ROUNDS):
+        consumer, _block = consumer_with_block()
+        for record in (ClientRecord("orders", 300, 1000),) * 2 + (VALUE,):
+            fast_ack(consumer, record)
+
+
+def call_method(_rng):
+    for append in (accept, lambda *_: None, None) * ROUNDS:
+        bound = Producer(append).send
+        bound(NAME, VALUE, headers=NAME)
+        speedups.with_fast_path(speedups.send)(accept)
+
+
+@pytest.mark.parametrize("work", [decode, encode, append, ack, call_method])
 def test_no_objects_or_references_are_left(work):
     def counts():
         work(random.Random(1))

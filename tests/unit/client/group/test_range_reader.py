@@ -13,7 +13,7 @@ from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.range_reader import KEY_LOOKUP, RangeReader, ReadRange
 from ringlog.client.record import Record
 from ringlog.client.runtime.backoff import Backoff
-from ringlog.storage.records.codec import decode_as
+from ringlog.storage.records.lazy import decode_lazily
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.fetch_world import LIMITS, UUID, Leader, metadata_of
 
@@ -210,8 +210,8 @@ def test_third_delivery_needs_no_refetch_or_decoding_of_skipped_batches(
         world.leader.append(0, 10)
     world.want((5, 6, 2), (0, 500, 2))
     assert len(world.take()) == 501
-    decode = Mock(wraps=decode_as)
-    monkeypatch.setattr("ringlog.client.consumer.record_decoder.decode_as", decode)
+    decode = Mock(wraps=decode_lazily)
+    monkeypatch.setattr("ringlog.client.consumer.record_decoder.decode_lazily", decode)
     world.leader.batches[0].clear()
     world.want((7, 8, 3), (495, 496, 3), (250, 251, 3))
     assert world.take() == [(7, 3), (495, 3), (250, 3)]

@@ -1,0 +1,85 @@
+"""The records of a batch as a sequence that decodes them on access.
+
+A consumer takes turns between partitions. Whole decoded batches would leave the processor's cache
+before the application reads their records, and again before the records are freed.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Generic, TypeVar, overload
+
+from msgspec import structs
+
+from ringlog import speedups
+from ringlog.storage.records.batch import HEADER_SIZE, BatchHeader
+from ringlog.storage.records.codec import MAX_HEADER_COUNT, decode_as
+from ringlog.storage.types import Buffer
+
+R = TypeVar("R")
+
+MIN_RECORDS = 128
+"""Smaller batches are decoded at once, because they are usually read in one piece."""
+
+
+def decode_lazily(
+    make: Callable[..., R],
+    buffer: Buffer,
+    position: int,
+    header: BatchHeader,
+    *,
+    from_offset: int,
+    leading: Sequence[object] = (),
+) -> "list[R] | LazyRecords[R]":
+    """Like `codec.decode_as`, but postpone the decoding of a large, uncompressed batch.
+
+    All records are validated at once, so reading from the result never fails. Only the C extension
+    can do that cheaply. Without it, the result is always a list.
+    """
+    if header.record_count >= MIN_RECORDS and not header.codec:
+        data = memoryview(buffer)[position + HEADER_SIZE : position + header.size_bytes]
+        if starts := speedups.locate(data, header, from_offset, MAX_HEADER_COUNT):
+            return LazyRecords(make, leading, data, header, memoryview(starts).cast("q"))
+    return decode_as(make, buffer, position, header, from_offset=from_offset, leading=leading)
+
+
+class LazyRecords(Generic[R]):
+    """Validated records. Each access creates new objects, and none is kept."""
+
+    __slots__ = ("_data", "_header", "_leading", "_make", "_starts")
+
+    def __init__(
+        self,
+        make: Callable[..., R],
+        leading: Sequence[object],
+        data: memoryview,
+        header: BatchHeader,
+        starts: Sequence[int],
+    ) -> None:
+        """`starts` has the position in `data` of each record, and then of the end."""
+        self._make, self._leading = make, leading
+        self._data, self._header, self._starts = data, header, starts
+
+    def __len__(self) -> int:
+        return len(self._starts) - 1
+
+    def __iter__(self) -> Iterator[R]:
+        return iter(self[:])
+
+    @overload
+    def __getitem__(self, index: int) -> R: ...
+    @overload
+    def __getitem__(self, index: slice) -> list[R]: ...
+    def __getitem__(self, index: int | slice) -> R | list[R]:
+        wanted = range(len(self._starts) - 1)[index]
+        if isinstance(wanted, int):
+            return self._decode(wanted, 1)[0]
+        assert wanted.step == 1, "only consecutive records can be decoded"
+        return self._decode(wanted.start, len(wanted))
+
+    def _decode(self, first: int, count: int) -> list[R]:
+        data = self._data[self._starts[first] : self._starts[first + count]]
+        header = structs.replace(self._header, record_count=count)
+        records = speedups.decode(
+            data, self._make, header, header.base_offset, MAX_HEADER_COUNT, *self._leading
+        )
+        assert records is not None, "`locate` accepts only what `decode` accepts"
+        return records
