@@ -135,7 +135,7 @@ def configure(arguments: Mapping[str, Any]) -> tuple[ProducerConfig, ClientConfi
     }
     connections = ClientConfig(
         bootstrap_addresses(arguments["bootstrap_servers"], os.environ),
-        credentials=credentials_from(arguments.get("credentials"), os.environ),
+        credentials=credentials_from(arguments["credentials"], os.environ),
         **{name: arguments[name] for name in of_client},
     )
     return ProducerConfig(**{name: arguments[name] for name in own}), connections

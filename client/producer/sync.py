@@ -34,6 +34,7 @@ from ringlog.client.producer.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer.send_path import SendPath, closed_error, flush_timeout_error
 from ringlog.client.producer.serializers import HeadersLike, Serializer
 from ringlog.client.runtime.arguments import existing_topic, optional_timeout
+from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.runtime.no_copy import NotCopyable
 
 CLOSE_TIMEOUT_S = 5.0
@@ -54,6 +55,7 @@ class BatchProducer(NotCopyable):
         self,
         bootstrap_servers: str | Sequence[str] | None = None,
         *,
+        credentials: CredentialsSource = None,
         client_id: str = "ringlog-producer",
         acks: Acks = "all",
         batch_size: int = 1024,
