@@ -298,7 +298,7 @@ class _Copier:
         )
         self._request(
             AtLeader(dead_letter.topic, dead_letter.partition),
-            FetchRequest(0, 0, 1, [target]),
+            FetchRequest(0, 0, 1, [target], reads_gaps=True),
             (),
             partial(self._on_read, dead_letter),
         )

@@ -158,7 +158,9 @@ class GroupSampler:
         for index, (row, offset) in enumerate(wanted):
             self._context.internal_client.request(
                 AtLeader(row.topic, row.key[1]),
-                FetchRequest(0, 1, 1, [FetchPartition(row.topic, *row.key, offset, 1)]),
+                FetchRequest(
+                    0, 1, 1, [FetchPartition(row.topic, *row.key, offset, 1)], reads_gaps=True
+                ),
                 timeout_ms=READ_TIMEOUT_MS,
                 on_done=partial(answered, index),
             )

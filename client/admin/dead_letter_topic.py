@@ -240,7 +240,7 @@ def fetch_records(
 
 def _fetch_request(dlq: DeadLetterTopic, number: int, offset: int) -> FetchRequest:
     target = FetchPartition(dlq.name, dlq.topic_uuid, number, offset, FETCH_BYTES)
-    return FetchRequest(FETCH_WAIT_MS, 1, FETCH_BYTES, [target])
+    return FetchRequest(FETCH_WAIT_MS, 1, FETCH_BYTES, [target], reads_gaps=True)
 
 
 def _parse_fetch_response(

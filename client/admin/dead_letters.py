@@ -129,7 +129,10 @@ class DeadLetterCalls(GroupAdminCalls):
         topic = dlqs[0].topic
         found = yield from self._topic_description(topic)  # raises if the source topic was deleted
         largest = int(found.config["max.message.bytes"])
-        options = RedriveOptions(match, rate, len(found.partitions), largest, only_this_group)
+        is_compacted = "compact" in found.config.get("cleanup.policy", "")
+        options = RedriveOptions(
+            match, rate, len(found.partitions), largest, only_this_group, is_compacted
+        )
         ends: dict[DeadLetterTopic, OffsetBounds] = {}
         unread: PartitionErrors = {}
         for dlq in dlqs:

@@ -17,6 +17,8 @@ Progress is stored as the acks of a dedicated consumer group. Each batch goes th
   left out if the record would otherwise exceed the topic's size limit.
 - A dead letter that the topic cannot accept is reported and left in place, and does not block the
   others. This happens if it is too large, or if the topic was recreated with fewer partitions.
+- In a compacted topic, a dead letter is also left in place unless it is the latest record of its
+  key. Sending it would replace the newer value or undo a deletion.
 - An error in a source or dead-letter partition stops only that partition. It is raised after the
   other partitions are done.
 """
@@ -33,6 +35,7 @@ from ringlog.client.admin.dead_letter_topic import (
     PartitionErrors,
     RedrivenOffsets,
     fetch_records,
+    try_list_offset_bounds,
 )
 from ringlog.client.admin.redrive_member import PartitionCheckpoint, RedriveMember
 from ringlog.client.consumer.dead_letters import ONE_GROUP_EPOCH, ONE_GROUP_HEADER
@@ -85,6 +88,7 @@ class RedriveOptions(NamedTuple):
     partitions: int
     max_batch_bytes: int
     only_this_group: bool = False
+    is_compacted: bool = False
 
 
 class RedriveTotals:
@@ -179,6 +183,8 @@ class Redrive:
         self._has_failed = False
         """True if the previous partition failed, possibly slowly enough to expire the session."""
         self._totals = totals
+        self._latest: dict[bytes | None, int] | None = None
+        """The latest offset of each key in the current source partition, once it has been read."""
         self._due_ms = clock()
 
     def run(
@@ -216,20 +222,27 @@ class Redrive:
         at = min(end, max(start, checkpoint.brought.committed))
         self._totals.already_redriven += at - start
         self._totals.add_examined(at - start)
-        fetched = FetchedRecords([], at)
+        fetched, self._latest = FetchedRecords([], at), None
         while at < end:
             stop = min(end, (at // BLOCK + 1) * BLOCK)
             if at < checkpoint.careful_until < stop:
                 stop = checkpoint.careful_until
-            while fetched.end < stop:
-                try:
+            try:
+                while fetched.end < stop:
                     more = yield from fetch_records(
                         self._dlq, {number: fetched.end}, self._timeout_ms
                     )
-                except RinglogError as error:
-                    self._fail(number, error)
-                    return
-                fetched = FetchedRecords(fetched.records + more[number].records, more[number].end)
+                    fetched = FetchedRecords(
+                        fetched.records + more[number].records, more[number].end
+                    )
+                if self._options.is_compacted and number < self._options.partitions:
+                    yield from self._read_latest(number)
+            except RinglogError as error:
+                self._fail(number, error)
+                return
+            gaps = sorted({*range(at, stop)} - {one.offset for one in fetched.records})
+            if gaps and self._member is not None:  # or they would count as pending forever
+                yield from self._member.ack(number, gaps, at)
             chosen = yield from self._choose(fetched, stop, checkpoint.brought)
             fetched = FetchedRecords(
                 [one for one in fetched.records if one.offset >= stop], fetched.end
@@ -241,6 +254,23 @@ class Redrive:
             if self._member is not None:
                 yield from self._member.wait(0)
             at = stop
+
+    def _read_latest(self, number: int) -> Steps[None]:
+        """Read a compacted source partition to fill `_latest`, unless that was already done."""
+        if self._latest is not None:
+            return
+        source = self._dlq._replace(name=self._dlq.topic, topic_uuid=b"")
+        bounds, errors = yield from try_list_offset_bounds(
+            source.name, b"", [number], self._timeout_ms
+        )
+        if errors:
+            raise errors[number]
+        (at, end), self._latest = bounds[number], {}
+        while at < end:
+            records, at = (yield from fetch_records(source, {number: at}, self._timeout_ms))[number]
+            self._latest.update((one.key, one.offset) for one in records)
+            if self._member is not None:
+                yield from self._member.wait(0)
 
     def _choose(
         self, fetched: FetchedRecords, stop: int, redriven: RedrivenOffsets
@@ -257,6 +287,13 @@ class Redrive:
                 totals.foreign += 1
             elif match is not None and not _is_match(match(letter)):
                 totals.unmatched += 1
+            elif self._latest is not None and self._latest.get(record.key) != letter.offset:
+                totals.refuse(
+                    1,
+                    f"topic {letter.topic!r} is compacted, and the record at offset "
+                    f"{letter.offset} of partition {letter.partition} is no longer the latest of "
+                    "its key; remove such dead letters with ringlog dlq purge",
+                )
             else:
                 chosen.append(letter)
             if match is not None and self._member is not None:

@@ -429,7 +429,7 @@ class AsyncConsumer(ConsumerCore):
         reader = AsyncConsumer.__new__(AsyncConsumer)
         client = AsyncClient(self._client.config)
         client.network.metadata.copy_brokers_from(self._client.network.metadata)
-        reader._begin(self._replay_config(), client)  # noqa: SLF001 same class
+        reader._begin(self._replay_config(), client, self._on_lost)  # noqa: SLF001 same class
         return reader
 
     async def run(

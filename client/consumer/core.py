@@ -123,7 +123,7 @@ class ConsumerCore(NotCopyable):
     ) -> None:
         """Create the fetcher, poller and group state. `changed` is the lock and its condition."""
         check_functions(awaited=self._awaits, on_lost=on_lost)
-        self._config, io_config = config, client.config
+        self._config, io_config, self._on_lost = config, client.config, on_lost
         # Used only for jitter and member ids, so it need not be cryptographically secure.
         rng = self._rng = new_rng()
         self._fetcher = config.fetcher(io_config, rng)

@@ -114,8 +114,8 @@ class Consumer(ConsumerCore):
 
         The starting positions are resolved before the call returns. With `group_id`, the consumer
         joins that group. `on_lost` is called with each `Lost` range of records that were deleted
-        before they were read; without it, a warning is logged. The other settings are described in
-        `ConsumerConfig` and, for groups, in docs/client.md.
+        by retention or lost to damage before they were read; without it, a warning is logged. The
+        other settings are described in `ConsumerConfig` and, for groups, in docs/client.md.
 
         Raises:
             InvalidArgument: An address or setting is invalid.
@@ -304,8 +304,8 @@ class Consumer(ConsumerCore):
 
         Raises:
             OffsetOutOfRange: An offset in `start` is before the log start, or records were deleted
-                before the replay reached them. `on_lost` is not called. A `start` at or beyond the
-                end is not an error, and gives an empty range.
+                before the replay reached them. `on_lost` is called only for records that were lost
+                to damage. A `start` at or beyond the end is not an error, and gives an empty range.
             ClientClosed: This consumer was closed. Up to 500 more records may be yielded first.
         """
         self._check_open()
@@ -324,7 +324,7 @@ class Consumer(ConsumerCore):
         reader = Consumer.__new__(Consumer)
         client = Client(self._client.config)
         client.network.metadata.copy_brokers_from(self._client.network.metadata)
-        reader._begin(self._replay_config(), client)  # noqa: SLF001 same class
+        reader._begin(self._replay_config(), client, self._on_lost)  # noqa: SLF001 same class
         return reader
 
     def run(

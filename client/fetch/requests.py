@@ -114,7 +114,7 @@ def fetch_request(
         for state in states
     ]
     max_bytes = min(sum(state.requested_bytes for state in states), limits.max_bytes)
-    body = FetchRequest(limits.max_wait_ms, min_bytes, max(1, max_bytes), rows)
+    body = FetchRequest(limits.max_wait_ms, min_bytes, max(1, max_bytes), rows, reads_gaps=True)
     return _outgoing(leader, body, states)
 
 

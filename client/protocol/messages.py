@@ -335,6 +335,10 @@ class FetchRequest(Message):
     min_bytes: Int64
     max_bytes: Int64
     partitions: list[FetchPartition]
+    reads_gaps: bool = False
+    """Whether the client can read batches in which some offsets have no record. If not, a read
+    ends before such a batch, and one that starts at it gives UNSUPPORTED_VERSION.
+    """
 
 
 class FetchResult(Message):

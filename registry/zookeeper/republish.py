@@ -58,9 +58,6 @@ def republish(
         node = link.get(znodes.TOPICS)
         if node is None:
             raise _raced()
-        if identity is not None and identity.feature_level < cached.feature_level:
-            level = znodes.encode_feature_level(cached.feature_level)
-            link.transact([SetData(znodes.FEATURE_LEVEL, level)])
         _write_items(link, cached)
         journal = cached.journal.extended(stamp, ())
         data = znodes.encode(znodes.TOPICS, journal)

@@ -28,7 +28,7 @@ from ringlog.registry.errors import (
 )
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import BrokerInfo
-from ringlog.registry.zookeeper.bootstrap import check_acls
+from ringlog.registry.zookeeper.bootstrap import check_acls, raise_feature_level
 from ringlog.registry.zookeeper.connection import (
     LinkLost,
     Rejected,
@@ -111,6 +111,7 @@ class RegistryThread:
         self.first_sync_done = threading.Event()
         """Set when the first sync with ZooKeeper has succeeded or definitely failed."""
         self.subscribers: list[Callable[[], None]] = []
+        self._me = me
         self._published = cached.state
         self._jobs: queue.SimpleQueue[Job] = queue.SimpleQueue()
         self._waiting: list[Job] = []
@@ -300,6 +301,8 @@ class RegistryThread:
         if self.watcher.lost is not None:
             self._on_lost()
             return
+        if self.watcher.has_unpublished_level:
+            raise_feature_level(self.link, self._me, "serve data that uses newer features")
         if not self.member.register():
             registration = self.member.registration
             refused = registration.phase is Phase.REFUSED

@@ -57,6 +57,7 @@ class TopicWatcher:
         self._broker_id = broker_id
         self._directory = directory
         self._feature_level = cached.feature_level
+        """The level in ZooKeeper. The cached one can be higher, and is never lowered."""
         self._znode_version = 0
         self._unreadable: dict[str, str] = {}
 
@@ -64,6 +65,11 @@ class TopicWatcher:
     def state(self) -> RegistryState:
         """The current topic state, as saved in `cluster.json`."""
         return self.cached.state
+
+    @property
+    def has_unpublished_level(self) -> bool:
+        """True if the cached level exceeds ZooKeeper's, after a repair or a restored backup."""
+        return self.cached.feature_level > self._feature_level
 
     def pull(self, *, thorough: bool) -> None:
         """Read the latest changes from ZooKeeper and save them.
@@ -230,10 +236,9 @@ class TopicWatcher:
         )
 
     def _adopt(self, state: RegistryState, journal: Journal, node: Node) -> None:
+        level = max(self.cached.feature_level, self._feature_level)
         self._save(
-            msgspec.structs.replace(
-                self.cached, state=state, journal=journal, feature_level=self._feature_level
-            )
+            msgspec.structs.replace(self.cached, state=state, journal=journal, feature_level=level)
         )
         self._znode_version = node.version
 

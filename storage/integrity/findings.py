@@ -62,6 +62,10 @@ class PartitionReport(msgspec.Struct):
     """Total size of the valid batches."""
     unproven: list[Seal] = msgspec.field(default_factory=list)
     """Newly computed seals for the closed segments that have lost both seal and index."""
+    foreign: list[Offset] = msgspec.field(default_factory=list)
+    """Base offsets of the segments that are not the files that this partition wrote."""
+    has_overlap: bool = False
+    """True if two segments contain the same offsets."""
     replicas: int = 1
     """Largest replica count in any stored Raft configuration, or 1 if none is readable."""
 

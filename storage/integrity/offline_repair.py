@@ -1,14 +1,15 @@
 """Offline repair of a damaged partition that has no intact replica.
 
 `plan_repair` reports what would be lost, and `apply_repair` carries out that plan if the partition
-has not changed since. Offsets cannot have gaps, so a repair keeps the log up to the first damage
-and drops the rest. A closed segment that has lost both seal and index is accepted as this
-partition's and sealed again.
+has not changed since. A repair either replaces the damaged batches with gaps (see `salvage`), or
+truncates the log at the first damage. It must truncate if the partition has other replicas, or if
+`raft-log` or the durable mark is lost, because the later batches cannot be verified without them. A
+closed segment that has lost both seal and index is accepted as this partition's and sealed again.
 
 - All data to be dropped is first copied to `<name>.damaged-<byte position>` and flushed.
 - The durable mark is lowered before files are truncated. After a crash, the log either opens or can
   be repaired again.
-- Every segment after the new end is removed. Even an empty one would look like a gap.
+- A truncation removes every segment after the new end. Even an empty one would look like damage.
 - A replicated partition is normally restored by its leader, so it is repaired here only if the
   operator states that no replica is intact. The replica then loses data that it acknowledged, so
   its voting restriction is saved before anything is truncated. If its `raft-state` is lost, the
@@ -24,7 +25,9 @@ from ringlog.storage.errors import StorageError
 from ringlog.storage.fs.interface import Directory, File
 from ringlog.storage.fs.state_file import TEMPORARY_SUFFIX
 from ringlog.storage.integrity.findings import COPY_INFIX, Finding, PartitionReport, Severity
+from ringlog.storage.integrity.salvage import Rewrite, plan_rewrites, write_segment
 from ringlog.storage.integrity.verify import verify_partition
+from ringlog.storage.log.config import LogConfig
 from ringlog.storage.segments.scan import SCAN_READ_BYTES
 from ringlog.storage.segments.seal import Seal, encode_seal
 from ringlog.storage.segments.segment import (
@@ -40,8 +43,14 @@ from ringlog.storage.segments.segment import (
     write_whole,
 )
 from ringlog.storage.state.durable_marks import DurableMarks, Mark
-from ringlog.storage.state.partition_identity import PARTITION_IDENTITY_NAME
-from ringlog.storage.state.raft_log import RAFT_LOG_NAME, RaftLog, encode_entry, scan_entries
+from ringlog.storage.state.partition_identity import PARTITION_IDENTITY_NAME, PartitionIdentity
+from ringlog.storage.state.raft_log import (
+    RAFT_LOG_NAME,
+    ControlEntry,
+    RaftLog,
+    encode_entry,
+    scan_entries,
+)
 from ringlog.storage.state.raft_state import (
     MAY_VOTE,
     RAFT_STATE_NAME,
@@ -50,7 +59,13 @@ from ringlog.storage.state.raft_state import (
     save_raft_state,
     state_after_discard,
 )
-from ringlog.storage.state.start_state import START_STATE_NAME, load_start_state
+from ringlog.storage.state.start_state import (
+    START_STATE_NAME,
+    StartState,
+    allow_gaps,
+    load_start_state,
+    save_start_state,
+)
 from ringlog.storage.types import Offset, Position
 
 REPLICATED_REASON = (
@@ -64,10 +79,7 @@ _IRREPLACEABLE_FILES = (PARTITION_IDENTITY_NAME, START_STATE_NAME)
 
 
 class Cut(msgspec.Struct, frozen=True):
-    """The data that a repair drops from one file, from `position` to the end.
-
-    A segment that is truncated to position 0 is removed.
-    """
+    """The data that a repair drops from one file. A segment truncated to position 0 is removed."""
 
     name: str
     position: int
@@ -106,6 +118,18 @@ class RepairPlan(msgspec.Struct, frozen=True):
 
     Deleting the records below this offset removes the damage, so no repair is needed.
     """
+    rewrites: tuple[Rewrite, ...] = ()
+    """The segments in which damaged batches are replaced with gaps. `cuts` is then empty."""
+    log_start: Offset = Offset(0)
+
+    @property
+    def backups(self) -> list[Cut]:
+        """The data that is saved before it is dropped."""
+        return [cut for cut in self.cuts if cut.size_bytes] + [
+            Cut(segment_name(rewrite.base), begin, end - begin)
+            for rewrite in self.rewrites
+            for begin, end in rewrite.dropped
+        ]
 
     def lines(self) -> list[str]:
         """Return a human-readable description of the plan, one line per action."""
@@ -119,11 +143,18 @@ class RepairPlan(msgspec.Struct, frozen=True):
                 f"{count} records, including any that are still readable"
             )
         lines += [
+            f"LOSES offsets {max(first, self.log_start)} to {end} (exclusive), which consumers "
+            "are told about"
+            for rewrite in self.rewrites
+            for first, end in rewrite.lost
+            if end > self.log_start
+        ]
+        lines += [
             f"copies {cut.size_bytes} bytes of {cut.name}, starting at byte "
             f"{cut.position}, to {cut.copy_name}, then drops them"
             if cut.size_bytes
             else f"removes {cut.name}, which is empty"
-            for cut in self.cuts
+            for cut in self.cuts or self.backups
         ]
         lines += [
             f"accepts {segment_name(seal.base_offset)} as this partition's although it "
@@ -142,12 +173,12 @@ class RepairPlan(msgspec.Struct, frozen=True):
 
 
 def plan_repair(
-    directory: Directory, marks: DurableMarks, *, replicated: bool = False
+    directory: Directory, marks: DurableMarks, *, replicated: bool = False, gaps: bool = False
 ) -> RepairPlan | None:
     """Verify a partition that is not open and plan its repair. Return None if it is undamaged.
 
     A partition with other replicas is refused unless `replicated` is True, which asserts that none
-    of them is intact.
+    of them is intact. With `gaps`, only the damaged batches are removed where that is possible.
 
     Raises:
         ReadFailed: A disk read failed.
@@ -163,7 +194,8 @@ def plan_repair(
     if lost or report.identity is None:
         reasons = "; ".join(finding.text for finding in lost)
         return refuse(report, f"{reasons}: restore the file from a backup")
-    plan = _plan_cut(directory, report, damage)
+    plan = _plan_gaps(directory, report, damage) if gaps and not replicated else None
+    plan = plan or _plan_cut(directory, report, damage)
     plan = msgspec.structs.replace(plan, replicated=replicated)
     if not replicated or plan.refusal or not damage:
         return plan
@@ -179,15 +211,60 @@ def refuse(report: PartitionReport, reason: str) -> RepairPlan:
     )
 
 
+def _load_control(
+    directory: Directory, start: StartState, seed: int
+) -> tuple[RaftLog, list[ControlEntry], int]:
+    """Return the Raft log, all valid entries in its file, and the size of that file."""
+    data = read_whole(directory, RAFT_LOG_NAME) or b""
+    scanned, _good_size = scan_entries(data, first_n=None, seed=seed)
+    return RaftLog.from_scan(start.base, start.term_before, scanned), scanned, len(data)
+
+
+def _files(directory: Directory, seed: int) -> PartitionFiles:
+    return PartitionFiles(directory, seed, LogConfig().index_interval_bytes)
+
+
+def _plan_gaps(
+    directory: Directory, report: PartitionReport, damage: list[Finding]
+) -> RepairPlan | None:
+    """Plan a repair that removes only damaged batches. Return None if it has to truncate."""
+    assert report.identity is not None
+    seed, mark, paths = report.identity.checksum_seed, report.mark, {one.path for one in damage}
+    start = load_start_state(directory, seed=seed)
+    if start is None or mark is None or mark.segment_base < start.base_offset:
+        return None
+    if RAFT_LOG_NAME in paths or report.has_overlap:
+        return None
+    raft_log, _, _ = _load_control(directory, start, seed)
+    rewrites = plan_rewrites(_files(directory, seed), raft_log, report)
+    if not rewrites:
+        return None
+    if (end := rewrites[-1].end) > mark.segment_base:
+        mark = Mark(max(mark.position, raft_log.lowest_at(end)), end, 0, clean=False)
+    rewritten = {rewrite.base for rewrite in rewrites}
+    return RepairPlan(
+        report.path,
+        tuple(report.findings),
+        "",
+        mark.position,
+        end,
+        end,
+        (),
+        mark,
+        RaftState(term=raft_log.last_term) if RAFT_STATE_NAME in paths else None,
+        tuple(seal for seal in report.unproven if seal.base_offset not in rewritten),
+        rewrites=rewrites,
+        log_start=start.log_start,
+    )
+
+
 def _plan_cut(directory: Directory, report: PartitionReport, damage: list[Finding]) -> RepairPlan:
     assert report.identity is not None
     seed = report.identity.checksum_seed
     start = load_start_state(directory, seed=seed)
     if start is None:
         return refuse(report, f"{START_STATE_NAME} is missing: restore the file from a backup")
-    data = read_whole(directory, RAFT_LOG_NAME) or b""
-    scanned, _good_size = scan_entries(data, first_n=None, seed=seed)
-    raft_log = RaftLog.from_scan(start.base, start.term_before, scanned)
+    raft_log, scanned, file_size = _load_control(directory, start, seed)
     # A segment can fail its whole-file CRC with all batches valid, so damage may precede the end.
     whole = [f.first_offset for f in damage if segment_base(f.path) is not None]
     offset = min([report.end.offset, *(first for first in whole if first >= start.base_offset)])
@@ -196,8 +273,8 @@ def _plan_cut(directory: Directory, report: PartitionReport, damage: list[Findin
     end = Position(offset, raft_log.control_count)
     control_size = sum(len(encode_entry(e)) for e in scanned if e.n < end.own)
     base, position, cuts = _cuts(directory, start.base_offset, offset, report, damage)
-    if control_size < len(data):
-        cuts.append(Cut(RAFT_LOG_NAME, control_size, len(data) - control_size))
+    if control_size < file_size:
+        cuts.append(Cut(RAFT_LOG_NAME, control_size, file_size - control_size))
     flushed = report.mark.position.offset if report.mark is not None else offset
     ends = [flushed, offset, *(finding.end_offset for finding in damage)]
     raft_state_is_lost = any(finding.path == RAFT_STATE_NAME for finding in damage)
@@ -282,7 +359,9 @@ def _size(directory: Directory, base: Offset) -> int:
         file.close()
 
 
-def apply_repair(directory: Directory, marks: DurableMarks, plan: RepairPlan) -> None:
+def apply_repair(
+    directory: Directory, marks: DurableMarks, plan: RepairPlan, *, now_ms: int = 0
+) -> None:
     """Carry out a repair plan, so that the partition opens at the next start.
 
     An interrupted repair can safely be planned and applied again.
@@ -291,23 +370,24 @@ def apply_repair(directory: Directory, marks: DurableMarks, plan: RepairPlan) ->
         directory: The partition directory. The partition must not be open.
         marks: The data directory's durable marks.
         plan: A current plan from `plan_repair`.
+        now_ms: The time from which retention counts for a rewritten segment that had no seal.
 
     Raises:
         StorageError: The plan is a refusal, or the partition has changed since it was made.
-        DiskFull: There is no space for the backup files. Nothing was changed.
+        DiskFull: There is no space for the backup files or a new segment. Nothing was dropped
+            without a backup.
         LogDirFailed: A write or flush failed.
     """
     if plan.refusal or plan.mark is None:
         raise StorageError(f"{plan.path}: cannot be repaired: {plan.refusal}")
-    if plan_repair(directory, marks, replicated=plan.replicated) != plan:
+    if plan_repair(directory, marks, replicated=plan.replicated, gaps=bool(plan.rewrites)) != plan:
         raise StorageError(
             f"{plan.path}: changed since the plan was made", hint="create and review a new plan"
         )
     report = verify_partition(directory, marks)
     assert report.identity is not None
-    for cut in plan.cuts:
-        if cut.size_bytes:
-            _copy(directory, cut)
+    for cut in plan.backups:
+        _copy(directory, cut)
     for seal in plan.seals:
         name = segment_name(seal.base_offset, SEAL_SUFFIX)
         data = encode_seal(seal, seed=report.identity.checksum_seed)
@@ -315,10 +395,37 @@ def apply_repair(directory: Directory, marks: DurableMarks, plan: RepairPlan) ->
     directory.sync()
     if plan.raft_state is not None:
         save_raft_state(directory, plan.raft_state, seed=report.identity.checksum_seed)
+    if plan.rewrites:
+        _rewrite(directory, marks, report.identity, plan, now_ms)
+        return
     marks.lower(report.identity.mark_key, plan.mark)
     for cut in sorted(plan.cuts, key=lambda cut: cut.name, reverse=True):
         _cut(directory, cut)
     directory.sync()
+
+
+def _rewrite(
+    directory: Directory,
+    marks: DurableMarks,
+    identity: PartitionIdentity,
+    plan: RepairPlan,
+    now_ms: int,
+) -> None:
+    """Replace the damaged segments one at a time, which needs free space for only one."""
+    seed, mark = identity.checksum_seed, plan.mark
+    start, files = load_start_state(directory, seed=seed), _files(directory, seed)
+    assert start is not None
+    assert mark is not None
+    raft_log, _, _ = _load_control(directory, start, seed)
+    save_start_state(directory, allow_gaps(start), seed=seed)
+    # Only closed segments can be replaced, so the mark moves into a new active one if necessary.
+    directory.open(segment_name(mark.segment_base), create=True).close()
+    directory.sync()
+    for rewrite in plan.rewrites:
+        new = write_segment(files, raft_log, rewrite, now_ms)
+        marks.lower(identity.mark_key, mark)
+        new.install()
+        new.segment.close()
 
 
 def _copy(directory: Directory, cut: Cut) -> None:

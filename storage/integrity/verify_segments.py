@@ -118,6 +118,7 @@ class SegmentVerifier:
             return
         path = segment_name(offset if before is None else before)
         if base < offset:
+            self._report.has_overlap = True
             text = f"overlaps the segment that begins at offset {base}"
         elif before is None:
             text = "is missing"
@@ -355,6 +356,7 @@ class SegmentVerifier:
         return None
 
     def _report_crc_mismatch(self, segment: Segment, end_offset: Offset) -> None:
+        self._report.foreign.append(segment.base_offset)
         self._report.add(
             Severity.DAMAGE,
             segment_name(segment.base_offset),

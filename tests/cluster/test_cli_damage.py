@@ -88,14 +88,18 @@ def test_repair_reports_lost_offsets_and_keeps_the_removed_bytes(broker: Damaged
     assert first.startswith(f"damage: {path} at byte {position}: ")
     planned = ringlog("log", "verify", "--repair", "--dry-run", broker.data)
     assert planned.returncode == 6
-    assert f"LOSES offsets {broker.offset} to 6 (exclusive)" in planned.stdout.decode()
+    assert (
+        f"LOSES offsets {broker.offset} to {broker.offset + 2} (exclusive)"
+        in planned.stdout.decode()
+    )
     assert path.read_bytes() == damaged
     repaired = ringlog("log", "verify", "--repair", broker.data)
     assert repaired.returncode == 0, repaired.stderr
     copy = path.with_name(f"{path.name}.damaged-{position}")
-    assert damaged == damaged[:position] + copy.read_bytes()
+    assert damaged[position:].startswith(copy.read_bytes())
     broker.start()
-    kept = b"".join(ALL.splitlines(keepends=True)[: broker.offset])
+    lines = ALL.splitlines(keepends=True)
+    kept = b"".join(lines[: broker.offset] + lines[broker.offset + 2 :])
     assert broker.everything_in("bad") == kept
     broker.output_of("produce", "bad", stdin=b"four\n")
     assert broker.everything_in("bad") == kept + b"four\n"

@@ -3,8 +3,9 @@
 import msgspec
 import pytest
 
-from ringlog.registry.errors import FeatureRefused
-from tests.fixtures.registries import Registries, controller_of, create, topic
+from ringlog.registry.errors import FeatureRefused, RegistryRefused
+from ringlog.registry.zookeeper.local_cache import RegistryCache
+from tests.fixtures.registries import CLUSTER, Registries, controller_of, create, topic
 from tests.fixtures.waiting import until
 
 
@@ -31,3 +32,18 @@ def test_level_is_raised_only_after_the_last_replica_holder_is_upgraded(zookeepe
         assert upgraded.membership().feature_level == 2
         until(lambda: new.membership().feature_level == 2)
         create(compacted, new, upgraded)
+
+
+def test_level_that_an_offline_repair_has_raised_is_published_at_start(zookeeper):
+    with Registries(zookeeper.hosts) as world:
+        world.fetch()
+        world.open(1).close()
+        cache = RegistryCache(world.directories[1])
+        cache.save(msgspec.structs.replace(cache.load(CLUSTER), feature_level=2))
+        old = world.open(2, software_version="0.1.0")
+        with pytest.raises(RegistryRefused, match=r"0\.1\.0: 2"):
+            world.open(1)
+        old.close()
+        upgraded = world.open(2)
+        world.open(1)
+        until(lambda: upgraded.membership().feature_level == 2)

@@ -65,7 +65,7 @@ def repair(broker: BrokerProcess, kept_bytes: int) -> None:
     data = bytearray(segment.read_bytes())
     data[kept_bytes + 30] ^= 1
     segment.write_bytes(data)
-    done = ringlog("log", "verify", broker.data, "--repair")
+    done = ringlog("log", "verify", broker.data, "--repair", "--truncate")
     assert b"LOSES offsets 10 to 20" in done.stdout, done
 
 

@@ -74,7 +74,12 @@ def _lines_of(file: Path, surplus: int, *, records: bool, as_json: bool) -> Iter
 
 @command.command()
 @click.argument("data_dir", type=click.Path(path_type=Path))
-@click.option("--repair", is_flag=True, help="Truncate damaged partitions at the first damage.")
+@click.option("--repair", is_flag=True, help="Remove the damaged batches.")
+@click.option(
+    "--truncate",
+    is_flag=True,
+    help="With --repair: drop everything after the first damage, instead of leaving a gap.",
+)
 @click.option(
     "--dry-run", is_flag=True, help="With --repair: show the plan without changing anything."
 )
@@ -84,24 +89,28 @@ def _lines_of(file: Path, surplus: int, *, records: bool, as_json: bool) -> Iter
     help="With --repair: include replicated partitions. Use only if no replica is intact.",
 )
 @json_option
-def verify(data_dir: Path, *, repair: bool, dry_run: bool, replicated: bool, as_json: bool) -> int:
+def verify(
+    data_dir: Path, *, repair: bool, truncate: bool, dry_run: bool, replicated: bool, as_json: bool
+) -> int:
     """Check every byte of a stopped broker's data directory.
 
     Data is read from the disk instead of the page cache where the kernel allows it.
 
-    --repair drops everything after the first damage in a partition, and saves a copy of the dropped
-    bytes. It is meant for partitions with one replica; for the others, the command prints what to
-    do. If no replica is intact, repair one with --replicated and then run `ringlog cluster
-    recover`. See docs/damage.md.
+    --repair removes the damaged batches of a partition with one replica, and saves a copy of their
+    bytes. The other records keep their offsets, and consumers are told which ones were lost. For a
+    replicated partition, the command prints what to do. If no replica is intact, truncate one with
+    --replicated and then run `ringlog cluster recover`. See docs/damage.md.
 
     Exits with code 6 if damage was found and not repaired.
 
     Example: ringlog log verify ringlog-data --repair --dry-run
     """
-    if (dry_run or replicated) and not repair:
-        raise click.UsageError("--dry-run and --replicated require --repair")
+    if (dry_run or truncate or replicated) and not repair:
+        raise click.UsageError("--dry-run, --truncate and --replicated require --repair")
     with log_check.locked_data_directory(data_dir) as root:
         root.drop_page_cache()
+        if repair and not dry_run:
+            log_check.finish_interrupted(root, data_dir)
         reports = _verify_all(root)
         if not as_json:
             _show(reports)
@@ -110,7 +119,12 @@ def verify(data_dir: Path, *, repair: bool, dry_run: bool, replicated: bool, as_
             log_check.check_owner(data_dir)
         if repair:
             plans = _repair_all(
-                root, reports, dry_run=dry_run, replicated=replicated, quiet=as_json
+                root,
+                reports,
+                dry_run=dry_run,
+                truncate=truncate,
+                replicated=replicated,
+                quiet=as_json,
             )
     damaged = any(report.is_damaged for report in reports)
     if as_json:
@@ -137,6 +151,7 @@ def _repair_all(
     reports: list[PartitionReport],
     *,
     dry_run: bool,
+    truncate: bool,
     replicated: bool,
     quiet: bool,
 ) -> list[dict[str, object]]:
@@ -150,7 +165,7 @@ def _repair_all(
         name = Path(report.path).name
         if not report.is_damaged:
             continue
-        plan = log_check.plan_of(root, report, marks, replicated=replicated)
+        plan = log_check.plan_of(root, report, marks, replicated=replicated, truncate=truncate)
         if plan is None:
             continue
         done = not dry_run and not plan.refusal

@@ -7,13 +7,16 @@ the individual partitions.
 - The directory is locked before any data is read, so no broker can write to it concurrently.
 - Only a repair writes to any file other than the lock. A repaired partition is verified again.
 - A partition counts as replicated if its own files or the stored registry say so.
+- A repair that leaves a gap first raises the feature level that the directory stores, and is
+  refused if another broker was last seen running release 0.1.0.
 - The advice for a damaged replica must match what `broker.replicas.damage` does: the broker
   re-replicates a damaged log, but keeps a replica offline if its Raft votes are lost.
 """
 
 import os
+import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -21,7 +24,8 @@ import msgspec
 
 from ringlog.broker.replicas.damage import LOST_REPLICA_HINT
 from ringlog.broker.replicas.directories import deleted_name, left_name
-from ringlog.registry.features import FEATURE_LEVEL
+from ringlog.registry.errors import FeatureRefused
+from ringlog.registry.features import FEATURE_LEVEL, check_brokers
 from ringlog.registry.model import INTERNAL_PREFIX, Assignment, RegistryState, TopicInfo, TopicState
 from ringlog.registry.standalone import FILE_NAME as REGISTRY_NAME
 from ringlog.registry.standalone import LOST_HINT
@@ -39,7 +43,7 @@ from ringlog.storage.errors import (
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.fs.memory import MemoryDirectory
-from ringlog.storage.fs.state_file import load_state
+from ringlog.storage.fs.state_file import load_state, write_state
 from ringlog.storage.integrity.findings import PartitionReport, Severity
 from ringlog.storage.integrity.offline_repair import (
     REPLICATED_REASON,
@@ -49,6 +53,8 @@ from ringlog.storage.integrity.offline_repair import (
     refuse,
 )
 from ringlog.storage.integrity.verify import verify_partition
+from ringlog.storage.segments.rewrite import committed_rewrites, finish_rewrites
+from ringlog.storage.segments.segment import PartitionFiles
 from ringlog.storage.state.data_directory import (
     IDENTITY_FORMAT,
     IDENTITY_NAME,
@@ -328,6 +334,7 @@ def plan_of(
     marks: DurableMarks | None,
     *,
     replicated: bool = False,
+    truncate: bool = False,
 ) -> RepairPlan | None:
     """Plan the repair of a partition, or return None if it is not damaged.
 
@@ -344,7 +351,51 @@ def plan_of(
         return refuse(report, f"{text}: repair the replica of another broker")
     directory = root.subdirectory(Path(report.path).name)
     marks = marks if marks is not None else _no_marks()
-    return plan_repair(directory, marks, replicated=has_others)
+    # Group state is a sequence of changes, which cannot be replayed past a gap.
+    is_internal = report.identity is not None and report.identity.topic.startswith(INTERNAL_PREFIX)
+    plan = plan_repair(directory, marks, replicated=has_others, gaps=not (truncate or is_internal))
+    if plan is not None and plan.rewrites and (reason := _why_no_gaps(root)):
+        return refuse(report, f"{reason}; or drop all later records too with --truncate")
+    return plan
+
+
+def _why_no_gaps(root: Directory) -> str:
+    """Return why this broker's cluster may not support gaps, or "" if it does."""
+    unread = PartitionReport(root.path, [])
+    identity = _state(root, IDENTITY_NAME, DirectoryIdentity, IDENTITY_FORMAT, unread)
+    if identity is None or identity.registry is RegistryKind.STANDALONE:
+        return ""
+    cached = _state(root, KEPT_NAME, CachedRegistry, KEPT_FORMAT, unread)
+    if cached is None:
+        return f"{KEPT_NAME} is needed to check the brokers' releases: start the broker once"
+    others = [one for one in cached.brokers if one.broker_id != identity.broker_id]
+    try:
+        check_brokers(others if cached.feature_level < FEATURE_LEVEL else (), "leave a gap")
+    except FeatureRefused as error:
+        return f"{error}; upgrade them, then start and stop this broker so that it notices"
+    return ""
+
+
+def _raise_feature_level(root: Directory) -> None:
+    """Close the directory to release 0.1.0. A broker raises its cluster's level when it starts."""
+    unread = PartitionReport(root.path, [])
+    if cached := _state(root, KEPT_NAME, CachedRegistry, KEPT_FORMAT, unread):
+        cached = msgspec.structs.replace(
+            cached, feature_level=max(cached.feature_level, FEATURE_LEVEL)
+        )
+        write_state(root, KEPT_NAME, cached, format=KEPT_FORMAT)
+    if state := _state(root, REGISTRY_NAME, RegistryState, FEATURE_LEVEL, unread):
+        write_state(root, REGISTRY_NAME, state, format=FEATURE_LEVEL)
+
+
+def finish_interrupted(root: Directory, path: Path) -> None:
+    """Complete the segment replacements that a crash interrupted, which block verification."""
+    for directory in map(root.subdirectory, partition_names(root)):
+        with suppress(AccessRefused, DamagedState):  # the partition's report covers these
+            if committed_rewrites(directory):
+                check_owner(path)
+                seed = load_partition_identity(directory).checksum_seed
+                finish_rewrites(PartitionFiles(directory, seed, index_interval_bytes=1))
 
 
 def drop_oldest_advice(report: PartitionReport, plan: RepairPlan) -> list[str]:
@@ -364,7 +415,9 @@ def drop_oldest_advice(report: PartitionReport, plan: RepairPlan) -> list[str]:
 def repair(root: Directory, name: str, plan: RepairPlan) -> PartitionReport:
     """Apply a repair plan and verify the partition again. Raises StorageError."""
     marks = DurableMarks.open(root)
-    apply_repair(root.subdirectory(name), marks, plan)
+    if plan.rewrites:
+        _raise_feature_level(root)
+    apply_repair(root.subdirectory(name), marks, plan, now_ms=time.time_ns() // 1_000_000)
     return check_partition(root, name, marks)
 
 

@@ -89,17 +89,19 @@ def read_page(
     return RecordPage(found, examined, None)
 
 
-def read_range(consumer: Consumer, where: TopicPartition, start: int, end: int) -> list[Record]:
-    """Return the records of one partition with start <= offset < end."""
+def read_range(
+    consumer: Consumer, where: TopicPartition, start: int, end: int, most: int = 1
+) -> list[Record]:
+    """Return the first `most` records of one partition with start <= offset < end."""
     consumer.assign([where])
     consumer.seek(where, start)
     records: list[Record] = []
     until_s = time.monotonic() + _READ_TIMEOUT_S
-    while start <= (position := consumer.position(where)) < end:
+    while len(records) < most and start <= (position := consumer.position(where)) < end:
         if time.monotonic() > until_s:
             why = consumer.health().why or "no records arrived"
             raise DeadlineExceeded(f"cannot read {where}: {why}", hint="try again")
-        records += consumer.poll(0.2, end - position)
+        records += consumer.poll(0.2, min(end - position, most - len(records)))
     return [record for record in records if record.offset < end]
 
 
@@ -110,10 +112,20 @@ def _scan(
     first, last = row.log_start, row.high_watermark
     at = min(max(at, first), last)
     record_bytes = 1 + row.size_bytes // max(1, last - first)
+    where, stride = TopicPartition(topic, row.partition), 1
     while at != (first if backwards else last):
         chunk = max(1, min(chunk, _MAX_CHUNK_RECORDS, _MAX_CHUNK_BYTES // record_bytes))
-        start, end = (max(first, at - chunk), at) if backwards else (at, min(last, at + chunk))
-        records = read_range(consumer, TopicPartition(topic, row.partition), start, end)
-        yield from reversed(records) if backwards else records
-        at = start if backwards else end
+        if backwards:
+            # In a compacted log, `stride` estimates the number of offsets for each record.
+            start = max(first, at - chunk * stride)
+            records = read_range(consumer, where, start, at, chunk + 1)
+            if len(records) > chunk:
+                stride = max(1, stride // 4)
+                continue
+            yield from reversed(records)
+            at, stride = start, stride * 4 if len(records) < chunk / 4 else stride
+        else:
+            records = read_range(consumer, where, at, last, chunk)
+            yield from records
+            at = records[-1].offset + 1 if len(records) == chunk else last
         chunk *= 4

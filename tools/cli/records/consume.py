@@ -14,7 +14,7 @@ import dataclasses
 import heapq
 import sys
 import time
-from collections import defaultdict
+from collections import deque
 from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Any
@@ -263,15 +263,23 @@ def _seek_to_last(
     consumer: Consumer, count: int, ends: dict[TopicPartition, int], errors: list[RinglogError]
 ) -> None:
     """Seek so that `count` records remain before `ends`, preferring the newest timestamps."""
-    for one, first in consumer.beginning_offsets(ends).items():
-        consumer.seek(*one, max(first, ends[one] - count))
-    if len(ends) == 1:
-        return
-    tails: defaultdict[TopicPartition, list[tuple[int, int, TopicPartition]]] = defaultdict(list)
-    for records in _polls_to_end(consumer, dict(ends), None, errors):
-        for record in records:
-            one = TopicPartition(record.topic, record.partition)
-            tails[one].append((record.timestamp, record.offset, one))
+    firsts, span, starts = consumer.beginning_offsets(ends), count, dict(ends)
+    tails: dict[TopicPartition, deque[tuple[int, int, TopicPartition]]] = {}
+    # Not every offset has a record, so look further back until there are enough.
+    while short := [
+        one for one in ends if firsts[one] < starts[one] and len(tails.get(one, ())) < count
+    ]:
+        for one in short:
+            starts[one], tails[one] = max(firsts[one], ends[one] - span), deque(maxlen=count)
+            consumer.seek(*one, starts[one])
+            consumer.resume(one)
+        for records in _polls_to_end(consumer, {one: ends[one] for one in short}, None, errors):
+            for record in records:
+                one = TopicPartition(record.topic, record.partition)
+                tails[one].append((record.timestamp, record.offset, one))
+        if errors:
+            break
+        span *= 4
     newest = islice(heapq.merge(*map(reversed, tails.values()), reverse=True), count)
     for one, offset in (ends | {one: offset for _, offset, one in newest}).items():
         consumer.seek(*one, offset)

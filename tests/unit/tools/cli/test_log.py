@@ -4,9 +4,14 @@ import json
 import re
 from pathlib import Path
 
+import msgspec
 import pytest
 from click.testing import Result
 
+from ringlog.registry.model import BrokerInfo
+from ringlog.registry.standalone import open_registry_file
+from ringlog.registry.zookeeper.local_cache import RegistryCache
+from ringlog.storage.fs.local import RealDirectory
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.log import command
@@ -132,16 +137,23 @@ def test_dry_run_shows_the_loss_and_changes_nothing(data_dir: Path) -> None:
     code, result = run("verify", "--repair", "--dry-run", data_dir)
     assert code == Exit.DAMAGED
     assert "not repaired:" in result.stdout
+    assert "LOSES offsets 3 to 6 (exclusive)" in result.stdout
+    _code, result = run("verify", "--repair", "--truncate", "--dry-run", data_dir)
     assert "LOSES offsets 3 to 12 (exclusive), 9 records" in result.stdout
     assert contents(data_dir) == before
 
 
-def test_repair_truncates_keeps_a_copy_and_leaves_no_damage(data_dir: Path) -> None:
+@pytest.mark.parametrize(
+    ("options", "kept", "level"),
+    [([], [0, 1, 2, *range(6, 12)], 2), (["--truncate"], [0, 1, 2], 1)],
+)
+def test_repair_keeps_a_copy_and_leaves_no_damage(data_dir: Path, options, kept, level) -> None:
     path = segments(data_dir)[1]
     flip(path, 100)
     damaged = path.read_bytes()
-    code, result = run("verify", "--repair", data_dir)
+    code, result = run("verify", "--repair", *options, data_dir)
     assert code == Exit.DONE
+    assert open_registry_file(RealDirectory(data_dir)).format == level
     assert "\nrepaired:\n" in result.stdout
     copy = path.with_name(f"{path.name}.damaged-0")
     assert f"to {copy.name}, then drops them" in result.stdout
@@ -150,7 +162,27 @@ def test_repair_truncates_keeps_a_copy_and_leaves_no_damage(data_dir: Path) -> N
     assert code == Exit.DONE
     assert "is a backup of data dropped by a repair" in result.stdout
     code, result = run("dump", "--records", data_dir / "orders-0")
-    assert [line.split("\t")[0] for line in result.stdout.splitlines()[1:]] == ["0", "1", "2"]
+    assert [int(line.split("\t")[0]) for line in result.stdout.splitlines() if "\t" in line] == kept
+
+
+def test_gap_is_refused_until_the_other_brokers_are_upgraded(data_dir: Path) -> None:
+    def saw_broker_8_running(version):
+        brokers = (BrokerInfo(8, "127.0.0.1:5008", software_version=version),)
+        cache.save(msgspec.structs.replace(cache.load("c"), brokers=brokers, feature_level=1))
+
+    join_cluster(data_dir, (7,), (7,))
+    flip(segments(data_dir)[1], 100)
+    cache = RegistryCache(RealDirectory(data_dir))
+    saw_broker_8_running("0.1.0")
+    before = contents(data_dir)
+    code, result = run("verify", "--repair", data_dir)
+    assert code == Exit.DAMAGED
+    assert "cannot leave a gap while these brokers run release 0.1.0: 8" in result.stdout
+    assert "--truncate" in result.stdout
+    assert contents(data_dir) == before
+    saw_broker_8_running("0.2.0")
+    assert run("verify", "--repair", data_dir)[0] == Exit.DONE
+    assert cache.load("c").feature_level == 2
 
 
 def test_repair_as_json_reports_its_actions(data_dir: Path) -> None:
@@ -161,7 +193,7 @@ def test_repair_as_json_reports_its_actions(data_dir: Path) -> None:
     assert found["damaged"] is False
     (repair,) = found["repairs"]
     assert repair["done"] is True
-    assert any("LOSES offsets 3 to 12" in line for line in repair["plan"])
+    assert any("LOSES offsets 3 to 6" in line for line in repair["plan"])
 
 
 def test_repair_recreates_lost_durable_marks(data_dir: Path) -> None:
