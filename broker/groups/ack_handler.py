@@ -12,7 +12,7 @@ changes, and `broker.groups.lease_handler` chooses the records to lease.
   their leader is down. Otherwise they would block the member from getting other records.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
 import msgspec
@@ -110,11 +110,19 @@ class AckHandler:
                 request.member_id, request.member_epoch, request.partitions
             )
             self._heartbeats.check(request.member_id, request.member_epoch)
-            results = [self._settle_one(request, row) for row in request.partitions]
+            rows = request.partitions if pending.timer is None else self._overtaken_rows(request)
+            results = [self._settle_one(request, row) for row in rows]
             self._context.reply_after_commit(pending.reply, SettleResponse(results))
         except BrokerError as error:
             pending.reply.fail(error)
         self._leases.serve_waiting()
+
+    def _overtaken_rows(self, request: SettleRequest) -> Iterator[SettlePartition]:
+        """Yield a delayed request's rows, keeping any higher `handed_end` reported meanwhile."""
+        ends = self._heartbeats.delivered_ends
+        for row in request.partitions:
+            end = ends.get((request.member_id, (row.topic_uuid, row.partition)), 0)
+            yield msgspec.structs.replace(row, handed_end=max(row.handed_end, end))
 
     def _is_beyond_known_end(self, row: SettlePartition) -> bool:
         ledger = self.group.ledger((row.topic_uuid, row.partition))

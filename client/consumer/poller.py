@@ -4,8 +4,9 @@
 - Events are reported before records are taken, one at a time and without a lock. An exception from
   a callback propagates to the caller and loses no record or other event.
 - An error is raised only when no record can be delivered before it.
-- The I/O thread is woken only if buffer space was freed, the buffer is empty, or the group would
-  not notice the delivery soon. One I/O loop iteration costs as much as 300 records.
+- The I/O thread is woken only if the group would not notice the delivery soon, or if buffer space
+  was freed or the buffer is empty while some partition is not being fetched. One I/O loop iteration
+  costs as much as 300 records.
 - Retries are taken first, unless they filled the previous call. Otherwise records that keep failing
   would starve all others.
 - Skipping records counts as work. Between two batches of skipped records, the timeout is checked
@@ -22,6 +23,7 @@ import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
+from operator import attrgetter
 from typing import Protocol
 
 from ringlog.client.consumer.config import Deserializer
@@ -44,6 +46,8 @@ ITERATION_RECORDS = 500
 MAX_INTERRUPTIONS = 3
 SKIP_PAUSE_MS = 5
 """The pause between batches of skipped records, long enough to set up a new connection."""
+
+_is_fetching = attrgetter("fetching")
 
 
 def never() -> bool:
@@ -260,7 +264,7 @@ class Poller:
     def _on_progress(self, *, has_freed_space: bool) -> None:
         """Note that records were taken or skipped, and wake the I/O thread if needed."""
         self.last_record_ms = monotonic_ms()
-        if has_freed_space or self._needs_step():
+        if self._needs_step(has_freed_space=has_freed_space):
             self._agent.wake()
 
     def _raise_error(self) -> None:
@@ -282,11 +286,15 @@ class Poller:
             except RuntimeError:
                 pass  # the lock was not acquired
 
-    def _needs_step(self) -> bool:
-        """Return True if the buffer is empty or the group must learn of the delivery soon."""
+    def _needs_step(self, *, has_freed_space: bool) -> bool:
+        """Return True if more can be fetched now, or the group must learn of the delivery soon."""
         with self._agent.changed:
-            is_awaited = self.group is not None and not self.group.steps_soon(self.last_record_ms)
-            return is_awaited or not self._fetcher.has_records
+            if self.group is not None and not self.group.steps_soon(self.last_record_ms):
+                return True
+            if not has_freed_space and self._fetcher.has_records:
+                return False
+            states = [one for fetcher, _ in self._sources for one in fetcher.states.values()]
+            return not self._fetcher.states or not all(map(_is_fetching, states))
 
     def _refuse_idle(self) -> None:
         """Raise InvalidArgument if nothing is assigned or subscribed to.

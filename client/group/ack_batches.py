@@ -27,7 +27,7 @@ _RANGE_BYTES = 18
 class PendingAcks:
     """One round of acknowledgements for a partition, sent in one or more requests."""
 
-    __slots__ = ("acked", "failed", "part")
+    __slots__ = ("acked", "failed", "may_report", "part")
 
     def __init__(self, acked: list[int], failed: list[Failure]) -> None:
         """Take the acks as sorted flat ranges, and the failures in the order they happened."""
@@ -38,6 +38,8 @@ class PendingAcks:
             self.failed = [replace(last[at], start=at, end=at + 1) for at in sorted(last)]
         self.part: SettlePartition | None = None
         """The part that has been sent and is awaiting a response."""
+        self.may_report = True
+        """False while a report that overtakes this round is outstanding, and after one failed."""
 
     def next_part(
         self, key: Key, handed_end: int, alone: int, *, most: int, read: EpochOffsets = ()

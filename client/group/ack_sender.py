@@ -8,6 +8,8 @@
   success. A coordinator at its limit accepts only some ranges and does not say which.
 - Partitions that were refused are sent in separate requests, because the coordinator may delay its
   response while it waits for an unavailable partition leader.
+- Newly fetched records are reported without waiting for the response to earlier acknowledgements,
+  also in separate requests.
 
 An isolation batch is a small set of suspected poison records that is delivered with nothing else in
 flight, so that a crash can be blamed on it (see "Poison records" in docs/groups.md).
@@ -16,9 +18,10 @@ flight, so that a crash can be blamed on it (see "Poison records" in docs/groups
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from ringlog.client.errors import RinglogError, error_from, some_of
+from ringlog.client.group.ack_batches import PendingAcks
 from ringlog.client.group.assigned_partition import AssignedPartition
 from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
 from ringlog.client.group.in_flight_blocks import PartitionDeliveries
@@ -37,6 +40,9 @@ from ringlog.client.protocol.groups import (
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
+
+T = TypeVar("T")
+_Reported = tuple[AssignedPartition, PendingAcks]
 
 _COUNTED = {NACK: "records_nacked", ACK_TIMEOUT: "records_nacked", REJECT: "records_rejected"}
 
@@ -89,29 +95,40 @@ class AckSender:
         if now_ms < self._coordinator.not_before_ms:
             return
         kinds: dict[bool, list[tuple[AssignedPartition, SettlePartition]]] = {}
+        reports: list[tuple[_Reported, SettlePartition]] = []
         for assigned in partitions.values():
             named = alone.get(assigned.partition, NO_OFFSET)
             is_urgent = assigned.is_revoked or assigned.ack_rounds < assigned.awaited_rounds
             row = assigned.request(send_all=send_all or is_urgent, alone=named, now_ms=now_ms)
             if row is not None:
                 kinds.setdefault(assigned.is_refused, []).append((assigned, row))
-        member = self._coordinator.member
+            elif (
+                assigned.sending and not self._coordinator.last_error and (row := assigned.report())
+            ):
+                reports.append(((assigned, assigned.sending), row))
         for kind in kinds.values():
-            asked, rows = [one for one, _ in kind], [row for _, row in kind]
-            for part in chunk_slices(rows):
-                body = SettleRequest(
-                    member.group_id, member.member_id, member.epoch, rows[part], member.handlers
-                )
-                requests.append(
-                    self._coordinator.request(
-                        body, partial(self._on_response, asked[part], partitions)
-                    )
-                )
+            self._send(requests, kind, partial(self._on_response, partitions))
+        if reports:
+            self._send(requests, reports, _on_reported)
+
+    def _send(
+        self,
+        requests: list[CoordinatorRequest],
+        entries: list[tuple[T, SettlePartition]],
+        on_response: Callable[[list[T], Response, int], None],
+    ) -> None:
+        member = self._coordinator.member
+        asked, rows = [one for one, _ in entries], [row for _, row in entries]
+        for part in chunk_slices(rows):
+            body = SettleRequest(
+                member.group_id, member.member_id, member.epoch, rows[part], member.handlers
+            )
+            requests.append(self._coordinator.request(body, partial(on_response, asked[part])))
 
     def _on_response(
         self,
-        asked: list[AssignedPartition],
         partitions: Mapping[TopicPartition, AssignedPartition],
+        asked: list[AssignedPartition],
         answer: Response,
         now_ms: int,
     ) -> None:
@@ -162,6 +179,14 @@ class AckSender:
             )
         self._on_late(assigned)
         assigned.on_refused()
+
+
+def _on_reported(asked: list[_Reported], answer: Response, _now_ms: int) -> None:
+    """Handle the response to reports. Errors are left to the next ordinary request to handle."""
+    results = answer.body.results if isinstance(answer.body, SettleResponse) else []
+    for index, (assigned, overtaken) in enumerate(asked):
+        is_stored = index < len(results) and results[index].error is None
+        assigned.on_reported(overtaken, is_stored=is_stored)
 
 
 def start_flush(partitions: Iterable[AssignedPartition]) -> dict[TopicPartition, int]:

@@ -931,6 +931,28 @@ class AssignedPartition:
             part.lost = tuple(islice(lost, MAX_LOST_RANGES))
         return part
 
+    def report(self) -> SettlePartition | None:
+        """Build an entry that only raises `reported_end`, if `request` must wait for a response.
+
+        Acknowledgements can take long, because the coordinator first checks that their records
+        exist. Records that arrive meanwhile must not wait for that.
+        """
+        sending, epochs = self.sending, self.deliveries.epochs
+        if sending is None or sending.part is None or not sending.may_report:
+            return None
+        is_isolating = self.suspect_end or sending.part.alone != NO_OFFSET
+        reach = self._deliverable_end()
+        if reach <= self.reported_end or is_isolating or epochs.may_have_diverged:
+            return None
+        self.reported_end, sending.may_report = reach, False
+        return SettlePartition(*self.key, [], [], reach, NO_OFFSET, epochs.ends)
+
+    def on_reported(self, overtaken: PendingAcks, *, is_stored: bool) -> None:
+        """Handle the response to a `report`. After a failure, the next `request` repeats it."""
+        overtaken.may_report = is_stored
+        if not is_stored:
+            self.reported_end = min(self.reported_end, self.deliveries.end)
+
     def on_outcome_unknown(self) -> None:
         """Requeue the outstanding acknowledgements, because their outcome is unknown."""
         if self.sending is not None:

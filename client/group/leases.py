@@ -7,7 +7,7 @@ coordinator would hold the target at one record.
 
 Rules for acquire requests:
 
-- At most one request is active, and none is sent while `ACQUIRE_RECORDS` records are unread.
+- At most one request is active, and none is sent while a request's worth of records is unread.
 - Each request lists the leases held, so the coordinator can repeat those whose response was lost. A
   member that holds too many to list must acknowledge some first.
 - A member whose handlers hang requests nothing.
@@ -55,6 +55,10 @@ FORGET_MS = 5_000
 EXCESS = 4
 """The backlog is returned above this multiple of its target, which itself varies by a factor of 2.
 """
+
+ACQUIRE_RECORDS = 500
+MAX_ACQUIRE_RECORDS = 10_000
+REQUESTS_PER_TARGET = 8
 
 
 class LeaseBacklog:
@@ -127,6 +131,15 @@ class LeaseBacklog:
         return 0 if 2 * self._count > self._target else self._target - self._count
 
     @property
+    def request_size(self) -> int:
+        """The most records to request at once, which is a small part of the target.
+
+        It grows with the processing rate, because each lease waits for a flush of the group's log.
+        """
+        started = self._started + self._started_before
+        return min(max(ACQUIRE_RECORDS, started // REQUESTS_PER_TARGET), MAX_ACQUIRE_RECORDS)
+
+    @property
     def due_ms(self) -> int | None:
         """The time at which `update` must next be called, or None."""
         return None if self.is_inactive or self._is_starved else self._period_ms + PERIOD_MS
@@ -165,7 +178,6 @@ class LeaseBacklog:
         self.is_inactive |= now_ms - self._active_ms >= self._inactive_after_ms
 
 
-ACQUIRE_RECORDS = 500
 MAX_STRIDE = 20
 """Leases count offsets. In a compacted log they may be this many times as large."""
 
@@ -218,10 +230,10 @@ class LeaseAcquirer:
         if (
             is_wanted
             and backlog.wanted
-            and left < ACQUIRE_RECORDS
+            and left < backlog.request_size
             and self._may_request(partitions, now_ms)
         ):
-            most = ACQUIRE_RECORDS * _take_stride(readings)
+            most = backlog.request_size * _take_stride(readings)
             self._request(requests, partitions, min(backlog.wanted, most))
         wakes, backlog.needs_wakeup = backlog.needs_wakeup, False
         return wakes

@@ -346,7 +346,8 @@ class GroupCore:
                 waits.append(assigned.next_due_ms(now_ms))
             if assigned.next_check_ms is not None:
                 waits.append(assigned.next_check_ms)
-            if not assigned.deliveries.is_settled:
+            # While a request is outstanding too, so that a delivery need not wake the I/O thread.
+            if assigned.sending is not None or not assigned.deliveries.is_settled:
                 waits.append(self._tick_ms)
             if assigned.is_revoked:
                 waits.append(self._release_ms(assigned))

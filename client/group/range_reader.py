@@ -156,6 +156,10 @@ class RangeReader:
             if attempt == KEY_LOOKUP:
                 self.looked_up += chosen
                 self._in_flight.needs_step = True
+            elif (
+                chosen and chosen[0].attempt == attempt
+            ):  # as decoded, which is true of most leases
+                return last, chosen
             elif chosen:
                 return last, [structs.replace(one, attempt=attempt) for one in chosen]
             else:

@@ -203,6 +203,26 @@ def test_member_without_a_reported_position_does_not_extend_the_suspect_range() 
     assert [(row.start, row.attempt) for row in grant.ledger.retries] == [(2, 2)]
 
 
+@pytest.mark.usefixtures("crashed_before")
+def test_delayed_ack_does_not_lower_an_end_that_was_reported_after_it() -> None:
+    bench, _, topic_uuid = group_broker(1)
+    first, second = ScriptedMember(bench, "a"), ScriptedMember(bench, "b")
+    first.join(session_timeout_ms=1_000)
+    first.begin()
+    delayed = first.send_settle(topic_uuid, [0, 2], handed_end=2)
+    first.settle(topic_uuid, handed_end=7)
+    assert not delayed.done
+    fill(bench, 10)
+    bench.advance(500)
+    assert delayed.result(g.SettleResponse).results[0].committed == 2
+    second.join()
+    bench.advance(700)
+    second.heartbeat()
+    (grant,) = second.held.values()
+    assert grant.ledger is not None
+    assert grant.ledger.careful_until == 7
+
+
 @pytest.mark.parametrize("handed_end", [0, 10_000])
 @pytest.mark.usefixtures("crashed_before")
 def test_in_flight_estimate_is_limited_to_the_high_watermark(handed_end: int) -> None:

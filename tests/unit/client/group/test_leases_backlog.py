@@ -81,6 +81,20 @@ def test_slow_records_spread_over_the_members() -> None:
         assert max(len(leased(client)) for client in clients) <= 3
 
 
+def test_leases_grow_with_the_rate_but_stay_a_small_part_of_a_second_of_work() -> None:
+    _, client = joined(20_000, group_mode="shared")
+    client.core.backlog.poll_size, count = 0, 0
+    client.handle_events()
+    while count < 16_000:
+        client.fill()
+        taken = client.prefetched.take(500)
+        client.ack(*taken)
+        count += len(taken)
+        asked = [one.max_records for one in client.requests if isinstance(one, AcquireRequest)]
+        assert asked[-1] <= max(ACQUIRE_RECORDS, count // 8)
+    assert asked[-1] > 3 * ACQUIRE_RECORDS
+
+
 def test_fast_records_get_full_leases_which_return_in_order_when_work_slows() -> None:
     world, client = joined(2_500, group_mode="shared")
     client.core.backlog.poll_size, count = 0, 0

@@ -12,6 +12,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.group.member import REVOKE_TIMEOUT_MS
 from ringlog.client.group.membership import MemberState
+from ringlog.client.network.requests import Response
 from ringlog.client.protocol.groups import (
     REJECT,
     CommitOffsetsRequest,
@@ -61,6 +62,42 @@ def test_nothing_is_delivered_before_the_delivery_end_is_reported() -> None:
     # Sending the request is enough. Delivery does not wait for the response.
     assert settles(client)[-1].partitions[0].handed_end == 15
     assert len(client.take()) == 15
+
+
+def test_new_records_do_not_wait_for_the_response_to_earlier_acks() -> None:
+    world, client = joined(10)
+    records = client.take()
+    client.lost = True
+    client.ack(*records)
+    world.run(50)
+    assert settles(client)[-1].partitions[0].acked == [0, 10]
+    world.append(5)
+    (report,) = settles(client)[-1].partitions
+    assert (report.acked, report.handed_end) == ([], 15)
+    assert client.offsets() == list(range(10, 15))
+    world.append(5)
+    assert client.offsets() == [], "only one report may be unanswered"
+    client.lost = False
+    world.run(50)
+    assert client.offsets() == list(range(15, 20))
+    assert world.coordinator.ledger().handed_end == 20
+
+
+def test_failed_report_stops_delivery_until_it_is_repeated() -> None:
+    world, client = joined(10)
+    records = client.take()
+    client.lost = True
+    client.ack(*records)
+    world.run(50)
+    world.append(5)
+    report, _ = client.outstanding.pop()
+    report.on_response(Response(error=Busy("too many requests")), world.now_ms)
+    world.run(50)
+    assert client.offsets() == []
+    client.lost = False
+    world.run(50)
+    assert client.offsets() == list(range(10, 15))
+    assert world.coordinator.ledger().handed_end == 15
 
 
 def test_acks_are_sent_together_within_the_tick() -> None:
