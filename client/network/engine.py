@@ -1,9 +1,10 @@
 """The event-loop iteration that the threaded and asyncio clients share.
 
 An `Engine` connects a `NetworkClient` and the agents (producer and consumer state machines) to the
-sockets. Each iteration runs the posted calls, the due timers and the agents, and then executes the
-resulting effects. It repeats this until no effects remain. Subclasses in `client.network.io_thread`
-and `client.aio.io_loop` wait for I/O and resolve host names.
+sockets. Each iteration runs the posted calls, the due timers and the agents, and executes the
+resulting effects. It repeats this until the agents' only effects are messages to send, which change
+nothing that an agent can see. Subclasses in `client.network.io_thread` and `client.aio.io_loop`
+wait for I/O and resolve host names.
 
 - A closed socket is never reused, and each reconnect resolves the host name again. If a DNS lookup
   outlasts its attempt, the next attempt uses the result, so that slow DNS still works.
@@ -27,7 +28,7 @@ from ringlog.client.errors import ClientClosed, ClientForked, RinglogError
 from ringlog.client.network.broker_keys import BrokerKeys
 from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.network.network_client import NetworkClient
-from ringlog.client.network.pool import Close, Completed, Effect, Open, Send
+from ringlog.client.network.pool import Completed, Effect, Open, Send
 from ringlog.client.network.probe import ProbeResult, ProbeState, connect_failure_reason
 from ringlog.client.network.requests import AtLeader, Request, Route
 from ringlog.client.network.traffic import TransferState
@@ -208,37 +209,53 @@ class Engine:
             due_ms = network.next_deadline_ms()
             if due_ms is not None and due_ms <= now_ms:
                 network.on_deadline(now_ms)
+            if self._execute_effects(now_ms):
+                self._run_inbox(now_ms)  # the callbacks of completed requests may have posted calls
             deadlines = [agent.tick(now_ms) for agent in self._agents]
-            effects = self._effects
-            effects.extend(network.take_effects())
-            if not effects:
+            if not self._execute_effects(now_ms):
                 deadlines += (
                     network.next_deadline_ms(),
                     self._silence_check_ms if self._transports else None,
                 )
-                return min((when for when in deadlines if when is not None), default=None)
-            while effects:
-                match effects.popleft():
-                    case Send(address, frames):
-                        if (transport := self._transports.get(address)) is not None:
-                            transport.send(frames)
-                    case Completed(request, response):
-                        request.on_done(response, now_ms)
-                    case Open(address):
-                        self._open(address, now_ms)
-                    case Close(address):
-                        self._discard_unsent(address, now_ms)
-                        self._drop(address)
+                return min([when for when in deadlines if when is not None], default=None)
+
+    def _execute_effects(self, now_ms: int) -> bool:
+        """Execute the pending effects. Return True if any of them did more than send a message."""
+        effects, has_changed = self._effects, False
+        effects.extend(self.network.take_effects())
+        while effects:
+            effect = effects.popleft()
+            if isinstance(effect, Send):
+                if (transport := self._transports.get(effect.address)) is not None:
+                    transport.send(effect.frames)
+                continue
+            has_changed = True
+            if isinstance(effect, Completed):
+                effect.request.on_done(effect.response, now_ms)
+            elif isinstance(effect, Open):
+                self._open(effect.address, now_ms)
+            else:
+                self._discard_unsent(effect.address, now_ms)
+                self._drop(effect.address)
+        return has_changed
 
     def _run_inbox(self, now_ms: int) -> None:
         inbox = self._inbox
         while inbox:
             inbox.popleft()(now_ms)
 
-    def _receive(self, address: str, transport: Transport, now_ms: int) -> None:
-        """Process the received messages, up to a limit that a flooding peer cannot raise."""
-        for _ in range(max(MESSAGES_PER_ITERATION, transport.outstanding)):
-            if not transport.has_message():
+    def _receive(
+        self, address: str, transport: Transport, now_ms: int, *, is_polled: bool = False
+    ) -> None:
+        """Process the received messages, up to a limit that a flooding peer cannot raise.
+
+        `is_polled` means that a level-triggered poll has found a message. The next poll finds any
+        unsolicited ones, so a lone response needs no checks, which cost system calls.
+        """
+        for count in range(max(MESSAGES_PER_ITERATION, transport.outstanding)):
+            if is_polled and count and not transport.outstanding:
+                return
+            if (count or not is_polled) and not transport.has_message():
                 return
             self.network.on_message(address, transport.receive(), now_ms)
             if transport in self._handshaking and self.network.is_ready(address):

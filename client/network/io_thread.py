@@ -306,7 +306,7 @@ class Client(Engine):
         now_ms = monotonic_ms()
         for address, transport in list(self._transports.items()):
             if transport.dealer in ready:
-                self._receive(address, transport, now_ms)
+                self._receive(address, transport, now_ms, is_polled=True)
             if transport.monitor in ready and self._transports.get(address) is transport:
                 self._check_disconnect(address, transport, now_ms)
 

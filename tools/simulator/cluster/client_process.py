@@ -128,11 +128,12 @@ class ClientProcess(Process):
                 session.on_deadline(now_ms)
             deadlines = [agent.tick(now_ms) for agent in self._agents]
             effects = session.take_effects()
-            if not effects and not self._inbox:
-                deadlines.append(session.next_deadline_ms())
-                return min((when for when in deadlines if when is not None), default=None)
             for effect in effects:
                 self._execute(effect, now_ms)
+            # As in `Engine`, the agents do not run again just because they sent something.
+            if all(isinstance(effect, Send) for effect in effects) and not self._inbox:
+                deadlines.append(session.next_deadline_ms())
+                return min((when for when in deadlines if when is not None), default=None)
 
     def _execute(self, effect: Effect, now_ms: int) -> None:
         match effect:
