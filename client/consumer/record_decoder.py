@@ -11,6 +11,8 @@ while a batch is decoded or a deserializer runs.
 - Without a group, a deserializer error repeats until the application seeks, and the other
   partitions are served in between. In a group it is raised once, and the record is in flight until
   acknowledged. If errors are not raised, the record is skipped and the group is notified.
+- The position passes offsets without records in a step of its own, which a group's filter is told
+  about. If their records were lost to damage, that is reported before any later record.
 - Other threads can see which deserializer is running on which record. If they give up on a hung
   call, its result is discarded.
 - Once the time of a `take` is up, no further record is deserialized, but at least one always is.
@@ -38,8 +40,8 @@ from msgspec import structs
 from ringlog.client.consumer.dead_letters import is_for_other_group
 from ringlog.client.errors import CorruptRecord, DeserializationFailed, InvalidArgument
 from ringlog.client.fetch.deserializing import Deserializer, DeserializerMonitor, from_json
-from ringlog.client.fetch.fetcher import Fetcher
-from ringlog.client.fetch.partition_state import CORRUPT_HINT, Chunk
+from ringlog.client.fetch.fetcher import Fetcher, Lost
+from ringlog.client.fetch.partition_state import CORRUPT_HINT, NO_OFFSET, Chunk
 from ringlog.client.fetch.prefetch import stored_bytes
 from ringlog.client.group.failure_reasons import reason_of
 from ringlog.client.network.engine import monotonic_ms
@@ -139,6 +141,11 @@ class RecordDecoder:
             chunk = self._next_chunk()
             if chunk is None:
                 break
+            if chunk.gap_end is not None:
+                self._pass_gap(chunk, has_records=count > 0)
+                if chunk.is_lost:
+                    break
+                continue
             if chunk.index >= len(chunk.batch) and not self._decode_next(chunk):
                 continue
             choice = self._choose(chunk, max_records - count)
@@ -180,12 +187,38 @@ class RecordDecoder:
                 left.append(chunk)
             return chunk
 
+    def _pass_gap(self, chunk: Chunk, *, has_records: bool) -> None:
+        """Move the position over the gap at it, and report the records that were lost in it.
+
+        With `has_records`, a loss waits until the application has received the records before it.
+        """
+        with self._lock:
+            state, end = chunk.state, chunk.gap_end
+            if (
+                end is None
+                or not chunk.is_live
+                or state.is_blocked
+                or (chunk.is_lost and has_records)
+            ):
+                return
+            due = [(state.position, end)]
+            if state.gate is not None:
+                due = state.gate.pass_gap(state.position, end, is_lost=chunk.is_lost)
+            if chunk.is_lost:
+                self._fetcher.lost += (Lost(state.partition, *one) for one in due)
+            state.position = end
+            self._deserializing.skipped += 1
+            if chunk.is_done:
+                self._fetcher.finish(chunk)
+
     def _choose(self, chunk: Chunk, most: int) -> _Selection | None:
         """Select the next records of a chunk to deliver, or return None if there are none now."""
         raw = chunk.batch[chunk.index : chunk.index + most]
         gate = chunk.state.gate
         if gate is None:
             return _Selection(raw, raw, 0)
+        if chunk.gaps_end != NO_OFFSET:
+            raw = _until_gap(raw)
         with self._lock:
             if not chunk.is_live or chunk.state.is_blocked:
                 return None
@@ -250,13 +283,18 @@ class RecordDecoder:
 
     def _advance(self, chunk: Chunk, records: list[Record]) -> None:
         index = chunk.index + len(records)
-        if index >= len(chunk.batch) and chunk.position_bytes >= len(chunk.data):
+        ends_in_gap = chunk.gaps_end != NO_OFFSET and chunk.batch[-1].offset + 1 < chunk.gaps_end
+        if (
+            index >= len(chunk.batch)
+            and chunk.position_bytes >= len(chunk.data)
+            and not ends_in_gap
+        ):
             self._fetcher.finish(chunk)
         elif records:
             chunk.index, chunk.state.position = index, records[-1].offset + 1
 
     def _decode_next(self, chunk: Chunk) -> bool:
-        """Decode the chunk's next batch. Return False if it is corrupt or has no records left."""
+        """Decode the chunk's next batch. Return True if a record to consume is at the position."""
         fetch_state = chunk.state
         problem: CorruptRecord | None = None
         try:
@@ -281,15 +319,18 @@ class RecordDecoder:
             ask = fetch_state.generation_of
             if ask is not None and (generation := ask(header.leader_epoch, header.base_offset)):
                 batch = [structs.replace(one, generation=generation) for one in batch]
+            batch = batch[:] if header.has_gaps else batch  # it is consumed in many short runs
             end_bytes = chunk.position_bytes + header.size_bytes
             chunk.batch, chunk.index, chunk.position_bytes = batch, 0, end_bytes
+            chunk.gaps_end = header.next_offset if header.has_gaps else NO_OFFSET
+            chunk.is_lost = header.is_lost
             chunk.is_skipped = bool(self.group_id) and is_for_other_group(
                 header, batch, self.group_id
             )
             if header.codec:
                 self._note_unpacked(chunk)
             if chunk.batch:
-                return True
+                return chunk.gap_end is None
         with self._lock:
             if chunk.is_live:
                 if problem is not None:
@@ -373,6 +414,14 @@ class RecordDecoder:
                     check_callback_result("value_deserializer", value)
                 done.append(structs.replace(record, key=key, value=value))
         return _Deserialized(done, len(records), undecodable, None)
+
+
+def _until_gap(records: list[Record]) -> list[Record]:
+    """Return the leading records that have consecutive offsets."""
+    for count, record in enumerate(records):
+        if record.offset != records[0].offset + count:
+            return records[:count]
+    return records
 
 
 _SEEK_HINT = "seek to offset {following} to skip it, or set deserialization_errors"
