@@ -66,6 +66,8 @@ class ErrorCode(enum.IntEnum):
     INVALID_GROUP = 39
     COORDINATOR_NOT_READY = 40
     DEAD_LETTER_TOPIC_TAKEN = 41
+    READ_ONLY = 101
+    MIRROR_CONFLICT = 102
     NOT_AUTHORIZED = 121
     UNKNOWN_USER = 122
     USER_EXISTS = 123
@@ -346,6 +348,14 @@ class CoordinatorNotReady(BrokerError, wire=ErrorCode.COORDINATOR_NOT_READY, ret
 
 class DeadLetterTopicTaken(BrokerError, wire=ErrorCode.DEAD_LETTER_TOPIC_TAKEN):
     """The dead-letter topic belongs to another topic or group, or is an ordinary topic."""
+
+
+class ReadOnly(BrokerError, wire=ErrorCode.READ_ONLY):
+    """The topic or group is a mirror on a standby site. Nothing was stored."""
+
+
+class MirrorConflict(BrokerError, wire=ErrorCode.MIRROR_CONFLICT):
+    """A mirror's request does not fit the site's current role, epoch or topics."""
 
 
 class NeedsCluster(BrokerError, wire=ErrorCode.NEEDS_CLUSTER):

@@ -43,7 +43,7 @@ from ringlog.client.protocol.messages import (
     ProduceResult,
 )
 from ringlog.storage.errors import StorageError
-from ringlog.storage.records.batch import DEFAULT_MAX_FUTURE_MS
+from ringlog.storage.records.batch import DEFAULT_MAX_FUTURE_MS, BatchHeader
 
 MAX_COMMIT_WAITS = 10_000
 """Maximum number of batches per partition that may wait for a commit."""
@@ -234,6 +234,19 @@ class ProduceHandler:
         topic.bytes_in += size_bytes
         self._partitions.note_appended(partition, size_bytes)
         return produced
+
+    def append_copy(
+        self, partition: Partition, batch: memoryview, header: BatchHeader, now_ms: int
+    ) -> None:
+        """Append a batch for the mirror, within the same limits as a produced one."""
+        if self._partitions.closing is not None:
+            raise self._partitions.closing
+        self._check_limits(partition, header.size_bytes)
+        partition.append_copy(batch, header, now_ms)
+        topic = self._partitions.topics[partition.key.topic]
+        topic.records_in += header.record_count
+        topic.bytes_in += header.size_bytes
+        self._partitions.note_appended(partition, header.size_bytes)
 
     def _check_limits(self, partition: Partition, size_bytes: int) -> None:
         unstored = self._metrics.unstored_bytes_now

@@ -96,7 +96,7 @@ class TopicHandlers:
     ) -> None:
         """Handle CreateTopic: respond once the topic is online."""
         del frames
-        self._require_controller()
+        self.require_controller()
         config = normalize(request.config)
         if len(request.request_id) not in {0, REQUEST_ID_BYTES}:
             raise InvalidRequest(
@@ -121,7 +121,7 @@ class TopicHandlers:
         """Create a topic on first use, with this broker's defaults."""
 
         def create() -> None:
-            self._require_controller()
+            self.require_controller()
             factor = self._fixed_factor(USE_DEFAULT)
             info = self.new_topic(name, self._config.default_partitions, factor, {}, b"", now_ms)
             self._controller.create(info, ended)
@@ -241,34 +241,32 @@ class TopicHandlers:
     ) -> None:
         """Handle DeleteTopic: respond once the topic can no longer be read or written."""
         del frames, now_ms
-        self._require_controller()
+        self.require_controller()
         reject_internal_name(request.name)
-        response = self._pending_response(reply, request.timeout_ms, "deleting")
-        self._controller.delete(
-            request.name, request.topic_uuid, response.on_complete(lambda _topic: Done())
-        )
+        ended = self.respond_when_done(reply, request.timeout_ms, "deleting")
+        self._controller.delete(request.name, request.topic_uuid, ended)
 
     def alter(
         self, request: AlterTopicRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
         """Handle AlterTopic: respond once the new settings are durable and applied."""
         del frames, now_ms
-        self._require_controller()
+        self.require_controller()
         reject_internal_name(request.name)
         topic = self._online(request.name)
         most = max(len(row.holders) for row in topic.partitions)  # includes replicas being added
         changes = normalize(request.config)
         check_alteration(topic.config, changes, replication_factor=most)
         self._check_batch_size(changes)
-        response = self._pending_response(reply, request.timeout_ms, "altering")
-        self._controller.alter(request.name, changes, response.on_complete(lambda _topic: Done()))
+        ended = self.respond_when_done(reply, request.timeout_ms, "altering")
+        self._controller.alter(request.name, changes, ended)
 
     def add_partitions(
         self, request: AddPartitionsRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
         """Handle AddPartitions: respond once the new partitions are online."""
         del frames, now_ms
-        self._require_controller()
+        self.require_controller()
         reject_internal_name(request.name)
         topic = self._online(request.name)
         count = len(topic.partitions)
@@ -285,9 +283,7 @@ class TopicHandlers:
         factor = max(
             len(row.moving.target if row.moving else row.replicas) for row in topic.partitions
         )
-        ended = self._pending_response(reply, request.timeout_ms, "growing").on_complete(
-            lambda _topic: Done()
-        )
+        ended = self.respond_when_done(reply, request.timeout_ms, "growing")
 
         def grow() -> None:
             if more:
@@ -306,7 +302,7 @@ class TopicHandlers:
     ) -> None:
         """Handle PrepareGroup: respond once all topics that the group needs are served."""
         del frames
-        self._require_controller()
+        self.require_controller()
         topics = self._context.registry.view().topics
         needs, names = required_topics(
             request, topics, max_batch_bytes=self._config.max_message_bytes
@@ -322,10 +318,10 @@ class TopicHandlers:
                 ended(topic, error)
 
         for need in needs:
-            self._ensure_topic(need, one_made, now_ms)
+            self.ensure_topic(need, one_made, now_ms)
 
-    def _ensure_topic(self, need: TopicSpec, ended: OnComplete, now_ms: int) -> None:
-        """Create or grow a group's topic until it has the required number of partitions."""
+    def ensure_topic(self, need: TopicSpec, ended: OnComplete, now_ms: int) -> None:
+        """Create or grow an internal topic until it has the required number of partitions."""
 
         def make() -> None:
             present = self._context.registry.view().topics.get(need.name)
@@ -359,7 +355,7 @@ class TopicHandlers:
                 ended(None, error)
             else:
                 same_factor = need._replace(replication_factor=replication_factor_of(topic))
-                self._ensure_topic(same_factor, ended, now_ms)
+                self.ensure_topic(same_factor, ended, now_ms)
 
         self._with_fresh_brokers(need.replication_factor, make, ended)
 
@@ -402,7 +398,12 @@ class TopicHandlers:
             raise StaleTopic(f"topic {name!r} is {topic.state}", hint="try again when it is online")
         return topic
 
-    def _require_controller(self) -> None:
+    def respond_when_done(self, reply: Reply, timeout_ms: int, what: str) -> OnComplete:
+        """Return the callback for a controller operation that is answered with `Done`."""
+        return self._pending_response(reply, timeout_ms, what).on_complete(lambda _topic: Done())
+
+    def require_controller(self) -> None:
+        """Raise an error that names the controller, unless it is this broker."""
         error = self._routing.controller_error()
         if error is not None:
             raise error

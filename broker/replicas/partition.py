@@ -216,6 +216,12 @@ class Partition:
         self._unreadable.append((end, header.size_bytes))
         return Produced(base_offset, Position(end, 0), is_duplicate=False)
 
+    def append_copy(self, batch: Buffer, header: BatchHeader, now_ms: int) -> None:
+        """Append a validated batch from another site, without checking its sequence numbers."""
+        self._check_leads()
+        self._driver.append(batch, header, now_ms)
+        self._unreadable.append((self.log.end.offset, header.size_bytes))
+
     def _checked(self, batch: Buffer, now_ms: int) -> BatchHeader:
         """Validate a batch and return its header.
 

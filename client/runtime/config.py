@@ -61,6 +61,10 @@ class ClientConfig:
     """
     ping_ms: int = 5_000
     """The interval between ZeroMQ's pings. It is not an argument of any client."""
+    standby: tuple[str, ...] = ()
+    """Addresses of the other site of a mirrored pair. A producer or consumer moves there when that
+    site has been promoted, and waits for that instead of failing with `ReadOnly`.
+    """
     credentials: Credentials | None = None
     """The path of the key file for brokers that require keys, or a `Credentials`. The default is
     `RINGLOG_CREDENTIALS`, and an empty string means none.
@@ -187,18 +191,20 @@ def reject_settings_dict(name: str, value: object) -> None:
 
 
 def bootstrap_addresses(
-    servers: str | Sequence[str] | None, environment: Mapping[str, str]
+    servers: str | Sequence[str] | None,
+    environment: Mapping[str, str],
+    origin: str = "bootstrap_servers",
 ) -> tuple[str, ...]:
     """Return the bootstrap addresses from the argument, the environment or the default.
 
     Args:
         servers: A list of `host:port` strings, or one comma-separated string.
         environment: The variables in which to look up `RINGLOG_BOOTSTRAP_SERVERS`.
+        origin: The name of the argument, for error messages.
 
     Raises:
         InvalidArgument: An address is invalid, or there is no address.
     """
-    origin = "bootstrap_servers"
     reject_settings_dict(origin, servers)
     if servers is None:
         servers = environment.get(BOOTSTRAP_VARIABLE) or DEFAULT_BOOTSTRAP
@@ -215,6 +221,11 @@ def bootstrap_addresses(
     if not addresses:
         raise InvalidArgument(f"{origin} contains no address", hint="use the form host:port")
     return tuple(dict.fromkeys(addresses))
+
+
+def standby_addresses(servers: str | Sequence[str] | None) -> tuple[str, ...]:
+    """Return the addresses in a `standby_servers` argument. Raises InvalidArgument."""
+    return () if servers is None else bootstrap_addresses(servers, {}, "standby_servers")
 
 
 def parse_address(text: str, origin: str = "address") -> str:

@@ -284,9 +284,11 @@ AnyLedgerCommand = (
 
 
 class GroupMade(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=60):
-    """Creates an empty group."""
+    """Creates an empty group, or marks an existing one as mirrored."""
 
     settings: Settings
+    is_mirrored: bool = False
+    """Whether a mirror has imported the group's progress from another site."""
 
 
 class GroupAltered(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=61):

@@ -44,10 +44,20 @@ _BOUND_BYTES = 10
 class Group:
     """A group's settings, members and ledgers. Only `apply` may modify the attributes."""
 
-    __slots__ = ("empty_since_ms", "first_seen", "ledgers", "membership", "settings", "topics")
+    __slots__ = (
+        "empty_since_ms",
+        "first_seen",
+        "is_mirrored",
+        "ledgers",
+        "membership",
+        "settings",
+        "topics",
+    )
 
     def __init__(self, settings: Settings) -> None:
         self.settings = settings
+        self.is_mirrored = False
+        """Whether the progress comes from another site, and so is read-only on a standby."""
         self.membership = Membership()
         self.ledgers: dict[PartitionKey, Ledger] = {}
         self.topics: dict[bytes, str] = {}
@@ -109,7 +119,9 @@ class Group:
         match command:
             case LedgerCommand():
                 self._apply_to_ledger(command)
-            case GroupMade(settings) | GroupAltered(settings):
+            case GroupMade(settings, is_mirrored):
+                self.settings, self.is_mirrored = settings, is_mirrored
+            case GroupAltered(settings):
                 self.settings = settings
             case GroupEmptied(at_ms):
                 self.empty_since_ms = at_ms
@@ -141,7 +153,7 @@ class Group:
 
     def snapshot(self) -> Iterator[Command]:
         """Yield the commands that rebuild this group."""
-        yield GroupMade(self.settings)
+        yield GroupMade(self.settings, self.is_mirrored)
         if self.empty_since_ms is not None:
             yield GroupEmptied(self.empty_since_ms)
         for topic_uuid, name in sorted(self.topics.items()):
@@ -178,6 +190,7 @@ class Groups:
             group.apply(command)
         elif isinstance(command, GroupMade):
             self._groups[group_id] = Group(command.settings)
+            self._groups[group_id].apply(command)
 
     def snapshot_parts(self) -> Iterator[tuple[str, Sequence[Command]]]:
         """Yield (group id, commands) pairs, each below 1 MiB, that rebuild all groups."""

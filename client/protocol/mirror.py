@@ -1,0 +1,236 @@
+"""Wire messages for mirroring topics to a second site. The field order is the wire format.
+
+A *site* is a cluster or a standalone broker. Two sites form a *pair*, in which one is the primary
+and the other the standby. `Site` and `Lineage` are also stored as JSON in internal topic settings,
+so their field names are a stored format.
+"""
+
+from typing import Literal
+
+import msgspec
+
+from ringlog.client.errors import ErrorInfo
+from ringlog.client.protocol.groups import GroupSettings
+from ringlog.client.protocol.struct import Int64, Message
+
+SITE_TOPIC = "__mirror"
+"""The internal topic whose settings hold the `Site`. It has no records."""
+SITE_SETTING = "ringlog.mirror.site"
+LINEAGE_SETTING = "ringlog.mirror.lineage"
+"""The internal setting that marks a topic as mirrored, on both sites."""
+MIRROR_SETTINGS = (SITE_SETTING, LINEAGE_SETTING)
+
+FAILOVER_MS = 15_000
+UNKNOWN = -1
+
+Role = Literal["primary", "standby", "switching"]
+
+
+class Site(msgspec.Struct, frozen=True):
+    """A site's part in its pair. Encoded as a map."""
+
+    pair: str
+    """The cluster id of the pair's first primary."""
+    role: Role
+    """A `primary` accepts producers, a `standby` accepts the mirror, and `switching` neither."""
+    epoch: Int64 = 1
+    """Increases with each promotion. The primary with the highest epoch is the current one."""
+    version: Int64 = 0
+    """Increases by one with each change of this record."""
+    peer: str = ""
+    """The cluster id of the other site. Empty on a primary that has no standby."""
+    peer_servers: str = ""
+    topics: str = ".*"
+    """The regular expression that selects the topics to mirror."""
+    arbiter: str = ""
+    """The connection string of the ZooKeeper ensemble that decides on automatic failover."""
+    failover_ms: Int64 = FAILOVER_MS
+    needs_lease: bool = False
+    """On a primary: a broker acknowledges writes only while it holds a lease from the arbiter."""
+    may_take_over: bool = False
+    """On a standby: the primary needs leases, so an automatic failover is safe."""
+
+    @property
+    def lease_ms(self) -> int:
+        """The duration of a lease. The rest of `failover_ms` is the safety margin."""
+        return self.failover_ms * 2 // 3
+
+
+class SiteRole(msgspec.Struct, frozen=True, array_like=True):
+    """The fields of `Site` that tell a client which site to use."""
+
+    pair: str
+    epoch: Int64
+    role: str
+
+
+class Promotion(msgspec.Struct, frozen=True, array_like=True):
+    """The end offset of each partition of a topic at the time when its site was promoted."""
+
+    epoch: Int64
+    ends: tuple[Int64, ...]
+
+    def end_of(self, partition: int) -> int:
+        """Return a partition's end offset, or 0 if it had not been copied."""
+        return self.ends[partition] if partition < len(self.ends) else 0
+
+
+class Lineage(msgspec.Struct, frozen=True):
+    """What identifies the copies of a topic on both sites. Encoded as a map."""
+
+    origin: str
+    """The UUID of the original topic, in hex. Each copy has a UUID of its own."""
+    since_epoch: Int64 = 1
+    """The epoch in which the topic was first mirrored."""
+    promotions: tuple[Promotion, ...] = ()
+    """Two copies agree up to the offsets of any promotion that only one of them lists."""
+    state: Literal["mirrored", "deleted", "saved"] = "mirrored"
+    """`deleted` if the primary no longer has the topic. `saved` for the records of a failback."""
+
+
+def lineage_of(config: dict[str, str]) -> Lineage | None:
+    """Return the lineage in a topic's settings, or None if the topic is not mirrored."""
+    text = config.get(LINEAGE_SETTING)
+    return None if text is None else msgspec.json.decode(text, type=Lineage)
+
+
+def as_setting(value: Site | Lineage) -> str:
+    """Return the stored form of a site or a lineage."""
+    return msgspec.json.encode(value).decode()
+
+
+class DescribeSiteRequest(Message):
+    """Get one broker's view of its site, and the state of the mirrored partitions that it leads."""
+
+    with_topics: bool = False
+
+
+class SiteTopic(Message):
+    """An online topic. `config` has only the settings that were set, including internal ones."""
+
+    name: str
+    topic_uuid: bytes
+    partitions: Int64
+    replication_factor: Int64
+    config: dict[str, str]
+
+
+class SitePartition(Message):
+    """A mirrored partition, as its leader sees it."""
+
+    topic: str
+    topic_uuid: bytes
+    partition: Int64
+    leader_epoch: Int64
+    high_watermark: Int64
+    log_end: Int64
+    lag_records: Int64
+    """The records behind the source's last reported end, or -1 if no mirror has reported."""
+    lag_ms: Int64
+    """The time since the copy last had everything that the source had, or -1 if unknown."""
+
+
+class DescribeSiteResponse(Message):
+    """`site` is None if the cluster has never been part of a pair."""
+
+    cluster_id: str
+    site: Site | None
+    has_lease: bool
+    lease_age_ms: Int64
+    """The time since this broker renewed its lease or began to try, or -1 without an arbiter."""
+    partitions: list[SitePartition]
+    topics: list[SiteTopic]
+
+
+class AlterSiteRequest(Message):
+    """Replace the site record, if `site.version` is the next version. Sent to the controller."""
+
+    site: Site
+    timeout_ms: Int64
+
+
+class MirrorTopicRequest(Message):
+    """Create, alter or grow a mirrored topic. Sent to the controller.
+
+    An empty `topic_uuid` creates the topic. Otherwise the request applies `config` if it is not
+    empty, and adds partitions if it is.
+    """
+
+    site_version: Int64
+    name: str
+    topic_uuid: bytes
+    partitions: Int64
+    replication_factor: Int64
+    config: dict[str, str | None]
+    timeout_ms: Int64
+
+
+class MirrorPartition(Message):
+    """Batches to append with the offsets that they have. `frame` is -1 if there are none."""
+
+    topic: str
+    topic_uuid: bytes
+    partition: Int64
+    origin: str
+    """As in `Lineage`. The request is refused for any other topic."""
+    expected_offset: Int64
+    """The log end that the mirror expects. If it is another, nothing is appended."""
+    next_offset: Int64
+    """Where the source's records resume, if retention has deleted those at `expected_offset`."""
+    source_end: Int64
+    """The source's high watermark, or -1."""
+    frame: Int64
+
+
+class MirrorAppendRequest(Message):
+    """Append copied batches on a standby whose epoch is `site_epoch`."""
+
+    site_epoch: Int64
+    partitions: list[MirrorPartition]
+
+
+class MirrorResult(Message):
+    """The committed log end from which the mirror must continue, or -1 with an error."""
+
+    end: Int64
+    error: ErrorInfo | None = None
+
+
+class MirrorAppendResponse(Message):
+    """One result per requested partition, in order."""
+
+    results: list[MirrorResult]
+
+
+class GroupProgress(Message):
+    """A group's progress in one mirrored partition. Every record below `offset` is finished."""
+
+    group_id: str
+    settings: GroupSettings
+    topic: str
+    topic_uuid: bytes
+    partition: Int64
+    offset: Int64
+    metadata: str
+    settled: list[Int64]
+    """The first flat finished ranges above `offset`."""
+
+
+class ExportGroupsRequest(Message):
+    """Get the progress of the groups of one `__groups` partition. Sent to its leader."""
+
+    partition: Int64
+
+
+class ExportGroupsResponse(Message):
+    """The committed progress in all mirrored topics."""
+
+    rows: list[GroupProgress]
+
+
+class ImportGroupsRequest(Message):
+    """Replace the progress of groups of one `__groups` partition. Refused on a primary."""
+
+    site_version: Int64
+    partition: Int64
+    rows: list[GroupProgress]
