@@ -18,7 +18,6 @@ from typing import NamedTuple
 from ringlog.broker.runtime.audit import AuditLog
 from ringlog.broker.security.keys import KEY_CHARACTERS, KeyRing
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, REDRIVE_SUFFIX
-from ringlog.client.consumer.dead_letters import DEAD_LETTER_SUFFIX
 from ringlog.client.errors import NotAuthorized
 from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.registry.access import (
@@ -184,8 +183,6 @@ class Authorizer:
         if resource is Resource.GROUP and name.endswith(REDRIVE_SUFFIX):
             redriven = need._replace(name=name.removesuffix(REDRIVE_SUFFIX))
             return None if self._is_allowed(user, redriven) else redriven
-        if resource is Resource.TOPIC and operation is Operation.DESCRIBE and topic is None:
-            return None if self._would_hold_dead_letters(user, name) else need
         return need
 
     def _missing_for_dead_letters(
@@ -194,17 +191,6 @@ class Authorizer:
         on_group = operation if operation is Operation.DESCRIBE else Operation.READ
         needs = (Need(operation, Resource.TOPIC, source), Need(on_group, Resource.GROUP, group))
         return next((need for need in needs if not self._is_allowed(user, need)), None)
-
-    def _would_hold_dead_letters(self, user: str, name: str) -> bool:
-        """Return True if `name` is `<topic>.<group>.dlq` for a topic and group of this user."""
-        if not name.endswith(DEAD_LETTER_SUFFIX) or len(name) > MAX_TOPIC_NAME_LENGTH:
-            return False
-        stem = name.removesuffix(DEAD_LETTER_SUFFIX)
-        return any(
-            not self._missing_for_dead_letters(user, Operation.DESCRIBE, stem[:at], stem[at + 1 :])
-            for at, character in enumerate(stem)
-            if character == "." and stem[:at] in self._state.topics
-        )
 
     def _is_allowed(self, user: str, need: Need) -> bool:
         effects = {rule.effect for rule in self._rules.get(user, ()) if rule.applies(*need)}

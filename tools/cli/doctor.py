@@ -9,7 +9,7 @@ import click
 from ringlog import __version__, speedups
 from ringlog.client import Admin
 from ringlog.client.cluster_info import BrokerInfo
-from ringlog.client.errors import NoBrokerReachable, RinglogError
+from ringlog.client.errors import AuthenticationFailed, NoBrokerReachable, RinglogError
 from ringlog.client.runtime.config import bootstrap_addresses
 from ringlog.tools.cli.doctor_checks import (
     BrokerProbe,
@@ -106,6 +106,8 @@ def _query_broker(address: str) -> tuple[BrokerProbe, Sequence[BrokerInfo]]:
 
 
 def _reason(error: RinglogError) -> str:
+    if isinstance(error, AuthenticationFailed):
+        return one_line(error)
     if isinstance(error, NoBrokerReachable) and error.reasons:
         return "; ".join(f"{reason}" for _address, reason in error.reasons)
     return one_line(error)

@@ -46,8 +46,18 @@ _POLL_INTERVAL_S = 0.25
 @click.option(
     "--zookeeper", metavar="HOSTS", help="Use this running ZooKeeper instead of starting one."
 )
+@click.option(
+    "--broker-key",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Require keys, with this broker.key from `ringlog keys init`.",
+)
 def local(
-    brokers: int, base_port: int, kafka_port: int | None, data_dir: Path, zookeeper: str | None
+    brokers: int,
+    base_port: int,
+    kafka_port: int | None,
+    data_dir: Path,
+    zookeeper: str | None,
+    broker_key: Path | None = None,
 ) -> int:
     """Run a trial cluster on this machine until Ctrl-C.
 
@@ -62,7 +72,7 @@ def local(
 
     Example: ringlog cluster local --brokers 3
     """
-    run = ClusterRun(data_dir.absolute(), brokers, base_port, kafka_port)
+    run = ClusterRun(data_dir.absolute(), brokers, base_port, kafka_port, broker_key)
     with interruptible():
         run.run(zookeeper)
     return 1 if run.has_crashes else 0
@@ -72,8 +82,14 @@ class ClusterRun:
     """Starts, monitors and stops the servers of one `ringlog cluster local` command."""
 
     def __init__(
-        self, folder: Path, brokers: int, base_port: int, kafka_port: int | None = None
+        self,
+        folder: Path,
+        brokers: int,
+        base_port: int,
+        kafka_port: int | None = None,
+        broker_key: Path | None = None,
     ) -> None:
+        self._broker_key = broker_key and broker_key.absolute()
         self._folder = folder
         self._brokers = brokers
         self._base_port = base_port
@@ -111,6 +127,7 @@ class ClusterRun:
             brokers=self._brokers,
             base_port=self._base_port,
             kafka_port=self._kafka_port,
+            options=("--broker-key", str(self._broker_key)) if self._broker_key else (),
         )
         taken = cluster.taken_ports()
         if taken:
@@ -153,6 +170,8 @@ class ClusterRun:
             lines.append(f"Kafka clients {addresses}")
         lines.append(f"logs {self._folder}/broker-N.log")
         lines.append(f"export RINGLOG_BOOTSTRAP_SERVERS={cluster.bootstrap_servers}")
+        if self._broker_key and (admin_key := self._broker_key.with_name("admin.key")).exists():
+            lines.append(f"export RINGLOG_CREDENTIALS={shlex.quote(str(admin_key))}")
         lines.append("Press Ctrl-C to stop.")
         print("\n".join(lines), flush=True)
 
