@@ -6,7 +6,7 @@ working while the registry is unavailable. This module does no I/O.
 
 from collections.abc import Callable, Sequence
 
-from ringlog.client.errors import InternalError, InvalidGroup, reworded
+from ringlog.client.errors import InternalError, InvalidGroup, NotAuthorized, reworded
 from ringlog.client.group.membership import Member
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, Response, Route
 from ringlog.client.protocol.groups import GROUPS_TOPIC, PrepareGroupRequest, PrepareGroupResponse
@@ -68,9 +68,8 @@ class GroupsTopicCheck:
         if isinstance(answer.body, PrepareGroupResponse):
             self._join()
         else:
-            self._fail(
-                answer, about="" if isinstance(answer.error, InvalidGroup) else _CANNOT_CREATE
-            )
+            is_about_group = isinstance(answer.error, InvalidGroup | NotAuthorized)
+            self._fail(answer, about="" if is_about_group else _CANNOT_CREATE)
 
     def _join(self) -> None:
         self.is_running = False

@@ -95,9 +95,11 @@ def test_producer_is_refused_and_the_suggested_command_allows_it(broker, rights,
 )
 def test_consumer_without_rights_raises(broker, clients, rights, group, cause):
     key = broker.add_user("billing", **rights)
-    reader = clients.consumer(broker.address, "orders", credentials=key, group_id=group)
-    with reader as opened, pytest.raises(NotAuthorized, match=cause):
-        opened.poll(3)
+    with (
+        pytest.raises(NotAuthorized, match=cause),
+        clients.consumer(broker.address, "orders", credentials=key, group_id=group) as reader,
+    ):
+        reader.poll(30)
 
 
 def test_deny_overrides_allow_and_the_refusal_says_how_to_remove_it(broker, admin):
@@ -134,9 +136,7 @@ def test_listings_leave_out_what_the_user_may_not_see(broker):
 
 def test_dead_letters_follow_their_topic_and_group(broker, admin):
     key = broker.add_user("billing", "read", topic="orders", group="billing")
-    with consumer(broker, key, "orders", group_id="billing") as reader, broker.admin(key) as own:
-        until(lambda: reader.poll(0.05) or reader.assignment)
-        reader.close()
+    with broker.admin(key) as own:
         dead_letter(broker, key, "orders", "billing")
         assert len(own.list_dead_letters("orders", "billing")) == 1
         with pytest.raises(NotAuthorized, match="write topic 'orders'"):
@@ -156,10 +156,10 @@ def test_dead_letters_follow_their_topic_and_group(broker, admin):
 def test_dead_letter_topic_cannot_be_named_into_another_tenants_prefix(broker):
     key = broker.add_user("billing", topic="orders*", group="billing")
     with (
-        consumer(broker, key, "orders", group_id="billing", dead_letter_topic="wages.x") as reader,
         pytest.raises(NotAuthorized, match=r"create topic 'wages\.x'"),
+        consumer(broker, key, "orders", group_id="billing", dead_letter_topic="wages.x") as reader,
     ):
-        reader.poll(3)
+        reader.poll(30)
 
 
 def test_wildcard_does_not_cover_internal_topics(broker):

@@ -76,7 +76,11 @@ CASES = [
     Case(ga.ListGroupsRequest(0)),
     Case(ga.DescribeGroupRequest("g"), "group:g:describe"),
     Case(ga.AlterGroupRequest("g", g.GroupSettings(max_attempts=2)), "group:g:alter"),
-    Case(ga.ResetGroupRequest("g", "t", b"", [ga.ResetPartition(0, 0)], force=True), CONSUME),
+    Case(
+        ga.ResetGroupRequest("g", "t", b"", [ga.ResetPartition(0, 0)], force=True),
+        CONSUME,
+        "STALE_TOPIC",
+    ),
     Case(ga.DeleteGroupRequest("absent"), "group:absent:delete", "UNKNOWN_GROUP"),
     Case(a.AlterUserRequest("added", create=True, timeout_ms=WAIT), ALTER),
     Case(a.RemoveUserRequest("doomed", WAIT), ALTER),

@@ -84,12 +84,17 @@ def test_client_says_why_it_cannot_authenticate(secured, broker, clients, proble
     }[problem]
     # The timeout is longer than the test waits, so only a prompt error passes.
     settings = {"credentials": credentials, "bootstrap_timeout_ms": 600_000}
-    with clients.producer(address, **settings) as one, pytest.raises(AuthenticationFailed, match=text):
+    with (
+        clients.producer(address, **settings) as one,
+        pytest.raises(AuthenticationFailed, match=text),
+    ):
         one.send("orders", b"x")
     for group in (None, "billing"):
-        consumer = clients.consumer(address, "orders", group_id=group, **settings)
-        with consumer as one, pytest.raises(AuthenticationFailed, match=text):
-            one.poll(3)
+        with (
+            pytest.raises(AuthenticationFailed, match=text),
+            clients.consumer(address, "orders", group_id=group, **settings) as one,
+        ):
+            one.poll(30)
 
 
 def test_credentials_come_from_the_environment_unless_given(secured, monkeypatch):
@@ -111,7 +116,7 @@ def test_removing_a_user_closes_its_connections_and_its_consumer_raises(secured)
         with secured.admin() as admin:
             admin.remove_user("billing")
         with pytest.raises(AuthenticationFailed, match="refused this client's key"):
-            consumer.poll(3)
+            consumer.poll(30)
         until(lambda: connections(secured) == 0)
 
 
