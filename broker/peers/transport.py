@@ -99,7 +99,7 @@ class PeerTransport:
         for option, value in (
             (zmq.RCVHWM, 0),  # a full queue can crash libzmq; see the module docstring
             (zmq.HEARTBEAT_TIMEOUT, 0),  # disabled: `Connections` closes silent connections
-            (zmq.MAXMSGSIZE, MAX_FRAME_BYTES + CURVE_BYTES),
+            (zmq.MAXMSGSIZE, MAX_FRAME_BYTES + (CURVE_BYTES if self._config.is_secured else 0)),
             (zmq.BACKLOG, MAX_PEER_CONNECTIONS),
             (zmq.IPV6, int(":" in endpoint.host)),
         ):
