@@ -165,6 +165,7 @@ class AsyncConsumer(ConsumerCore):
         value_deserializer: Deserializer | None = None,
         on_lost: Callable[[Lost], object] | None = None,
         request_timeout_ms: int = 30_000,
+        standby_servers: str | Sequence[str] | None = None,
         bootstrap_timeout_ms: int = 10_000,
         connect_timeout_ms: int = 5_000,
         reconnect_backoff_ms: int = 50,

@@ -20,6 +20,7 @@ from ringlog.client.runtime.config import (
     bootstrap_addresses,
     check_number,
     function_or_json,
+    standby_addresses,
 )
 from ringlog.client.runtime.credentials import credentials_from
 
@@ -190,6 +191,7 @@ def configure(arguments: Mapping[str, Any]) -> tuple[ConsumerConfig, ClientConfi
         values["auto_offset_reset"] = "latest" if group is None else "earliest"
     io_config = ClientConfig(
         bootstrap_addresses(arguments["bootstrap_servers"], os.environ),
+        standby_servers=standby_addresses(arguments["standby_servers"]),
         credentials=credentials_from(arguments["credentials"], os.environ),
         retry_backoff_ms=arguments["reconnect_backoff_ms"],
         retry_backoff_max_ms=arguments["reconnect_backoff_max_ms"],

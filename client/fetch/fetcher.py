@@ -54,7 +54,7 @@ from ringlog.client.fetch.requests import (
     list_offsets_request,
     request_groups,
 )
-from ringlog.client.network.metadata import NO_LEADER, MetadataCache
+from ringlog.client.network.metadata import NO_EPOCH, NO_LEADER, MetadataCache
 from ringlog.client.network.redirects import MAX_HOPS, apply_redirect
 from ringlog.client.network.requests import LEADER_CHECK_MS, AtLeader, Response
 from ringlog.client.protocol.messages import (
@@ -297,6 +297,10 @@ class Fetcher:
         self.rewind_cache = RewindCache()
         self.finished = 0
         """Total number of chunks that have been fully consumed."""
+        self._site = (0, 1)
+        """The `site_moves` and `site_epoch` of the metadata that the positions refer to."""
+        self._moved: dict[FetchState, int] = {}
+        """The partitions whose position is from another site, each with that site's epoch."""
         self._batch_bytes = 0
         """Size of a recent batch, used as an estimate for partitions that have had none."""
         self._transit_ms = 0
@@ -429,6 +433,7 @@ class Fetcher:
 
     def build_requests(self, now_ms: int, metadata: MetadataCache) -> list[LeaderRequest]:
         """Return the requests that are due, and mark their partitions as in flight."""
+        self._follow_site(metadata)
         self._leaders.update_metadata(metadata)
         lookups: dict[int, list[FetchState]] = {}
         fetches: dict[FetchState, int] = {}
@@ -460,6 +465,31 @@ class Fetcher:
             self._limits.buffer_bytes - self.buffered_bytes - self.requested_bytes
         )
         return due
+
+    def _follow_site(self, metadata: MetadataCache) -> None:
+        """After a failover, move each position back to where the two sites' logs part.
+
+        The promoted site writes new records at the offsets that were never mirrored. Partitions of
+        a group are left alone, because the member gets new grants there.
+        """
+        (moves, epoch), self._site = self._site, (metadata.site_moves, metadata.site_epoch)
+        for state in self.states.values() if moves != metadata.site_moves else ():
+            if state.is_group_assigned or self._reset == RESET_BY_OWNER:
+                continue
+            if state.status is FetchStatus.RESOLVING:
+                self.seek_to_target(state, state.target_ms)
+            elif state.status is FetchStatus.READY:
+                self.seek(state, state.position)
+                state.read_to = (NO_OFFSET, NO_EPOCH)
+                self._moved.setdefault(state, epoch)
+        for state in [one for one in self._moved if metadata.topic(one.partition.topic)]:
+            view, epoch = metadata.topic(state.partition.topic), self._moved.pop(state)
+            missed = [one for one in view.promotions if one.epoch > epoch] if view else []
+            end = min((one.end_of(state.partition.partition) for one in missed), default=None)
+            is_assigned = self.states.get(state.partition) is state
+            if is_assigned and end is not None and state.position > end:
+                self.lost.append(BeyondEnd(state.partition, state.position, end))
+                self.seek(state, end)
 
     def _fetch(self, leaders: Mapping[FetchState, int]) -> list[LeaderRequest]:
         """Build fetch requests for the partitions that get buffer space.

@@ -19,6 +19,7 @@ import msgspec
 
 from ringlog.client.errors import BrokerError, ErrorCode, ErrorInfo, UnknownPartition, error_from
 from ringlog.client.protocol.messages import MetadataResponse, TopicMetadata
+from ringlog.client.protocol.mirror import Promotion
 
 NO_LEADER = -1
 NO_CONTROLLER = -1
@@ -50,6 +51,7 @@ class TopicView(NamedTuple):
     partitions: tuple[PartitionView, ...]
     max_batch_bytes: int = 0
     """The topic's `max.message.bytes` as last reported, or 0 if unknown."""
+    promotions: tuple[Promotion, ...] = ()
 
 
 class BrokerView(NamedTuple):
@@ -83,11 +85,24 @@ class FreshnessCheck:
 class MetadataCache:
     """The latest known metadata. One thread owns the cache, and its views are immutable."""
 
-    __slots__ = ("_brokers", "_missing", "_topics", "_watchers", "cluster_id", "controller_id")
+    __slots__ = (
+        "_brokers",
+        "_missing",
+        "_topics",
+        "_watchers",
+        "cluster_id",
+        "controller_id",
+        "site_epoch",
+        "site_moves",
+    )
 
     def __init__(self) -> None:
         self.cluster_id = ""
         self.controller_id = NO_CONTROLLER
+        self.site_epoch = 1
+        """The epoch of the cluster in its mirrored pair, if it has one."""
+        self.site_moves = 0
+        """How often the client has moved to the other site of the pair."""
         self._brokers: dict[int, BrokerView] = {}
         self._topics: dict[str, TopicView] = {}
         self._missing: dict[str, ErrorInfo] = {}
@@ -238,6 +253,14 @@ class MetadataCache:
         self.cluster_id = other.cluster_id
         self._brokers = {broker.broker_id: broker for broker in other.brokers}
 
+    def move_to(self, cluster_id: str) -> None:
+        """Forget everything about the current cluster, because the client moves to another."""
+        for name in self.names:
+            self.forget(name)
+        self._missing.clear()
+        self._brokers, self.controller_id, self.cluster_id = {}, NO_CONTROLLER, cluster_id
+        self.site_moves += 1
+
     def forget(self, topic: str) -> None:
         """Remove everything cached about a topic, including that it is missing."""
         if topic in self._topics:
@@ -276,5 +299,5 @@ class MetadataCache:
                 partitions[index] = view
         self._notify_watchers(topic.name)
         self._topics[topic.name] = TopicView(
-            topic.name, topic.topic_uuid, tuple(partitions), topic.max_batch_bytes
+            topic.name, topic.topic_uuid, tuple(partitions), topic.max_batch_bytes, topic.promotions
         )

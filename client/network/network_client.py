@@ -256,6 +256,7 @@ class NetworkClient:
         if self._closed is not None:
             self._requests.finish(request, Response(error=self._closed, sent=False))
             return
+        self._pool.sites.start(now_ms)
         self._requests.begin(request, now_ms)
         self._route(request, now_ms)
 
@@ -329,8 +330,11 @@ class NetworkClient:
         if reply is None:
             return
         if connection.state is ConnectionState.GREETING:
+            topics, moves = self.metadata.names, self.metadata.site_moves
             if self._pool.on_handshake(connection, reply.body, reply.error, now_ms):
                 self._on_ready(connection, now_ms)
+            if self.metadata.site_moves != moves:
+                self.refresh(topics, now_ms)
         elif (request := connection.in_flight.pop(reply.correlation_id, None)) is not None:
             connection.last_response_id = max(connection.last_response_id, reply.correlation_id)
             self._on_reply(request, reply.body, reply.error, frames[1:], now_ms)
@@ -565,7 +569,7 @@ class NetworkClient:
         frames: list[Buffer],
         now_ms: int,
     ) -> None:
-        error = error or request.retriable_error_in(body)
+        error = self._pool.sites.on_reply(body, error, now_ms) or request.retriable_error_in(body)
         request.lost |= isinstance(error, UNKNOWN_OUTCOME)
         if error is None:
             response = Response(body, frames, lost=request.lost, address=request.address)

@@ -7,7 +7,8 @@ The pool does no I/O. It emits effects for the engine to execute.
 - Every connection that is not idle has either a pending timer or a live socket.
 - While a connection attempt is pending, `on_slow` is called every `LEADER_CHECK_MS`.
 - The pool stays with the cluster of its first handshake, because addresses can be reused. It
-  switches to another cluster only when that cluster has responded at every known address.
+  switches to another cluster only when that cluster has responded at every known address, or
+  when it is the promoted site of a mirrored pair (`client.network.standby`).
 """
 
 import logging
@@ -37,6 +38,7 @@ from ringlog.client.network.connection import (
 )
 from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.network.requests import LEADER_CHECK_MS, Request, Response
+from ringlog.client.network.standby import NOT_PROMOTED, SiteFollower
 from ringlog.client.protocol.framing import CorruptMessage, MalformedFrame
 from ringlog.client.protocol.messages import VersionsResponse
 from ringlog.client.runtime.backoff import Backoff
@@ -156,6 +158,7 @@ class ConnectionPool:
         self._backoff = Backoff(config.retry_backoff_ms, config.retry_backoff_max_ms)
         self._connections: dict[str, Connection] = {}
         self._logger = ConnectionLogger()
+        self.sites = SiteFollower(config, timers, probe=self._probe, is_troubled=self._is_troubled)
         self._next_candidate_ms = 0
         self._candidate_timer: TimedCall | None = None
 
@@ -293,7 +296,13 @@ class ConnectionPool:
                 connection.fatal = error = self._with_both_versions(connection, error)
             self.drop(connection, error.cause, now_ms, close=True)
             return False
+        assert isinstance(body, VersionsResponse)
         ours = self._metadata.cluster_id
+        if connection.address in self.sites.other and connection.cluster_id != ours:
+            if not self.sites.follows(body, ours, now_ms):
+                self.drop(connection, NOT_PROMOTED, now_ms, close=True)
+                return False
+            ours = self._leave_site(connection, now_ms)
         if ours not in {"", connection.cluster_id}:
             if not self._has_every_address(connection.cluster_id):
                 reason = f"{WRONG_CLUSTER} ({connection.cluster_id}, expected {ours})"
@@ -301,6 +310,8 @@ class ConnectionPool:
                 return False
             self._logger.on_replaced(ours, connection.cluster_id)
         self._metadata.cluster_id = connection.cluster_id
+        self._metadata.site_epoch = 1 if body.site is None else body.site.epoch
+        self.sites.on_connected(body.site, now_ms)
         connection.state = ConnectionState.READY
         connection.attempts = 0
         connection.is_silent = False
@@ -311,6 +322,23 @@ class ConnectionPool:
         if connection.timer is not None:
             connection.timer.cancel()
         return True
+
+    def _probe(self, address: str, now_ms: int) -> None:
+        if (connection := self.connection(address)).state is ConnectionState.IDLE:
+            self.open(connection, now_ms)
+
+    def _is_troubled(self) -> bool:
+        return self.any_ready() is None or any(
+            one.is_silent and one.state is ConnectionState.READY for one in self.connections
+        )
+
+    def _leave_site(self, promoted: Connection, now_ms: int) -> str:
+        """Close all connections except the one to the promoted site, and return its cluster id."""
+        self._metadata.move_to(promoted.cluster_id)
+        for connection in self.connections:
+            if connection.address not in self.sites.current:
+                self.drop(connection, "the other site has been promoted", now_ms, close=True)
+        return promoted.cluster_id
 
     def _has_every_address(self, cluster_id: str) -> bool:
         known = self.candidates()
@@ -341,10 +369,11 @@ class ConnectionPool:
         if connection.timer is not None:
             connection.timer.cancel()
         needed = connection.state is not ConnectionState.READY or bool(connection.in_flight)
+        needed = needed and connection.address not in self.sites.other
         self._logger.on_lost(connection.address, reason, now_ms, needed=needed)
         connection.state = ConnectionState.IDLE
         connection.reason = reason
-        if connection.address not in self._config.bootstrap:
+        if connection.address not in self.sites.current + self.sites.other:
             connection.advertised_by = self._metadata.advertiser(connection.address)
         connection.attempts += 1
         connection.retry_at_ms = now_ms + self._backoff.delay_ms(connection.attempts, self._rng)
@@ -391,7 +420,7 @@ class ConnectionPool:
     def candidates(self) -> list[Connection]:
         """Return the connections for all bootstrap and advertised addresses."""
         advertised = [broker.endpoint for broker in self._metadata.brokers]
-        addresses = dict.fromkeys([*self._config.bootstrap, *advertised])
+        addresses = dict.fromkeys([*self.sites.current, *advertised])
         return [self.connection(address) for address in addresses]
 
     def try_candidate(self, now_ms: int, wanted: Callable[[], bool]) -> RinglogError | None:

@@ -7,7 +7,12 @@ from typing import Any, Literal, get_args
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.protocol.messages import ACKS_ALL
-from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses, check_number
+from ringlog.client.runtime.config import (
+    ClientConfig,
+    bootstrap_addresses,
+    check_number,
+    standby_addresses,
+)
 from ringlog.client.runtime.credentials import credentials_from
 
 MAX_IN_FLIGHT = 16
@@ -130,11 +135,13 @@ def configure(arguments: Mapping[str, Any]) -> tuple[ProducerConfig, ClientConfi
     own = {field.name for field in fields(ProducerConfig)}
     of_client = {field.name for field in fields(ClientConfig)} - {
         "bootstrap",
+        "standby_servers",
         "ping_ms",
         "credentials",
     }
     connections = ClientConfig(
         bootstrap_addresses(arguments["bootstrap_servers"], os.environ),
+        standby_servers=standby_addresses(arguments["standby_servers"]),
         credentials=credentials_from(arguments["credentials"], os.environ),
         **{name: arguments[name] for name in of_client},
     )

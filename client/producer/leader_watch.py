@@ -85,6 +85,17 @@ def update_leader_epoch(queue: PartitionQueue, metadata: MetadataCache, acks: in
             queue.last_ack_ms = None
 
 
+def forget_old_site(queue: PartitionQueue, refused: Batch, metadata: MetadataCache) -> None:
+    """Clear the doubt about in-flight batches if a promoted site finds a gap before the oldest.
+
+    The missing batches were never mirrored, so neither were these, and the promoted site can never
+    accept their sequence numbers. They can therefore be renumbered without creating duplicates.
+    """
+    if refused is queue.in_flight[0] and queue.site_moves != metadata.site_moves:
+        for batch in queue.in_flight:
+            batch.outcome_unknown = False
+
+
 def overdue_topics(queues: Iterable[PartitionQueue], now_ms: int) -> tuple[str, ...]:
     """Return the topics that have a batch whose response is overdue."""
     late = {queue.topic for queue in queues if _oldest_ms(queue, now_ms) >= LEADER_CHECK_MS}

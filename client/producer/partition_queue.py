@@ -64,6 +64,7 @@ class PartitionQueue:
         "redirects",
         "sent_epoch",
         "sent_to",
+        "site_moves",
         "topic",
         "topic_uuid",
     )
@@ -72,6 +73,8 @@ class PartitionQueue:
         self.topic = topic
         self.topic_uuid = b""
         """UUID of the topic that `last_ack_ms` and `leader_epoch` refer to."""
+        self.site_moves = 0
+        """`MetadataCache.site_moves` when the sequence numbers last agreed with the broker's."""
         self.partition = partition
         self.open: Batch | None = None
         self.pending: deque[Batch] = deque()

@@ -506,6 +506,7 @@ class Sender:
         self, queue: PartitionQueue, batch: Batch, base_offset: int, now_ms: int
     ) -> None:
         queue.on_acknowledged(batch, now_ms)
+        queue.site_moves = self._metadata.site_moves
         self._complete(batch, base_offset, None)
 
     def _on_error(
@@ -523,6 +524,7 @@ class Sender:
             # For the oldest in-flight batch this error means that our sequence numbers disagree
             # with the broker's. A later batch only has to wait for the earlier ones.
             queue.needs_epoch_bump = queue.needs_epoch_bump or batch is queue.in_flight[0]
+            leader_watch.forget_old_site(queue, batch, self._metadata)
             if queue.needs_epoch_bump and batch.outcome_unknown:
                 # The broker rejects this sequence number, and renumbering could create a duplicate
                 # because a lost attempt may still arrive.

@@ -71,6 +71,7 @@ class BatchProducer(NotCopyable):
         key_serializer: Serializer | None = None,
         value_serializer: Serializer | None = None,
         request_timeout_ms: int = 30_000,
+        standby_servers: str | Sequence[str] | None = None,
         bootstrap_timeout_ms: int = 10_000,
         connect_timeout_ms: int = 5_000,
         retry_backoff_ms: int = 50,

@@ -55,6 +55,7 @@ from ringlog.client.protocol.groups import (
     SettleRequest,
     SettleResponse,
 )
+from ringlog.client.protocol.mirror import Promotion, SiteRole
 from ringlog.client.protocol.replicas import (
     DamageMet,
     DigestReplicaRequest,
@@ -115,6 +116,8 @@ class VersionsResponse(Message):
     max_payload_frames: Int64
     now_ms: Int64
     """The broker's clock, as Unix time in milliseconds."""
+    site: SiteRole | None = None
+    """Set if the cluster is part of a mirrored pair."""
 
 
 # -- Metadata -----------------------------------------------------------------------------
@@ -158,6 +161,8 @@ class TopicMetadata(Message):
     """For a dead-letter topic, its owner as `<topic UUID in hex>:<group id>`."""
     max_batch_bytes: Int64 = 0
     """The topic's `max.message.bytes`, or 0 if not reported."""
+    promotions: tuple[Promotion, ...] = ()
+    """For a mirrored topic, where the log ended at each promotion."""
 
 
 class MetadataResponse(Message):

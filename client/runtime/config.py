@@ -61,7 +61,7 @@ class ClientConfig:
     """
     ping_ms: int = 5_000
     """The interval between ZeroMQ's pings. It is not an argument of any client."""
-    standby: tuple[str, ...] = ()
+    standby_servers: tuple[str, ...] = ()
     """Addresses of the other site of a mirrored pair. A producer or consumer moves there when that
     site has been promoted, and waits for that instead of failing with `ReadOnly`.
     """
