@@ -121,8 +121,7 @@ class Consumer(ConsumerCore):
         Raises:
             InvalidArgument: An address or setting is invalid.
             UnknownTopic, NoBrokerReachable, DeadlineExceeded: Subscribing to `topics` failed.
-            GroupTaken, GroupSettingsDiffer, InvalidGroup, DeadLetterTopicTaken: The group refused
-                the subscription to `topics`.
+            GroupTaken, GroupSettingsDiffer, InvalidGroup, DeadLetterTopicTaken: Joining failed.
         """
         config, io_config = configure(locals())
         self._begin(config, Client(io_config), on_lost)

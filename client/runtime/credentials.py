@@ -15,7 +15,6 @@ import dataclasses
 import os
 import re
 from collections.abc import Mapping, Sequence
-from functools import cached_property
 from typing import Annotated, Final, Self, TypeAlias
 
 import msgspec
@@ -54,7 +53,7 @@ class _KeyFile(_Format, forbid_unknown_fields=True, omit_defaults=True):
     admin_keys: Annotated[tuple[_Key, ...], msgspec.Meta(max_length=64)] = ()
 
 
-@dataclasses.dataclass(frozen=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Credentials:
     """The contents of a key file. Clients accept one of these in place of the file's path."""
 
@@ -114,7 +113,7 @@ class Credentials:
         file = _KeyFile(FORMAT, self.user, self.secret_key, self.broker_keys, self.admin_keys)
         return msgspec.json.format(msgspec.json.encode(file)) + b"\n"
 
-    @cached_property
+    @property
     def public_key(self) -> str:
         """The public key, by which brokers recognize these credentials."""
         return z85.decode(zmq.curve_public(_z85(self.secret_key))).hex()
