@@ -41,7 +41,7 @@ from ringlog.client.group.assigned_partition import AssignedPartition
 from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
 from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.membership import Key
-from ringlog.client.group.range_reader import RangeReader, ReadRange
+from ringlog.client.group.range_reader import ReadRange
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.chunking import CHUNK_BYTES, size_of
 from ringlog.client.protocol.groups import RELEASED, AcquireRequest, AcquireResponse, HeldRanges
@@ -178,10 +178,6 @@ class LeaseBacklog:
         self.is_inactive |= now_ms - self._active_ms >= self._inactive_after_ms
 
 
-MAX_STRIDE = 20
-"""Leases count offsets. In a compacted log they may be this many times as large."""
-
-
 class LeaseAcquirer:
     """Sends acquire requests and passes the leased ranges to the range readers."""
 
@@ -233,8 +229,7 @@ class LeaseAcquirer:
             and left < backlog.request_size
             and self._may_request(partitions, now_ms)
         ):
-            most = backlog.request_size * _take_stride(readings)
-            self._request(requests, partitions, min(backlog.wanted, most))
+            self._request(requests, partitions, min(backlog.wanted, backlog.request_size))
         wakes, backlog.needs_wakeup = backlog.needs_wakeup, False
         return wakes
 
@@ -313,15 +308,6 @@ class LeaseAcquirer:
             if range_reader is not None and range_reader.topic_uuid == one.topic_uuid:
                 range_reader.add(ReadRange(one.start, one.end, one.attempt))
                 self.backlog.leased(one.end - one.start)
-
-
-def _take_stride(readers: list[RangeReader]) -> int:
-    """Return the average number of offsets for each record that was read since the last call."""
-    gaps = records = 0
-    for one in readers:
-        gaps, records = gaps + one.gap_offsets, records + one.records
-        one.gap_offsets = one.records = 0
-    return min(MAX_STRIDE, 1 + gaps // max(1, records))
 
 
 def _return_unreadable(

@@ -61,8 +61,6 @@ class RangeReader:
         """Whether delivery is suspended."""
         self.is_unreadable = False
         """Whether the partition was unreadable at the last `step`."""
-        self.gap_offsets = self.records = 0
-        """The offsets without a record and with one that were read. The caller resets them."""
         self._deliveries = deliveries
         self._in_flight = held
         self._fetch_state: FetchState | None = None
@@ -173,7 +171,6 @@ class RangeReader:
         """Mark `records` as in flight. Those in `undecodable` failed to deserialize."""
         attempt = self.pending[0].attempt
         self._advance(records[-1].offset + 1)
-        self.records += len(records)
         self._in_flight.add_records(
             self._deliveries, records, attempt=attempt, from_range_reader=True
         )
@@ -195,7 +192,6 @@ class RangeReader:
             if one.attempt != KEY_LOOKUP:  # the retry itself finds the gap again
                 due.append((first, last))
                 self._deliveries.add_gap(first, last, is_lost=is_lost)
-                self.gap_offsets += last - first
         self.pending = pending
         self.stamp += 1
         self._in_flight.is_urgent |= self._in_flight.is_isolating
