@@ -442,6 +442,7 @@ class ConsumerCore(NotCopyable):
                 if not is_enough:
                     yield from self._poller.fill(until_ms, lambda: scheduler.is_over)
                 if end is not None and (yield from end.is_reached()):
+                    yield from self._poller.report()  # the last step may have passed a loss
                     break
         except ClientClosed:
             if not self._closed:

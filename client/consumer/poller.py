@@ -101,7 +101,7 @@ class Poller:
             agent: The driver of the main fetcher.
             key: The key deserializer.
             value: The value deserializer.
-            on_lost: Called with each range of records that were deleted before being read.
+            on_lost: Called with each range of records that were deleted or lost before being read.
             check_open: Raises if the consumer is closed or has failed.
             fails: Whether deserializer errors are raised instead of skipped.
         """
@@ -253,7 +253,7 @@ class Poller:
                 )
                 if not has_more:
                     self._raise_error()
-                elif not has_passed:
+                elif not has_passed or self._lost:
                     continue
                 if (now_ms := monotonic_ms()) >= until_ms or is_over():
                     if self.group is not None and not has_more:
@@ -373,7 +373,9 @@ def _no_callback(_partitions: object) -> None:
 
 
 def _warn_lost(event: Lost) -> None:
-    log.warning("%s: offsets %d to %d (exclusive) were deleted before they were read", *event)
+    log.warning(
+        "%s: offsets %d to %d (exclusive) were deleted or lost before they were read", *event
+    )
 
 
 def _warn_beyond_end(event: BeyondEnd) -> None:

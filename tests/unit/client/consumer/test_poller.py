@@ -257,7 +257,7 @@ def test_without_a_callback_a_lost_range_is_a_warning(caplog: pytest.LogCaptureF
     with caplog.at_level(logging.WARNING):
         world.poll()
     assert [one.getMessage() for one in caplog.records] == [
-        "t-0: offsets 3 to 7 (exclusive) were deleted before they were read",
+        "t-0: offsets 3 to 7 (exclusive) were deleted or lost before they were read",
         "t-0: offset 90 is beyond the end of the log; continuing at 10",
     ]
 
