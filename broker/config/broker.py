@@ -591,8 +591,14 @@ class BrokerConfig:
         listen = _parse_address("kafka_listen", self.kafka_listen, listener=True)
         if self.kafka_advertise:
             _parse_address("kafka_advertise", self.kafka_advertise, listener=False)
-        if not listen.is_loopback and not self.insecure:
+        if not (listen.is_loopback or self.is_secured or self.insecure):
             raise _insecure_listener_error("kafka_listen", str(listen))
+        if not (listen.is_loopback or self.kafka_tls_key or self.insecure):
+            raise ConfigError(
+                f"kafka_listen = {listen} can be reached by other machines, and has no encryption",
+                hint="set kafka_tls_certificate and kafka_tls_key, or insecure (--insecure) if "
+                "the network is trusted",
+            )
         if (advertised := self.kafka_endpoint(listen)).is_wildcard:
             raise ConfigError(
                 f"the Kafka address {advertised} is a wildcard address, which clients cannot "

@@ -4,9 +4,13 @@ A handler is a coroutine `async def handle(request, call)` that returns the resp
 reactor thread without asyncio, and may await only a `Pending`. It is never resumed inside the call
 that completes the `Pending`, so it cannot re-enter the core. A handler reports errors in its
 response. If it raises, its connection is closed and the broker keeps running.
+
+`Call.native` and `Call.forward` enforce the user's ACLs. A handler that reads or changes the
+broker's state in any other way must first call `Call.require` or `Call.allows`.
 """
 
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Generator, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Generic, Protocol, TypeVar, cast
 
 from ringlog.broker.cluster.context import Context
@@ -17,10 +21,20 @@ from ringlog.broker.kafka.codec import RequestHeader
 from ringlog.broker.network.dispatch import WRITING_APIS
 from ringlog.broker.runtime.error_codes import broker_error, is_known
 from ringlog.broker.runtime.fair_queue import FairQueue
+from ringlog.broker.runtime.interface import Handler as NativeHandler
 from ringlog.broker.runtime.metrics import RequestMetrics
-from ringlog.client.errors import BrokerError, BrokerStopping, RequestTimedOut, own_copy
+from ringlog.broker.security import permissions
+from ringlog.client.errors import (
+    BrokerError,
+    BrokerStopping,
+    NotAuthorized,
+    RequestTimedOut,
+    own_copy,
+)
 from ringlog.client.network.requests import API_OF, Response, Route
 from ringlog.client.protocol.messages import Message
+from ringlog.client.runtime.credentials import BROKER
+from ringlog.registry.access import Operation, Resource
 from ringlog.registry.model import RegistryState, TopicInfo
 from ringlog.storage.types import Buffer
 
@@ -107,6 +121,11 @@ class NativeReply(Pending[M]):
         return self._client.sender
 
     @property
+    def user(self) -> str:
+        """The user who has logged in, or empty."""
+        return self._client.user
+
+    @property
     def is_connected(self) -> bool:
         """False once the connection is closed."""
         return self._client.is_open
@@ -141,7 +160,10 @@ class Gateway:
         self.workers = FairQueue(context.runtime, threads=1)
         self.login_workers = FairQueue(context.runtime, threads=1)
         """Runs TLS handshakes and password checks, so that a flood of them delays nothing else."""
-        self.requires_login = False
+        self.authorizer = context.authorizer
+        self.requires_login = context.authorizer is not None
+        self.is_switching = bool(context.config.broker_key) and not self.requires_login
+        """Whether TLS and the login are optional, because the cluster is switching to keys."""
         self.stopping = False
         """Whether a shutdown has begun, after which native write requests are rejected."""
         self.is_abandoned = False
@@ -161,14 +183,47 @@ class Gateway:
 class Call:
     """One Kafka request in progress."""
 
-    __slots__ = ("client", "gateway", "header", "overlaps")
+    __slots__ = ("client", "gateway", "header", "overlaps", "user")
 
     def __init__(self, gateway: Gateway, client: Client, header: RequestHeader) -> None:
+        self.user = client.user
         self.gateway = gateway
         self.client = client
         self.header = header
         self.overlaps = False
         """Set by a handler once the Produce requests behind it may begin. Others always wait."""
+
+    def allows(self, operation: Operation, resource: Resource, name: str = "") -> bool:
+        """Return True if the user has a right. Use this to filter, since nothing is audited."""
+        authorizer = self.gateway.authorizer
+        return authorizer is None or authorizer.allows(self.user, operation, resource, name)
+
+    def require(self, operation: Operation, resource: Resource, name: str = "") -> None:
+        """Raise NotAuthorized, and audit it, unless the user has a right."""
+        if self.gateway.authorizer is not None:
+            self.gateway.authorizer.require(self.user, operation, resource, name)
+
+    def refused_topics(self, operation: Operation, names: Iterable[str]) -> set[str]:
+        """Return the topics on which the user lacks a right, and audit them."""
+        refused = set()
+        for name in set(names) if self.gateway.requires_login else ():
+            try:
+                self.require(operation, Resource.TOPIC, name)
+            except NotAuthorized:
+                refused.add(name)
+        return refused
+
+    def topic_by_uuid(self, topic_uuid: bytes) -> TopicInfo | None:
+        """Return the topic with this id, unless the user may not see it."""
+        topic = self.gateway.topic_by_uuid(topic_uuid)
+        is_visible = topic and self.allows(Operation.DESCRIBE, Resource.TOPIC, topic.name)
+        return topic if is_visible else None
+
+    def as_broker(self) -> "Call":
+        """Return a copy for work that the broker does with its own rights."""
+        call = Call(self.gateway, self.client, self.header)
+        call.user = BROKER
+        return call
 
     def native(
         self, request: Message, response: type[M], frames: Sequence[memoryview] = ()
@@ -180,7 +235,10 @@ class Call:
         try:
             if gateway.is_abandoned or (gateway.stopping and key in WRITING_APIS):
                 raise BrokerStopping("the broker is shutting down", hint="try again in a moment")
-            gateway.handlers[key](request, list(frames), reply, gateway.context.runtime.now_ms())
+            handler: NativeHandler = gateway.handlers[key]
+            if gateway.authorizer is not None:
+                handler = partial(permissions.serve, gateway.authorizer, self.user, handler)
+            handler(request, list(frames), reply, gateway.context.runtime.now_ms())
         except Exception as error:
             if not is_known(error):
                 raise
@@ -191,6 +249,8 @@ class Call:
         self, route: Route, request: Message, response: type[M], timeout_ms: int
     ) -> Pending[M]:
         """Start a native request on the broker that `route` selects, retrying until the timeout."""
+        if self.gateway.authorizer is not None:  # the other broker sees only this broker's key
+            permissions.check(self.gateway.authorizer, self.user, request)
         pending: Pending[M] = Pending()
 
         def answered(answer: Response) -> None:
@@ -218,10 +278,10 @@ class Call:
         self.gateway.context.runtime.call_at(monotonic_ms, lambda: pending.complete(None))
         return pending
 
-    def on_worker(self, job: Callable[[], T]) -> Pending[T]:
+    def on_worker(self, job: Callable[[], T], queue: FairQueue | None = None) -> Pending[T]:
         """Start `job` on a worker thread. Connections take turns."""
         pending: Pending[T] = Pending()
-        self.gateway.workers.run(NativeReply(self.client), lambda: job, pending.complete)
+        (queue or self.gateway.workers).run(NativeReply(self.client), lambda: job, pending.complete)
         return pending
 
 

@@ -11,10 +11,11 @@ from ringlog.broker.cluster.topic_lifecycle import replication_factor_of, settin
 from ringlog.broker.config.topic import FIXED_AT_CREATION, SETTINGS, check_alteration, normalize
 from ringlog.broker.kafka.calls import DEFAULT_TIMEOUT_MS, Call, Gateway, Handlers
 from ringlog.broker.kafka.controller import ADMIN_CODES, at_controller
-from ringlog.broker.kafka.errors import code_of, message_of
+from ringlog.broker.kafka.errors import Code, code_of, message_of
 from ringlog.broker.kafka.messages import admin as kafka
-from ringlog.client.errors import BrokerError, InvalidConfig, InvalidRequest
+from ringlog.client.errors import BrokerError, ErrorCode, InvalidConfig, InvalidRequest
 from ringlog.client.protocol import messages as native
+from ringlog.registry.access import Operation, Resource
 from ringlog.registry.model import TopicInfo
 
 # Resource types.
@@ -35,6 +36,8 @@ SET = 0
 DELETE = 1
 
 MIN_INSYNC_REPLICAS = "min.insync.replicas"
+
+_BROKER_CODES = {**ADMIN_CODES, ErrorCode.NOT_AUTHORIZED: Code.CLUSTER_AUTHORIZATION_FAILED}
 
 _Entry = kafka.DescribeConfigsResourceResult
 
@@ -130,9 +133,11 @@ async def describe_configs(
         entries, failure = [], None
         try:
             if kind == TOPIC:
+                call.require(Operation.DESCRIBE, Resource.TOPIC, name)
                 topic = topic_named(call.gateway, name)
                 entries = topic_entries(topic, documented=request.include_documentation)
             elif kind == BROKER:
+                call.require(Operation.DESCRIBE, Resource.CLUSTER)
                 entries = _broker_entries(call.gateway, name)
             else:
                 raise InvalidRequest("only topics and brokers have settings")
@@ -140,7 +145,7 @@ async def describe_configs(
             failure = error.info()
         if keys := resource.configuration_keys:
             entries = [entry for entry in entries if entry.name in keys]
-        code = code_of(failure, ADMIN_CODES)
+        code = code_of(failure, ADMIN_CODES if kind == TOPIC else _BROKER_CODES)
         results.append(kafka.DescribeConfigsResult(code, message_of(failure), kind, name, entries))
     return kafka.DescribeConfigsResponse(results=results)
 
@@ -194,6 +199,7 @@ async def _alter(
                 "only the settings of topics can be changed",
                 hint="to change a broker, edit its configuration and restart it",
             )
+        call.require(Operation.ALTER, Resource.TOPIC, name)
         settings = {}
         for setting, operation, value in changes:
             if operation not in {SET, DELETE}:

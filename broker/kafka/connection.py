@@ -29,7 +29,7 @@ from ringlog.broker.kafka.messages.core import ApiVersionsRequest, ProduceReques
 from ringlog.broker.kafka.schema import Message
 from ringlog.broker.kafka.security.login import LOGIN_KEYS
 from ringlog.broker.kafka.security.mechanisms import LoginFailed
-from ringlog.broker.kafka.security.tls import TlsLink
+from ringlog.broker.kafka.security.tls import HANDSHAKE_RECORD, TlsLink
 from ringlog.broker.network.flow_control import Sessions
 from ringlog.storage.types import Buffer
 
@@ -208,7 +208,14 @@ class Connection:
         self._tasks.clear()
 
     def _shake_hands(self, tls: TlsLink) -> bool:
-        """Advance the TLS handshake, and return True once it is complete."""
+        """Advance the TLS handshake, and return True once it is complete or turns out optional."""
+        if self._gateway.is_switching and not tls.has_begun:
+            try:
+                if self.link.recv(1, socket.MSG_PEEK) != HANDSHAKE_RECORD:
+                    self._tls, self._stream = None, self.link
+                    return True
+            except BlockingIOError:
+                return False
         if (step := self._handshake) is not None:
             if not step.done:
                 return False

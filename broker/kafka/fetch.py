@@ -15,6 +15,7 @@ from ringlog.broker.kafka.errors import PARTITION_CODES, Code, Codes, code_of
 from ringlog.broker.kafka.messages import core as kafka
 from ringlog.client.errors import BrokerError, ErrorCode
 from ringlog.client.protocol import messages as native
+from ringlog.registry.access import Operation
 from ringlog.storage.types import Buffer, LeaderEpoch
 
 _FETCH_CODES: Codes = {
@@ -31,8 +32,10 @@ _NOT_READY_CODES: Codes = {
 """The codes of ListOffsets from version 5 on (KIP-207)."""
 
 
-def _check_epoch(call: Call, topic: str, partition: int, epoch: int) -> int:
-    """Return the error code for the leader epoch that a client believes to be current, or 0."""
+def _check(call: Call, refused: set[str], topic: str, partition: int, epoch: int) -> int:
+    """Return the error code for a refused topic or a leader epoch that is not current, or 0."""
+    if topic in refused:
+        return Code.TOPIC_AUTHORIZATION_FAILED
     if epoch < 0:
         return Code.NONE
     try:
@@ -47,8 +50,9 @@ def _check_epoch(call: Call, topic: str, partition: int, epoch: int) -> int:
 async def fetch(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
     """Read the partitions, waiting for records unless a row has an error."""
     rows = [(topic.topic, row) for topic in request.topics for row in topic.partitions]
+    refused = call.refused_topics(Operation.READ, (topic.topic for topic in request.topics))
     codes = [
-        _check_epoch(call, name, row.partition, row.current_leader_epoch) for name, row in rows
+        _check(call, refused, name, row.partition, row.current_leader_epoch) for name, row in rows
     ]
     chosen = [index for index, code in enumerate(codes) if not code]
     if len(chosen) > MAX_PARTITIONS:
@@ -103,8 +107,9 @@ def _fetched(
 async def list_offsets(request: kafka.ListOffsetsRequest, call: Call) -> kafka.ListOffsetsResponse:
     """Look up the earliest offset, the latest offset or the offset of a timestamp."""
     rows = [(topic.name, row) for topic in request.topics for row in topic.partitions]
+    refused = call.refused_topics(Operation.DESCRIBE, (topic.name for topic in request.topics))
     codes = [
-        _check_epoch(call, name, row.partition_index, row.current_leader_epoch)
+        _check(call, refused, name, row.partition_index, row.current_leader_epoch)
         for name, row in rows
     ]
     targets = [
@@ -146,10 +151,12 @@ async def offset_for_leader_epoch(
     request: kafka.OffsetForLeaderEpochRequest, call: Call
 ) -> kafka.OffsetForLeaderEpochResponse:
     """Return where each leader epoch ends, so that a consumer can detect truncation."""
+    refused = call.refused_topics(Operation.DESCRIBE, (topic.topic for topic in request.topics))
     return kafka.OffsetForLeaderEpochResponse(
         topics=[
             kafka.OffsetForLeaderTopicResult(
-                topic.topic, [_end_of_epoch(call, topic.topic, row) for row in topic.partitions]
+                topic.topic,
+                [_end_of_epoch(call, refused, topic.topic, row) for row in topic.partitions],
             )
             for topic in request.topics
         ]
@@ -157,9 +164,9 @@ async def offset_for_leader_epoch(
 
 
 def _end_of_epoch(
-    call: Call, topic: str, row: kafka.OffsetForLeaderPartition
+    call: Call, refused: set[str], topic: str, row: kafka.OffsetForLeaderPartition
 ) -> kafka.EpochEndOffset:
-    code = _check_epoch(call, topic, row.partition, row.current_leader_epoch)
+    code = _check(call, refused, topic, row.partition, row.current_leader_epoch)
     if code or row.leader_epoch < 0:
         return kafka.EpochEndOffset(code, row.partition)
     try:

@@ -87,6 +87,8 @@ class KafkaListener:
         assert isinstance(core, BrokerCore), "the Kafka handlers need the real core"
         self._gateway = Gateway(context, core)
         self._apis = Apis(self._gateway)
+        if context.authorizer is not None:
+            context.authorizer.subscribe(self._wake_revoked)
         self._budget = Budget(context.config, self._reactor.sessions)
 
     @property
@@ -256,6 +258,11 @@ class KafkaListener:
         self._connections[connection] = connection.events
         self._reactor.limit_connections(self._max_connections - len(self._connections))
 
+    def _wake_revoked(self) -> None:
+        for connection in self._connections:
+            if is_revoked(connection, self._gateway):
+                self._wake(connection)
+
     def _refuse(self, connection: Connection, reason: str) -> None:
         self._gateway.context.audit.login_failed("kafka", connection.host, reason)
         self._close(connection)
@@ -282,8 +289,6 @@ class KafkaListener:
             idle_ms = now_ms - max(connection.read_ms, connection.written_ms)
             if connection in self._logins and now_ms - connection.opened_ms >= login_ms:
                 self._refuse(connection, f"the client did not log in within {login_ms} ms")
-            elif is_revoked(connection, self._gateway):
-                self._wake(connection)
             elif connection.is_receiving and now_ms - connection.read_ms >= RECEIVE_MS:
                 self._close(connection, f"a request did not arrive within {RECEIVE_MS} ms")
             elif is_short and unread_ms >= 2 * config.heartbeat_interval_ms:

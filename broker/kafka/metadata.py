@@ -15,6 +15,7 @@ from ringlog.broker.kafka.messages import admin
 from ringlog.broker.kafka.messages import core as kafka
 from ringlog.client.errors import BrokerError, UnknownTopic
 from ringlog.client.protocol import messages as native
+from ringlog.registry.access import Operation, Resource
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import TopicState, check_topic_name
 
@@ -54,11 +55,15 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
     names: dict[str, None] = {}
     unknown_ids = []
     if request.topics is None or (call.header.version == 0 and not request.topics):
-        names = {topic.name: None for topic in topics.values() if not topic.is_internal}
+        names = {
+            name: None
+            for name, topic in topics.items()
+            if not topic.is_internal and call.allows(Operation.DESCRIBE, Resource.TOPIC, name)
+        }
     for row in request.topics or ():
         if row.name:
             names[row.name] = None
-        elif topic := gateway.topic_by_uuid(row.topic_id):
+        elif topic := call.topic_by_uuid(row.topic_id):
             names[topic.name] = None
         elif row.name is None or any(row.topic_id):
             unknown_ids.append(
@@ -66,8 +71,10 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
             )
         else:
             names[row.name] = None
-    missing = [name for name in names if name not in topics and _is_valid(name)]
+    refused = call.refused_topics(Operation.DESCRIBE, names)
+    missing = [n for n in names if n not in topics and n not in refused and _is_valid(n)]
     if missing and request.allow_auto_topic_creation and context.config.auto_create_topics:
+        refused |= call.refused_topics(Operation.CREATE, missing)
         with suppress(BrokerError):  # the topics are then reported as unknown
             await call.native(native.MetadataRequest(missing), native.MetadataResponse)
     nodes = nodes_of(gateway)
@@ -76,7 +83,13 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
         brokers=[kafka.MetadataResponseBroker(*node) for node in nodes.values()],
         cluster_id=context.cluster_id,
         controller_id=_controller_id(gateway, nodes),
-        topics=[*(_topic(gateway, name, nodes, live) for name in names), *unknown_ids],
+        topics=[
+            kafka.MetadataResponseTopic(Code.TOPIC_AUTHORIZATION_FAILED, name)
+            if name in refused
+            else _topic(gateway, name, nodes, live)
+            for name in names
+        ]
+        + unknown_ids,
     )
 
 

@@ -20,6 +20,7 @@ from ringlog.broker.kafka.messages import core as kafka
 from ringlog.broker.runtime.log_throttle import escaped
 from ringlog.client.errors import BrokerError, ErrorCode
 from ringlog.client.protocol import messages as native
+from ringlog.registry.access import Operation, Resource
 from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import (
     HEADER_SIZE,
@@ -103,7 +104,8 @@ async def produce(request: kafka.ProduceRequest, call: Call) -> kafka.ProduceRes
             batch.refuse(Code.INVALID_REQUIRED_ACKS, f"acks is {request.acks}; use -1, 0 or 1")
     else:
         for batch in filter(_lacks_max_timestamp, batches):
-            with suppress(StorageError, BrokerError):  # the partition refuses it as it is
+            with suppress(StorageError, BrokerError):  # the native handler refuses it as it is
+                call.require(Operation.WRITE, Resource.TOPIC, batch.topic)
                 batch.data = await call.on_worker(partial(_with_max_timestamp, batch.data))
         size_bytes = sum(len(batch.data) for batch in batches)
         await _wait_for_room(size_bytes, timeout_of(request.timeout_ms), call)

@@ -18,6 +18,7 @@ from ringlog.broker.kafka.schema import NO_UUID
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.client.errors import BrokerError, InvalidPartitions, InvalidRequest
 from ringlog.client.protocol import messages as native
+from ringlog.registry.access import Operation, Resource
 from ringlog.registry.errors import RegistryError
 from ringlog.registry.model import TopicInfo, create_topic
 
@@ -50,6 +51,7 @@ async def _create(
     row: kafka.CreatableTopic, request: kafka.CreateTopicsRequest, call: Call
 ) -> kafka.CreatableTopicResult:
     gateway, context = call.gateway, call.gateway.context
+    call.require(Operation.CREATE, Resource.TOPIC, row.name)
     if row.assignments:
         raise _no_assignments()
     factor = row.replication_factor
@@ -113,7 +115,7 @@ async def delete_topics(
         await call.next_turn()
         name, topic_uuid, failure = row.name, b"", None
         if name is None:
-            topic = call.gateway.topic_by_uuid(row.topic_id)
+            topic = call.topic_by_uuid(row.topic_id)
             if topic is None:
                 results.append(
                     kafka.DeletableTopicResult(None, row.topic_id, Code.UNKNOWN_TOPIC_ID)
@@ -140,6 +142,7 @@ async def create_partitions(
         await call.next_turn()
         failure = None
         try:
+            call.require(Operation.ALTER, Resource.TOPIC, row.name)
             if row.assignments:
                 raise _no_assignments()
             if request.validate_only:

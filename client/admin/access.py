@@ -18,6 +18,7 @@ from ringlog.client.protocol.access import (
     UserInfo,
 )
 from ringlog.client.protocol.messages import Done, Message
+from ringlog.client.protocol.passwords import verifiers_of
 from ringlog.client.runtime.config import check_text
 from ringlog.storage.types import Quota
 
@@ -53,6 +54,10 @@ class AccessCalls(DeadLetterCalls):
             quota=quota,
         )
         return self._change_access(body)
+
+    def set_password(self, name: str, password: str | None) -> Steps[None]:
+        """Implement `Admin.set_password`."""
+        return self.alter_user(name, scram=[] if password is None else verifiers_of(password))
 
     def remove_user(self, name: str) -> Steps[None]:
         """Implement `Admin.remove_user`."""

@@ -584,6 +584,17 @@ class Admin(NotCopyable):
         """
         self._run(self._calls.alter_user(name, public_keys=public_keys, scram=scram, quota=quota))
 
+    def set_password(self, name: str, password: str | None) -> None:
+        """Set the password with which a user's Kafka clients log in. None removes it.
+
+        Brokers get only SCRAM verifiers. Kafka connections that the user has open are closed.
+
+        Raises:
+            InvalidArgument: The password does not have 8 to 256 printable characters.
+            UnknownUser, NotAuthorized.
+        """
+        self._run(self._calls.set_password(name, password))
+
     def remove_user(self, name: str) -> None:
         """Remove a user and its ACLs, and close its connections.
 

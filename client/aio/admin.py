@@ -150,6 +150,7 @@ class AsyncAdmin(NotCopyable):
 
     add_user = _async_method(Admin.add_user)
     alter_user = _async_method(Admin.alter_user)
+    set_password = _async_method(Admin.set_password)
     remove_user = _async_method(Admin.remove_user)
     list_users = _async_method(Admin.list_users)
     whoami = _async_method(Admin.whoami)

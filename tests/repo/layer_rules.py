@@ -164,6 +164,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/producer/sync.py": ("*", "public API that blocks with a timeout"),
     "client/consumer/sync.py": ("*", "public API that blocks with a timeout"),
     "client/consumer/poller.py": ("threading", "only one thread may poll at a time"),
+    "client/protocol/passwords.py": ("secrets", "a salt must not be predictable"),
     "client/admin/sync.py": ("*", "public API that blocks with a timeout"),
     "client/network/zmq_transport.py": (
         "socket threading",

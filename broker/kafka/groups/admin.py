@@ -28,6 +28,7 @@ from ringlog.client.errors import BrokerError, UnknownGroup
 from ringlog.client.protocol.group_admin import DeleteGroupRequest
 from ringlog.client.protocol.groups import GROUP_PARTITIONS
 from ringlog.client.protocol.messages import Done
+from ringlog.registry.access import Operation, Resource
 
 CONSUMER_MEMBER_TYPE = 1
 
@@ -52,7 +53,11 @@ async def list_groups(request: kafka.ListGroupsRequest, call: Call) -> kafka.Lis
     for number in range(GROUP_PARTITIONS):
         try:
             coordinator = coordinator_at(call.gateway, number)
-            found = [_listed(coordinator, group_id) for group_id in coordinator.context.groups]
+            found = [
+                _listed(coordinator, group_id)
+                for group_id in coordinator.context.groups
+                if call.allows(Operation.DESCRIBE, Resource.GROUP, group_id)
+            ]
             rows += await after_commit(coordinator.context, found)
         except BrokerError as error:
             if group_code(error) != Code.NOT_COORDINATOR:
@@ -88,8 +93,9 @@ async def describe_groups(
     rows = []
     for group_id in dict.fromkeys(request.groups):
         try:
-            coordinator = coordinator_of(call, group_id)
-            rows.append(await after_commit(coordinator.context, _described(coordinator, group_id)))
+            coordinator = coordinator_of(call, group_id, Operation.DESCRIBE)
+            row = _described(call, coordinator, group_id)
+            rows.append(await after_commit(coordinator.context, row))
         except UnknownGroup:
             rows.append(kafka.DescribeGroupsResponseDescribedGroup(Code.NONE, group_id, "Dead"))
         except (BrokerError, Refused) as error:
@@ -98,18 +104,18 @@ async def describe_groups(
 
 
 def _described(
-    coordinator: GroupCoordinator, group_id: str
+    call: Call, coordinator: GroupCoordinator, group_id: str
 ) -> kafka.DescribeGroupsResponseDescribedGroup:
     context, heartbeats = coordinator.context, coordinator.for_kafka(group_id).heartbeats
     membership, state = heartbeats.group.membership, _classic_state(context, heartbeats)
-    names, assignor, rows = _topic_names(context), "", []
+    names, assignor, rows = _topic_names(call, context), "", []
     for member_id, member in membership.members.items():
         stored = member.kafka or _NO_DETAILS
         metadata = assignment = b""
         if stored.protocol != CLASSIC:
             assignor = stored.assignor or heartbeats.group.settings.assignor
             owned = by_topic(key for key in member.owned if key[0] in names)
-            metadata = consumer_protocol.encode_subscription(member.topics)
+            metadata = consumer_protocol.encode_subscription(_visible(call, member.topics))
             assignment = consumer_protocol.encode_assignment(
                 {names[row.topic_uuid]: row.numbers for row in owned}
             )
@@ -125,8 +131,13 @@ def _described(
     return kafka.DescribeGroupsResponseDescribedGroup(0, group_id, state, kind, assignor, rows)
 
 
-def _topic_names(context: CoordinatorContext) -> dict[bytes, str]:
-    return {shape.topic_uuid: name for name, shape in context.topics().items()}
+def _visible(call: Call, topics: Iterable[str]) -> list[str]:
+    return [name for name in topics if call.allows(Operation.DESCRIBE, Resource.TOPIC, name)]
+
+
+def _topic_names(call: Call, context: CoordinatorContext) -> dict[bytes, str]:
+    topics = context.topics()
+    return {topics[name].topic_uuid: name for name in _visible(call, topics)}
 
 
 async def consumer_group_describe(
@@ -136,8 +147,9 @@ async def consumer_group_describe(
     rows = []
     for group_id in dict.fromkeys(request.group_ids):
         try:
-            coordinator = coordinator_of(call, group_id)
-            row = await after_commit(coordinator.context, _consumer_group(coordinator, group_id))
+            coordinator = coordinator_of(call, group_id, Operation.DESCRIBE)
+            row = _consumer_group(call, coordinator, group_id)
+            await after_commit(coordinator.context, None)
         except (BrokerError, Refused) as error:
             message = error.message if isinstance(error, Refused) else message_of(error)
             row = kafka.ConsumerGroupDescribeResponseDescribedGroup(
@@ -148,11 +160,11 @@ async def consumer_group_describe(
 
 
 def _consumer_group(
-    coordinator: GroupCoordinator, group_id: str
+    call: Call, coordinator: GroupCoordinator, group_id: str
 ) -> kafka.ConsumerGroupDescribeResponseDescribedGroup:
     heartbeats, names = (
         coordinator.for_kafka(group_id).heartbeats,
-        _topic_names(coordinator.context),
+        _topic_names(call, coordinator.context),
     )
     members = heartbeats.group.membership.members
     if heartbeats.group.membership.protocol != CONSUMER:
@@ -176,7 +188,7 @@ def _consumer_group(
             member_epoch=member.epoch,
             client_id=member.client_id,
             client_host=stored.host,
-            subscribed_topic_names=stored.named_topics,
+            subscribed_topic_names=_visible(call, stored.named_topics),
             subscribed_topic_regex=stored.pattern or None,
             assignment=assignment(member.owned),
             target_assignment=assignment(assigned_to(heartbeats, member_id)),

@@ -22,6 +22,7 @@ from ringlog.broker.kafka.groups.rebalance import ClassicGroup, Phase, classic_g
 from ringlog.broker.kafka.messages import groups as kafka
 from ringlog.client.errors import BrokerError, ErrorCode
 from ringlog.client.protocol.groups import LIMITS
+from ringlog.registry.access import Operation, Resource
 
 MAX_PROTOCOLS = 32
 MAX_OPAQUE_BYTES = 256 << 10
@@ -42,6 +43,8 @@ async def join_group(request: kafka.JoinGroupRequest, call: Call) -> kafka.JoinG
         coordinator = coordinator_of(call, request.group_id)
         stored = _member_of(request, call)
         topics = subscription_of(subscribed_topics(stored.protocol_type, stored.protocols[0][1]))
+        # As in Kafka, a topic that the user may not read fails when it is fetched.
+        topics = tuple(one for one in topics if call.allows(Operation.READ, Resource.TOPIC, one))
         if member_id:
             heartbeats = handlers_for_member(coordinator, request.group_id).heartbeats
         else:

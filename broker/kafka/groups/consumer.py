@@ -36,6 +36,7 @@ from ringlog.client.protocol.groups import (
     GroupHeartbeatResponse,
     PartitionSet,
 )
+from ringlog.registry.access import Operation, Resource
 from ringlog.registry.model import INTERNAL_PREFIX
 
 STATIC_LEAVING = -2
@@ -105,9 +106,15 @@ def _updated(
         pattern=stored.pattern if pattern is None else pattern,
     )
     topics = stored.named_topics
+    try:
+        for name in topics:
+            call.require(Operation.READ, Resource.TOPIC, name)
+    except BrokerError as error:
+        raise Refused(Code.TOPIC_AUTHORIZATION_FAILED, message_of(error)) from None
     if stored.pattern:
         matches = _matching(stored.pattern, tuple(context.topics()))
-        topics = subscription_of((*topics, *matches))
+        readable = (one for one in matches if call.allows(Operation.READ, Resource.TOPIC, one))
+        topics = subscription_of((*topics, *readable))
     return MemberJoined(member_id, client_id_of(call), topics, stored)
 
 

@@ -14,7 +14,7 @@ from ringlog.broker.groups.state.membership import Member
 from ringlog.broker.groups.state.settings import OFF
 from ringlog.broker.kafka.calls import Call, Gateway, Handlers, Pending
 from ringlog.broker.kafka.controller import at_controller
-from ringlog.broker.kafka.errors import Code, Codes, code_of
+from ringlog.broker.kafka.errors import Code, Codes, code_of, message_of
 from ringlog.broker.kafka.messages import groups as kafka
 from ringlog.broker.kafka.metadata import Node, nodes_of
 from ringlog.client.errors import BrokerError, BrokerStopping, ErrorCode, UnknownGroup, own_copy
@@ -24,6 +24,7 @@ from ringlog.client.protocol.groups import (
     PrepareGroupResponse,
     coordinator_partition,
 )
+from ringlog.registry.access import Operation, Resource
 from ringlog.registry.model import TopicState
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
@@ -47,6 +48,7 @@ GROUP_CODES: Codes = {
     ErrorCode.DISK_FULL: Code.COORDINATOR_NOT_AVAILABLE,
     ErrorCode.PARTITION_DAMAGED: Code.COORDINATOR_NOT_AVAILABLE,
     ErrorCode.INVALID_REQUEST: Code.INVALID_REQUEST,
+    ErrorCode.NOT_AUTHORIZED: Code.GROUP_AUTHORIZATION_FAILED,
     ErrorCode.INVALID_GROUP: Code.INVALID_GROUP_ID,
     ErrorCode.UNKNOWN_GROUP: Code.GROUP_ID_NOT_FOUND,
     ErrorCode.GROUP_NOT_EMPTY: Code.NON_EMPTY_GROUP,
@@ -78,8 +80,14 @@ def coordinator_at(gateway: Gateway, number: int) -> GroupCoordinator:
     return gateway.core.group_coordinator(number)
 
 
-def coordinator_of(call: Call, group_id: str) -> GroupCoordinator:
-    """Return a group's coordinator. Raises BrokerError or Refused."""
+def coordinator_of(
+    call: Call, group_id: str, operation: Operation = Operation.READ
+) -> GroupCoordinator:
+    """Return the coordinator of a group on which the user has a right.
+
+    Raises BrokerError or Refused.
+    """
+    call.require(operation, Resource.GROUP, group_id)
     if not is_kafka_group_id(group_id):
         raise Refused(Code.INVALID_GROUP_ID, f"a group id has 1 to {MAX_KAFKA_ID_BYTES} bytes")
     return coordinator_at(call.gateway, coordinator_partition(group_id))
@@ -159,24 +167,36 @@ async def find_coordinator(
 ) -> kafka.FindCoordinatorResponse:
     """Name the coordinator of each group. The first request creates `__groups`."""
     gateway = call.gateway
-    if request.key_type == GROUP_KEY and GROUPS_TOPIC not in gateway.context.registry.view().topics:
+    keys = request.coordinator_keys if call.header.version >= 4 else [request.key]
+    if (
+        request.key_type == GROUP_KEY
+        and GROUPS_TOPIC not in gateway.context.registry.view().topics
+        and any(call.allows(Operation.DESCRIBE, Resource.GROUP, key) for key in keys)
+    ):
         prepare = PrepareGroupRequest("any", [], OFF, PREPARE_TIMEOUT_MS)
         with suppress(BrokerError):  # the client is told to try again
-            await at_controller(call, prepare, PrepareGroupResponse, PREPARE_TIMEOUT_MS)
+            await at_controller(call.as_broker(), prepare, PrepareGroupResponse, PREPARE_TIMEOUT_MS)
     nodes = _coordinator_nodes(gateway)
-    rows = []
-    for key in request.coordinator_keys if call.header.version >= 4 else [request.key]:
-        node = nodes.get(coordinator_partition(key))
-        if request.key_type == GROUP_KEY and node is not None:
-            rows.append(kafka.Coordinator(key, node.node_id, node.host, node.port))
-        else:
-            rows.append(kafka.Coordinator(key, -1, "", -1, *_no_coordinator(request.key_type)))
+    rows = [_coordinator(call, request.key_type, key, nodes) for key in keys]
     if call.header.version >= 4:
         return kafka.FindCoordinatorResponse(coordinators=rows)
     (row,) = rows
     return kafka.FindCoordinatorResponse(
         0, row.error_code, row.error_message, row.node_id, row.host, row.port
     )
+
+
+def _coordinator(
+    call: Call, key_type: int, key: str, nodes: dict[int, Node | None]
+) -> kafka.Coordinator:
+    if key_type == GROUP_KEY:
+        try:
+            call.require(Operation.DESCRIBE, Resource.GROUP, key)
+        except BrokerError as error:
+            return kafka.Coordinator(key, -1, "", -1, group_code(error), message_of(error))
+        if node := nodes.get(coordinator_partition(key)):
+            return kafka.Coordinator(key, node.node_id, node.host, node.port)
+    return kafka.Coordinator(key, -1, "", -1, *_no_coordinator(key_type))
 
 
 def _coordinator_nodes(gateway: Gateway) -> dict[int, Node | None]:

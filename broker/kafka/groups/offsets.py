@@ -32,6 +32,7 @@ from ringlog.client.errors import BrokerError, Busy, ErrorCode
 from ringlog.client.protocol import groups as native
 from ringlog.client.protocol.groups import MAX_METADATA_BYTES, NO_OFFSET
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
+from ringlog.registry.access import Operation
 
 PARTITION_CODES: Codes = {
     **GROUP_CODES,
@@ -59,7 +60,7 @@ async def offset_commit(
     others: int = Code.NONE
     try:
         coordinator = coordinator_of(call, request.group_id)
-        if rows := _valid_rows(request, coordinator.context.topics(), results):
+        if rows := _valid_rows(request, call, coordinator.context.topics(), results):
             results |= await _commit(coordinator, call, request, rows)
     except (BrokerError, Refused) as error:
         others = group_code(error)
@@ -78,15 +79,18 @@ async def offset_commit(
 
 
 def _valid_rows(
-    request: kafka.OffsetCommitRequest, topics: Topics, refused: _Results
+    request: kafka.OffsetCommitRequest, call: Call, topics: Topics, refused: _Results
 ) -> list[native.CommitPartition]:
     """Return the rows to commit, and add the others to `refused`."""
     rows = {}
+    unreadable = call.refused_topics(Operation.READ, (topic.name for topic in request.topics))
     for topic in request.topics:
         for row in topic.partitions:
             key = _key_of(topics, topic.name, row.partition_index)
             metadata = row.committed_metadata or ""
-            if key is None:
+            if topic.name in unreadable:
+                refused[topic.name, row.partition_index] = Code.TOPIC_AUTHORIZATION_FAILED
+            elif key is None:
                 refused[topic.name, row.partition_index] = Code.UNKNOWN_TOPIC_OR_PARTITION
             elif len(metadata.encode()) > MAX_METADATA_BYTES:
                 refused[topic.name, row.partition_index] = Code.OFFSET_METADATA_TOO_LARGE
@@ -185,7 +189,7 @@ async def _fetch(
     found: dict[str, dict[int, tuple[int, int, str]]] = {}
     code: int = Code.NONE
     try:
-        context = coordinator_of(call, group_id).context
+        context = coordinator_of(call, group_id, Operation.DESCRIBE).context
         request = native.FetchCommittedRequest(group_id)
         for row in (await call.native(request, native.FetchCommittedResponse)).partitions:
             if row.topic in context.topics():
@@ -195,11 +199,12 @@ async def _fetch(
     wanted: dict[str, dict[int, None]] = {}
     for topic in asked or ():
         wanted.setdefault(topic.name, {}).update(dict.fromkeys(topic.partition_indexes))
-    topics = []
+    topics, hidden = [], set() if code else call.refused_topics(Operation.DESCRIBE, wanted)
     for name, numbers in (found if asked is None else wanted).items():
         known = found.get(name, {})
+        row_code = Code.TOPIC_AUTHORIZATION_FAILED if name in hidden else code
         rows = [
-            kafka.OffsetFetchResponsePartitions(n, *known.get(n, (NO_OFFSET, -1, "")), code)
+            kafka.OffsetFetchResponsePartitions(n, *known.get(n, (NO_OFFSET, -1, "")), row_code)
             for n in numbers
         ]
         topics.append(kafka.OffsetFetchResponseTopics(name, rows))
@@ -211,7 +216,8 @@ async def offset_delete(
 ) -> kafka.OffsetDeleteResponse:
     """Delete the offsets of topics that no member subscribes to."""
     try:
-        coordinator = coordinator_of(call, request.group_id)
+        coordinator = coordinator_of(call, request.group_id, Operation.DELETE)
+        unreadable = call.refused_topics(Operation.READ, (topic.name for topic in request.topics))
         context, group = (
             coordinator.context,
             coordinator.for_kafka(request.group_id).heartbeats.group,
@@ -224,7 +230,9 @@ async def offset_delete(
             rows = []
             for row in topic.partitions:
                 key, code = _key_of(context.topics(), topic.name, row.partition_index), Code.NONE
-                if key is None:
+                if topic.name in unreadable:
+                    code = Code.TOPIC_AUTHORIZATION_FAILED
+                elif key is None:
                     code = Code.UNKNOWN_TOPIC_OR_PARTITION
                 elif topic.name in subscribed or key in group.membership.owners:
                     code = Code.GROUP_SUBSCRIBED_TO_TOPIC

@@ -8,8 +8,8 @@ import ssl
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from ringlog.broker.config.broker import BrokerConfig, ConfigError
-from ringlog.broker.config.credentials import check_key_file
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.config.tls import reason_of, server_context
 from ringlog.broker.kafka.calls import Disconnect
 from ringlog.broker.kafka.security.mechanisms import LoginFailed
 from ringlog.storage.types import Buffer
@@ -21,38 +21,13 @@ CHUNK_BYTES = 64 << 10
 """The most that is read, or encrypted, at a time. It bounds the buffers of a connection."""
 
 CHUNKS_PER_TURN = 8
-_HANDSHAKE_RECORD = b"\x16"
+HANDSHAKE_RECORD = b"\x16"
+"""The first byte that a TLS client sends."""
 
 
 def load_context(config: BrokerConfig) -> ssl.SSLContext:
-    """Read the certificate and its key, or raise ConfigError. This may block on the disk."""
-    certificate, key = config.kafka_tls_certificate, config.kafka_tls_key
-    check_key_file(key, "kafka_tls_key")
-
-    def refuse_passphrase() -> str:  # OpenSSL would ask for it on the terminal
-        raise ConfigError(
-            f"kafka_tls_key: {key} is encrypted with a passphrase",
-            hint="decrypt it with openssl pkey, and keep the result in a file with mode 0600",
-        )
-
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
-    context.options |= ssl.OP_NO_RENEGOTIATION
-    context.num_tickets = 0
-    try:
-        context.load_cert_chain(certificate, key, refuse_passphrase)
-    except OSError as error:
-        raise ConfigError(
-            f"cannot use kafka_tls_certificate = {certificate} with kafka_tls_key = {key}: "
-            + _reason(error, "one of them is not in PEM format"),
-            hint="give a PEM file with the certificate chain, and one with its private key",
-        ) from None
-    return context
-
-
-def _reason(error: OSError, default: str) -> str:
-    text = error.reason if isinstance(error, ssl.SSLError) else error.strerror
-    return text.lower().replace("_", " ") if text else default
+    """Read the listener's certificate, or raise ConfigError. This may block on the disk."""
+    return server_context(config.kafka_tls_certificate, config.kafka_tls_key, "kafka_tls_key")
 
 
 class TlsLink:
@@ -72,6 +47,11 @@ class TlsLink:
 
     # -- The handshake -------------------------------------------------------------------
 
+    @property
+    def has_begun(self) -> bool:
+        """True once the client has sent anything."""
+        return self._handshake_bytes > 0
+
     def receive_handshake(self) -> bool:
         """Read from the socket, and return True if there is input for `compute_handshake`."""
         try:
@@ -80,7 +60,7 @@ class TlsLink:
             return False
         if not data:
             raise EOFError
-        if not self._handshake_bytes and not data.startswith(_HANDSHAKE_RECORD):
+        if not self.has_begun and not data.startswith(HANDSHAKE_RECORD):
             raise LoginFailed(
                 "the client does not use TLS; set security.protocol to SASL_SSL or SSL"
             )
@@ -97,7 +77,9 @@ class TlsLink:
         except ssl.SSLWantReadError:
             return False
         except ssl.SSLError as error:
-            raise LoginFailed(f"the TLS handshake failed: {_reason(error, 'no reason')}") from None
+            raise LoginFailed(
+                f"the TLS handshake failed: {reason_of(error, 'no reason')}"
+            ) from None
         return True
 
     def flush(self) -> bool:

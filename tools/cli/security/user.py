@@ -14,12 +14,16 @@ from ringlog.client.runtime.credentials import Credentials, credentials_from
 from ringlog.tools.cli.exits import Exit, exit_of
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import counted, print_json, print_table, say
+from ringlog.tools.cli.security import password
 from ringlog.tools.cli.security.keys import FILE, write_new
 
 
 @click.group(name="user")
 def command() -> None:
-    """Add, list and remove users, and replace their keys."""
+    """Add, list and remove users, and replace their keys and passwords."""
+
+
+command.add_command(password.command)
 
 
 @command.command()

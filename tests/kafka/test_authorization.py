@@ -1,0 +1,257 @@
+"""Every Kafka request type without a login, with a wrong password, and without and with rights."""
+
+import itertools
+from typing import NamedTuple
+
+import msgspec
+import pytest
+
+from ringlog.broker.kafka.errors import Code
+from ringlog.broker.kafka.messages import admin, core, groups
+from ringlog.broker.kafka.schema import Row
+from tests.fixtures.certificates import kafka_tls
+from tests.fixtures.waiting import until
+from tests.kafka.members import find_coordinator
+from tests.kafka.secured import SecuredKafkaBroker, choose
+from tests.kafka.wire import batch, fetch_request, frame, produce_request
+
+TOPIC, BROKER = 2, 4
+REFUSALS = {
+    "topic": Code.TOPIC_AUTHORIZATION_FAILED,
+    "group": Code.GROUP_AUTHORIZATION_FAILED,
+    "cluster": Code.CLUSTER_AUTHORIZATION_FAILED,
+}
+_numbers = itertools.count()
+
+
+class Case(NamedTuple):
+    """A request about the topic and the group `name`, and all the rights that it needs."""
+
+    request: object
+    needs: str = ""
+    allowed: int = Code.NONE
+    """The code for a user that has these rights."""
+
+
+def commit(name):
+    rows = [groups.OffsetCommitRequestTopic(name, [groups.OffsetCommitRequestPartition(0, 0)])]
+    return groups.OffsetCommitRequest(name, topics=rows)
+
+
+def cases(name):
+    """The topic and the group exist, and the group has an offset but no members."""
+    new, join = f"{name}-new", [groups.JoinGroupRequestProtocol("range")]
+    ends = [core.ListOffsetsTopic(name, [core.ListOffsetsPartition(0, -1, -1)])]
+    epochs = [core.OffsetForLeaderTopic(name, [core.OffsetForLeaderPartition()])]
+    trims = [admin.DeleteRecordsTopic(name, [admin.DeleteRecordsPartition()])]
+    growth = [admin.CreatePartitionsTopic(name, 2)]
+    replaced = [admin.AlterConfigsRequestAlterConfigsResource(TOPIC, name)]
+    setting = admin.IncrementalAlterConfigsRequestAlterableConfig("retention.ms", 0, "3600000")
+    changed = [admin.IncrementalAlterConfigsRequestAlterConfigsResource(TOPIC, name, [setting])]
+    offsets = groups.OffsetFetchRequestGroup(
+        name, topics=[groups.OffsetFetchRequestTopics(name, [0])]
+    )
+    deleted = [groups.OffsetDeleteRequestTopic(name, [groups.OffsetDeleteRequestPartition()])]
+    member = groups.ConsumerGroupHeartbeatRequest(name, "m", 0, None, None, 9000, [name])
+    stranger = [groups.MemberIdentity("stranger")]
+    return [
+        Case(core.ApiVersionsRequest()),
+        Case(core.SaslHandshakeRequest("PLAIN"), "", Code.ILLEGAL_SASL_STATE),
+        Case(core.SaslAuthenticateRequest(b""), "", Code.ILLEGAL_SASL_STATE),
+        Case(core.InitProducerIdRequest()),
+        Case(admin.DescribeClusterRequest()),
+        Case(groups.ListGroupsRequest()),
+        Case(core.MetadataRequest([core.MetadataRequestTopic(name=name)]), "describe:topic"),
+        Case(core.MetadataRequest([core.MetadataRequestTopic(name=new)]), "create:topic"),
+        Case(produce_request(batch(), topic=name), "write:topic"),
+        Case(fetch_request(topic=name), "read:topic"),
+        Case(fetch_request(topic=name, epoch=99), "read:topic", Code.UNKNOWN_LEADER_EPOCH),
+        Case(core.ListOffsetsRequest(topics=ends), "describe:topic"),
+        Case(core.OffsetForLeaderEpochRequest(topics=epochs), "describe:topic"),
+        *(
+            case
+            for dry_run in (False, True)
+            for case in (
+                Case(
+                    admin.CreateTopicsRequest([admin.CreatableTopic(new, 1, 1)], 0, dry_run),
+                    "create:topic",
+                ),
+                Case(admin.CreatePartitionsRequest(growth, 0, dry_run), "alter:topic"),
+                Case(admin.AlterConfigsRequest(replaced, dry_run), "alter:topic"),
+                Case(admin.IncrementalAlterConfigsRequest(changed, dry_run), "alter:topic"),
+            )
+        ),
+        Case(admin.DeleteTopicsRequest([admin.DeleteTopicState(name)]), "delete:topic"),
+        Case(admin.DeleteRecordsRequest(trims), "delete:topic"),
+        Case(
+            admin.DescribeConfigsRequest([admin.DescribeConfigsResource(TOPIC, name)]),
+            "describe:topic",
+        ),
+        Case(
+            admin.DescribeConfigsRequest([admin.DescribeConfigsResource(BROKER, "0")]),
+            "describe:cluster",
+        ),
+        Case(groups.FindCoordinatorRequest(coordinator_keys=[name]), "describe:group"),
+        Case(
+            groups.JoinGroupRequest(name, 9000, protocol_type="x", protocols=join),
+            "read:group",
+            Code.MEMBER_ID_REQUIRED,
+        ),
+        Case(groups.SyncGroupRequest(name, 1, "stranger"), "read:group", Code.UNKNOWN_MEMBER_ID),
+        Case(groups.HeartbeatRequest(name, 1, "stranger"), "read:group", Code.UNKNOWN_MEMBER_ID),
+        Case(
+            groups.LeaveGroupRequest(name, members=stranger), "read:group", Code.UNKNOWN_MEMBER_ID
+        ),
+        Case(member, "read:group read:topic"),
+        Case(commit(name), "read:group read:topic"),
+        Case(groups.OffsetFetchRequest(groups=[offsets]), "describe:group describe:topic"),
+        Case(groups.OffsetDeleteRequest(name, deleted), "delete:group read:topic"),
+        Case(groups.DescribeGroupsRequest([name]), "describe:group"),
+        Case(
+            groups.ConsumerGroupDescribeRequest([name]), "describe:group", Code.GROUP_ID_NOT_FOUND
+        ),
+        Case(groups.DeleteGroupsRequest([name]), "delete:group"),
+    ]
+
+
+each_case = pytest.mark.parametrize(
+    "index", range(len(cases("t"))), ids=[type(case.request).__name__ for case in cases("t")]
+)
+
+
+@pytest.fixture(scope="module")
+def broker(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("secured")
+    with SecuredKafkaBroker(folder, auto_create_topics=True, **kafka_tls(folder)) as running:
+        running.add_kafka_user("owner", topic="*", group="*")
+        running.add_kafka_user("nobody")
+        yield running
+
+
+@pytest.fixture(scope="module")
+def operator(broker):
+    with broker.admin() as client:
+        yield client
+
+
+@pytest.fixture
+def name(broker, operator):
+    """The name of a new topic, group and user. The user has no rights."""
+    name = f"n{next(_numbers):03}"
+    broker.add_kafka_user(name)
+    operator.create_topic(name)
+    with broker.wire_as("owner") as wire:
+        find_coordinator(wire, name)
+        until(lambda: not codes_in(ask(wire, commit(name))), "the commit")
+    return name
+
+
+def ask(wire, request):
+    answer = type(request).__name__.replace("Request", "Response")
+    (kind,) = [getattr(one, answer) for one in (core, admin, groups) if hasattr(one, answer)]
+    return wire.ask(request, kind)
+
+
+def codes_in(value):
+    """Return the error codes in all parts of a response, except 0."""
+    if isinstance(value, Row):
+        own = {getattr(value, "error_code", 0)} - {0}
+        return own | codes_in(list(msgspec.structs.astuple(value)))
+    return set().union(*map(codes_in, value)) if isinstance(value, list) else set()
+
+
+def on(resource, name):
+    return {resource: True if resource == "cluster" else f"{name}*"}
+
+
+def test_every_request_type_has_a_row(broker):
+    with broker.wire() as wire:
+        offered = {row.api_key for row in ask(wire, core.ApiVersionsRequest()).api_keys}
+    assert offered == {case.request.api.key for case in cases("t")}
+
+
+@each_case
+def test_without_a_login_and_after_a_wrong_password(broker, index):
+    request = cases("t")[index].request
+    data = frame(request, request.api.max_version)
+    with broker.wire() as wire:
+        if isinstance(request, core.ApiVersionsRequest | core.SaslHandshakeRequest):
+            assert not codes_in(ask(wire, request))
+        elif isinstance(request, core.SaslAuthenticateRequest):
+            assert codes_in(ask(wire, request)) == {Code.ILLEGAL_SASL_STATE}
+        else:
+            wire.socket.sendall(data)
+            assert wire.is_closed_by_broker()
+    with broker.wire() as wire:
+        choose(wire, "PLAIN")
+        wire.socket.sendall(frame(core.SaslAuthenticateRequest(b"\0owner\0wrong"), 2) + data)
+        _, response = wire.receive(core.SaslAuthenticateResponse, 2)
+        assert response.error_code == Code.SASL_AUTHENTICATION_FAILED
+        assert wire.is_closed_by_broker()
+
+
+@each_case
+def test_without_and_with_rights(broker, operator, name, index):
+    request, needs, allowed = cases(name)[index]
+    needs = [need.split(":") for need in needs.split()]
+    with broker.wire_as(name) as wire:
+        if needs:
+            assert codes_in(ask(wire, request)) == {REFUSALS[needs[0][1]]}
+        for operation, resource in needs:  # all other rights are not enough
+            rules = operator.allow(name, "all", topic="*", group="*", cluster=True)
+            rules += operator.deny(name, operation, **on(resource, name))
+            assert codes_in(ask(wire, request)) == {REFUSALS[resource]}
+            operator.remove_acls(rules)
+        topic = operator.describe_topic(name)
+        assert [row.high_watermark for row in topic.partitions] == [0]
+        assert f"{name}-new" not in operator.list_topics()
+        assert [row.committed for row in operator.describe_group(name).partitions] == [0]
+
+        for operation, resource in needs:
+            operator.allow(name, operation, **on(resource, name))
+        assert codes_in(ask(wire, request)) == {allowed} - {0}
+
+
+def test_hidden_topics_and_groups_are_not_named(broker, operator, name):
+    topic_id = operator.describe_topic(name).topic_uuid
+    questions = [
+        core.MetadataRequest(None),
+        core.MetadataRequest([core.MetadataRequestTopic(topic_id)]),
+        groups.ListGroupsRequest(),
+    ]
+    with broker.wire_as(name) as wire:
+        assert [one for one in questions if name in repr(ask(wire, one))] == []
+        deletion = ask(wire, admin.DeleteTopicsRequest([admin.DeleteTopicState(None, topic_id)]))
+        assert (codes_in(deletion), name in repr(deletion)) == ({Code.UNKNOWN_TOPIC_ID}, False)
+        operator.allow(name, "describe", topic=name, group=name)
+        assert [one for one in questions if name not in repr(ask(wire, one))] == []
+        assert len(ask(wire, questions[0]).topics) == len(ask(wire, questions[2]).groups) == 1
+
+
+def test_a_group_reveals_only_visible_topics(broker, operator, name):
+    operator.create_topic(hidden := f"hidden-{name}")
+    operator.allow(name, "read", topic=name, group=name)
+    questions = [
+        groups.DescribeGroupsRequest([name]),
+        groups.ConsumerGroupDescribeRequest([name]),
+        groups.OffsetFetchRequest(groups=[groups.OffsetFetchRequestGroup(name)]),
+    ]
+    with broker.wire_as("owner") as owner, broker.wire_as(name) as wire:
+        assert not codes_in(ask(owner, msgspec.structs.replace(commit(hidden), group_id=name)))
+        join = groups.ConsumerGroupHeartbeatRequest(name, "a", 0, None, None, 9000, [hidden])
+        assert not codes_in(ask(owner, join))
+        assert all(hidden in repr(ask(owner, one)) for one in questions)
+        assert not any(hidden in repr(ask(wire, one)) for one in questions)
+        ask(wire, groups.ConsumerGroupHeartbeatRequest(name, "b", 0, None, None, 9000, [], ".*"))
+    members = operator.describe_group(name).members
+    assert sorted(list(one.topics) for one in members) == [[hidden], [name]]
+
+
+def test_a_waiting_fetch_gets_no_records_after_its_right_is_removed(broker, operator, name):
+    rules = operator.allow(name, "read", topic=name)
+    with broker.wire_as(name) as wire, broker.wire_as("owner") as owner:
+        wire.send(fetch_request(topic=name, wait_ms=30_000), 12)
+        operator.remove_acls(rules)
+        assert owner.produce(batch(), topic=name).error_code == 0
+        (row,) = wire.receive(core.FetchResponse, 12)[1].responses[0].partitions
+    assert (row.error_code, bytes(row.records)) == (Code.TOPIC_AUTHORIZATION_FAILED, b"")
