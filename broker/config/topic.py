@@ -22,7 +22,7 @@ from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
 from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.runtime.units import parse_integer
-from ringlog.storage.log.config import FlushPolicy, LogConfig
+from ringlog.storage.log.config import CompactionConfig, FlushPolicy, LogConfig
 
 Value = TypeVar("Value", str, str | None)
 
@@ -37,12 +37,14 @@ _FLUSH_POLICIES: dict[str, FlushPolicy] = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Setting:
-    """A topic setting's definition: an integer with inclusive `limits`, or one of `choices`."""
+    """A topic setting's definition: a number with inclusive `limits`, or one of `choices`."""
 
     default: str
     text: str
     limits: tuple[int, int] | None = None
     choices: tuple[str, ...] = ()
+    is_ratio: bool = False
+    """True if the number may have a fraction. All other numbers are integers."""
 
 
 SETTINGS: dict[str, Setting] = {
@@ -100,8 +102,26 @@ SETTINGS: dict[str, Setting] = {
     ),
     "cleanup.policy": Setting(
         "delete",
-        "What happens to records past the retention limits. Only `delete` is supported.",
-        choices=("delete",),
+        "`delete` removes records past the retention limits. `compact` ignores those limits "
+        "and [keeps the latest record of each key](compaction.md). `compact,delete` does both.",
+        choices=("delete", "compact", "compact,delete"),
+    ),
+    "delete.retention.ms": Setting(
+        str(_DAY_MS),
+        "How long a tombstone stays in a compacted topic, from when it is first compacted.",
+        limits=(0, _LARGEST),
+    ),
+    "min.compaction.lag.ms": Setting(
+        "0",
+        "A segment is not compacted while it has a record whose timestamp is younger than this.",
+        limits=(0, _LARGEST),
+    ),
+    "min.cleanable.dirty.ratio": Setting(
+        "0.5",
+        "A partition is compacted when this share of the bytes in its closed segments has not "
+        "been compacted yet. A lower value saves space and costs more I/O.",
+        limits=(0, 1),
+        is_ratio=True,
     ),
 }
 
@@ -115,6 +135,10 @@ _NOT_SETTINGS = {
     ),
     "flush.messages": ("records are flushed before they are acknowledged", "see flush.policy"),
     "flush.ms": ("records are flushed before they are acknowledged", "see flush.policy"),
+    "max.compaction.lag.ms": (
+        "compaction starts by min.cleanable.dirty.ratio",
+        "set segment.ms to that time, and min.cleanable.dirty.ratio=0",
+    ),
     "message.timestamp.type": ("records keep the producer's timestamp", "remove the setting"),
     "min.insync.replicas": (
         "acks=all is always a majority of the replicas",
@@ -141,6 +165,11 @@ class TopicSettings:
     """The normalized value of every setting by name, plus `DEAD_LETTER_OF` if it is set."""
     log: LogConfig
     in_memory: bool
+
+    @property
+    def is_compacted(self) -> bool:
+        """True if `cleanup.policy` includes `compact`."""
+        return self.log.compaction is not None
 
     @property
     def can_lose_records(self) -> bool:
@@ -185,8 +214,12 @@ def normalize(typed: Mapping[str, Value]) -> dict[str, Value]:
         if text is None:
             continue
         setting = SETTINGS[name]
+        if setting.limits is None or setting.is_ratio:
+            # Kafka accepts a list of policies in any order.
+            stored[name] = ",".join(sorted(part.strip() for part in text.lower().split(",")))
+            continue
         try:
-            stored[name] = str(parse_integer(name, text)) if setting.limits else text.lower()
+            stored[name] = str(parse_integer(name, text))
         except ValueError as error:
             raise InvalidConfig(
                 f"{name}={error}", hint=f"the default is {setting.default}"
@@ -257,7 +290,7 @@ def settings_table() -> str:
     lines = ["| setting | default | limits | meaning |", "|---|---|---|---|"]
     for name, setting in SETTINGS.items():
         if setting.limits is None:
-            limits = ", ".join(setting.choices)
+            limits = ", ".join(f"`{choice}`" for choice in setting.choices)
         elif setting.limits[1] == _LARGEST:
             limits = f"{setting.limits[0]} or more"
         else:
@@ -272,7 +305,7 @@ def _unknown(name: str) -> InvalidConfig:
     if dotted in _NOT_SETTINGS:
         reason, hint = _NOT_SETTINGS[dotted]
         return InvalidConfig(f"{cause}: {reason}", hint=hint)
-    # A lower cutoff would suggest `retention.ms` for Kafka's `delete.retention.ms`.
+    # A lower cutoff would suggest `retention.ms` for Kafka's `local.retention.ms`.
     near = get_close_matches(dotted, SETTINGS, n=1, cutoff=0.85)
     start = f"did you mean {near[0]}? Valid" if near else "valid"
     return InvalidConfig(cause, hint=f"{start} settings: {', '.join(SETTINGS)}")
@@ -288,25 +321,33 @@ def _canonical(name: str, setting: Setting, value: str) -> str:
         return value
     low, high = setting.limits
     try:
-        number = int(value)
+        number = float(value) if setting.is_ratio else int(value)
     except ValueError:
+        kind = "a number" if setting.is_ratio else "an integer"
         raise InvalidConfig(
-            f"{name}={value} is not an integer", hint=f"the default is {setting.default}"
+            f"{name}={value} is not {kind}", hint=f"the default is {setting.default}"
         ) from None
     if not low <= number <= high:
         raise InvalidConfig(
             f"{name}={value} is outside the range {low} to {high}",
             hint=f"the default is {setting.default}",
         )
-    return str(number)
+    return str(number).removesuffix(".0")
 
 
 def _log_config(values: Mapping[str, str]) -> LogConfig:
+    policies = values["cleanup.policy"].split(",")
+    compaction = CompactionConfig(
+        delete_retention_ms=int(values["delete.retention.ms"]),
+        min_lag_ms=int(values["min.compaction.lag.ms"]),
+        min_dirty_ratio=float(values["min.cleanable.dirty.ratio"]),
+    )
     return LogConfig(
+        compaction=compaction if "compact" in policies else None,
         segment_size_bytes=int(values["segment.bytes"]),
         segment_age_ms=int(values["segment.ms"]),
-        retention_ms=int(values["retention.ms"]),
-        retention_size_bytes=int(values["retention.bytes"]),
+        retention_ms=int(values["retention.ms"]) if "delete" in policies else -1,
+        retention_size_bytes=int(values["retention.bytes"]) if "delete" in policies else -1,
         max_batch_bytes=int(values["max.message.bytes"]),
         flush_policy=_FLUSH_POLICIES[values["flush.policy"]],
         flush_interval_ms=int(values["flush.interval.ms"]),

@@ -33,8 +33,8 @@ def test_numbers_are_accepted_only_within_their_limits(name: str) -> None:
     for value in (limits[0] - 1, limits[1] + 1):
         with pytest.raises(InvalidConfig, match=f"{name}={value} is outside"):
             parse_settings({name: str(value)}, replication_factor=1)
-    for text in ("", "x", "1.5", "1e3"):
-        with pytest.raises(InvalidConfig, match="not an integer"):
+    for text in ("", "x") if SETTINGS[name].is_ratio else ("", "x", "1.5", "1e3"):
+        with pytest.raises(InvalidConfig, match=r"not an integer|not a number"):
             parse_settings({name: text}, replication_factor=1)
 
 
@@ -43,7 +43,7 @@ def test_only_listed_choices_are_accepted(name: str) -> None:
     for choice in SETTINGS[name].choices:
         assert parse_settings({name: choice}, replication_factor=1).values[name] == choice
     with pytest.raises(InvalidConfig, match="valid values"):
-        parse_settings({name: "compact"}, replication_factor=1)
+        parse_settings({name: "other"}, replication_factor=1)
 
 
 def test_each_number_sets_its_log_config_field() -> None:
