@@ -135,8 +135,8 @@ MUTANTS = (
     Mutant(
         "a leader keeps the match position of a discarded log",
         PROGRESS,
-        "                self.match = LOG_BEGIN\n",
-        "",
+        "                self.match, self.clean = LOG_BEGIN, 0\n",
+        "                self.clean = 0\n",
     ),
     Mutant(
         "a leader does not check its quorum",
@@ -192,8 +192,8 @@ MUTANTS = (
     Mutant(
         "a late, short append truncates the log",
         FOLLOWER,
-        "        is_new = self._append_entries(entries)\n",
-        "        is_new = self._append_entries(entries)\n"
+        "        is_new = self._append_entries(entries, Offset(message.horizon))\n",
+        "        is_new = self._append_entries(entries, Offset(message.horizon))\n"
         "        if max(message.end, replica.commit) < view.end:\n"
         "            self._truncate(max(message.end, replica.commit))\n",
     ),
@@ -219,8 +219,8 @@ MUTANTS = (
     Mutant(
         "stale entries after the previous position are taken for the leader's",
         FOLLOWER,
-        "view.term_of_entry(entry.begin) == entry.term\n",
-        "view.term_of_entry(entry.begin) <= entry.term\n",
+        "view.term_of_entry(entry.begin) != entry.term:\n",
+        "view.term_of_entry(entry.begin) > entry.term:\n",
     ),
     Mutant(
         "the previous position is compared without control entries",
