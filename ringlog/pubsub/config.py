@@ -23,6 +23,7 @@ class Config:
     pubsub_backend: str = _setting("ringlog", "Pub/sub backend")
     pubsub_state_dir: str = _setting("ringlog-pubsub", "Directory of the q2 duplicate filter")
     ringlog_bootstrap_servers: str = _setting("127.0.0.1:5555", "ringlog brokers, as HOST:PORT,...")
+    ringlog_credentials: str | None = _setting(None, "ringlog key file")
     pulsar_host: str = _setting("pulsar://localhost:6650", "Pulsar service URL")
     pulsar_admin_url: str = _setting("http://localhost:8080", "Pulsar admin URL")
     pulsar_api_key: str | None = _setting(None, "Pulsar token", secret=True)
@@ -60,7 +61,11 @@ class Config:
                 value = int(value)
             values[field.name] = value
         for key in given.keys() - values.keys():
-            if key.startswith(("pubsub_", "ringlog_")) or key in ("backend", "bootstrap_servers"):
+            if key.startswith(("pubsub_", "ringlog_")) or key in (
+                "backend",
+                "bootstrap_servers",
+                "credentials",
+            ):
                 log.warning("Ignoring unknown setting %r. Settings: %s.", key, ", ".join(values))
         return cls(**values)
 

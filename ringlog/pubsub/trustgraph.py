@@ -36,8 +36,8 @@ class _BlockingBackend:
 def install_into_trustgraph(*, max_attempts: int = 250, **config: object) -> None:
     """Make ringlog the default backend of TrustGraph. Call it before creating a processor.
 
-    It also adds the flag `--ringlog-bootstrap-servers` to processors. A processor that selects one
-    of TrustGraph's own backends (pulsar, rabbitmq or kafka) still gets that.
+    It also adds the flags `--ringlog-bootstrap-servers` and `--ringlog-credentials` to processors.
+    A processor that selects one of TrustGraph's own backends (pulsar, rabbitmq or kafka) gets that.
 
     Args:
         max_attempts: Dead-letter a message after this many failures. The default lasts about two
@@ -77,6 +77,11 @@ def install_into_trustgraph(*, max_attempts: int = 250, **config: object) -> Non
             "--ringlog-bootstrap-servers",
             default=Config.load(config).ringlog_bootstrap_servers,
             help="ringlog brokers, as HOST:PORT,... (env: RINGLOG_BOOTSTRAP_SERVERS)",
+        )
+        parser.add_argument(
+            "--ringlog-credentials",
+            default=Config.load(config).ringlog_credentials,
+            help="ringlog key file (env: RINGLOG_CREDENTIALS)",
         )
 
     replacements = {

@@ -13,6 +13,7 @@ from ringlog.client import (
     TopicExists,
     UnknownTopic,
 )
+from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.topic_info import TopicInfo
 
 _RETRY_S = 0.1
@@ -22,15 +23,23 @@ _ATTEMPTS = 300
 class Connection:
     """An admin client and a producer for one broker or cluster. They connect on first use."""
 
-    def __init__(self, bootstrap_servers: str | Sequence[str] | None) -> None:
+    def __init__(
+        self, bootstrap_servers: str | Sequence[str] | None, credentials: CredentialsSource = None
+    ) -> None:
         self.bootstrap_servers = bootstrap_servers
-        self.admin = AsyncAdmin(bootstrap_servers, client_id="ringlog-queue")
-        self.producer = AsyncBatchProducer(bootstrap_servers, client_id="ringlog-queue")
+        self.credentials = credentials
+        self.admin = AsyncAdmin(
+            bootstrap_servers, credentials=credentials, client_id="ringlog-queue"
+        )
+        self.producer = AsyncBatchProducer(
+            bootstrap_servers, credentials=credentials, client_id="ringlog-queue"
+        )
 
     def new_consumer(self) -> AsyncConsumer:
         """Return a consumer without a group, which the caller must close."""
         return AsyncConsumer(
             bootstrap_servers=self.bootstrap_servers,
+            credentials=self.credentials,
             client_id="ringlog-queue",
             auto_offset_reset="earliest",
         )

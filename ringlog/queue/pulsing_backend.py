@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import PurePath
 from typing import Any
 
+from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.queue.backends import DEFAULT_BUCKETS, DEFAULT_STORAGE_PATH, KEEP_RECORDS
 from ringlog.queue.connection import Connection
 from ringlog.queue.log_store import LogCursor, LogStore
@@ -37,6 +38,7 @@ class PulsingBackend:
         batch_size: int = 100,  # noqa: ARG002 every put is durable, so nothing is buffered
         *,
         bootstrap_servers: str | Sequence[str] | None = None,
+        credentials: CredentialsSource = None,
         topic: str | None = None,
         num_buckets: int = DEFAULT_BUCKETS,
     ) -> None:
@@ -48,14 +50,17 @@ class PulsingBackend:
             batch_size: Not used.
             bootstrap_servers: The default is the broker of `ringlog.init`, if that was called, and
                 otherwise the default of the ringlog clients.
+            credentials: The path of a key file. Its default is chosen in the same way.
             topic: The ringlog topic.
             num_buckets: The partitions of a new topic. More are added when Pulsing uses them.
         """
         if bootstrap_servers is None and (session := active_session()) is not None:
             bootstrap_servers = session.bootstrap_servers
+            credentials = session.credentials if credentials is None else credentials
         self.bucket_id = bucket_id
         self.topic = topic or _topic_for(PurePath(storage_path).parent)
         self._bootstrap_servers = bootstrap_servers
+        self._credentials = credentials
         self._partitions = max(num_buckets, bucket_id + 1)
         self._store: LogStore | None = None
         self._opening = asyncio.Lock()
@@ -65,7 +70,7 @@ class PulsingBackend:
     async def _open(self) -> LogStore:
         async with self._opening:
             if self._store is None:
-                connection = Connection(self._bootstrap_servers)
+                connection = Connection(self._bootstrap_servers, self._credentials)
                 try:
                     topic = await connection.ensure_topic(
                         self.topic, self._partitions, KEEP_RECORDS, grow=True

@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from ringlog.client import ClientClosed, InvalidArgument
+from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.queue.connection import Connection
 from ringlog.queue.custom_store import CustomStore
 
@@ -29,9 +30,13 @@ class Session:
 
     connection: Connection
 
-    def __init__(self, target: str | Sequence[str] | Path) -> None:
+    def __init__(
+        self, target: str | Sequence[str] | Path, credentials: CredentialsSource = None
+    ) -> None:
         self.target = target
         """The brokers' addresses, or the data directory of the private broker."""
+        self.credentials = "" if isinstance(target, Path) else credentials
+        """The private broker has no keys, so it ignores `RINGLOG_CREDENTIALS` too."""
         self.loop = asyncio.get_running_loop()
         self.custom_stores: dict[str, CustomStore] = {}
         self.built_in_backends: dict[bytes, str] = {}
@@ -55,7 +60,7 @@ class Session:
 
                 self.broker = PrivateBroker(target)
                 target = await self.broker.start()
-            self.connection = self.keep(Connection(target))
+            self.connection = self.keep(Connection(target, self.credentials))
             await self.connection.admin.describe_cluster()
         except BaseException:
             await self.close()
@@ -124,6 +129,7 @@ async def init(
     bootstrap_servers: str | Sequence[str] | None = None,
     *,
     data_dir: str | os.PathLike[str] | None = None,
+    credentials: CredentialsSource = None,
 ) -> Session:
     """Connect the queue API to a broker. A repeated call returns the same session.
 
@@ -131,9 +137,11 @@ async def init(
         bootstrap_servers: The addresses of a broker or cluster. The default is the variable
             `RINGLOG_BOOTSTRAP_SERVERS`. With neither, a private broker is started.
         data_dir: The private broker's data directory. The default is `./ringlog-data`.
+        credentials: The key file for brokers that require keys. The default is
+            `RINGLOG_CREDENTIALS`. A private broker does not use keys.
 
     Raises:
-        InvalidArgument: Both arguments are given, or they differ from those of an earlier call.
+        InvalidArgument: The arguments contradict each other, or differ from an earlier call's.
         NoBrokerReachable: No broker responds at the addresses.
         RinglogError: The private broker cannot start, for example because `data_dir` is in use.
     """
@@ -144,11 +152,21 @@ async def init(
         folder = Path(DEFAULT_DATA_DIR if data_dir is None else data_dir)
         target = os.environ.get("RINGLOG_BOOTSTRAP_SERVERS") or folder.absolute()
     session = _sessions.get(os.getpid())
+    if credentials and isinstance(target, Path) and active_session() is None:
+        raise InvalidArgument(
+            "credentials were given, but a private broker does not use keys",
+            hint="pass the bootstrap_servers of the brokers that the key file is for",
+        )
     if session is not None and session.starting.done() and active_session() is None:
         await shutdown()  # it failed to start, or its event loop ended without `shutdown`
         session = _sessions.get(os.getpid())
     if session is None:
-        session = _sessions[os.getpid()] = Session(target)
+        session = _sessions[os.getpid()] = Session(target, credentials)
+    elif credentials and credentials != session.credentials:
+        raise InvalidArgument(
+            "ringlog is already initialized with other credentials",
+            hint="call `await ringlog.shutdown()` first",
+        )
     elif (bootstrap_servers or data_dir) and target != session.target:
         raise InvalidArgument(
             f"ringlog is already initialized with {session.target}",

@@ -77,6 +77,7 @@ class _Receiver(Receiver):
         self._subscribed = False
         self._consumer = client.Consumer(
             bootstrap_servers=backend.config.ringlog_bootstrap_servers,
+            credentials=backend.config.ringlog_credentials,
             client_id=subscription.flat,
             group_id=None if subscription.temporary else subscription.flat,
             auto_offset_reset=subscription.initial_position if topic_exists else "earliest",
@@ -175,10 +176,11 @@ class RinglogBackend(Backend):
 
     def __init__(self, config: Config) -> None:
         super().__init__(config)
-        servers = config.ringlog_bootstrap_servers
-        self.admin = client.Admin(servers, client_id="ringlog-pubsub")
+        servers, credentials = config.ringlog_bootstrap_servers, config.ringlog_credentials
+        self.admin = client.Admin(servers, credentials=credentials, client_id="ringlog-pubsub")
         self._producer = client.BatchProducer(
             servers,
+            credentials=credentials,
             client_id="ringlog-pubsub",
             linger_ms=1,
             max_block_ms=5_000,
