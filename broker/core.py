@@ -24,6 +24,7 @@ from ringlog.broker.handlers.metadata import AutoCreate, MetadataHandlers
 from ringlog.broker.handlers.offsets import DeleteRecordsHandler, ListOffsetsHandler
 from ringlog.broker.handlers.plans import PlanHandlers
 from ringlog.broker.handlers.produce import ProduceHandler
+from ringlog.broker.handlers.quotas import ThrottledHandlers
 from ringlog.broker.handlers.replica_recovery import replica_handlers
 from ringlog.broker.handlers.topics import TopicHandlers
 from ringlog.broker.handlers.transfer_leader import TransferLeaderHandler
@@ -161,6 +162,11 @@ class BrokerCore:
         """Return the handler of each API except Versions, which the server handles itself."""
         topics, broker = self._topic_handlers, self._broker_handlers
         cluster, plans = self._cluster_handlers, self._plan_handlers
+        produce: Handler = self._produce.handle
+        fetch: Handler = self._fetch.handle
+        if self._context.authorizer is not None:
+            throttled = ThrottledHandlers(self._context, produce, self._fetch)
+            produce, fetch = throttled.produce, throttled.fetch
         return {
             ApiKey.METADATA: self._metadata.metadata,
             ApiKey.CREATE_TOPIC: topics.create,
@@ -169,8 +175,8 @@ class BrokerCore:
             ApiKey.ALTER_TOPIC: topics.alter,
             ApiKey.ADD_PARTITIONS: topics.add_partitions,
             ApiKey.INIT_PRODUCER_ID: broker.init_producer_id,
-            ApiKey.PRODUCE: self._produce.handle,
-            ApiKey.FETCH: self._fetch.handle,
+            ApiKey.PRODUCE: produce,
+            ApiKey.FETCH: fetch,
             ApiKey.LIST_OFFSETS: self._list_offsets.handle,
             ApiKey.DELETE_RECORDS: self._delete_records.handle,
             ApiKey.DESCRIBE_BROKER: broker.describe,

@@ -40,6 +40,7 @@ from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.endpoint import Endpoint
 from ringlog.broker.core import BrokerCore
 from ringlog.broker.handlers.broker import versions_handler
+from ringlog.broker.network.connection_quota import ConnectionQuota
 from ringlog.broker.network.dispatch import Dispatcher
 from ringlog.broker.network.internal_client import NetworkInternalClient, own_address
 from ringlog.broker.network.io_runtime import IoRuntime
@@ -360,10 +361,12 @@ class Server:
             self._reactor.process_connection_events()
             # No requests are read during this wait, so no connection can identify itself.
             self._reactor.connections.close_provisional(self._reactor.monotonic_ms(), at_once=True)
+            self._reactor.connections.check_new(self._reactor.monotonic_ms())
             if self._reactor.authenticator is not None:
                 self._reactor.authenticator.serve()
             if self._peers is not None:
                 self._peers.process_connection_events()
+                self._peers.connections.check_new(self._reactor.monotonic_ms())
 
     def _build_broker_info(
         self, data: DataDirectory, advertise: str, rng: random.Random
@@ -397,6 +400,7 @@ class Server:
             monotonic_ms=self._reactor.monotonic_ms,
             is_connected=self._reactor.connections.is_connected,
             authorizer=context.authorizer,
+            admit=ConnectionQuota(context.quotas, self._reactor.connections, self._reactor).admit,
         )
 
     def _core_started(self, error: Exception | None) -> None:

@@ -66,5 +66,6 @@ class Context:
             )
         object.__setattr__(self, "authorizer", authorizer)
 
-    def _quota_of(self, _user: str) -> Quota:
-        return Quota()
+    def _quota_of(self, name: str) -> Quota:
+        user = self.authorizer and self.authorizer.user(name)
+        return user.quota if user else Quota()

@@ -2,7 +2,7 @@
 
 Names follow Prometheus's conventions, and a test checks that docs/operations.md lists all of them.
 No label holds a partition, a client or a member, so the number of series depends only on the
-numbers of topics and groups.
+numbers of topics, groups and users.
 """
 
 from collections.abc import Iterable, Iterator
@@ -60,6 +60,16 @@ METRICS = {
     "produce_timeouts_total": Definition("Produce requests that timed out before their commit."),
     "cold_reads_total": Definition("Fetches that had to read from disk."),
     "waiting_fetches": Definition("Fetches that are waiting for records."),
+    # Users
+    "failed_logins_total": Definition("Logins that were refused.", ("listener",)),
+    "denied_requests_total": Definition("Operations that the ACLs refused."),
+    "user_connections": Definition("Open connections of the user.", ("user",)),
+    "quota_refused_connections_total": Definition(
+        "Connections that were refused because of the user's quota.", ("user",)
+    ),
+    "quota_throttled_seconds_total": Definition(
+        "Time during which requests of the user waited for its quota.", ("user", "direction")
+    ),
     # Topics
     "records_in_total": Definition("Records appended by this broker as leader.", _TOPIC),
     "bytes_in_total": Definition("Bytes appended by this broker as leader.", _TOPIC),

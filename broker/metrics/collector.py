@@ -39,6 +39,7 @@ class BrokerCollector(Collector):
                 *partition_samples(self._context, self._core, self._reactor),
                 *self._groups.samples(),
                 *self._reactor.scan(self._request_samples()),
+                *self._reactor.scan(self._user_samples()),
             ]
         )
 
@@ -49,3 +50,15 @@ class BrokerCollector(Collector):
             yield Sample("request_duration_seconds", durations, (api,))
         yield Sample("flush_duration_seconds", self._flushes)
         yield Sample("commit_duration_seconds", self._commits)
+
+    def _user_samples(self) -> Iterator[Sample]:
+        audit, quotas = self._context.audit, self._context.quotas
+        for listener in ("client", "peer", "kafka"):
+            yield Sample("failed_logins_total", audit.failed_logins[listener], (listener,))
+        yield Sample("denied_requests_total", audit.denied_requests)
+        for user, count in list(quotas.connections.items()):
+            yield Sample("user_connections", count, (user,))
+            refused = quotas.refused_connections[user]
+            yield Sample("quota_refused_connections_total", refused, (user,))
+        for labels, throttle in list(quotas.throttles.items()):
+            yield Sample("quota_throttled_seconds_total", throttle.throttled_ms / 1000, labels)

@@ -16,6 +16,10 @@ descriptors, the original is used directly, since that is when closing connectio
 - A client that has received `SLOW_READER_BYTES` may be silent for `slow_reader_ms`, if that is
   longer. The broker's pings may be stuck behind that data in network buffers, in which case only
   the client's own pings arrive.
+- On a listener that requires keys, a connection is *new* until its first message has been read.
+  ZeroMQ buffers a handshake frame of up to the largest message size before it looks at it, so a new
+  connection is closed if it sends more than `CURVE_MAX_BYTES` without being accepted. It is also
+  closed if it stays new for too long, or if a newer connection needs its slot.
 """
 
 import contextlib
@@ -26,6 +30,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
+from ringlog.broker.runtime.links import Clock
 from ringlog.broker.runtime.log_throttle import LimitedLog
 from ringlog.client.protocol.framing import MalformedFrame, decode_body, decode_request
 from ringlog.client.protocol.messages import ApiKey, VersionsRequest
@@ -39,6 +44,20 @@ SLOW_READER_BYTES = 16_384
 
 HANDSHAKE_BYTES = 256
 """Upper bound on the size of ZeroMQ's handshake."""
+
+CURVE_MAX_BYTES = 4096
+"""The most that a client may send during a CURVE handshake, which takes about 600 bytes."""
+
+CURVE_ACCEPTED_BYTES = 266
+"""A listener has sent more than this only once it has accepted a key.
+
+Its greeting and WELCOME take 234 bytes. They are followed by an ERROR of 12 bytes, or by a READY of
+over 50 (RFC 26). ZeroMQ's own events do not say which connection has finished its handshake.
+"""
+
+NEW_CHECK_MS = 20
+NEW_HANDSHAKES = 3
+"""A connection may stay new for this many times `handshake_timeout_ms`."""
 
 COORDINATOR_ID = "ringlog-coordinator"
 """The client ID of the broker's internal client, which group coordinators use."""
@@ -82,19 +101,72 @@ class Connections:
         self._coordinators: set[int] = set()
         """The connections in spare slots that have identified themselves as coordinators."""
         self._limited = LimitedLog(_log)
+        self.on_closed: Callable[[bytes], None] = lambda _peer: None
+        """Called with each routing ID of a connection that has closed."""
+        self._clock: Clock | None = None
+        self._new_timeout_ms = 0
+        self._is_check_due = False
+        self._new: dict[int, int] = {}
+        """The deadline of each new connection, oldest first."""
+        self._closing: set[int] = set()
+        """New connections that were closed, but not yet reported by ZeroMQ. They hold no slot."""
 
     def __len__(self) -> int:
         """Return the number of connections, including closed ones not yet reported by ZeroMQ."""
         return len(self._open)
 
+    def limit_new(self, clock: Clock, handshake_timeout_ms: int) -> None:
+        """Start limiting new connections. The listener must use CURVE."""
+        self._clock, self._new_timeout_ms = clock, NEW_HANDSHAKES * handshake_timeout_ms
+
     def opened(self, descriptor: int, now_ms: int) -> None:
         """Record an accepted connection. One over the limit becomes provisional or is closed."""
         self._open.setdefault(descriptor, [])
         taken = len(self._provisional) + len(self._coordinators)
-        if len(self._open) - taken > self.max_connections:
+        is_over = len(self._open) - len(self._closing) - taken > self.max_connections
+        oldest = next((one for one in self._new if one not in self._provisional), None)
+        if self._clock is not None:
+            self._new[descriptor] = now_ms + self._new_timeout_ms
+            self._schedule_check(self._clock)
+        if is_over and oldest is not None:
+            self._close_new(oldest, now_ms, f"its slot was needed ({self._limited_by})")
+        elif is_over:
             self._provisional[descriptor] = now_ms + IDENTIFY_TIMEOUT_MS
             if taken >= self._spare:
                 self._refuse(next(iter(self._provisional)), now_ms)
+
+    def note_message(self, descriptor: int) -> None:
+        """Record that a message was read from a connection, which is then no longer new."""
+        self._new.pop(descriptor, None)
+
+    def check_new(self, now_ms: int) -> None:
+        """Close the new connections that have sent too much or have taken too long."""
+        for descriptor, until_ms in list(self._new.items()):
+            stats = _unchecked_tcp_stats(descriptor)
+            if stats.received_bytes > CURVE_MAX_BYTES and stats.acked_bytes <= CURVE_ACCEPTED_BYTES:
+                why = f"it sent {stats.received_bytes} bytes without an accepted key"
+                self._close_new(descriptor, now_ms, why)
+            elif now_ms >= until_ms:
+                self._close_new(descriptor, now_ms, "it sent no request in time")
+
+    def _schedule_check(self, clock: Clock) -> None:
+        def check() -> None:
+            self._is_check_due = False
+            self.check_new(clock.monotonic_ms())
+            self._schedule_check(clock)
+
+        if self._new and not self._is_check_due:
+            self._is_check_due = True
+            clock.call_at(clock.monotonic_ms() + NEW_CHECK_MS, check)
+
+    def _close_new(self, descriptor: int, now_ms: int, why: str) -> None:
+        del self._new[descriptor]
+        self._provisional.pop(descriptor, None)
+        self._closing.add(descriptor)
+        if self._shut_down(descriptor):
+            self.silent_or_unidentified += 1
+            text = "closed a new connection on port %d: %s"
+            self._limited.log("new connections", logging.WARNING, now_ms, text, self.port, why)
 
     def check_first_message(self, descriptor: int, header: memoryview, now_ms: int) -> None:
         """Close a provisional connection unless its first message identifies a coordinator."""
@@ -129,8 +201,11 @@ class Connections:
         """Forget a closed connection and its routing IDs."""
         self._provisional.pop(descriptor, None)
         self._coordinators.discard(descriptor)
+        self._new.pop(descriptor, None)
+        self._closing.discard(descriptor)
         for peer in self._open.pop(descriptor, ()):
             del self._descriptors[peer]
+            self.on_closed(peer)
 
     def register_peer(self, peer: bytes, descriptor: int) -> None:
         """Associate the routing ID `peer` with the connection that its message arrived on.
@@ -141,6 +216,7 @@ class Connections:
         if peer not in self._descriptors and descriptor in self._open:
             self._descriptors[peer] = descriptor
             self._open[descriptor].append(peer)
+            self.note_message(descriptor)
 
     def is_connected(self, peer: bytes) -> bool:
         """Return True if the routing ID `peer` belongs to an open connection."""
@@ -161,15 +237,7 @@ class Connections:
         To stay cheap, this does not check whether the descriptor has been reused. That is checked
         before a connection is closed.
         """
-        try:
-            # Pass the family and type to avoid querying the descriptor. ZeroMQ still owns it.
-            borrowed = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
-        except OSError:
-            return 0
-        try:
-            return _read_tcp_stats(borrowed).received_bytes
-        finally:
-            borrowed.detach()
+        return _unchecked_tcp_stats(descriptor).received_bytes
 
     def close(self, descriptor: int) -> None:
         """Close a connection."""
@@ -329,3 +397,15 @@ def _describe_traffic(size_bytes: int) -> str:
 
 def _read_tcp_stats(connection: socket.SocketType) -> TcpCounters:
     return tcp_counters(connection) or _NO_STATS
+
+
+def _unchecked_tcp_stats(descriptor: int) -> TcpCounters:
+    try:
+        # Pass the family and type to avoid querying the descriptor. ZeroMQ still owns it.
+        borrowed = socket.SocketType(socket.AF_INET, socket.SOCK_STREAM, 0, descriptor)
+    except OSError:
+        return _NO_STATS
+    try:
+        return _read_tcp_stats(borrowed)
+    finally:
+        borrowed.detach()

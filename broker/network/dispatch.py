@@ -156,7 +156,10 @@ class Dispatcher:
         monotonic_ms: Callable[[], int],
         is_connected: Callable[[bytes], bool] = lambda _peer: True,
         authorizer: Authorizer | None = None,
+        admit: Callable[[str, bytes], BrokerError | None] = lambda _user, _peer: None,
     ) -> None:
+        """`admit(user, peer)` returns an error if the user has too many connections."""
+        self._admit = admit
         self._authorizer = authorizer
         self.sessions = sessions
         self.is_connected = is_connected
@@ -182,7 +185,8 @@ class Dispatcher:
             self.respond(peer, request, revoked.info(), None)
             return
         size_bytes = len(header) + sum(map(len, frames))
-        refusal = self.sessions.admit(peer, size_bytes)
+        refusal = self._admit(user, peer) if user else None
+        refusal = refusal or self.sessions.admit(peer, size_bytes)
         if refusal is not None:
             self.respond(peer, request, refusal.info(), None)
             return

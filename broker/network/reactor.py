@@ -188,6 +188,7 @@ class Reactor:
         self.authenticator.protect(self._socket, CLIENT)
         self.watch(self.authenticator.socket, self.authenticator.serve)
         self._extra_bytes = CURVE_BYTES
+        self.connections.limit_new(self, self._config.handshake_timeout_ms)
 
     def admit_users(self, authorizer: Authorizer) -> None:
         """Start accepting users' keys, and close a connection when its key is revoked."""

@@ -96,6 +96,7 @@ class PeerTransport:
         set_options(self._router, self._config)
         if self._reactor.authenticator is not None:
             self._reactor.authenticator.protect(self._router, PEER)
+            self.connections.limit_new(self._reactor, self._config.handshake_timeout_ms)
         for option, value in (
             (zmq.RCVHWM, 0),  # a full queue can crash libzmq; see the module docstring
             (zmq.HEARTBEAT_TIMEOUT, 0),  # disabled: `Connections` closes silent connections
@@ -233,6 +234,7 @@ class PeerTransport:
             self.connections.close(descriptor)  # its key was removed from the key file
         elif self._events.on_message(connection, frames):
             self._unidentified.pop(descriptor, None)
+            self.connections.note_message(descriptor)
         return size_bytes
 
     def _skip(self) -> bool:

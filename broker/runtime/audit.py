@@ -12,6 +12,8 @@ import logging
 from collections import Counter
 from collections.abc import Callable, Mapping
 
+import msgspec
+
 from ringlog.client.runtime.log_throttle import LogThrottle
 
 INTERVAL_MS = 10_000
@@ -83,6 +85,8 @@ def _bounded(value: object, depth: int) -> object:
         return value
     if isinstance(value, str):
         return value if len(value) <= MAX_TEXT else f"{value[:MAX_TEXT]}..."
+    if isinstance(value, msgspec.Struct):
+        value = msgspec.structs.asdict(value)
     if depth and isinstance(value, Mapping):
         items = list(value.items())
         kept = {_bounded(str(key), 0): _bounded(one, depth - 1) for key, one in items[:MAX_ITEMS]}

@@ -34,6 +34,10 @@ class Reply(Protocol):
         """An identifier of the connection that the request arrived on."""
 
     @property
+    def user(self) -> str:
+        """The authenticated user, or empty if the broker does not require keys."""
+
+    @property
     def is_connected(self) -> bool:
         """False once the request's connection is known to be closed."""
 

@@ -5,11 +5,15 @@ and the next ones wait until the debt is paid off. An idle user saves up at most
 rate. A changed quota applies within `RECHECK_MS`, even to requests that are already waiting.
 """
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable
 from functools import partial
 from math import ceil
+from typing import NamedTuple
 
+import msgspec
+
+from ringlog.broker.runtime.interface import Timer
 from ringlog.broker.runtime.links import Clock
 from ringlog.client.errors import LimitExceeded
 from ringlog.storage.types import Quota
@@ -17,6 +21,26 @@ from ringlog.storage.types import Quota
 BURST_MS = 1_000
 RECHECK_MS = 100
 REMEMBERED_CONNECTIONS = 4096
+
+
+class Turn(NamedTuple):
+    """The end of a request's wait."""
+
+    passed: bool
+    """False if the wait timed out."""
+    waited_ms: int
+
+
+Resume = Callable[[Turn], None]
+"""Continues a request after its wait. It must not raise."""
+
+
+class _Waiting(msgspec.Struct):
+    size_bytes: int
+    then: Resume
+    since_ms: int
+    is_waiting: bool = True
+    timer: Timer | None = None
 
 
 class Throttle:
@@ -32,8 +56,8 @@ class Throttle:
         self._debt_bytes = -float("inf")
         """Negative for saved-up credit. A new user starts with the full burst."""
         self._paid_ms = clock.monotonic_ms()
-        self._waiting: dict[bytes, dict[Callable[[], None], int]] = {}
-        """The waiting requests of each connection with their sizes, oldest first."""
+        self._waiting: dict[bytes, deque[_Waiting]] = {}
+        """The waiting requests of each connection, oldest first."""
         self._turns: dict[bytes, int] = {}
         """When each connection last had its turn, least recent first."""
         self._is_serving = False
@@ -49,25 +73,33 @@ class Throttle:
         self._pay()
         self._debt_bytes += size_bytes
 
-    def acquire(self, sender: bytes, size_bytes: int, then: Callable[[], None]) -> None:
+    def acquire(
+        self, sender: bytes, size_bytes: int, then: Resume, timeout_ms: int | None = None
+    ) -> None:
         """Charge `size_bytes` and call `then` once there is no debt, which can be immediately.
 
-        A connection's requests pass in order, and connections take turns. `then` must not raise.
+        A connection's requests pass in order, and connections take turns. When a request times out,
+        so do all others that its connection has waiting, and none of them is charged.
         """
-        self._waiting.setdefault(sender, {})[then] = size_bytes
+        now_ms = self._clock.monotonic_ms()
+        request = _Waiting(size_bytes, then, now_ms)
+        self._waiting.setdefault(sender, deque()).append(request)
         self.waiting_bytes += size_bytes
         if not self._is_serving:
             self._serve()
+        if timeout_ms is not None and request.is_waiting:
+            request.timer = self._clock.call_at(now_ms + timeout_ms, partial(self._expire, sender))
 
-    def cancel(self, sender: bytes, then: Callable[[], None]) -> bool:
-        """Withdraw a request. Return False if it is not waiting."""
-        requests = self._waiting.get(sender, {})
-        if then not in requests:
-            return False
-        self.waiting_bytes -= requests.pop(then)
-        if not requests:
-            del self._waiting[sender]
-        return True
+    def _expire(self, sender: bytes) -> None:
+        for request in self._waiting.pop(sender):
+            self._end(request, passed=False)
+
+    def _end(self, request: _Waiting, *, passed: bool) -> None:
+        request.is_waiting = False
+        self.waiting_bytes -= request.size_bytes
+        if request.timer is not None:
+            request.timer.cancel()
+        request.then(Turn(passed, self._clock.monotonic_ms() - request.since_ms))
 
     def _serve(self, waited_ms: int = 0) -> None:
         self._is_serving = True
@@ -79,11 +111,12 @@ class Throttle:
                 self._clock.call_at(self._paid_ms + wait_ms, partial(self._serve, wait_ms))
                 return
             sender = min(self._waiting, key=lambda one: self._turns.get(one, 0))
-            then, size_bytes = next(iter(self._waiting[sender].items()))
-            self.cancel(sender, then)
+            request = self._waiting[sender].popleft()
+            if not self._waiting[sender]:
+                del self._waiting[sender]
             self._note_turn(sender)
-            self._debt_bytes += size_bytes
-            then()
+            self._debt_bytes += request.size_bytes
+            self._end(request, passed=True)
         self._is_serving = False
 
     def _note_turn(self, sender: bytes) -> None:
@@ -112,6 +145,11 @@ class Quotas:
         self.refused_connections: Counter[str] = Counter()
         self._clock = clock
         self._users: dict[bytes, str] = {}
+
+    @property
+    def waiting_bytes(self) -> int:
+        """The size of all requests that are waiting for a throttle."""
+        return sum(throttle.waiting_bytes for throttle in self.throttles.values())
 
     def throttle(self, user: str, direction: str) -> Throttle | None:
         """Return the throttle for `in` or `out`, or None if the user's bytes may simply pass."""

@@ -5,6 +5,7 @@
   allowed. The others get an error each, whether or not they exist.
 - Listings leave out the topics and groups that the user may not describe.
 - A request that waits for records is checked again before its response is sent.
+- An administrative request is written to the audit log with its outcome, even if it is refused.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -13,7 +14,9 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Handler, Reply
+from ringlog.broker.security.actions import AuditedReply, Record, recorder
 from ringlog.broker.security.authorizer import Authorizer, Need
 from ringlog.client.consumer.dead_letters import DEAD_LETTER_SUFFIX
 from ringlog.client.errors import BrokerError, ErrorInfo, NotAuthorized
@@ -215,6 +218,31 @@ def serve(
     now_ms: int,
 ) -> None:
     """Call `handler` for the part of the request that the user may make, or raise."""
+    if (record := audit_entry(authorizer, user, request)) is not None:
+        reply = AuditedReply(reply, record)
+    try:
+        _serve(authorizer, user, handler, request, frames, reply, now_ms)
+    except Exception as error:
+        if record is not None and not reply.done:
+            record(broker_error(error))
+        raise
+
+
+def audit_entry(authorizer: Authorizer, user: str, request: m.Message) -> Record | None:
+    """Return the function that records an administrative request, or None for any other."""
+    permission = PERMISSIONS.get(type(request))
+    return recorder(authorizer.audit, user, request) if permission and permission.changes else None
+
+
+def _serve(
+    authorizer: Authorizer,
+    user: str,
+    handler: Handler,
+    request: Any,  # noqa: ANN401  any request
+    frames: list[memoryview],
+    reply: Reply,
+    now_ms: int,
+) -> None:
     permission = check(authorizer, user, request)
     if permission.visible or permission.waits or permission.per_partition:
         reply = guard = _Guard(authorizer, user, permission, request, reply)

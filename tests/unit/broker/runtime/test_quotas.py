@@ -1,7 +1,5 @@
 """The accounting of byte rates and connections, on a virtual clock."""
 
-from functools import partial
-
 import pytest
 
 from ringlog.broker.runtime.quotas import RECHECK_MS, Quotas
@@ -16,7 +14,7 @@ class World:
         self.call_at = self.timers.call_at
         self.limits = {"ann": Quota(**limits)}
         self.quotas = Quotas(self, lambda user: self.limits.get(user, Quota()))
-        self.passed = []
+        self.passed, self.timed_out = [], []
 
     def monotonic_ms(self):
         return self.now_ms
@@ -26,10 +24,11 @@ class World:
             self.now_ms += 1
             self.timers.run_due(self.now_ms)
 
-    def send(self, name, size_bytes, sender=b"a"):
-        then = partial(self.passed.append, name)
-        self.quotas.throttle("ann", "in").acquire(sender, size_bytes, then)
-        return then
+    def send(self, name, size_bytes, sender=b"a", timeout_ms=None):
+        def then(turn):
+            (self.passed if turn.passed else self.timed_out).append(name)
+
+        self.quotas.throttle("ann", "in").acquire(sender, size_bytes, then, timeout_ms)
 
 
 def test_only_limited_directions_of_limited_users_are_throttled():
@@ -71,17 +70,19 @@ def test_removed_quota_releases_waiting_requests_in_order():
     assert world.passed == [1, 2, 3]
 
 
-def test_cancelled_request_is_not_charged():
+def test_timeout_ends_all_waiting_requests_of_one_connection_without_charge():
     world = World(bytes_in_per_second=1000)
     throttle = world.quotas.throttle("ann", "in")
     throttle.charge(3000)
-    waiting = world.send("cancelled", 5000)
-    assert throttle.delay_ms() == 7000
-    assert throttle.cancel(b"a", waiting)
-    assert not throttle.cancel(b"a", waiting)
-    assert throttle.delay_ms() == 2000
-    world.advance(3000)
-    assert world.passed == []
+    world.send(1, 5000, timeout_ms=500)
+    world.send(2, 5000, timeout_ms=5000)
+    world.send("other", 1000, b"b", timeout_ms=5000)
+    assert throttle.delay_ms() == 13_000
+    world.advance(500)
+    assert world.timed_out == [1, 2]
+    assert throttle.delay_ms() == 2500
+    world.advance(9000)
+    assert (world.passed, world.timed_out) == (["other"], [1, 2])
 
 
 def test_connections_are_limited_for_each_user():

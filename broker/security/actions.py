@@ -1,0 +1,54 @@
+"""Write administrative requests and their outcomes to the audit log."""
+
+from collections.abc import Callable, Sequence
+
+import msgspec
+
+from ringlog.broker.runtime.audit import AuditLog
+from ringlog.broker.runtime.interface import Reply
+from ringlog.broker.runtime.observed_reply import ObservedReply
+from ringlog.client.errors import BrokerError, NotController, NotLeader, RinglogError
+from ringlog.client.network.requests import API_OF
+from ringlog.client.protocol.access import AlterUserRequest
+from ringlog.client.protocol.messages import Message
+from ringlog.storage.types import Buffer
+
+Record = Callable[[RinglogError | None], None]
+"""Records a request's outcome, which is None for success."""
+
+
+def recorder(audit: AuditLog, user: str, request: Message) -> Record:
+    """Return the function that writes the audit entry for a request."""
+    details = {
+        name: value
+        for name, value in msgspec.structs.asdict(request).items()
+        if name != "timeout_ms" and value is not None and not isinstance(value, bytes)
+    }
+    if isinstance(request, AlterUserRequest) and request.scram is not None:
+        details["scram"] = [verifier.mechanism for verifier in request.scram]
+
+    def record(error: RinglogError | None) -> None:
+        # After a redirect, the broker that executes the request records it.
+        if not isinstance(error, NotController | NotLeader):
+            outcome = None if error is None else f"{error.code}: {error.cause}"
+            audit.action(user, API_OF[type(request)].name.lower(), details, outcome)
+
+    return record
+
+
+class AuditedReply(ObservedReply):
+    """Records the outcome just before the client learns it."""
+
+    def __init__(self, reply: Reply, record: Record) -> None:
+        super().__init__(reply)
+        self._record = record
+
+    def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:
+        """Record a success and send the response."""
+        self._record(None)
+        super().send(body, frames)
+
+    def fail(self, error: BrokerError) -> None:
+        """Record a failure and send it."""
+        self._record(error)
+        super().fail(error)
