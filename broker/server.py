@@ -281,11 +281,7 @@ class Server:
             boot_id=me.boot_id,
             silence=self._reactor.connections.silent_ms,
             links=self._peers or NoPeers(),
-            internal_client=NetworkInternalClient(
-                runtime,
-                lambda: [own_address(str(bound), me.endpoint)],
-                self._keys.credentials if self._keys else None,
-            ),
+            internal_client=self._internal_client(runtime, str(bound), me.endpoint),
             keys=self._keys,
         )
         self._watch_access(context)
@@ -295,6 +291,12 @@ class Server:
             self._kafka.attach(context, self._core)
         self._export_metrics(context)
         self._core.start(self._core_started)
+
+    def _internal_client(
+        self, runtime: IoRuntime, listen: str, advertise: str
+    ) -> NetworkInternalClient:
+        credentials = self._keys.credentials if self._keys else None
+        return NetworkInternalClient(runtime, lambda: [own_address(listen, advertise)], credentials)
 
     def _load_keys(self) -> None:
         if self._config.broker_key:

@@ -9,6 +9,8 @@ only broker keys. ZeroMQ attaches the accepted key to each frame, and only that 
 because a client can choose any routing ID.
 """
 
+from collections.abc import Callable, Iterable, Iterator
+
 import zmq
 from zmq.utils import z85
 
@@ -26,6 +28,19 @@ MIN_ZMQ_VERSION = (4, 3, 3)
 """Older versions of libzmq have known holes in their handshake."""
 
 _ACCEPTED, _UNKNOWN_KEY, _UNAVAILABLE = b"200", b"400", b"500"
+
+LISTENER_EVENTS = zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL
+"""Failed accepts are not monitored, because ZeroMQ retries them 100,000 times a second."""
+
+UNKNOWN_ADDRESS = "unknown"
+
+_REASONS: dict[int, str] = {
+    zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH: "the client did not use a key",
+    zmq.PROTOCOL_ERROR_ZMTP_CRYPTOGRAPHIC: "the client expected a different broker key",
+}
+
+OnFailure = Callable[[str, str], None]
+"""Takes an IP address and a reason."""
 
 
 class Authenticator:
@@ -73,6 +88,11 @@ class Authenticator:
             status = self._verdict(domain.decode(), address.decode(), key)
             self.socket.send_multipart([version, number, status, b"", key.encode(), b""])
 
+    def login_failed(self, listener: str, address: str, reason: str) -> None:
+        """Write a failed handshake to the audit log, which exists once the users are known."""
+        if self.authorizer is not None:
+            self.authorizer.audit.login_failed(listener, address.removeprefix("::ffff:"), reason)
+
     def _verdict(self, listener: str, address: str, key: str) -> bytes:
         if self.is_broker(key):
             return _ACCEPTED
@@ -88,9 +108,45 @@ class Authenticator:
         return self._refuse(listener, address, f"key {key} belongs to no user")
 
     def _refuse(self, listener: str, address: str, reason: str) -> bytes:
-        assert self.authorizer is not None
-        self.authorizer.audit.login_failed(listener, address.removeprefix("::ffff:"), reason)
+        self.login_failed(listener, address, reason)
         return _UNKNOWN_KEY
+
+
+class FailedHandshakes:
+    """Reports the handshakes that fail before ZeroMQ asks about a key. Reactor thread only.
+
+    ZeroMQ's event does not name the connection, but the next one is that connection's disconnect.
+    By then its descriptor is closed, so the address is read when it is accepted. A connection that
+    only closes, such as a port check, is not a failed login.
+    """
+
+    def __init__(self, address_of: Callable[[int], str]) -> None:
+        self.on_failure: OnFailure | None = None
+        """Set if the listener requires keys."""
+        self._address_of = address_of
+        self._addresses: dict[int, str] = {}
+        self._reason = ""
+
+    def filter(self, events: Iterable[tuple[int, int]]) -> Iterator[tuple[int, int]]:
+        """Report the failures among all unread events, and yield the accepts and disconnects."""
+        # If a connection has closed already, its descriptor may be another client's by now. So an
+        # address counts only if no disconnect for it is among these events.
+        unconfirmed: dict[int, str] = {}
+        for event, value in events:
+            if event == zmq.EVENT_HANDSHAKE_FAILED_PROTOCOL:
+                self._reason = _REASONS.get(value, "the handshake was malformed")
+                continue
+            if self.on_failure is not None:
+                if event == zmq.EVENT_ACCEPTED:
+                    unconfirmed[value] = self._address_of(value)
+                else:
+                    unconfirmed.pop(value, None)
+                    address = self._addresses.pop(value, UNKNOWN_ADDRESS)
+                    if self._reason:
+                        self.on_failure(address, self._reason)
+                        self._reason = ""
+            yield event, value
+        self._addresses.update(unconfirmed)
 
 
 def key_of(frame: zmq.Frame) -> str:

@@ -30,6 +30,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 import msgspec
 
+from ringlog.broker.network.authenticator import UNKNOWN_ADDRESS, FailedHandshakes, OnFailure
 from ringlog.broker.runtime.links import Clock
 from ringlog.broker.runtime.log_throttle import LimitedLog
 from ringlog.client.protocol.framing import MalformedFrame, decode_body, decode_request
@@ -103,6 +104,7 @@ class Connections:
         self._limited = LimitedLog(_log)
         self.on_closed: Callable[[bytes], None] = lambda _peer: None
         """Called with each routing ID of a connection that has closed."""
+        self.handshakes = FailedHandshakes(self._address_of)
         self._clock: Clock | None = None
         self._new_timeout_ms = 0
         self._is_check_due = False
@@ -115,8 +117,9 @@ class Connections:
         """Return the number of connections, including closed ones not yet reported by ZeroMQ."""
         return len(self._open)
 
-    def limit_new(self, clock: Clock, handshake_timeout_ms: int) -> None:
-        """Start limiting new connections. The listener must use CURVE."""
+    def limit_new(self, clock: Clock, handshake_timeout_ms: int, on_failure: OnFailure) -> None:
+        """Start limiting new connections and reporting failed ones. The listener must use CURVE."""
+        self.handshakes.on_failure = on_failure
         self._clock, self._new_timeout_ms = clock, NEW_HANDSHAKES * handshake_timeout_ms
 
     def opened(self, descriptor: int, now_ms: int) -> None:
@@ -145,6 +148,8 @@ class Connections:
             stats = _unchecked_tcp_stats(descriptor)
             if stats.received_bytes > CURVE_MAX_BYTES and stats.acked_bytes <= CURVE_ACCEPTED_BYTES:
                 why = f"it sent {stats.received_bytes} bytes without an accepted key"
+                assert self.handshakes.on_failure is not None
+                self.handshakes.on_failure(self._address_of(descriptor), why)
                 self._close_new(descriptor, now_ms, why)
             elif now_ms >= until_ms:
                 self._close_new(descriptor, now_ms, "it sent no request in time")
@@ -331,6 +336,12 @@ class Connections:
                 "closed a new connection: the unread data left by closed connections "
                 "exceeds max_request_bytes",
             )
+
+    def _address_of(self, descriptor: int) -> str:
+        with self._socket_of(descriptor) as connection, contextlib.suppress(OSError):
+            if connection is not None:
+                return str(connection.getpeername()[0])
+        return UNKNOWN_ADDRESS
 
     def _tcp_stats(self, descriptor: int) -> TcpCounters:
         with self._socket_of(descriptor) as connection:

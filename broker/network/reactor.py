@@ -30,6 +30,7 @@ import itertools
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import zmq
@@ -37,7 +38,7 @@ from zmq.utils.monitor import parse_monitor_message
 
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.endpoint import Endpoint, listen_failed
-from ringlog.broker.network.authenticator import CLIENT, Authenticator, key_of
+from ringlog.broker.network.authenticator import CLIENT, LISTENER_EVENTS, Authenticator, key_of
 from ringlog.broker.network.connections import COORDINATOR_SLOTS, Connections
 from ringlog.broker.network.flow_control import PeerBlocked, PeerGone, Sessions, Transit
 from ringlog.broker.network.read_ahead import ReadAhead
@@ -119,8 +120,7 @@ class Reactor:
         self._socket: zmq.Socket[bytes] = self._context.socket(zmq.ROUTER)
         self._descriptor = self._socket.getsockopt(zmq.FD)
         self._watched: dict[object, Callable[[], None]] = {}
-        # Do not monitor failed accepts: ZeroMQ retries them 100,000 times a second.
-        self._monitor = open_monitor(self._socket, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
+        self._monitor = open_monitor(self._socket, LISTENER_EVENTS)
         self._listening_thread: threading.Thread | None = None
         self._completions = Completions()
         self._wakeup_descriptor = self._completions.fileno()
@@ -188,7 +188,8 @@ class Reactor:
         self.authenticator.protect(self._socket, CLIENT)
         self.watch(self.authenticator.socket, self.authenticator.serve)
         self._extra_bytes = CURVE_BYTES
-        self.connections.limit_new(self, self._config.handshake_timeout_ms)
+        on_failure = partial(self.authenticator.login_failed, CLIENT)
+        self.connections.limit_new(self, self._config.handshake_timeout_ms, on_failure)
 
     def admit_users(self, authorizer: Authorizer) -> None:
         """Start accepting users' keys, and close a connection when its key is revoked."""
@@ -473,7 +474,7 @@ class Reactor:
 
     def process_connection_events(self) -> None:
         """Process accept and disconnect events, and close connections over the limit."""
-        for kind, descriptor in monitor_events(self._monitor):
+        for kind, descriptor in self.connections.handshakes.filter(monitor_events(self._monitor)):
             if kind == zmq.EVENT_ACCEPTED:
                 self._accepted(descriptor)
             else:

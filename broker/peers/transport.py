@@ -20,12 +20,13 @@ contain batches written under a higher limit. A message that exceeds `MAX_FRAMES
 """
 
 from collections.abc import Sequence
+from functools import partial
 
 import zmq
 
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.endpoint import Endpoint, listen_failed
-from ringlog.broker.network.authenticator import PEER, key_of
+from ringlog.broker.network.authenticator import LISTENER_EVENTS, PEER, key_of
 from ringlog.broker.network.connections import Connections
 from ringlog.broker.network.reactor import (
     ZERO_COPY_BYTES,
@@ -71,7 +72,7 @@ class PeerTransport:
         self._reactor = reactor
         self._config = config
         self._router = reactor.make_socket(zmq.ROUTER)
-        self._monitor = open_monitor(self._router, zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED)
+        self._monitor = open_monitor(self._router, LISTENER_EVENTS)
         self._events: PeerEvents | None = None
         self._links: dict[int, PeerLink] = {}
         self._bulk_links: dict[int, PeerLink] = {}
@@ -96,7 +97,8 @@ class PeerTransport:
         set_options(self._router, self._config)
         if self._reactor.authenticator is not None:
             self._reactor.authenticator.protect(self._router, PEER)
-            self.connections.limit_new(self._reactor, self._config.handshake_timeout_ms)
+            on_failure = partial(self._reactor.authenticator.login_failed, PEER)
+            self.connections.limit_new(self._reactor, self._config.handshake_timeout_ms, on_failure)
         for option, value in (
             (zmq.RCVHWM, 0),  # a full queue can crash libzmq; see the module docstring
             (zmq.HEARTBEAT_TIMEOUT, 0),  # disabled: `Connections` closes silent connections
@@ -251,7 +253,7 @@ class PeerTransport:
         This may be called before `attach`.
         """
         now_ms = self._reactor.monotonic_ms()
-        for event, descriptor in monitor_events(self._monitor):
+        for event, descriptor in self.connections.handshakes.filter(monitor_events(self._monitor)):
             if event == zmq.EVENT_ACCEPTED:
                 self._unidentified[descriptor] = now_ms
                 self.connections.opened(descriptor, now_ms)

@@ -34,6 +34,7 @@ COMMANDS = {
     "keys": "security.keys",
     "user": "security.user",
     "acl": "security.acl",
+    "quota": "security.quota",
     "console": "console",
     "top": "top",
     "log": "log",
