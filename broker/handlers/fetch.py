@@ -38,6 +38,7 @@ from ringlog.client.errors import (
     NotLeader,
     OffsetNotAvailable,
     OffsetOutOfRange,
+    UnsupportedVersion,
 )
 from ringlog.client.protocol.framing import MAX_PAYLOAD_FRAMES
 from ringlog.client.protocol.messages import (
@@ -48,6 +49,7 @@ from ringlog.client.protocol.messages import (
 )
 from ringlog.storage.errors import StorageError
 from ringlog.storage.log.read import ReadPlan, ReadResult
+from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.types import LeaderEpoch, Offset
 
 MAX_PARTITIONS = 4_096
@@ -334,6 +336,8 @@ class _Fetch:
     # -- responding or waiting
 
     def _respond_or_wait(self) -> None:
+        for read in () if self._request.reads_gaps else self._reads:
+            _end_before_gaps(read)
         total = sum(len(read.data) for read in self._reads)
         is_final = (
             total >= self._min_bytes
@@ -457,6 +461,23 @@ def _diverged(
         "happen after ringlog cluster recover, a repair, or a crash with a "
         "flush.policy other than majority; otherwise please report it as a bug",
     )
+
+
+def _end_before_gaps(read: _Read) -> None:
+    """Withhold batches with gaps from release 0.1.0, whose groups would never get past them."""
+    if read.partition is None or not read.partition.log.has_gaps:
+        return
+    for position, header in iter_batches(read.data):
+        if header.has_gaps:
+            read.data, read.is_limited = read.data[:position], True
+            if not position:
+                why = "were lost to damage" if header.is_lost else "were compacted"
+                read.error = UnsupportedVersion(
+                    f"offsets {header.base_offset} to {header.next_offset} (exclusive) of "
+                    f"{read.partition.key} {why}, and this client cannot read past such a gap",
+                    hint="upgrade the client to a release after 0.1.0",
+                )
+            return
 
 
 def _result(read: _Read, frame: int) -> FetchResult:

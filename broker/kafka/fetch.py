@@ -4,6 +4,7 @@
   refused, so that the client refreshes its metadata or waits for this broker (KIP-320).
 - There are no fetch sessions: the session id is always 0, so clients send full requests.
 - There are no transactions, so the last stable offset is the high watermark.
+- Kafka's format cannot mark offsets as lost to damage, so they are sent as if they were compacted.
 - A failed row has the offset -1, and its records are empty. librdkafka cannot read null records.
 """
 
@@ -16,6 +17,7 @@ from ringlog.broker.kafka.messages import core as kafka
 from ringlog.client.errors import BrokerError, ErrorCode
 from ringlog.client.protocol import messages as native
 from ringlog.registry.access import Operation
+from ringlog.storage.records.gaps import without_lost_flags
 from ringlog.storage.types import Buffer, LeaderEpoch
 
 _FETCH_CODES: Codes = {
@@ -70,7 +72,9 @@ async def fetch(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
         ]
         wait_ms = 0 if any(codes) else request.max_wait_ms
         reply = call.native(
-            native.FetchRequest(wait_ms, request.min_bytes, request.max_bytes, targets),
+            native.FetchRequest(
+                wait_ms, request.min_bytes, request.max_bytes, targets, reads_gaps=True
+            ),
             native.FetchResponse,
         )
         try:
@@ -78,7 +82,7 @@ async def fetch(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
         except BrokerError as error:
             results = [native.FetchResult(-1, -1, -1, error.info())] * len(targets)
         for index, target, result in zip(chosen, targets, results, strict=True):
-            found[index] = _fetched(target.partition, result, reply.frames)
+            found[index] = _fetched(call, target, result, reply.frames)
     answers = (
         found.get(index) or _no_records(row.partition, codes[index])
         for index, (_, row) in enumerate(rows)
@@ -96,12 +100,22 @@ def _no_records(partition: int, code: int) -> kafka.PartitionData:
 
 
 def _fetched(
-    partition: int, result: native.FetchResult, frames: Sequence[Buffer]
+    call: Call, target: native.FetchPartition, result: native.FetchResult, frames: Sequence[Buffer]
 ) -> kafka.PartitionData:
+    partition = target.partition
     if result.error is not None:
         return _no_records(partition, code_of(result.error, _FETCH_CODES))
     end, records = result.high_watermark, frames[result.frame] if result.frame >= 0 else b""
+    if records and _may_have_gaps(call, target):
+        records = without_lost_flags(records)
     return kafka.PartitionData(partition, Code.NONE, end, end, result.log_start, (), -1, records)
+
+
+def _may_have_gaps(call: Call, target: native.FetchPartition) -> bool:
+    try:
+        return call.gateway.core.partitions.find(target.topic, b"", target.partition).log.has_gaps
+    except BrokerError:
+        return True  # the partition has changed its leader since the read
 
 
 async def list_offsets(request: kafka.ListOffsetsRequest, call: Call) -> kafka.ListOffsetsResponse:

@@ -20,6 +20,7 @@ from ringlog.storage.records.batch import (
     NO_EPOCH,
     NO_SEQUENCE,
     BatchHeader,
+    iter_batches,
     pack_header,
 )
 from ringlog.storage.records.codec import Record
@@ -51,6 +52,18 @@ def clip_gap(header: BatchHeader, begin: int, end: int) -> bytes:
     """Return an empty batch like the one with `header`, but for the offsets [`begin`, `end`)."""
     assert header.is_empty, "only an empty batch can be split"
     return gap_batch(begin, end, header.leader_epoch, lost=header.is_lost)
+
+
+def without_lost_flags(batches: Buffer) -> Buffer:
+    """Return these batches with each lost range replaced by a plain empty batch."""
+    lost = [(position, header) for position, header in iter_batches(batches) if header.is_lost]
+    if not lost:
+        return batches
+    copy = bytearray(batches)
+    for position, header in lost:
+        plain = gap_batch(header.base_offset, header.next_offset, header.leader_epoch)
+        copy[position : position + HEADER_SIZE] = plain
+    return bytes(copy)
 
 
 def record_bytes(batch: Buffer, header: BatchHeader) -> bytes:
