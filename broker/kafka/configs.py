@@ -30,11 +30,15 @@ DEFAULT = 5
 # Types of a setting's value.
 STRING = 2
 LONG = 5
+DOUBLE = 6
 
 # Operations of IncrementalAlterConfigs.
 SET = 0
 DELETE = 1
+APPEND = 2
+SUBTRACT = 3
 
+CLEANUP_POLICY = "cleanup.policy"
 MIN_INSYNC_REPLICAS = "min.insync.replicas"
 
 _BROKER_CODES = {**ADMIN_CODES, ErrorCode.NOT_AUTHORIZED: Code.CLUSTER_AUTHORIZATION_FAILED}
@@ -46,6 +50,7 @@ def _implied(replication_factor: int) -> dict[str, str]:
     """Return the values of Kafka's topic settings that describe every ringlog topic."""
     return {
         "compression.type": "producer",
+        "max.compaction.lag.ms": str(2**63 - 1),
         "message.timestamp.type": "CreateTime",
         MIN_INSYNC_REPLICAS: str(replication_factor // 2 + 1),
         "unclean.leader.election.enable": "false",
@@ -87,7 +92,7 @@ def topic_entries(topic: TopicInfo, *, documented: bool = False) -> list[_Entry]
             values[name],
             read_only=name in FIXED_AT_CREATION,
             config_source=SET_ON_TOPIC if name in topic.config else DEFAULT,
-            config_type=STRING if setting.limits is None else LONG,
+            config_type=STRING if setting.limits is None else DOUBLE if setting.is_ratio else LONG,
             documentation=setting.text if documented else None,
         )
         for name, setting in SETTINGS.items()
@@ -183,6 +188,13 @@ async def incremental_alter_configs(
     return kafka.IncrementalAlterConfigsResponse(responses=responses)
 
 
+def _edited_policy(topic: TopicInfo, operation: int, value: str | None) -> str:
+    """Return the topic's list of cleanup policies with those in `value` added or removed."""
+    current = set(settings_of(topic).values[CLEANUP_POLICY].split(","))
+    named = {part.strip() for part in (value or "").split(",")}
+    return ",".join(sorted(current | named if operation == APPEND else current - named))
+
+
 async def _alter(
     call: Call,
     kind: int,
@@ -202,9 +214,14 @@ async def _alter(
         call.require(Operation.ALTER, Resource.TOPIC, name)
         settings = {}
         for setting, operation, value in changes:
-            if operation not in {SET, DELETE}:
+            if operation in {SET, DELETE}:
+                settings[setting] = value if operation == SET else None
+            elif setting == CLEANUP_POLICY and operation in {APPEND, SUBTRACT}:
+                settings[setting] = _edited_policy(
+                    topic_named(call.gateway, name), operation, value
+                )
+            else:
                 raise InvalidConfig(f"{setting!r} is not a list", hint="use SET or DELETE")
-            settings[setting] = value if operation == SET else None
         known = call.gateway.context.registry.view().topics.get(name)
         # A new topic may be known only to the controller so far.
         factor = 1 if known is None else replication_factor_of(known)
