@@ -210,8 +210,11 @@ def _finding_text(finding: Finding) -> str:
     place = f" at byte {finding.position}" if costs or finding.position else ""
     text = f"{place}: {finding.text}"
     if costs:
-        lost = "are lost" if finding.severity is Severity.DAMAGE else "were never acknowledged"
-        text += f"; offsets {finding.first_offset} to {finding.end_offset} (exclusive) {lost}"
+        offsets = f"offsets {finding.first_offset} to {finding.end_offset} (exclusive)"
+        if finding.severity is Severity.DAMAGE:
+            text += f"; records are lost within {offsets}"
+        else:
+            text += f"; {offsets} were never acknowledged"
     return text
 
 

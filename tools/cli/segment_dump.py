@@ -133,6 +133,8 @@ def batch_line(batch: Batch) -> str:
     producer = "-"
     if header.producer_id != NO_PRODUCER_ID:
         producer = f"{header.producer_id}, {header.producer_epoch}, {header.base_sequence}"
+    elif header.is_lost:
+        producer = "- (lost to damage)"
     return (
         f"{header.base_offset:>12} {header.next_offset:>12} {batch.position:>12} "
         f"{header.size_bytes:>10} {header.record_count:>8} {header.leader_epoch:>6} "
@@ -152,6 +154,7 @@ def batch_json(path: Path, batch: Batch) -> str:
             "next_offset": header.next_offset,
             "leader_epoch": header.leader_epoch,
             "record_count": header.record_count,
+            "lost": header.is_lost,
             "codec": CODEC_NAMES[header.codec],
             "base_timestamp": header.base_timestamp,
             "max_timestamp": header.max_timestamp,

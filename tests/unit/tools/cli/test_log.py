@@ -110,7 +110,7 @@ def test_verify_reports_file_position_and_offsets_of_damage(data_dir: Path) -> N
     assert code == Exit.DAMAGED
     line = result.stdout.splitlines()[0]
     assert re.fullmatch(
-        rf"damage: {path} at byte 0: the CRC-32C .*; offsets 3 to 6 \(exclusive\) are lost", line
+        rf"damage: {path} at byte 0: the CRC-32C .* lost within offsets 3 to 6 \(exclusive\)", line
     )
     assert "damage in 1" in result.stdout
     assert contents(data_dir) == before
