@@ -35,8 +35,10 @@ class Page:
 
 
 class Browser(httpx.Client):
-    def __init__(self, url):
-        super().__init__(base_url=url, follow_redirects=True, trust_env=False, timeout=60)
+    def __init__(self, url, **options):
+        super().__init__(
+            base_url=url, follow_redirects=True, trust_env=False, timeout=60, **options
+        )
 
     def open(self, path, /, **query):
         return Page(self, self.get(path, params=query or None))

@@ -63,12 +63,15 @@ def test_a_stopped_broker_gives_a_clear_page_until_it_returns(tmp_path, browser_
 
 
 def test_command_explains_what_it_cannot_do(broker, capsys, monkeypatch):
-    def error_of(listen):
-        assert main(["console", "-b", broker.address, "--listen", listen]) != 0
+    def error_of(listen, *options):
+        assert main(["console", "-b", broker.address, "--listen", listen, *options]) != 0
         return capsys.readouterr().err
 
     assert "is not HOST:PORT" in error_of("8080")
     assert "--insecure" in error_of("0.0.0.0:0")
+    assert "takes no --credentials" in error_of("127.0.0.1:0", "--credentials", "admin.key")
+    assert "or neither" in error_of("127.0.0.1:0", "--tls-key", "a")
+    assert "--tls-key: " in error_of("127.0.0.1:0", "--tls-key", "a", "--tls-certificate", "b")
     assert "another process is listening" in error_of(broker.address)
     monkeypatch.setitem(sys.modules, "uvicorn", None)
     assert "pip install 'ringlog[console]'" in error_of("127.0.0.1:0")

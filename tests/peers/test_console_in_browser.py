@@ -7,6 +7,7 @@ import pytest
 from ringlog.client import Admin, BatchProducer
 from tests.fixtures.console import MARKUP, console_for, fail_records
 from tests.fixtures.replicated_cluster import make_topic, replicated_world, wait_until_in_sync
+from tests.fixtures.secured import SecuredBroker
 
 pytestmark = [pytest.mark.peers, pytest.mark.cluster]
 
@@ -87,6 +88,30 @@ def test_tail_filters_theme_and_a_stopped_console(broker, page):
         see(page, "Throughput")
         assert page.evaluate("getComputedStyle(document.body).colorScheme") == "dark"
     see(page, "The console is not responding")
+
+
+def test_user_logs_in_and_out_and_is_logged_out_when_removed(tmp_path, page):
+    def log_in(key):
+        page.get_by_label("Key file").set_input_files(key)
+        page.get_by_role("button", name="Log in").click()
+
+    with (
+        SecuredBroker(tmp_path) as broker,
+        broker.admin() as admin,
+        console_for(broker.address) as url,
+    ):
+        admin.create_topic("orders")
+        key = broker.add_user("billing", "read", topic="orders")
+        page.goto(f"{url}/topics")
+        log_in(__file__)
+        see(page, "not a valid key file")
+        log_in(key)
+        page.get_by_role("link", name="orders").wait_for()
+        page.get_by_role("button", name="Log out").click()
+        log_in(key)
+        see(page, "Your rights")
+        admin.remove_user("billing")
+        page.get_by_label("Key file").wait_for()  # appears without a reload
 
 
 def test_replicas_and_a_killed_broker_are_shown(tmp_path, page):

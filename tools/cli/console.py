@@ -6,8 +6,10 @@ import signal
 from contextlib import closing
 
 import click
+from click.core import ParameterSource
 
 from ringlog.broker.config.endpoint import Endpoint, parse_endpoint
+from ringlog.broker.config.tls import server_context
 from ringlog.client.errors import InvalidArgument
 from ringlog.tools.cli.options import bootstrap_option
 from ringlog.tools.cli.output import without_warnings
@@ -30,12 +32,20 @@ from ringlog.tools.console.clients import Clients
     metavar="NAME",
     help="Also accept this host name or IP address in the browser's address bar. Repeatable.",
 )
-@click.option("--insecure", is_flag=True, help="Allow a --listen address other than loopback.")
+@click.option("--tls-certificate", metavar="FILE", help="Serve HTTPS with this certificate (PEM).")
+@click.option("--tls-key", metavar="FILE", help="Its private key (PEM), with mode 0600.")
+@click.option(
+    "--insecure",
+    is_flag=True,
+    help="Allow a --listen address other than loopback without HTTPS, or without a login.",
+)
 @bootstrap_option
 def command(
     listen: str,
     allowed_hosts: tuple[str, ...],
     bootstrap_servers: str | None,
+    tls_certificate: str | None,
+    tls_key: str | None,
     *,
     read_only: bool,
     insecure: bool,
@@ -43,11 +53,26 @@ def command(
     """Serve a web console for topics, groups and dead letters.
 
     Needs `pip install 'ringlog[console]'`. The console prints its address, logs every change to
-    standard error and runs until Ctrl-C. It has no login: anyone who can connect to it can use it.
+    standard error and runs until Ctrl-C. If the brokers require keys, each user logs in with their
+    key file and has their own rights. Otherwise, anyone who can connect to it can use it.
 
     Example: ringlog console --listen 127.0.0.1:8080 --read-only
     """
-    endpoint = _endpoint(listen, insecure=insecure)
+    if (
+        click.get_current_context().get_parameter_source("credentials")
+        is ParameterSource.COMMANDLINE
+    ):
+        raise click.UsageError(
+            "the console takes no --credentials; each user logs in with a key file in the browser"
+        )
+    if bool(tls_certificate) != bool(tls_key):
+        raise click.UsageError("give both --tls-certificate and --tls-key, or neither")
+    tls = (
+        server_context(tls_certificate, tls_key, "--tls-key")
+        if tls_certificate and tls_key
+        else None
+    )
+    endpoint = _endpoint(listen, is_allowed_anywhere=insecure or tls is not None)
     for library in ("starlette", "uvicorn", "jinja2"):
         if importlib.util.find_spec(library) is None:
             raise InvalidArgument(
@@ -59,23 +84,31 @@ def command(
     log.setLevel(logging.INFO)
     with (
         without_warnings(),  # the pages report the cluster's problems
-        closing(Clients(bootstrap_servers)) as clients,
-        serving(clients, endpoint, read_only=read_only, allowed_hosts=allowed_hosts) as bound,
+        closing(Clients(bootstrap_servers, credentials="")) as clients,
+        serving(
+            clients,
+            endpoint,
+            read_only=read_only,
+            allowed_hosts=allowed_hosts,
+            tls=tls,
+            requires_login=not (endpoint.is_loopback or insecure),
+        ) as bound,
     ):
-        click.echo(f"ringlog console: http://{bound}/")
+        click.echo(f"ringlog console: {'https' if tls else 'http'}://{bound}/")
         while True:
             signal.pause()
 
 
-def _endpoint(listen: str, *, insecure: bool) -> Endpoint:
+def _endpoint(listen: str, *, is_allowed_anywhere: bool) -> Endpoint:
     try:
         endpoint = parse_endpoint(listen, listener=True)
     except ValueError as error:
         cause = str(error).partition(";")[0]  # the rest is advice for a broker
         raise InvalidArgument(f"--listen {cause}", hint="for example 127.0.0.1:8080") from error
-    if not (endpoint.is_loopback or insecure):
+    if not (endpoint.is_loopback or is_allowed_anywhere):
         raise InvalidArgument(
-            f"other machines could reach {endpoint}, and the console has no login",
-            hint="listen on 127.0.0.1, or add --insecure if the network is trusted",
+            f"other machines could reach {endpoint}, and the console would not encrypt",
+            hint="listen on 127.0.0.1, give --tls-certificate and --tls-key, or add --insecure if "
+            "the network is trusted",
         )
     return endpoint

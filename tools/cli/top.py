@@ -76,7 +76,7 @@ def command(interval: float, bootstrap_servers: str | None, *, once: bool) -> No
 
 def _screen(overview: Overview, width: int, height: int) -> Iterator[RenderableType]:
     """Yield the parts of the screen, with as many rows as fit."""
-    health, brokers = overview.health, overview.status.brokers
+    health, brokers = overview.health, overview.brokers
     rows = max(1, (height - _FIXED_LINES - len(brokers)) // 3)
     yield Text.assemble(
         (health.text, f"bold {_COLOURS[health.level]}"), (f"  {time_text(overview.time_ms)}", "dim")

@@ -2,17 +2,19 @@
 
 A route has a *view*, which renders a page, and may have an *action*, which makes the change that
 the page's form asks for. Only actions change anything, so the CSRF and read-only checks and the log
-of changes are all in one place. If an action fails, its view is shown again with the error.
+of changes are all in one place. If an action fails, its view is shown again with the error. Every
+route needs a session (see `logins`), and uses only the clients of that session.
 """
 
 import logging
 import secrets
 import socket
+import ssl
 import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager
 from http import HTTPStatus
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import unquote, urlsplit
 
 import uvicorn
 from starlette.applications import Starlette
@@ -27,10 +29,13 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from ringlog.broker.config.endpoint import Endpoint, listen_failed
 from ringlog.client import DeadlineExceeded, RinglogError, UnknownGroup, UnknownTopic
-from ringlog.client.errors import UnknownPartition
+from ringlog.client.errors import NotAuthorized, UnknownPartition
 from ringlog.tools.console import charts, dead_letters, groups, records, topics
 from ringlog.tools.console.clients import Clients
-from ringlog.tools.console.overview import REFRESH_S, Monitor
+from ringlog.tools.console.forms import checked_form
+from ringlog.tools.console.login_pages import LoginPages, address_of
+from ringlog.tools.console.logins import Logins
+from ringlog.tools.console.overview import REFRESH_S
 from ringlog.tools.console.payloads import visible
 from ringlog.tools.console.visit import Outcome, Session, Visit
 
@@ -39,7 +44,6 @@ log = logging.getLogger("ringlog.console")
 View = Callable[[Visit], Response]
 Action = Callable[[Visit], Outcome]
 
-MAX_FORM_BYTES = 4 << 20
 _LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 _RESPONSE_HEADERS = [
     (
@@ -48,7 +52,7 @@ _RESPONSE_HEADERS = [
     ),
     ("X-Content-Type-Options", "nosniff"),
     ("Referrer-Policy", "same-origin"),
-    ("Cache-Control", "private, no-cache"),
+    ("Cache-Control", "no-store"),
 ]
 
 
@@ -58,7 +62,7 @@ def _overview(visit: Visit) -> Response:
         "overview",
         throughput=charts.chart(found.history, "produced", "consumed"),
         lag=charts.chart(found.history, "lag"),
-        shares=charts.ring_shares(found.status.brokers),
+        shares=charts.ring_shares(found.brokers),
         findings=visit.page(found.findings, size=6),
     )
 
@@ -94,67 +98,91 @@ def serving(
     read_only: bool = False,
     allowed_hosts: Collection[str] = (),
     refresh_s: float = REFRESH_S,
+    tls: ssl.SSLContext | None = None,
+    requires_login: bool = False,
 ) -> Iterator[Endpoint]:
     """Serve the console on a background thread, and yield the address that it is bound to.
+
+    `clients` must have no key. Without `requires_login`, visitors share them unless the brokers
+    ask for a key.
 
     Raises:
         ListenFailed: The address cannot be bound.
     """
-    session = Session(clients, Monitor(clients.admin), read_only)
-    hosts = {host.lower() for host in (*_LOOPBACK_HOSTS, listen.host, *allowed_hosts)}
-    server = uvicorn.Server(
-        uvicorn.Config(
-            _checking_host(_application(session), hosts),
-            headers=_RESPONSE_HEADERS,
-            lifespan="off",
-            ws="none",
-            log_config=None,
-            access_log=False,
-            server_header=False,
-        )
-    )
     family = socket.AF_INET6 if ":" in listen.address else socket.AF_INET
     try:
         listener = socket.create_server((listen.address, listen.port), family=family)
     except OSError as error:
         raise listen_failed(listen, error.errno, error.strerror or str(error)) from error
+    bound, stopped = Endpoint(listen.host, listener.getsockname()[1]), threading.Event()
+    logins = Logins(clients, read_only=read_only, refresh_s=refresh_s, is_required=requires_login)
+    hosts = {host.lower() for host in (*_LOOPBACK_HOSTS, listen.host, *allowed_hosts)}
+    config = uvicorn.Config(
+        _checking_host(_application(LoginPages(logins, bound.port)), hosts),
+        headers=_RESPONSE_HEADERS,
+        lifespan="off",
+        ws="none",
+        log_config=None,
+        access_log=False,
+        server_header=False,
+    )
+    config.load()
+    config.ssl = tls
+    server = uvicorn.Server(config)
+
+    def expire_sessions() -> None:
+        while not stopped.wait(refresh_s):
+            logins.expire()
+
     thread = threading.Thread(target=server.run, args=([listener],), name="http", daemon=True)
-    with closing(listener), session.monitor.refreshing(refresh_s):
+    with closing(listener), closing(logins):
         thread.start()
+        threading.Thread(target=expire_sessions, name="sessions", daemon=True).start()
         try:
-            yield Endpoint(listen.host, listener.getsockname()[1])
+            yield bound
         finally:
-            session.closed.set()
+            stopped.set()
+            logins.end_streams()
             server.should_exit = True
             thread.join()  # requests in progress finish, so that a redrive is not cut off
 
 
-def _application(session: Session) -> Starlette:
-    def visit_of(request: Request, form: dict[str, str]) -> Visit:
+def _application(pages: LoginPages) -> Starlette:
+    def visit_of(request: Request, session: Session, form: dict[str, str]) -> Visit:
         query = dict(request.query_params)
         segments = {name: unquote(text) for name, text in request.path_params.items()}
         return Visit(session, request.url.path, query, {**query, **form, **segments})
 
     def route(path: str, view: View, action: Action | None) -> Route:
         async def endpoint(request: Request) -> Response:
+            if (session := await pages.session_of(request)) is None:
+                return pages.redirect(request)
             if action is None or request.method != "POST":
-                return await run_in_threadpool(_show, view, visit_of(request, {}))
-            visit = visit_of(request, await _checked_form(request, session))
-            client = request.client.host if request.client else "unknown"
+                return await run_in_threadpool(_show, view, visit_of(request, session, {}))
+            if session.read_only:
+                raise HTTPException(403, "This console is read-only. Start it without --read-only.")
+            visit = visit_of(request, session, await checked_form(request, session.csrf_token))
+            client = f"{session.user}@{address_of(request)}".removeprefix("@")
             return await run_in_threadpool(_act, action, view, visit, client)
 
         return Route(path, endpoint, methods=["GET", "POST"] if action else ["GET"])
 
-    def failed(request: Request, error: Exception) -> Response:
+    async def failed(request: Request, error: Exception) -> Response:
         if not isinstance(error, HTTPException):
             error = HTTPException(500, "The console's log has the details.")
-        title = HTTPStatus(error.status_code).phrase
+        status, title = error.status_code, HTTPStatus(error.status_code).phrase
         hint = "" if error.detail == title else error.detail
-        return _error_page(visit_of(request, {}), error.status_code, title, "", hint)
+        if (session := await pages.session_of(request)) is None:
+            return pages.form(request, status, title, hint)
+        return _error_page(visit_of(request, session, {}), status, title, "", hint)
 
-    static = Mount("/static", StaticFiles(packages=[("ringlog.tools.console", "static")]))
     return Starlette(
-        routes=[static, *(route(*row) for row in _ROUTES)],
+        routes=[
+            Mount("/static", StaticFiles(packages=[("ringlog.tools.console", "static")])),
+            Route("/login", pages.log_in, methods=["GET", "POST"]),
+            Route("/logout", pages.log_out, methods=["POST"]),
+            *(route(*row) for row in _ROUTES),
+        ],
         exception_handlers={HTTPException: failed, Exception: failed},
     )
 
@@ -171,27 +199,6 @@ def _checking_host(app: ASGIApp, hosts: Collection[str]) -> ASGIApp:
         await (app if host in hosts else PlainTextResponse(text, 400))(scope, receive, send)
 
     return checked
-
-
-async def _checked_form(request: Request, session: Session) -> dict[str, str]:
-    """Return the fields of a form, if its sender may make changes."""
-    if session.read_only:
-        raise HTTPException(403, "This console is read-only. Start it without --read-only.")
-    body = bytearray()
-    async for chunk in request.stream():
-        body += chunk
-        if len(body) > MAX_FORM_BYTES:
-            raise HTTPException(413, "Send records of this size with ringlog produce.")
-    form = dict(parse_qsl(body.decode(errors="replace"), keep_blank_values=True))
-    is_foreign = request.headers.get("sec-fetch-site", "same-origin") != "same-origin"
-    token = form.get("csrf_token", "").encode()
-    if is_foreign or not secrets.compare_digest(token, session.csrf_token.encode()):
-        raise HTTPException(
-            403,
-            "Nothing was changed, because the form has expired or came from another site. "
-            "Go back, reload the page and try again.",
-        )
-    return form
 
 
 def _act(action: Action, view: View, visit: Visit, client: str) -> Response:
@@ -215,7 +222,7 @@ def _show(view: View, visit: Visit) -> Response:
         response = view(visit)
     except RinglogError as error:
         status = _status_of(error)
-        titles = {503: "The cluster is not responding", 404: "Not found"}
+        titles = {503: "The cluster is not responding", 404: "Not found", 403: "Not allowed"}
         title = titles.get(status, "This page cannot be shown")
         return _error_page(visit, status, title, error.cause, error.hint)
     if visit.error is not None:
@@ -226,6 +233,8 @@ def _show(view: View, visit: Visit) -> Response:
 def _status_of(error: RinglogError) -> int:
     if isinstance(error, UnknownTopic | UnknownPartition | UnknownGroup):
         return 404
+    if isinstance(error, NotAuthorized):
+        return 403
     return 503 if error.retriable or isinstance(error, DeadlineExceeded) else 400
 
 

@@ -8,7 +8,7 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -18,8 +18,9 @@ from typing import Literal, NamedTuple, TypeVar
 from ringlog.client import Admin, RinglogError, UnknownGroup, UnknownTopic
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, REDRIVE_SUFFIX
 from ringlog.client.cluster_info import BrokerStatus, ClusterStatus
-from ringlog.client.errors import own_copy
+from ringlog.client.errors import NotAuthorized, own_copy
 from ringlog.client.group_info import GroupInfo
+from ringlog.client.protocol.access import Acl
 from ringlog.client.topic_info import TopicInfo
 
 log = logging.getLogger("ringlog.console")
@@ -89,13 +90,21 @@ class Overview:
     """The state of a cluster at `time_ms`, and its recent history."""
 
     time_ms: int
-    status: ClusterStatus
+    status: ClusterStatus | None
+    """None if the user may not describe the cluster."""
     topics: Mapping[str, TopicRow]
     groups: Mapping[str, GroupRow]
     dead_letters: list[DeadLetterRow]
     history: list[Point]
     gaps: list[Finding]
     """What could not be described, and is therefore missing from the totals."""
+    acls: Sequence[Acl] = ()
+    """The user's own rules, if `status` is None."""
+
+    @property
+    def brokers(self) -> Sequence[BrokerStatus]:
+        """The brokers, if the user may see them."""
+        return self.status.brokers if self.status else ()
 
     @property
     def pending(self) -> int:
@@ -105,7 +114,7 @@ class Overview:
     @cached_property
     def findings(self) -> list[Finding]:
         """All problems, the severe ones first."""
-        found = [*_cluster_findings(self.status), *self.gaps]
+        found = [*(_cluster_findings(self.status) if self.status else ()), *self.gaps]
         found += [row.problem for row in self.groups.values() if row.problem]
         found += [
             Finding(
@@ -127,6 +136,8 @@ class Overview:
             return Finding("bad", f"Not healthy: {plural(severe, 'problem')} to resolve")
         if self.findings:
             return Finding("warn", f"Healthy, with {plural(len(self.findings), 'warning')}")
+        if self.status is None:
+            return Finding("ok", "Healthy", "This covers the topics and groups that you may see.")
         return Finding("ok", "Healthy", "All brokers are up and every partition has a leader.")
 
 
@@ -161,6 +172,8 @@ class Monitor:
         self._produced, self._consumed = _Progress(), _Progress()
         self._advanced_s: dict[str, float] = {}
         """When each group last advanced, had nothing to do or had no members."""
+        self._own_acls: list[Acl] | None = None
+        """The user's rules, while they do not allow describing the cluster."""
 
     def latest(self) -> Overview:
         """Return the last sample, or raise the error that prevented it."""
@@ -205,7 +218,7 @@ class Monitor:
 
     def _sample(self) -> Overview:
         admin, gaps = self._admin, list[Finding]()
-        status = admin.cluster_status()
+        status = self._cluster_status()
         described = _describe_all("topic", admin.list_topics, admin.describe_topic, gaps)
         now_s = self._clock()
         topics = self._topic_rows(described, now_s)
@@ -230,7 +243,24 @@ class Monitor:
             self._history.popleft()
         dead_letters = _dead_letter_rows(admin, topics)
         time_ms = int(time.time() * 1000)
-        return Overview(time_ms, status, topics, groups, dead_letters, list(self._history), gaps)
+        if status is None:  # the cluster's status would have reported these
+            gaps += [
+                Finding("bad", f"{name}: {plural(count, 'partition')} unavailable", topic=name)
+                for name, row in topics.items()
+                if (count := row.unavailable)
+            ]
+        history, acls = list(self._history), self._own_acls or ()
+        return Overview(time_ms, status, topics, groups, dead_letters, history, gaps, acls)
+
+    def _cluster_status(self) -> ClusterStatus | None:
+        """Brokers audit each refusal, so ask again only after the user's rules have changed."""
+        if self._own_acls is None or self._own_acls != self._admin.list_acls():
+            try:
+                status, self._own_acls = self._admin.cluster_status(), None
+                return status
+            except NotAuthorized:
+                self._own_acls = self._admin.list_acls()
+        return None
 
     def _topic_rows(self, topics: list[TopicInfo], now_s: float) -> dict[str, TopicRow]:
         self._produced.observe(

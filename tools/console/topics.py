@@ -44,7 +44,7 @@ def partitions(visit: Visit) -> Response:
     """Show a page of partitions, and ask each follower how far its log reaches."""
     topic = described(visit)
     page = visit.page(topic.info.partitions)
-    brokers = visit.session.monitor.latest().status.brokers
+    brokers = visit.session.monitor.latest().brokers
     reachable = {broker.broker_id for broker in brokers if broker.connected}
     digests = in_parallel(
         lambda replica: visit.admin.digest_replica(topic.info.name, *replica),

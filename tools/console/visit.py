@@ -24,11 +24,13 @@ PAGE_ROWS = 50
 
 @dataclass
 class Session:
-    """Everything that belongs to a user. All visitors share one session."""
+    """Everything that belongs to a user. Without a login, all visitors share one session."""
 
     clients: Clients
     monitor: overview.Monitor
     read_only: bool
+    user: str
+    """The name that the brokers know the user by, or empty without a login."""
     csrf_token: str = field(default_factory=secrets.token_urlsafe)
     closed: threading.Event = field(default_factory=threading.Event)
     outcomes: deque[tuple[str, "Outcome"]] = field(default_factory=lambda: deque(maxlen=50))

@@ -25,6 +25,7 @@ function isInUse(element) {
 // Fetch this page again and replace the elements that are marked `data-live`.
 async function refresh() {
   const response = await fetch(location.href);
+  if (response.redirected) location.reload(); // the session has ended
   if (byId("failure")) {
     if (response.status !== 503) location.reload();
     return "";
@@ -105,7 +106,7 @@ addEventListener("DOMContentLoaded", () => {
   const address = new URL(location);
   address.searchParams.delete("outcome"); // so that a reload does not repeat the message
   history.replaceState(null, "", address);
-  byId("theme").onclick = switchTheme;
+  byId("theme")?.addEventListener("click", switchTheme);
   showChosenFields();
   if (byId("tail")) followTail(byId("tail"));
   if (document.querySelector("main [data-live], [data-retry]")) setTimeout(keepFresh, REFRESH_MS);

@@ -1,0 +1,215 @@
+"""The console with a broker that requires keys: logging in and out, and each user's rights."""
+
+import logging
+import re
+import ssl
+from contextlib import closing
+
+import pytest
+
+from ringlog.client import BatchProducer, Credentials
+from ringlog.tools.cli import main
+from ringlog.tools.console import logins
+from ringlog.tools.console.app import _ROUTES
+from ringlog.tools.console.clients import Clients
+from tests.console.conftest import Browser, Page
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.certificates import make_certificate
+from tests.fixtures.console import console_for, fail_records
+from tests.fixtures.processes import running
+from tests.fixtures.secured import SecuredBroker
+from tests.fixtures.waiting import until
+
+
+@pytest.fixture
+def broker(tmp_path):
+    with SecuredBroker(tmp_path) as secured:
+        with secured.admin() as admin:
+            admin.create_topic("orders")
+            admin.create_topic("payroll")
+        yield secured
+
+
+@pytest.fixture
+def url(broker, monkeypatch):
+    monkeypatch.setenv("RINGLOG_CREDENTIALS", str(broker.admin_key))  # the console must ignore it
+    with console_for(broker.address) as address:
+        yield address
+
+
+@pytest.fixture
+def web(url):
+    with Browser(url) as client:
+        yield client
+
+
+def log_in(web, key, path="/login", **fields):
+    form = web.open(path)
+    (token,) = re.findall(r'name="csrf_token" value="([^"]*)"', form.html)
+    files = {"key_file": ("user.key", key if isinstance(key, bytes) else key.read_bytes())}
+    return Page(web, web.post(form.url, data={"csrf_token": token} | fields, files=files))
+
+
+def test_no_page_or_change_works_without_a_login(broker, web):
+    for path, _, action in _ROUTES:
+        address = re.sub(r"\{\w+\}", "orders", path)
+        for method in ("GET", "POST") if action else ("GET",):
+            response = web.request(method, address, data={"confirm": "orders"})
+            assert response.url.path == "/login", path
+    assert web.open("/no/such/page").status == 404
+    assert "Topics" not in web.open("/no/such/page").text
+    with broker.admin() as admin:
+        assert admin.list_topics() == ["orders", "payroll"]
+
+
+def test_login_returns_to_the_page_and_logout_ends_the_session(broker, web, url, caplog):
+    caplog.set_level(logging.DEBUG)
+    page = log_in(web, broker.admin_key, "/topics?search=pay")
+    assert (page.url.path, page.links("payroll"), page.links("orders")) == (
+        "/topics",
+        ["/topics/payroll"],
+        [],
+    )
+    assert "Hash ring" in web.open("/").text
+    web.open("/topics/payroll/delete").submit(confirm="payroll")
+    assert "admin@127.0.0.1: Deleted topic payroll." in caplog.messages
+
+    cookies = dict(web.cookies)
+    assert web.post("/logout").status_code == 403
+    with web.stream("GET", "/topics/orders/tail/events") as tail:
+        token = re.findall(r'name="csrf_token" value="([^"]*)"', page.html)[0]
+        assert web.post("/logout", data={"csrf_token": token}).url.path == "/login"
+        tail.read()  # it ends with the session
+    web.cookies = cookies
+    assert web.open("/").url.path == "/login"
+    secret = Credentials.load(broker.admin_key).secret_key
+    assert secret not in caplog.text + page.html + repr(cookies)
+
+
+def test_cookies_are_safe_and_the_login_stays_on_this_site(broker, url):
+    for origin, wanted in [("http://a", "//other.test"), ("https://a", "/\\other.test")]:
+        with Browser(url) as web:
+            web.follow_redirects = False
+            form = web.get("/login", params={"next": wanted})
+            (token,) = re.findall(r'name="csrf_token" value="([^"]*)"', form.text)
+            response = web.post(
+                form.url,
+                data={"csrf_token": token},
+                files={"key_file": broker.admin_key.read_bytes()},
+                headers={"Origin": origin},
+            )
+        cookie = response.headers["set-cookie"]
+        assert response.headers["location"] == "/"
+        assert ("HttpOnly" in cookie, "SameSite=lax" in cookie) == (True, True)
+        assert ("Secure" in cookie) == (origin == "https://a")
+
+
+def test_bad_logins_are_explained_and_audited(broker, web, caplog):
+    trusted = Credentials.load(broker.admin_key).broker_keys
+    unknown = Credentials.generate("admin", trusted)
+    for key, status, text in [
+        (unknown.encode(), 403, "do not accept this key file"),
+        (Credentials.generate("a", [unknown.public_key]).encode(), 403, "do not accept"),
+        (unknown.encode()[:-20], 400, "not a valid key file"),
+        (b"", 400, "not a valid key file"),
+        (bytes(100_000), 413, "too large"),
+    ]:
+        page = log_in(web, key)
+        assert (page.status, text in page.text) == (status, True), page.text
+        assert unknown.secret_key not in page.html + caplog.text
+    assert caplog.text.count('"listener": "console"') == 4
+    assert log_in(web, broker.admin_key, csrf_token="forged").status == 403
+    web.cookies.clear()
+    files = {"key_file": broker.admin_key.read_bytes()}
+    assert web.post("/login", files=files, data={"csrf_token": ""}).status_code == 403
+    assert web.open("/").url.path == "/login"
+
+
+def test_each_browser_has_its_own_users_rights(broker, web, url, caplog):
+    key = broker.add_user("billing", "read", topic="orders", group="billing")
+    fail_records(broker.address, {b"order 7": "card declined"})
+    with BatchProducer(broker.address) as producer:
+        producer.send("payroll", "salary")
+    with Browser(url) as boss:
+        assert "salary" in log_in(boss, broker.admin_key, "/topics/payroll").text
+        overview = log_in(web, key)
+        assert "Your rights" in overview.text
+        assert "topic orders read allow" in overview.text
+        assert "Not healthy" not in overview.text
+        assert "payroll" not in web.open("/topics").text
+        assert "order 7" in web.open("/topics/orders").text
+        assert "card declined" in web.open("/dead-letters/orders/billing").text
+        for path in ("/groups/billing", "/topics/orders/partitions", "/topics/orders/settings"):
+            assert web.open(path).status == 200, path
+        assert caplog.text.count('"event": "denied"') == 1  # asking for the cluster's status
+
+        hidden = web.open("/topics/payroll")
+        assert (hidden.status, "salary" in hidden.text) == (403, False)
+        form = web.open("/topics/orders/delete")
+        refused = form.submit(confirm="orders")
+        assert refused.status == 403
+        assert "ringlog acl allow billing --topic orders --operations delete" in refused.text
+        assert web.open("/topics/orders/send").submit(value="x").status == 403
+        assert "came from another site" in Page(boss, boss.get(form.url)).submit(
+            confirm="orders", csrf_token=re.findall(r'csrf_token" value="([^"]*)"', form.html)[0]
+        ).text  # fmt: skip
+
+    with broker.admin() as admin:
+        admin.allow("billing", "describe", cluster=True)
+        web.wait_for("/", "Hash ring")
+        admin.remove_user("billing")
+    until(lambda: web.open("/").url.path == "/login", "the end of the session")
+
+
+def test_users_with_few_rights_are_told_what_they_lack(broker, web, capsys):
+    page = log_in(web, key := broker.add_user("new"))
+    assert "ringlog acl allow new --topic NAME" in page.text
+    assert all(web.open(path).status == 200 for path in ("/topics", "/groups", "/dead-letters"))
+    with broker.admin() as admin:
+        admin.allow("new", "write", topic="orders")
+    web.open("/topics/orders/send").submit(value="x")
+    assert "--topic orders --operations read" in web.open("/topics/orders").text
+    options = ["--interval", "0.5", "-b", broker.address, "--credentials", str(key)]
+    assert main(["top", *options]) == 0
+    shown = capsys.readouterr().out
+    assert ("orders" in shown, "payroll" in shown) == (True, False)
+
+
+def test_sessions_expire_and_are_limited(broker):
+    now_s, key = 0, broker.admin_key.read_bytes()
+    options = {"read_only": False, "refresh_s": 60, "is_required": True, "clock": lambda: now_s}
+    with (
+        closing(Clients(broker.address, credentials="")) as clients,
+        closing(logins.Logins(clients, **options)) as store,
+    ):
+        begun = [store.log_in(key, "127.0.0.1") for _ in range(logins.MAX_SESSIONS_PER_USER + 1)]
+        (oldest, _), (_, idle), *_, (busy, session) = begun
+        assert store.session_of(oldest) is None
+        while now_s < logins.LIFETIME_S:
+            assert store.session_of(busy) is session
+            now_s += logins.IDLE_S // 2
+            store.expire()
+            assert idle.closed.is_set() == (now_s >= logins.IDLE_S)
+        assert store.session_of(busy) is None
+
+
+def test_a_required_login_fails_closed_if_the_broker_has_no_keys(tmp_path):
+    with (
+        InProcessBroker(tmp_path) as broker,
+        console_for(broker.address, requires_login=True) as url,
+        Browser(url) as web,
+    ):
+        page = log_in(web, Credentials.generate("admin", ["plaintext"]).encode(), "/topics")
+        assert "do not require keys" in page.text
+        assert web.open("/topics").url.path == "/login"
+
+
+@pytest.mark.cluster
+def test_command_serves_https(broker, tmp_path):
+    certificate, key = make_certificate(tmp_path)
+    options = ["--tls-certificate", certificate, "--tls-key", key, "-b", broker.address]
+    with running("console", "--listen", "127.0.0.1:0", *options) as process:
+        (url,) = re.findall(r"https://\S+", process.stdout.readline().decode())
+        with Browser(url, verify=ssl.create_default_context(cafile=certificate)) as web:
+            assert "Hash ring" in log_in(web, broker.admin_key).text
+            assert [cookie.secure for cookie in web.cookies.jar] == [True, True]
