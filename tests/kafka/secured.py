@@ -12,6 +12,10 @@ PASSWORD = "correct, hörse=battery"
 class SecuredKafkaBroker(SecuredBroker, KafkaBroker):
     """Pass it `kafka_tls(folder)` for TLS."""
 
+    @property
+    def kafka_address(self):
+        return self.kafka
+
     def create_topic(self, name, partitions=1, **options):
         with self.admin() as admin:
             admin.create_topic(name, partitions=partitions, **options)

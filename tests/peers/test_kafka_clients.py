@@ -11,6 +11,8 @@ import pytest
 from ringlog.client import Admin, Consumer
 from ringlog.testing import LocalBroker
 from ringlog.tools.launch import peer_servers
+from tests.fixtures.certificates import kafka_tls
+from tests.kafka.secured import PASSWORD, SecuredKafkaBroker
 from tests.queue.queues import install
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
@@ -113,6 +115,38 @@ def test_verifiable_producer_and_consumer(broker, protocol):
     assert len(sent) == COUNT
     assert read == sent
     assert_group_is_done(broker, topic, group)
+
+
+@pytest.mark.parametrize("mechanism", ["SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN"])
+def test_tools_log_in_over_tls(tmp_path, mechanism):
+    module = "plain.PlainLoginModule" if mechanism == "PLAIN" else "scram.ScramLoginModule"
+
+    def run(name, arguments, password=PASSWORD, **options):
+        settings = {
+            "security.protocol": "SASL_SSL",
+            "ssl.truststore.type": "PEM",
+            "ssl.truststore.location": broker.config.kafka_tls_certificate,
+            "sasl.mechanism": mechanism,
+            "sasl.jaas.config": f"org.apache.kafka.common.security.{module} required "
+            f'username="billing" password={json.dumps(password)};',
+        }
+        path = peer_servers.write_settings(tmp_path / "client.properties", settings)
+        return tool(broker, name, f"{arguments} {path}", **options)
+
+    with SecuredKafkaBroker(tmp_path, **kafka_tls(tmp_path)) as broker:
+        broker.create_topic("wages")
+        broker.create_topic("orders")
+        broker.add_kafka_user("billing", "read,write", topic="orders", group="g")
+        assert run("TopicCommand", "--list --command-config") == "orders\n"
+        if mechanism != "SCRAM-SHA-512":
+            return  # the rest does not depend on the mechanism, and each JVM takes seconds
+        run("ConsoleProducer", "--topic orders --producer.config", input="\n".join(NUMBERS))
+        reading = f"--topic orders --group g --from-beginning --max-messages {COUNT}"
+        assert run("consumer.ConsoleConsumer", f"{reading} --consumer.config").split() == NUMBERS
+        with pytest.raises(AssertionError, match="ringlog acl allow billing --topic new"):
+            run("TopicCommand", "--create --topic new --command-config")
+        with pytest.raises(AssertionError, match="wrong user name or password"):
+            run("TopicCommand", "--list --command-config", password=PASSWORD[1:])
 
 
 def franz_go(_monkeypatch):
