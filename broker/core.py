@@ -2,7 +2,7 @@
 
 `BrokerCore` implements `broker.runtime.interface.Core`. It builds the handler table, sets the order
 of startup and shutdown, and schedules the periodic work: measuring free disk space, applying
-retention and scrubbing.
+retention, compacting and scrubbing.
 
 When `start` has finished, every partition is either open or has recorded the error that prevented
 it from opening. A retention pass visits each partition once, a few per timer tick, so that it does
@@ -19,6 +19,7 @@ from ringlog.broker.groups.service import GroupService
 from ringlog.broker.handlers.access import access_handlers
 from ringlog.broker.handlers.broker import BrokerHandlers
 from ringlog.broker.handlers.cluster import ClusterHandlers
+from ringlog.broker.handlers.compact import CompactHandler
 from ringlog.broker.handlers.fetch import FetchHandler
 from ringlog.broker.handlers.metadata import AutoCreate, MetadataHandlers
 from ringlog.broker.handlers.offsets import DeleteRecordsHandler, ListOffsetsHandler
@@ -29,6 +30,7 @@ from ringlog.broker.handlers.replica_recovery import replica_handlers
 from ringlog.broker.handlers.topics import TopicHandlers
 from ringlog.broker.handlers.transfer_leader import TransferLeaderHandler
 from ringlog.broker.peers.raft_transport import RaftTransport
+from ringlog.broker.replicas.cleaner import Cleaner
 from ringlog.broker.replicas.directories import PartitionDirectories
 from ringlog.broker.replicas.disk_space import DiskSpace
 from ringlog.broker.replicas.leadership import LeadershipManager
@@ -84,15 +86,7 @@ class BrokerCore:
         self._fetch = self._make_fetch()
         self._list_offsets = ListOffsetsHandler(runtime, self.partitions, self._fair_queue)
         self._delete_records = DeleteRecordsHandler(runtime, self.partitions)
-        self._transfer_leader = TransferLeaderHandler(
-            runtime,
-            context.broker_id,
-            self.partitions.find,
-            topics=lambda: context.registry.view().topics,
-            brokers=cluster.routing.brokers,
-            full=cluster.space.full,
-            states_of=cluster.gossip.states_of,
-        )
+        self._transfer_leader = self._make_transfer_leader()
         self._topic_handlers = TopicHandlers(
             context, self.partitions, cluster.controller, cluster.routing
         )
@@ -110,6 +104,7 @@ class BrokerCore:
         self._scrubber = self._make_scrubber()
         self._broker_handlers = BrokerHandlers(context, self.partitions, self._scrubber)
         self._retention_clock = clock = RetentionClock(runtime, context.directory)
+        self._cleaner = self._make_cleaner()
         self._groups = GroupService(context, self.partitions, cluster.routing, clock)
         self.group_contexts = self._groups.contexts
         self._timers: dict[str, Timer] = {}
@@ -140,6 +135,30 @@ class BrokerCore:
             max_wait_ms=config.fetch_max_wait_ms,
             max_waiting=config.max_waiting_fetches,
         )
+
+    def _make_transfer_leader(self) -> TransferLeaderHandler:
+        context, cluster = self._context, self.cluster
+        return TransferLeaderHandler(
+            self._runtime,
+            context.broker_id,
+            self.partitions.find,
+            topics=lambda: context.registry.view().topics,
+            brokers=cluster.routing.brokers,
+            full=cluster.space.full,
+            states_of=cluster.gossip.states_of,
+        )
+
+    def _make_cleaner(self) -> Cleaner:
+        config = self._context.config
+        cleaner = Cleaner(
+            self._runtime,
+            now_ms=self._retention_clock.now_ms,
+            bytes_per_second=config.compaction_bytes_per_second,
+            memory_bytes=config.compaction_memory_bytes,
+            on_damage=self.partitions.damage,
+        )
+        self.partitions.on_opened = cleaner.register
+        return cleaner
 
     def _make_scrubber(self) -> Scrubber:
         context = self._context
@@ -179,6 +198,7 @@ class BrokerCore:
             ApiKey.FETCH: fetch,
             ApiKey.LIST_OFFSETS: self._list_offsets.handle,
             ApiKey.DELETE_RECORDS: self._delete_records.handle,
+            ApiKey.COMPACT: CompactHandler(self._runtime, self.partitions, self._cleaner).handle,
             ApiKey.DESCRIBE_BROKER: broker.describe,
             ApiKey.DESCRIBE_CLUSTER: cluster.describe,
             ApiKey.MAKE_PLAN: plans.make,
@@ -239,6 +259,7 @@ class BrokerCore:
         self._stopped = True
         self._leadership.stop()
         self._scrubber.stop()
+        self._cleaner.stop()
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()
@@ -298,5 +319,6 @@ class BrokerCore:
         self._retention_clock.save()
         for partition in left[:RETENTION_SLICE]:
             partition.apply_retention(now_ms)
+            self._cleaner.check(partition)
             self.partitions.on_state_change(partition)
         self._schedule_retention(left[RETENTION_SLICE:])

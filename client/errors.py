@@ -73,6 +73,7 @@ class ErrorCode(enum.IntEnum):
     USER_EXISTS = 123
     UNKNOWN_ACL = 124
     QUOTA_EXCEEDED = 130
+    INVALID_RECORD = 141
 
 
 class ErrorInfo(msgspec.Struct, array_like=True, frozen=True):
@@ -232,6 +233,10 @@ class BatchTooLarge(BrokerError, wire=ErrorCode.BATCH_TOO_LARGE):
 
 class InvalidTimestamp(BrokerError, wire=ErrorCode.INVALID_TIMESTAMP):
     """A timestamp is negative or more than an hour ahead of the broker's clock."""
+
+
+class InvalidRecord(BrokerError, wire=ErrorCode.INVALID_RECORD):
+    """A record for a compacted topic has no key. It was not stored."""
 
 
 class OffsetOutOfRange(BrokerError, wire=ErrorCode.OFFSET_OUT_OF_RANGE):

@@ -14,6 +14,7 @@
     ├── ReadFailed            a disk read failed; only this replica is affected
     ├── LogDirFailed          a write or flush failed; the broker must stop
     │   └── AccessRefused     a file cannot be opened; nothing was written to it
+    ├── MissingKey            a record for a compacted log has no key
     ├── DiskFull              there is not enough free disk space
     ├── DirectoryInUse        another process has locked the data directory
     ├── WrongDirectory        the directory belongs to another broker, cluster or format
@@ -50,6 +51,10 @@ class TooLarge(CorruptBatch):
 
 class BadTimestamp(CorruptBatch):
     """A produced batch has a negative timestamp, or one too far ahead of the broker's clock."""
+
+
+class MissingKey(StorageError):
+    """A batch for a compacted log contains a record without a key."""
 
 
 class OffsetOutOfRange(StorageError):

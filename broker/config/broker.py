@@ -456,6 +456,17 @@ class BrokerConfig:
     sync_threads: int = setting(
         3, "Number of threads that flush log files to disk in parallel.", limits=(1, 64)
     )
+    compaction_bytes_per_second: int = setting(
+        32 * MIB,
+        "Rate at which compaction reads segments, for all partitions together.",
+        limits=(1024, 64 * GIB),
+    )
+    compaction_memory_bytes: int = setting(
+        256 * MIB,
+        "Memory for the keys of one compaction pass, at 200 bytes per key. More keys take "
+        "several passes.",
+        limits=(1024, 1024 * GIB),
+    )
     scrub_bytes_per_second: int = setting(
         8 * MIB,
         "Rate at which closed segments are read in the background to detect corruption "

@@ -82,7 +82,8 @@ class DigestHandlers:
         found = local_replica(self._partitions, self._broker_id, request)
         offset = Offset(max(request.offset, 0))
         left = min(request.max_bytes, MAX_BYTES) if request.offset >= 0 else 0
-        self._read_next(found, request.end_offset, RangeDigest(offset), left, reply)
+        digest = RangeDigest(offset, found.log.compaction)
+        self._read_next(found, request.end_offset, digest, left, reply)
 
     def _read_next(
         self, partition: Partition, end: int, digest: RangeDigest, max_bytes: int, reply: Reply
@@ -99,6 +100,7 @@ class DigestHandlers:
                 digest.next_offset, min(left, CHUNK_BYTES), end=stop, from_base=True
             )
         if plan is None:
+            state = log.compaction
             reply.send(
                 DigestReplicaResponse(
                     log.log_start,
@@ -108,6 +110,8 @@ class DigestHandlers:
                     digest.crc,
                     log.end.offset,
                     log.raft_log.last_term,
+                    -1 if state.is_due or state != digest.compaction else state.clean,
+                    state.purged,
                 )
             )
             return

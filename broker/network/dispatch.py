@@ -46,6 +46,7 @@ WRITING_APIS = frozenset(
         ApiKey.ADD_PARTITIONS,
         ApiKey.INIT_PRODUCER_ID,
         ApiKey.DELETE_RECORDS,
+        ApiKey.COMPACT,
         ApiKey.MAKE_PLAN,
         ApiKey.REPUBLISH,
         ApiKey.APPLY_PLAN,

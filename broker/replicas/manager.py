@@ -85,6 +85,8 @@ class PartitionManager:
         """Called with the topic name when a partition is damaged or opens after a retry."""
         self.on_state_change: Callable[[Partition], None] = _ignore_partition
         """Called when a partition's leader, membership, size or damage may have changed."""
+        self.on_opened: Callable[[Partition], None] = _ignore_partition
+        """Called when a partition has been opened, before it starts."""
         self.on_term: Callable[[Partition], None] = _ignore_partition
         """Called when a partition's leader changes or the partition is closed."""
         self.unserved: dict[Partition, BrokerError] = {}
@@ -192,6 +194,7 @@ class PartitionManager:
         slot.partition = partition
         self._leadership.register(slot, partition)
         self.damage_handler.register(topic, slot, partition)
+        self.on_opened(partition)
         partition.group.on_restriction_change = partial(self._on_restriction_change, partition)
 
     def _on_restriction_change(self, partition: Partition) -> None:

@@ -31,6 +31,7 @@ from ringlog.broker.replicas.raft_group import RaftGroup
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.client.errors import BrokerError, NotLeader, RequestTimedOut
 from ringlog.replication.driver import Driver
+from ringlog.storage.compaction.policy import require_keys
 from ringlog.storage.errors import (
     BadTimestamp,
     CorruptBatch,
@@ -195,6 +196,7 @@ class Partition:
 
         Raises:
             CorruptBatch, TooLarge, BadTimestamp: The batch is invalid.
+            MissingKey: The topic is compacted, and a record has no key.
             SequenceError, ProducerFenced: The sequence number or producer epoch is wrong.
             NotLeader: This replica is not the leader, or cannot accept records yet.
             BrokerError: The partition is closed.
@@ -211,6 +213,8 @@ class Partition:
         if original is not None:
             end = Offset(original + header.last_offset_delta + 1)
             return Produced(original, Position(end, 0), is_duplicate=True)
+        if log.config.compaction is not None:
+            require_keys(batch, header, self.key.topic)
         base_offset = self._driver.append(batch, header, now_ms)
         end = Offset(base_offset + header.last_offset_delta + 1)
         self._unreadable.append((end, header.size_bytes))

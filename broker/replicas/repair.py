@@ -9,6 +9,8 @@ replicas.
   damaged active segment is rolled first and repaired on the next attempt.
 - A replica that times out is not asked again during the same attempt. A batch is reported as lost
   only if every replica has responded, except those whose data directory was replaced.
+- A segment of a compacted log is rewritten instead (`storage.integrity.replica_rewrite`). A replica
+  whose compaction is too far ahead or behind does not respond, so the repair is tried again later.
 - Each partition repairs one segment at a time.
 - A file that cannot be opened, for example because a directory has taken its name, stays damaged
   until it can. A failed write or flush stops the broker.
@@ -34,6 +36,7 @@ from ringlog.storage.errors import (
     StorageError,
 )
 from ringlog.storage.integrity.replica_repair import PIECE_BYTES, SegmentRepair
+from ringlog.storage.integrity.replica_rewrite import SegmentRewrite
 from ringlog.storage.log.read import ReadResult
 from ringlog.storage.types import Buffer, Offset, TopicPartition
 
@@ -52,7 +55,12 @@ class _Task:
     """The repair of one segment."""
 
     def __init__(
-        self, repair: SegmentRepair, peers: list[str], on_done: OnRepaired, *, has_all_peers: bool
+        self,
+        repair: SegmentRepair | SegmentRewrite,
+        peers: list[str],
+        on_done: OnRepaired,
+        *,
+        has_all_peers: bool,
     ) -> None:
         self.repair = repair
         self.peers = deque(peers)
@@ -106,7 +114,11 @@ class SegmentRepairer:
         is_stale = closed.is_stale
         # If the log is discarded during the repair, its file names may belong to the new log.
         closed = closed._replace(is_stale=lambda: partition.closed_by is not None or is_stale())
-        repair = SegmentRepair(closed, error.first_offset, error.position)
+        repair = (
+            SegmentRewrite(closed)
+            if partition.log.has_gaps or partition.settings.is_compacted
+            else SegmentRepair(closed, error.first_offset, error.position)
+        )
         has_all_peers = len(peers) == len(others)
         self._tasks[partition] = _Task(repair, peers, on_done, has_all_peers=has_all_peers)
         self._write_and_continue(partition, None)
@@ -158,15 +170,28 @@ class SegmentRepairer:
             self._runtime.monotonic_ms() + REQUEST_TIMEOUT_MS, silent
         )
         epoch, end = partition.leader_epoch, task.repair.end
-        wanted = Wanted(
-            epoch, task.repair.next_missing, end, is_proven=task.repair.needs_verified_source
-        )
+        is_proven, clean = task.repair.needs_verified_source, partition.log.compaction.clean
+        wanted = Wanted(epoch, task.repair.next_missing, end, is_proven, clean)
         partition.group.send(task.peers[0], wanted, ())
 
     def _end(
         self, partition: Partition, repaired_bytes: int | None, missing: Offset | None = None
     ) -> None:
-        self._tasks.pop(partition).on_done(repaired_bytes, missing)
+        repair = self._tasks[partition].repair
+        if not isinstance(repair, SegmentRewrite) or self._install(partition, repair):
+            self._tasks.pop(partition).on_done(repaired_bytes, missing)
+            return
+        self._runtime.run(
+            repair.close, lambda _none, _error: self._tasks.pop(partition).on_done(None, missing)
+        )
+
+    def _install(self, partition: Partition, repair: SegmentRewrite) -> bool:
+        """Replace the damaged segment with the rewritten one. Return False if that is not done."""
+        if repair.result is None or repair.closed.is_stale():
+            return False
+        is_replaced = partition.log.replace_segments([repair.closed.segment], repair.result)
+        partition.pump()
+        return is_replaced
 
     # -- messages from other replicas
 
@@ -189,6 +214,8 @@ class SegmentRepairer:
 
     def _serve_request(self, partition: Partition, sender: str, wanted: Wanted) -> None:
         log, offset, plan = partition.log, Offset(wanted.offset), None
+        if not log.compaction.can_repair(wanted.clean, offset):
+            return
         with contextlib.suppress(OffsetOutOfRange):
             if not log.is_blank:
                 plan = log.plan_read(offset, PIECE_BYTES, end=Offset(wanted.end), from_base=True)

@@ -12,6 +12,7 @@ from ringlog.storage import errors as storage
 TABLE: dict[type[Exception], type[wire.BrokerError]] = {
     storage.TooLarge: wire.BatchTooLarge,
     storage.BadTimestamp: wire.InvalidTimestamp,
+    storage.MissingKey: wire.InvalidRecord,
     storage.CorruptBatch: wire.CorruptBatch,
     storage.OffsetOutOfRange: wire.OffsetOutOfRange,
     storage.DamagedLog: wire.PartitionDamaged,

@@ -26,6 +26,7 @@ from ringlog.client.protocol import group_admin as ga
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import replicas as r
+from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.registry.access import Operation, Resource
 from ringlog.storage.types import Buffer
 
@@ -158,6 +159,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     m.AlterTopicRequest: Permission([topic(ALTER, "name")], changes=True),
     m.AddPartitionsRequest: Permission([topic(ALTER, "name")], changes=True),
     m.DeleteRecordsRequest: Permission([topic(DELETE)], changes=True),
+    CompactRequest: Permission([topic(ALTER)], changes=True),
     # Groups.
     g.PrepareGroupRequest: Permission([group(READ), topics(READ), _dead_letter_topic]),
     g.GroupHeartbeatRequest: Permission([group(READ), topics(READ), _dead_letter_topic]),

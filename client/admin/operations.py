@@ -4,7 +4,7 @@ Each operation validates its arguments, yields requests and interprets the respo
 itself; see `client.network.operations`.
 
 - An operation returns or raises within `request_timeout_ms`, plus `TIMEOUT_PER_PARTITION_MS` for
-  each partition that it creates or deletes.
+  each partition that it creates or deletes. A wait for a compaction lasts as long as that does.
 - A retry never applies a change twice, and never fails because the first attempt succeeded.
 - If a change gets no response, the error says that it may have been carried out.
 """
@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
 from ringlog.client.admin.access import AccessCalls
+from ringlog.client.admin.compaction import CompactedPartition, compact_partitions
 from ringlog.client.cluster_info import PLAN_KINDS, BrokerInfo, ClusterInfo, ClusterStatus, Plan
 from ringlog.client.errors import (
     BrokerError,
@@ -323,6 +324,21 @@ class AdminCalls(AccessCalls):
         body = DeleteRecordsRequest(topic, uuid, partition, before_offset, self._timeout_ms)
         response = yield from self._send_change(AtLeader(topic, partition), body)
         return response.expect(DeleteRecordsResponse).log_start
+
+    def compact_topic(
+        self,
+        name: str,
+        *,
+        wait: bool = True,
+        on_progress: Callable[[int, int], object] | None = None,
+    ) -> Steps[list[CompactedPartition]]:
+        """Implement `Admin.compact_topic`."""
+        topic = yield from self._metadata(name)
+        return (
+            yield from compact_partitions(
+                topic, self._timeout_ms, self._clock, wait=wait, on_progress=on_progress
+            )
+        )
 
     def transfer_leader(self, topic: str, partition: int, broker_id: int) -> Steps[None]:
         """Implement `Admin.transfer_leader`."""

@@ -11,6 +11,7 @@ import warnings
 from collections.abc import Callable, Mapping, Sequence
 from typing import Self, TypeVar
 
+from ringlog.client.admin.compaction import CompactedPartition
 from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.admin.operations import AdminCalls
 from ringlog.client.cluster_info import ClusterInfo, ClusterStatus, Plan
@@ -182,6 +183,29 @@ class Admin(NotCopyable):
             UnknownTopic, UnknownPartition, OffsetOutOfRange.
         """
         return self._run(self._calls.delete_records(topic, partition, before_offset))
+
+    def compact_topic(
+        self,
+        name: str,
+        *,
+        wait: bool = True,
+        on_progress: Callable[[int, int], object] | None = None,
+    ) -> list[CompactedPartition]:
+        """Close the active segments of a compacted topic and compact it now.
+
+        This ignores `min.cleanable.dirty.ratio`, but not the topic's other settings.
+
+        Args:
+            name: The topic.
+            wait: Return only when the compaction has finished, however long that takes.
+            on_progress: Called during the wait with the bytes that are done and their total.
+
+        Raises:
+            InvalidConfig: The topic's `cleanup.policy` does not include `compact`.
+            DeadlineExceeded: A partition had no leader for `request_timeout_ms`.
+            UnknownTopic, DiskFull, PartitionDamaged.
+        """
+        return self._run(self._calls.compact_topic(name, wait=wait, on_progress=on_progress))
 
     def transfer_leader(self, topic: str, partition: int, broker_id: int) -> None:
         """Transfer leadership of a partition to a broker, and wait until it is the leader.

@@ -120,6 +120,7 @@ class AsyncAdmin(NotCopyable):
     delete_topic = _async_method(Admin.delete_topic)
     add_partitions = _async_method(Admin.add_partitions)
     delete_records = _async_method(Admin.delete_records)
+    compact_topic = _async_method(Admin.compact_topic)
     transfer_leader = _async_method(Admin.transfer_leader)
     digest_replica = _async_method(Admin.digest_replica)
     refetch_replica = _async_method(Admin.refetch_replica)

@@ -17,6 +17,7 @@ from ringlog.client.errors import (
     BatchTooLarge,
     DeadlineExceeded,
     DiskFull,
+    InvalidRecord,
     InvalidTimestamp,
     LeaderNotAvailable,
     RecordTooLarge,
@@ -30,7 +31,7 @@ from ringlog.client.producer.partition_queue import PartitionQueue
 
 _NO_PRODUCER_ID_HINT = "no broker has assigned a producer id; check `ringlog cluster status`"
 
-_RECORD_ERRORS = (BatchTooLarge, InvalidTimestamp, RecordTooLarge)
+_RECORD_ERRORS = (BatchTooLarge, InvalidRecord, InvalidTimestamp, RecordTooLarge)
 
 
 def producer_health(

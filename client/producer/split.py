@@ -6,7 +6,13 @@ and a batch of one record is never split.
 
 from collections.abc import Sequence
 
-from ringlog.client.errors import BatchTooLarge, InvalidTimestamp, RecordTooLarge, RinglogError
+from ringlog.client.errors import (
+    BatchTooLarge,
+    InvalidRecord,
+    InvalidTimestamp,
+    RecordTooLarge,
+    RinglogError,
+)
 from ringlog.client.producer.batch import Batch
 from ringlog.storage.records.batch import HEADER_SIZE
 from ringlog.storage.records.codec import (
@@ -44,11 +50,13 @@ def split_invalid(
     is only one part. The result is empty if the batch has a single record, or if no individual
     record explains `error` and `limit`.
     """
-    if limit < 0 or batch.encoded().record_count < 2:
+    if (limit < 0 and not isinstance(error, InvalidRecord)) or batch.encoded().record_count < 2:
         return ()
     records = decode_records(batch.payload)
     if isinstance(error, InvalidTimestamp):
         faults = [record.timestamp > limit for record in records]
+    elif isinstance(error, InvalidRecord):
+        faults = [record.key is None for record in records]
     elif isinstance(error, BatchTooLarge):
         faults = [_exceeds(record, limit, compression) for record in records]
     else:
@@ -62,6 +70,8 @@ def split_invalid(
 
 def record_error(error: RinglogError, limit: int) -> RinglogError:
     """Rephrase a broker's error about a batch for the records that caused it."""
+    if isinstance(error, InvalidRecord):
+        return error
     if isinstance(error, BatchTooLarge):
         return BatchTooLarge(
             f"the record exceeds the limit of {limit} bytes even in a batch of its own",

@@ -45,3 +45,4 @@ class ApiKey(enum.IntEnum):
     REMOVE_USER = 46
     ALTER_ACLS = 47
     DESCRIBE_ACCESS = 48
+    COMPACT = 55

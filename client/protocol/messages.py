@@ -32,6 +32,7 @@ from ringlog.client.protocol.cluster import (
     PlanDescription,
     RepublishRequest,
 )
+from ringlog.client.protocol.compaction import CompactRequest, CompactResponse
 from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,
     DeleteGroupRequest,
@@ -495,4 +496,5 @@ APIS: dict[ApiKey, Api] = {
     ApiKey.REMOVE_USER: Api(RemoveUserRequest, Done),
     ApiKey.ALTER_ACLS: Api(AlterAclsRequest, Done),
     ApiKey.DESCRIBE_ACCESS: Api(DescribeAccessRequest, DescribeAccessResponse),
+    ApiKey.COMPACT: Api(CompactRequest, CompactResponse),
 }

@@ -52,6 +52,10 @@ class DigestReplicaResponse(Message):
     """The end of the log, including uncommitted entries."""
     last_epoch: Int64
     """The leader epoch of the last entry, or 0 if there is none."""
+    compacted_to: Int64 = 0
+    """The offset up to which the replica is compacted, or -1 while it is being compacted."""
+    purged_to: Int64 = 0
+    """The offset below which it has removed tombstones. Compare only if both offsets are equal."""
 
 
 class ForceReplicaRequest(Message):

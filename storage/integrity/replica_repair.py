@@ -1,6 +1,7 @@
 """Repair of a damaged closed segment with batches from other replicas.
 
-All replicas have identical bytes up to the commit position, so any of them can supply a lost batch.
+Replicas of a log without gaps have identical bytes up to the commit position, so any of them can
+supply a lost batch. Other logs are repaired by `storage.integrity.replica_rewrite`.
 `broker.replicas.repair` fetches the batches, and this module decides which are needed and writes
 them. Only batches that differ are written, in place.
 
@@ -140,6 +141,8 @@ class SegmentRepair:
                 )
             except BrokenChain:
                 header = None
+            if header is not None and header.has_gaps:
+                return  # only a log that allows gaps may store this batch
             left = segment.size_bytes - self._position
             if header is None or not (self.needs_verified_source or header.size_bytes <= left):
                 if not self.needs_verified_source and self._contains_missing_offset(batches[at:]):

@@ -72,6 +72,14 @@ class CompactionState(msgspec.Struct, frozen=True):
                 horizon = offset
         return horizon
 
+    def can_repair(self, other_clean: int, offset: int) -> bool:
+        """Return True if a replica that is compacted up to `other_clean` may copy from `offset`.
+
+        It must not get records that it has removed, nor miss tombstones that it has not applied.
+        """
+        has_removed_enough = other_clean <= max(self.clean, offset)
+        return has_removed_enough and self.horizon <= max(other_clean, offset)
+
     def capped(self, end: Offset) -> "CompactionState":
         """Return the state with no offset above `end`, for a log that has lost its newer part."""
         return CompactionState(

@@ -15,6 +15,7 @@ from ringlog.client.protocol import group_admin as ga
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import replicas as r
+from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.storage.records.codec import encode_batch
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
@@ -48,6 +49,7 @@ CASES = [
     Case(m.FetchRequest(0, 1, 1000, [m.FetchPartition("t", b"", 0, 0, 1000)]), "topic:t:read"),
     Case(m.ListOffsetsRequest([m.ListOffsetsPartition("t", b"", 0, -1)]), "topic:t:describe"),
     Case(m.DeleteRecordsRequest("t", b"", 0, 0, WAIT), "topic:t:delete"),
+    Case(CompactRequest("t", b"", 0, -1, 0), "topic:t:alter", "INVALID_CONFIG"),
     Case(m.DescribeBrokerRequest(), DESCRIBE),
     Case(c.DescribeClusterRequest(), DESCRIBE),
     Case(c.MakePlanRequest("replication", -1, -1, 0, WAIT, "t", 3), ALTER, "NEEDS_CLUSTER"),

@@ -5,6 +5,8 @@ records may legitimately differ. The first replica that responds digests a long 
 others digest the same offsets. If the digests differ, the range is compared again in short steps.
 
 - A replica that does not respond or catch up is reported as missing, never as equal.
+- Compacted replicas hold the same records only when they have compacted equally far. The comparison
+  waits for that, and otherwise reports a replica as missing.
 - Adjacent ranges in which the same replicas differ are merged into one difference.
 - Records deleted during the comparison are skipped, since brokers delete at different times.
 - If a replica stops responding partway, the reported bounds cover only what all remaining replicas
@@ -35,6 +37,8 @@ class Digest(Protocol):
     size_bytes: int
     crc: int
     log_end: int
+    compacted_to: int
+    purged_to: int
 
 
 RequestDigest = Callable[[int, int, int, int], Digest]
@@ -127,7 +131,7 @@ class Comparison:
     def _walk(self, offset: int, end: int, max_bytes: int) -> Iterator[ComparedRange]:
         """Yield each range of [offset, end), equal or not, while at least two replicas respond."""
         while offset < end:
-            found = self._digest_range(offset, end, max_bytes)
+            found = self._comparable_digests(offset, end, max_bytes)
             log_start = max((row.log_start for row in found.values()), default=0)
             if log_start > offset:
                 self.first_offset = offset = min(log_start, end)
@@ -160,6 +164,21 @@ class Comparison:
         else:
             self.differences.append(new)
 
+    def _comparable_digests(self, offset: int, end: int, max_bytes: int) -> Mapping[int, Digest]:
+        """Return the digests of one range from the brokers that have compacted equally far."""
+        behind: list[int] = []
+        for pauses_left in range(MAX_CATCH_UP_PAUSES, -1, -1):
+            found = self._digest_range(offset, end, max_bytes)
+            stages = {broker: (row.compacted_to, row.purged_to) for broker, row in found.items()}
+            newest = max([(0, 0), *stages.values()])
+            behind = [broker for broker, stage in stages.items() if stage != newest]
+            if not behind:
+                return found
+            if pauses_left:
+                self._pause()
+        self.missing |= dict.fromkeys(behind, "it has not finished compacting; try again later")
+        return self._comparable_digests(offset, end, max_bytes)
+
     def _digest_range(self, offset: int, end: int, max_bytes: int) -> Mapping[int, Digest]:
         """Return each broker's digest of one range, starting at `offset`.
 
@@ -175,7 +194,7 @@ class Comparison:
                     self.missing[broker] = f"its batch at offset {offset} extends past offset {end}"
                     continue
                 # Allow the others twice the bytes: a replica that needs more differs anyway.
-                end, max_bytes = row.next_offset, 2 * row.size_bytes
+                end, max_bytes = row.next_offset, max(1, 2 * row.size_bytes)
             found[broker] = row
             if row.log_start > offset:
                 break

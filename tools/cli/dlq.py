@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Callable
-from contextlib import ExitStack
 
 import click
 
@@ -14,7 +13,7 @@ from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
 from ringlog.tools.cli.options import FiniteRange, bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import (
-    bar,
+    bar_on_demand,
     counted,
     is_confirmed,
     print_json,
@@ -192,15 +191,14 @@ def redrive(
     chosen = _matching(match)
     with open_admin(bootstrap_servers) as admin:
         group_id = group_id or _group_of(admin, topic)
-        with ExitStack() as stack:
-            progress = _Progress(stack)
+        with bar_on_demand("redriving") as on_progress:
             found = admin.redrive(
                 topic,
                 group_id,
                 match=chosen,
                 rate=rate,
                 dry_run=dry_run,
-                on_progress=progress.update,
+                on_progress=on_progress,
                 only_this_group=only_this_group,
             )
         verb = "would redrive" if dry_run else "redrove"
@@ -247,22 +245,6 @@ def _group_of(admin: Admin, name: str) -> str:
     if not group_id:
         raise click.UsageError(f"GROUP_ID is required, because {name} is not a dead-letter topic")
     return group_id
-
-
-class _Progress:
-    """A progress bar that starts once its total is known and closes with `stack`."""
-
-    def __init__(self, stack: ExitStack) -> None:
-        self._stack = stack
-        self._done = 0
-        self._advance: Callable[[int], object] | None = None
-
-    def update(self, done: int, total: int) -> None:
-        """Report that `done` of `total` dead letters have been examined."""
-        if self._advance is None:
-            self._advance = self._stack.enter_context(bar("redriving", total))
-        self._advance(done - self._done)
-        self._done = done
 
 
 def _warn_about_other_groups(admin: Admin, topic: str, group_id: str, verb: str) -> None:

@@ -12,7 +12,7 @@ import re
 import select
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from typing import TypeVar
 
@@ -120,6 +120,22 @@ def bar(text: str, total: int | None) -> Iterator[Callable[[int], object]]:
     with Progress(console=Console(stderr=True), transient=True) as shown:
         task = shown.add_task(text, total=total)
         yield lambda count: shown.advance(task, count)
+
+
+@contextmanager
+def bar_on_demand(text: str) -> Iterator[Callable[[int, int], None]]:
+    """Yield a function that takes (done, total). Its first call shows the progress bar."""
+    advance: Callable[[int], object] | None = None
+    shown = 0
+
+    def update(done: int, total: int) -> None:
+        nonlocal advance, shown
+        advance = advance or stack.enter_context(bar(text, total))
+        advance(done - shown)
+        shown = done
+
+    with ExitStack() as stack:
+        yield update
 
 
 def progress(items: Sequence[T], text: str) -> Iterator[T]:

@@ -9,7 +9,14 @@ from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_SUFFIX
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin, parse_settings
-from ringlog.tools.cli.output import counted, escape_text, print_json, print_table, say
+from ringlog.tools.cli.output import (
+    bar_on_demand,
+    counted,
+    escape_text,
+    print_json,
+    print_table,
+    say,
+)
 from ringlog.tools.cli.plan import raise_replication_factor
 
 
@@ -231,6 +238,29 @@ def delete_records(
     with open_admin(bootstrap_servers) as admin:
         log_start = admin.delete_records(name, partition, before_offset)
     say(f"{name}-{partition} now starts at offset {log_start}")
+
+
+@command.command()
+@click.argument("name")
+@click.option("--wait", is_flag=True, help="Wait until all partitions are compacted.")
+@bootstrap_option
+def compact(name: str, bootstrap_servers: str | None, *, wait: bool) -> None:
+    """Close the active segments of a compacted topic and compact it now.
+
+    This ignores min.cleanable.dirty.ratio, but respects min.compaction.lag.ms and
+    delete.retention.ms. Ctrl-C stops only the wait.
+
+    Example: ringlog topic compact prices --wait
+    """
+    with open_admin(bootstrap_servers) as admin, bar_on_demand("compacting") as on_progress:
+        rows = admin.compact_topic(name, wait=wait, on_progress=on_progress)
+    if not wait:
+        say(f"compacting {name} in the background")
+        return
+    before, after = sum(row.size_bytes_before for row in rows), sum(row.size_bytes for row in rows)
+    say(f"compacted {name} from {before:,} to {after:,} bytes")
+    if young := sum(row.compacted_offset < row.end_offset for row in rows):
+        say(f"min.compaction.lag.ms kept the newest records of {counted(young, 'partition')}")
 
 
 @command.command()

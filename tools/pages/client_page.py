@@ -13,6 +13,7 @@ from ringlog import client
 from ringlog.broker.groups.state.settings import CHOICES, Settings
 from ringlog.client import cluster_info, errors, group_info, health, metrics, record, topic_info
 from ringlog.client.admin import sync as admin
+from ringlog.client.admin.compaction import CompactedPartition
 from ringlog.client.consumer import config as consumer_config
 from ringlog.client.consumer import sync as consumer
 from ringlog.client.fetch import fetcher
@@ -146,6 +147,7 @@ are internal, even if a traceback or a class's `__module__` shows them.
 _RESULTS: dict[str, tuple[type, ...]] = {
     "Admin": (
         topic_info.CreatedTopic,
+        CompactedPartition,
         topic_info.TopicInfo,
         topic_info.PartitionInfo,
         cluster_info.ClusterInfo,

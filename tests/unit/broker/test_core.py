@@ -190,7 +190,7 @@ def test_retention_pass_is_split_into_slices() -> None:
         def apply_retention(self, now_ms: int) -> None:
             looked_at.append(bench.clock_ms)
 
-    bench.core.partitions.on_state_change = lambda _spy: None
+    bench.core.partitions.on_state_change = bench.core._cleaner.check = lambda _spy: None
     bench.core._open_partitions = lambda: [Spy()] * (RETENTION_SLICE + 10)  # type: ignore[method-assign, list-item]  # a spy
     bench.advance(1300)
     assert len(looked_at) == RETENTION_SLICE + 10

@@ -1,0 +1,163 @@
+"""Compact the logs on this broker in the background (`storage.compaction`).
+
+The leader of a partition decides when and how far to compact, and its heartbeats tell the
+followers. Every replica then rewrites its own segments.
+
+- One pass runs at a time, so `memory_bytes` limits the whole broker. Partitions take turns.
+- A pass runs on a worker in short slices, with pauses that keep its reads within
+  `bytes_per_second`. The reactor only swaps finished segments into the log.
+- Damage is handled as if a fetch had found it. A pass that fails is retried at the next check.
+"""
+
+import logging
+from collections.abc import Callable
+from functools import partial
+
+from ringlog.broker.replicas.partition import Partition
+from ringlog.broker.runtime.error_codes import broker_error
+from ringlog.broker.runtime.interface import Runtime
+from ringlog.client.errors import BrokerError
+from ringlog.storage.compaction.compaction_pass import CompactionPass
+from ringlog.storage.compaction.policy import next_state
+from ringlog.storage.errors import AccessRefused, DamagedLog, LogDirFailed, StorageError
+from ringlog.storage.types import TopicPartition
+
+SWAP_POLL_MS = 5
+"""Interval at which a pass checks whether its last segment has been installed."""
+
+_log = logging.getLogger(__name__)
+
+
+class Cleaner:
+    """The compaction scheduler of one broker. Runs on the reactor thread.
+
+    Attributes:
+        failures: The error of each partition whose last pass failed.
+    """
+
+    def __init__(
+        self,
+        shell: Runtime,
+        *,
+        now_ms: Callable[[], int],
+        bytes_per_second: int,
+        memory_bytes: int,
+        on_damage: Callable[[Partition, Exception], BrokerError],
+    ) -> None:
+        """`now_ms` is the clock by which tombstones expire."""
+        self._runtime = shell
+        self._now_ms = now_ms
+        self._bytes_per_second = bytes_per_second
+        self._memory_bytes = memory_bytes
+        self._on_damage = on_damage
+        self._waiting: dict[Partition, None] = {}
+        self._running: tuple[Partition, CompactionPass] | None = None
+        self._pause_ms = 0.0
+        self._stopped = False
+        self.failures: dict[TopicPartition, BrokerError] = {}
+
+    def register(self, partition: Partition) -> None:
+        """Compact an opened partition whenever its leader asks for it."""
+        # The callback runs while the log completes a job, so it must not change the log itself.
+        schedule = partial(self._schedule, partition)
+        partition.log.on_compaction_stored = partial(self._runtime.post, schedule)
+
+    def stop(self) -> None:
+        """Abandon the running pass after its current slice, and start no other."""
+        self._stopped = True
+
+    def check(self, partition: Partition, *, force: bool = False) -> None:
+        """Start any compaction that is due. `force` ignores `min.cleanable.dirty.ratio`."""
+        log = partition.log
+        if log.config.compaction and partition.closed_by is None and partition.is_ready:
+            followers = list(partition.group.followers_clean().values())
+            log.set_compaction(
+                next_state(log, partition.high_watermark, followers, self._now_ms(), force=force)
+            )
+            partition.pump()
+        self._schedule(partition)
+
+    def progress(self, partition: Partition) -> float:
+        """Return the share of the partition's running pass that is done, or 0 if none runs."""
+        if self._running is None or self._running[0] is not partition:
+            return 0.0
+        return self._running[1].read_bytes / max(1, self._running[1].total_bytes)
+
+    def _schedule(self, partition: Partition) -> None:
+        if partition.log.compaction.is_due:
+            self._waiting[partition] = None
+            self._start_next()
+
+    def _start_next(self) -> None:
+        while self._waiting and self._running is None and not self._stopped:
+            partition = next(iter(self._waiting))
+            del self._waiting[partition]
+            log, state = partition.log, partition.log.compaction
+            if partition.closed_by is not None or not state.is_due:
+                continue
+            if log.segments()[-1].base_offset < state.target <= log.end.offset:
+                partition.close_segment(self._runtime.now_ms())
+            if (planned := CompactionPass.plan(log, self._memory_bytes)) is not None:
+                self._running = partition, planned
+                self._continue(partition, planned)
+            elif state.target <= log.end.offset:  # the roll is still being written
+                due_ms = self._runtime.monotonic_ms() + 4 * SWAP_POLL_MS
+                self._runtime.call_at(due_ms, partial(self._schedule, partition))
+
+    def _continue(self, partition: Partition, running: CompactionPass) -> None:
+        """Run the next slice, once the previous segment has been installed."""
+        is_closed = self._stopped or partition.closed_by is not None
+        if is_closed or running.is_done or partition.waits_for_space:
+            self._runtime.run(running.close, partial(self._on_closed, partition))
+        elif partition.log.is_replacing:
+            due_ms = self._runtime.monotonic_ms() + SWAP_POLL_MS
+            self._runtime.call_at(due_ms, partial(self._continue, partition, running))
+        else:
+            on_done = partial(self._on_slice, partition, running, running.read_bytes)
+            self._runtime.run(running.run, on_done)
+
+    def _on_slice(
+        self,
+        partition: Partition,
+        running: CompactionPass,
+        read_before: int,
+        _none: None,
+        error: Exception | None,
+    ) -> None:
+        if self._stopped or partition.closed_by is not None:
+            running.is_done = True
+        elif error is None or running.is_stale:
+            self.failures.pop(partition.key, None)
+            running.apply(self._now_ms())
+            partition.pump()
+        else:
+            running.is_done = True
+            self._on_error(partition, error)
+        self._pause_ms += 1000 * (running.read_bytes - read_before) / self._bytes_per_second
+        pause_ms, self._pause_ms = divmod(self._pause_ms, 1)
+        if pause_ms:
+            due_ms = self._runtime.monotonic_ms() + int(pause_ms)
+            self._runtime.call_at(due_ms, partial(self._continue, partition, running))
+        else:
+            self._continue(partition, running)
+
+    def _on_closed(self, partition: Partition, _none: None, error: Exception | None) -> None:
+        self._running = None
+        if error is not None and not self._stopped and partition.closed_by is None:
+            self._on_error(partition, error)
+        if partition.key in self.failures or partition.waits_for_space:
+            self._waiting.pop(partition, None)
+        else:
+            self._schedule(partition)
+        self._start_next()
+
+    def _on_error(self, partition: Partition, error: Exception) -> None:
+        if isinstance(error, DamagedLog):
+            self.failures[partition.key] = self._on_damage(partition, error)
+            return
+        self.failures[partition.key] = broker_error(error)
+        if isinstance(error, LogDirFailed) and not isinstance(error, AccessRefused):
+            self._runtime.fatal(error)
+        else:
+            bug = None if isinstance(error, StorageError) else error
+            _log.warning("partition %s cannot be compacted: %s", partition.key, error, exc_info=bug)
