@@ -9,7 +9,7 @@ import sys
 
 import pytest
 
-from ringlog.tools.simulator.cluster.options import FAULT_KINDS, draw_options
+from ringlog.tools.simulator.cluster.options import COMPACTED_SEEDS, FAULT_KINDS, draw_options
 from ringlog.tools.simulator.cluster.runs import Result, run_seed
 
 STEPS = 4_000
@@ -27,6 +27,13 @@ def passes(result: Result) -> bool:
 def test_invariants_hold(first: int) -> None:
     for seed in range(first, first + BLOCK):
         assert passes(run_seed(seed, STEPS))
+
+
+def test_compacted_replicas_keep_the_latest_values() -> None:
+    results = [run_seed(seed, STEPS) for seed in COMPACTED_SEEDS[6:9]]
+    assert all(map(passes, results))
+    for worth in ("segment rewrite", "tombstone purge"):
+        assert sum(result.counts.get(worth, 0) for result in results) > 3, worth
 
 
 def test_vote_for_a_wiped_candidate_is_not_a_double_vote() -> None:

@@ -70,6 +70,8 @@ class History:
         """Offsets delivered to group members, by partition. None if the run has no group."""
         self.committed_end: Callable[[TopicPartition], int] = _unknown
         """Returns a partition's true committed end offset. The simulator knows this and sets it."""
+        self.is_removable: Callable[[TopicPartition, int], bool] = lambda _partition, _offset: False
+        """Returns True if compaction may remove the record at an offset. The simulator sets it."""
         self._ends: dict[TopicPartition, int] = {}
         self._deletable: dict[TopicPartition, int] = {}
         self.excused = 0
@@ -110,7 +112,9 @@ class History:
         self._next[key] = offset + 1
         if expected is not None and offset < expected:
             self._report(f"backwards: {reader} read {partition}@{offset}, {expected} was next")
-        elif expected is not None and offset > expected:
+        elif expected is not None and not all(
+            self.is_removable(partition, skipped) for skipped in range(expected, offset)
+        ):
             self._report(f"skip: {reader} read {partition}@{offset}, {expected} was next")
         self._see(reader, partition, offset, value)
 
@@ -175,7 +179,7 @@ class History:
         locations: dict[bytes, tuple[TopicPartition, int]] = {}
         for partition, found in final.items():
             for offset in range(found.log_start, found.end):
-                if offset not in found.records:
+                if offset not in found.records and not self.is_removable(partition, offset):
                     self._report(f"skip: {partition}@{offset} cannot be read at the end")
             for offset, value in found.records.items():
                 self._check_location(locations, partition, offset, value)
@@ -212,7 +216,7 @@ class History:
                 continue
             deleted_end = self._deleted_end(partition, found)
             for offset, value in seen.items():
-                if offset < deleted_end:
+                if offset < deleted_end or self._is_compacted(partition, offset, found):
                     write = self.writes.get(value)
                     if write is None or write.state == FAILED:
                         self._report(f"phantom: {_show(value)} was read at {partition}@{offset}")
@@ -229,7 +233,8 @@ class History:
             found = final.get(write.partition)
             if write.state != STORED or found is None or write.partition.topic in self.weak:
                 continue
-            if 0 <= write.offset < self._deleted_end(write.partition, found):
+            is_deleted = 0 <= write.offset < self._deleted_end(write.partition, found)
+            if is_deleted or self._is_compacted(write.partition, write.offset, found):
                 self.excused += 1
                 continue
             where = locations.get(value)
@@ -239,6 +244,9 @@ class History:
             elif where is not None and 0 <= write.offset != where[1]:
                 self._report(f"inconsistent: {_show(value)} was acknowledged at {write.offset} and "
                              f"is at {where[1]}")  # fmt: skip
+
+    def _is_compacted(self, partition: TopicPartition, offset: int, found: Final) -> bool:
+        return offset not in found.records and self.is_removable(partition, offset)
 
     def _deleted_end(self, partition: TopicPartition, found: Final) -> int:
         """Return the offset below which records are both gone and allowed to be deleted."""

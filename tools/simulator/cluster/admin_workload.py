@@ -14,6 +14,7 @@ from ringlog.client.protocol.cluster import (
     MakePlanRequest,
     PlanDescription,
 )
+from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.group_admin import ResetGroupRequest, ResetPartition
 from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
 from ringlog.client.protocol.messages import (
@@ -63,6 +64,10 @@ class Administrator:
         """Delete the partition's records below `before_offset`."""
         body = DeleteRecordsRequest(*_partition_fields(partition), before_offset, TIMEOUT_MS)
         self._send(AtLeader(*partition), body)
+
+    def compact(self, partition: TopicPartition) -> None:
+        """Start compacting the partition."""
+        self._send(AtLeader(*partition), CompactRequest(*_partition_fields(partition), -1, 200))
 
     def churn(self, rng: random.Random, brokers: int) -> None:
         """Create, produce to or delete a scratch topic that no other client uses."""

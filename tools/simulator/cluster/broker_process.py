@@ -227,6 +227,8 @@ class BrokerProcess(Process):
                 zookeeper="simulated:2181",
                 disk_reserve_bytes=RESERVE_BYTES,
                 retention_check_interval_ms=3_000,
+                # Replicas that need different numbers of passes must reach the same result.
+                compaction_memory_bytes=4096 * self.number**2,
                 digest_interval_ms=2_000,
                 leader_balance_interval_ms=3_000,
             ),

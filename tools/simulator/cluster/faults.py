@@ -72,6 +72,7 @@ class FaultInjector:
             "delete-records": self._delete_records,
             "churn": self._churn,
             "move": self._move,
+            "compact": self._compact,
         }
         for kind in world.options.troubles:
             self._streams[kind] = world.stream(f"trouble {kind}")
@@ -284,6 +285,9 @@ class FaultInjector:
             before = int(committed_log.end.offset * share)
             self._world.history.may_delete(partition, before)
             self._world.admin.delete_records(partition, before)
+
+    def _compact(self, rng: random.Random) -> None:
+        self._world.admin.compact(rng.choice(self._world.partitions))
 
     def _churn(self, rng: random.Random) -> None:
         self._world.admin.churn(rng, len(self._world.brokers))

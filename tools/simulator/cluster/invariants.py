@@ -12,6 +12,8 @@ from them. It enforces these rules, based on figure 3 of the Raft paper:
 - GO4: A replica's commit position never decreases while the replica is open, and its log never ends
   before that position. The log start offset never decreases, and on a leader it never exceeds the
   commit position.
+
+The batches of a replica that has been compacted are checked by `compaction_model` instead of GO2.
 """
 
 from collections import Counter
@@ -30,6 +32,7 @@ from ringlog.storage.records.batch import MAGIC, assign, iter_batches
 from ringlog.storage.state.raft_log import ControlEntry, EntryKind, encode_entry
 from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Position
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
+from ringlog.tools.simulator.cluster.compaction_model import CompactionModel
 from ringlog.tools.simulator.cluster.durable_view import (
     DurableView,
     durable_state,
@@ -62,7 +65,7 @@ class Entry(NamedTuple):
 class CommittedLog:
     """The reference copy of one partition's committed log."""
 
-    __slots__ = ("committed", "end", "leaders", "name", "seed", "terms")
+    __slots__ = ("committed", "compaction", "end", "leaders", "name", "seed", "terms")
 
     def __init__(self, name: str, seed: int) -> None:
         self.name = name
@@ -72,6 +75,8 @@ class CommittedLog:
         """The term in which each entry was committed."""
         self.end = LOG_BEGIN
         self.leaders: dict[int, str] = {}
+        self.compaction: CompactionModel | None = None
+        """The committed records, if the topic is compacted."""
 
 
 @dataclass(slots=True)
@@ -86,6 +91,7 @@ class _ReplicaSnapshot:
     term: int
     role: RoleName
     log_start: int
+    rewrites: int = 0
 
 
 class ClusterChecker:
@@ -177,6 +183,8 @@ class ClusterChecker:
             committed_log = self.committed_logs[key] = CommittedLog(
                 str(partition.key), seed_of(partition)
             )
+            if partition.settings.is_compacted:
+                committed_log.compaction = CompactionModel()
         return committed_log
 
     def _check_replica(self, seen: _ReplicaSnapshot) -> None:
@@ -189,6 +197,10 @@ class ClusterChecker:
             raise Violation(
                 "GO4", f"{_name(partition)} ends at {log.end}, before its commit position {commit}"
             )
+        if log.rewrites != seen.rewrites and seen.committed_log.compaction is not None:
+            seen.rewrites = log.rewrites
+            seen.committed_log.compaction.check(partition)
+            self.counts["segment rewrite"] += 1
         if log.log_start != seen.log_start:
             if log.log_start < seen.log_start and not log.is_blank:
                 raise Violation("GO4", f"the log start offset of {_name(partition)} decreased")
@@ -239,6 +251,8 @@ class ClusterChecker:
             return
         seen.commit = commit
         for position, entry in entries:
+            if entry.kind is None and partition.log.has_gaps and position < committed_log.end:
+                continue
             known = committed_log.committed.get(position)
             if known is None:
                 if position != committed_log.end:
@@ -252,6 +266,8 @@ class ClusterChecker:
                 committed_log.terms[position] = seen.raft.term
                 committed_log.end = entry.end
                 self.counts["entry"] += 1
+                if entry.kind is None and committed_log.compaction is not None:
+                    committed_log.compaction.add(batch_of(position, entry))
             elif known != entry:
                 raise Violation(
                     "GO2", f"{_name(partition)} committed a conflicting entry at {position}"

@@ -96,4 +96,6 @@ def _partition_problem(world: "ClusterWorld", place: TopicPartition, factor: int
                 f"on {replica.group.me} ends at {ends} {log.end}, but the committed log "
                 f"ends at {committed_log.end}"
             )
+        if log.compaction.is_due or log.compaction.clean != leaders[0].log.compaction.clean:
+            return f"on {replica.group.me} has not finished compacting: {log.compaction}"
     return ""

@@ -17,7 +17,7 @@ FAULT_KINDS: Final = (
     "kill", "power-cut", "blackout", "crash-inside", "stop", "pause", "cut", "one-way", "clog",
     "drop", "slow-disk", "failed-flush", "full-disk", "flip", "wipe", "wall-clock",
     "registry-lag", "registry-away", "session-loss", "transfer", "client-cut", "delete-records",
-    "churn", "move",
+    "churn", "move", "compact",
 )  # fmt: skip
 """All kinds of fault, in the order in which they are drawn."""
 
@@ -27,6 +27,9 @@ MOVE: Final = "move"
 It is drawn from a separate generator, and adds a fourth broker to a cluster of three so that
 replicas can move.
 """
+
+COMPACTED_SEEDS: Final = range(5, 2**63, 8)
+"""The seeds whose topics are compacted. They have no consumer group."""
 
 DAMAGE: Final = frozenset({"flip", "wipe"})
 
@@ -63,6 +66,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The enabled kinds of fault, each with its mean interval in milliseconds."""
     group: GroupPlan | None = None
     """The consumer group that reads the topics, or None."""
+    is_compacted: bool = False
+    """Whether the topics are compacted, and the producers overwrite and delete keys."""
 
 
 def draw_options(seed: int, without: Collection[str] = ()) -> Options:
@@ -72,7 +77,7 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
     topics = tuple(_topic(rng, number, brokers) for number in range(rng.choice((1, 1, 2))))
     is_hostile = rng.random() < 0.9
     troubles = {}
-    for kind in FAULT_KINDS[:-1]:
+    for kind in FAULT_KINDS[:-2]:
         is_on, mean_ms = rng.random() < 0.4, rng.choice((700, 2_000, 5_000, 12_000))
         if is_on and is_hostile:
             troubles[kind] = mean_ms
@@ -101,6 +106,8 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
     if MOVE in troubles and brokers == 3:
         rates = (*options.clock_rates, _rate(moves))
         options = msgspec.structs.replace(options, brokers=4, clock_rates=rates)
+    if seed in COMPACTED_SEEDS:
+        options = _compacted(options, random.Random(f"compaction {seed}"))  # noqa: S311  must be repeatable
     left = {kind: ms for kind, ms in options.troubles.items() if kind not in without}
     return msgspec.structs.replace(options, troubles=left)
 
@@ -113,6 +120,21 @@ def _topic(rng: random.Random, number: int, brokers: int) -> Topic:
     if rng.random() < 0.25:
         config["retention.bytes"] = str(rng.choice((2_000, 20_000)))
     return Topic(f"t{number}", partitions, factor, config)
+
+
+def _compacted(options: Options, rng: random.Random) -> Options:
+    config = {
+        "cleanup.policy": rng.choice(("compact", "compact", "compact,delete")),
+        "delete.retention.ms": rng.choice(("0", "0", "2000")),
+        "min.cleanable.dirty.ratio": rng.choice(("0", "0.5")),
+    }
+    topics = tuple(
+        msgspec.structs.replace(topic, config=topic.config | config) for topic in options.topics
+    )
+    troubles = options.troubles | {"compact": rng.choice((200, 700, 3_000))}
+    return msgspec.structs.replace(
+        options, topics=topics, troubles=troubles, group=None, is_compacted=True
+    )
 
 
 def _rate(rng: random.Random) -> int:

@@ -56,8 +56,13 @@ class Producer:
         send_ms: int,
         value_bytes: int,
         has_keys: bool = False,
+        is_compacted: bool = False,
     ) -> None:
-        """Start producing. If `has_keys` is true, records also get keys and headers."""
+        """Start producing. If `has_keys` is true, records also get keys and headers.
+
+        With `is_compacted`, every record has a key and some are tombstones.
+        """
+        self._is_compacted = is_compacted
         self._client = client
         self._has_keys = has_keys
         self._history = history
@@ -115,6 +120,12 @@ class Producer:
         self._next()
 
     def _record(self, value: bytes) -> Record:
+        if self._is_compacted:
+            # Keys go out of use over time, so that a wrong last value is not overwritten.
+            recent = b"%d" % (self._count // 8 + self._rng.randrange(4))
+            if self._rng.random() < 0.3:
+                return Record(None, recent, (("value", value),), NO_TIMESTAMP, len(value) + 90)
+            return Record(value, recent, (), NO_TIMESTAMP, len(value) + 50)
         if not self._has_keys:
             return Record(value, None, (), NO_TIMESTAMP, len(value) + 40)
         key = None if self._count % 5 == 0 else b"%d" % (self._count % 7)
@@ -240,5 +251,7 @@ class Reader:
     def _read(self, records: list[ReadRecord]) -> None:
         for record in records:
             place = TopicPartition(record.topic, record.partition)
-            self.records[place][record.offset] = record.value
-            self._history.read(self._client.name, place, record.offset, record.value)
+            # A tombstone carries its unique value in a header.
+            value = record.value or dict(record.headers)["value"] or b""
+            self.records[place][record.offset] = value
+            self._history.read(self._client.name, place, record.offset, value)

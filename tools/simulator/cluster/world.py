@@ -4,7 +4,8 @@ The brokers and clients are the production classes. A run depends only on its se
 its number of steps. Safety invariants are checked after every event. When the faults end, the
 cluster must become quiescent. Finally, all files are verified and all records are read back.
 
-Besides the rules in `invariants`, `group_invariants` and `group_model`, a run can report:
+Besides the rules in `invariants`, `group_invariants`, `group_model` and `compaction_model`, a run
+can report:
 
 - BOOT: The cluster did not start in time.
 - LIVE: The cluster did not become quiescent in time.
@@ -43,7 +44,7 @@ from ringlog.tools.simulator.cluster.group_invariants import GroupChecker
 from ringlog.tools.simulator.cluster.group_model import Key
 from ringlog.tools.simulator.cluster.group_workload import GROUP_ID, GroupWorkload
 from ringlog.tools.simulator.cluster.invariants import UNREADABLE_LOG, ClusterChecker, CommittedLog
-from ringlog.tools.simulator.cluster.liveness import describe_pending, is_quiescent
+from ringlog.tools.simulator.cluster.liveness import describe_pending, is_quiescent, replicas_of
 from ringlog.tools.simulator.cluster.network import Network
 from ringlog.tools.simulator.cluster.options import Options, draw_options
 from ringlog.tools.simulator.cluster.peer_network import PeerNetwork
@@ -103,6 +104,7 @@ class ClusterWorld:
         """The wiped disks by directory id. Acks that were sent from them may still arrive."""
         self.history = History()
         self.history.committed_end = self._committed_end
+        self.history.is_removable = self._is_removable
         self.faults_ended = False
         self.faults: FaultInjector | None = None
         self.brokers = {
@@ -153,6 +155,11 @@ class ClusterWorld:
         if committed_log is None or self.checker.counts[UNREADABLE_LOG]:
             return 1 << 62  # a corrupted leader may have committed more than the checker could read
         return committed_log.end.offset
+
+    def _is_removable(self, partition: TopicPartition, offset: int) -> bool:
+        committed_log = self.committed_log(partition)
+        model = None if committed_log is None else committed_log.compaction
+        return model is not None and model.is_removable(offset)
 
     def committed_log(self, partition: TopicPartition) -> CommittedLog | None:
         """Return the committed log of a partition of the current topic with that name."""
@@ -276,6 +283,7 @@ class ClusterWorld:
             if self.options.ends_dark:
                 self._blackout()
             self._close_group()
+            self._check_compacted_replicas()
             self._check_files()
             self._read_all()
             if self.group_workload is not None:
@@ -329,6 +337,7 @@ class ClusterWorld:
                     send_ms=options.send_ms,
                     value_bytes=options.value_bytes,
                     has_keys=options.group is not None,
+                    is_compacted=options.is_compacted,
                 )
             )
         self.end_offset_poller = EndOffsetPoller(
@@ -385,6 +394,14 @@ class ClusterWorld:
             self._until(
                 lambda: is_quiescent(self), RECOVERY_TIMEOUT_US, lambda: describe_pending(self)
             )
+
+    def _check_compacted_replicas(self) -> None:
+        for partition in self.partitions:
+            committed_log = self.committed_log(partition)
+            if committed_log is not None and committed_log.compaction is not None:
+                replicas = replicas_of(self, partition)
+                committed_log.compaction.check_equal(replicas)
+                self.checker.counts["tombstone purge"] += bool(replicas[0].log.compaction.purged)
 
     def _check_files(self) -> None:
         """Run the production verifier on the durable files of every broker."""
