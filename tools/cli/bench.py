@@ -14,6 +14,7 @@ from ringlog import speedups
 from ringlog.client.runtime.units import DURATION, SIZE
 from ringlog.tools.bench import batches as batches_bench
 from ringlog.tools.bench import cluster as cluster_bench
+from ringlog.tools.bench import compaction as compaction_bench
 from ringlog.tools.bench import consume as consume_bench
 from ringlog.tools.bench import idle as idle_bench
 from ringlog.tools.bench import ingest as ingest_bench
@@ -426,6 +427,41 @@ def scale(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
         title=machine.with_load_average(
             "Microseconds per record (CPU: client + broker), and peak resident memory"
         ),
+    )
+
+
+@command.command()
+@_records(1_000_000)
+@_value_bytes
+@_data_dir
+@json_option
+def compaction(data_dir: Path | None, records: int, value_bytes: int, *, as_json: bool) -> None:
+    """Measure the time of a compaction and its effect on producers.
+
+    Compacts a partition that has ten records for each key: at the given size, and with ten times
+    the records. Meanwhile a producer sends single records to that partition.
+    """
+    found = [
+        compaction_bench.measure(data_dir, records=count, value_bytes=value_bytes)
+        for count in (records, 10 * records)
+    ]
+    if as_json:
+        print_json({**_machine(), "sizes": msgspec.to_builtins(found)})
+        return
+    print_table(
+        ("records", "MiB", "seconds", "unthrottled", "broker, MiB", "send p50, us", "send p99, us"),
+        [
+            (
+                f"{one.records:,}",
+                f"{_mib(one.bytes_before)} -> {_mib(one.bytes_after)}",
+                *(f"{one.seconds:.1f}", f"{one.unlimited_seconds:.1f}"),
+                _mib(one.broker_peak_rss_bytes),
+                f"{one.idle_p50:.0f} -> {one.busy_p50:.0f}",
+                f"{one.idle_p99:.0f} -> {one.busy_p99:.0f}",
+            )
+            for one in found
+        ],
+        title=machine.with_load_average("Compaction, and send latency without -> during it"),
     )
 
 
