@@ -1,4 +1,4 @@
-"""Tests of `ringlog bench peers`, `requests` and `scale` that need no other broker."""
+"""Tests of the `ringlog bench` commands that need no other broker: `peers`, `scale` and more."""
 
 import json
 import sys
@@ -16,9 +16,9 @@ pytestmark = pytest.mark.cluster
 def bench(tmp_path, capsys):
     """Run a small benchmark, check that it leaves no files, and return its output."""
 
-    def run(*arguments, succeeds=True):
+    def run(*arguments, succeeds=True, runs=("--runs", "1")):
         (folder := tmp_path / "data").mkdir()
-        options = ["--records", "40", "--runs", "1", "--data-dir", str(folder)]
+        options = ["--records", "40", *runs, "--data-dir", str(folder)]
         code = main(["bench", *arguments, *options])
         output = capsys.readouterr()
         assert (code == 0) == succeeds, output.err
@@ -74,3 +74,12 @@ def test_scale_multiplies_records_and_partitions_by_ten(bench):
     for one in sizes:
         assert min(*one["produce_us"].values(), *one["consume_us"].values()) > 0
         assert min(one["client_peak_rss_bytes"], one["broker_peak_rss_bytes"]) > 10 << 20
+
+
+def test_compaction_shrinks_a_partition_at_two_sizes(bench, monkeypatch):
+    monkeypatch.setattr("ringlog.tools.bench.compaction.IDLE_SENDS", 10)
+    sizes = json.loads(bench("compaction", "--json", runs=()).out)["sizes"]
+    assert [one["records"] for one in sizes] == [40, 400]
+    for one in sizes:
+        assert one["bytes_after"] < one["bytes_before"]
+        assert min(one.values()) > 0
