@@ -43,6 +43,9 @@ M = TypeVar("M", bound=Message)
 
 DEFAULT_TIMEOUT_MS = 30_000
 
+MAX_THROTTLE_MS = 1_000
+"""The longest pause that a client is asked to make, so that a raised quota takes effect soon."""
+
 
 class Disconnect(Exception):
     """Closes the connection of the request being handled. The message gives the reason."""
@@ -218,6 +221,11 @@ class Call:
         topic = self.gateway.topic_by_uuid(topic_uuid)
         is_visible = topic and self.allows(Operation.DESCRIBE, Resource.TOPIC, topic.name)
         return topic if is_visible else None
+
+    def throttle_time_ms(self, direction: str) -> int:
+        """Return how long the client should pause because of the user's quota, `in` or `out`."""
+        throttle = self.gateway.context.quotas.throttle(self.user, direction)
+        return 0 if throttle is None else min(throttle.delay_ms(), MAX_THROTTLE_MS)
 
     def as_broker(self) -> "Call":
         """Return a copy for work that the broker does with its own rights."""

@@ -88,10 +88,11 @@ async def fetch(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
         for index, (_, row) in enumerate(rows)
     )
     return kafka.FetchResponse(
+        throttle_time_ms=call.throttle_time_ms("out"),
         responses=[
             kafka.FetchableTopicResponse(topic.topic, [next(answers) for _ in topic.partitions])
             for topic in request.topics
-        ]
+        ],
     )
 
 

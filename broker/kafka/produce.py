@@ -18,7 +18,8 @@ from ringlog.broker.kafka.calls import Call, Disconnect, Handlers, timeout_of
 from ringlog.broker.kafka.errors import PARTITION_CODES, Code, Codes, code_of, message_of
 from ringlog.broker.kafka.messages import core as kafka
 from ringlog.broker.runtime.log_throttle import escaped
-from ringlog.client.errors import BrokerError, ErrorCode
+from ringlog.broker.runtime.quotas import RECHECK_MS
+from ringlog.client.errors import BrokerError, ErrorCode, QuotaExceeded
 from ringlog.client.protocol import messages as native
 from ringlog.registry.access import Operation, Resource
 from ringlog.storage.errors import StorageError
@@ -115,7 +116,8 @@ async def produce(request: kafka.ProduceRequest, call: Call) -> kafka.ProduceRes
             [
                 kafka.TopicProduceResponse(name, [row.result for row in rows if row.result])
                 for name, rows in topics
-            ]
+            ],
+            call.throttle_time_ms("in"),
         )
     for batch in batches:
         if batch.result is not None and batch.result.error_code:
@@ -145,14 +147,10 @@ async def _append(batches: list[_Batch], request: kafka.ProduceRequest, call: Ca
     firsts = list(_first_batches(batches, refusals, call))
     batches = [batch for batch in batches if batch.result is None]
     targets = [native.ProducePartition(batch.topic, b"", batch.partition) for batch in batches]
-    reply = call.native(
-        native.ProduceRequest(request.acks, timeout_of(request.timeout_ms), targets),
-        native.ProduceResponse,
-        [batch.data for batch in batches],
-    )
-    call.overlaps = not firsts
+    body = native.ProduceRequest(request.acks, timeout_of(request.timeout_ms), targets)
     try:
-        results = (await reply).results
+        frames = [batch.data for batch in batches]
+        results = await _within_quota(body, frames, call, may_overlap=not firsts)
     except BrokerError as error:
         results = [native.ProduceResult(-1, -1, error.info())] * len(batches)
     for batch, result in zip(batches, results, strict=True):
@@ -165,6 +163,27 @@ async def _append(batches: list[_Batch], request: kafka.ProduceRequest, call: Ca
             refusals.setdefault(producer, _Refusal(sequence, batch.result.error_code))
     if len(refusals) > MAX_REFUSALS:
         raise Disconnect(f"more than {MAX_REFUSALS} refused batches were not sent again")
+
+
+async def _within_quota(
+    request: native.ProduceRequest, frames: list[memoryview], call: Call, *, may_overlap: bool
+) -> list[native.ProduceResult]:
+    """Run the native request, and hold the connection's requests while the user is over quota.
+
+    As in Kafka, a quota never refuses a batch, for the reasons given in `_wait_for_room`.
+    """
+    context, client = call.gateway.context, call.client
+    while True:
+        reply = call.native(request, native.ProduceResponse, frames)
+        throttle = context.quotas.throttle(call.user, "in")
+        call.overlaps = may_overlap and not (throttle and throttle.is_waiting(client.sender))
+        try:
+            return (await reply).results
+        except QuotaExceeded:
+            call.overlaps = False
+            if not client.is_open:
+                raise
+        await call.sleep_until(context.runtime.monotonic_ms() + RECHECK_MS)
 
 
 def _first_batches(

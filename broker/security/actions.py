@@ -26,6 +26,8 @@ def recorder(audit: AuditLog, user: str, request: Message) -> Record:
     }
     if isinstance(request, AlterUserRequest) and request.scram is not None:
         details["scram"] = [verifier.mechanism for verifier in request.scram]
+    if isinstance(request, AlterUserRequest) and request.quota is not None:
+        details["quota"] = request.quota._asdict()
 
     def record(error: RinglogError | None) -> None:
         # After a redirect, the broker that executes the request records it.
