@@ -14,6 +14,7 @@ from collections.abc import Callable, Mapping
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
+from ringlog.broker.cluster.site import SiteGuard
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.service import GroupService
 from ringlog.broker.handlers.access import access_handlers
@@ -22,10 +23,13 @@ from ringlog.broker.handlers.cluster import ClusterHandlers
 from ringlog.broker.handlers.compact import CompactHandler
 from ringlog.broker.handlers.fetch import FetchHandler
 from ringlog.broker.handlers.metadata import AutoCreate, MetadataHandlers
+from ringlog.broker.handlers.mirror import MirrorHandlers
+from ringlog.broker.handlers.mirror_append import MirrorAppendHandler
 from ringlog.broker.handlers.offsets import DeleteRecordsHandler, ListOffsetsHandler
 from ringlog.broker.handlers.plans import PlanHandlers
 from ringlog.broker.handlers.produce import ProduceHandler
 from ringlog.broker.handlers.quotas import ThrottledHandlers
+from ringlog.broker.handlers.read_only import guard_changes, guard_produce
 from ringlog.broker.handlers.replica_recovery import replica_handlers
 from ringlog.broker.handlers.topics import TopicHandlers
 from ringlog.broker.handlers.transfer_leader import TransferLeaderHandler
@@ -61,6 +65,7 @@ class BrokerCore:
         self.metrics = CoreMetrics()
         self._context = context
         self._runtime = runtime
+        self.site = SiteGuard(context)
         self._space = DiskSpace(config.disk_reserve_bytes)
         links = RaftTransport(
             context.broker_id, context.directory_id, links=context.links, shell=runtime
@@ -105,7 +110,7 @@ class BrokerCore:
         self._broker_handlers = BrokerHandlers(context, self.partitions, self._scrubber)
         self._retention_clock = clock = RetentionClock(runtime, context.directory)
         self._cleaner = self._make_cleaner()
-        self._groups = GroupService(context, self.partitions, cluster.routing, clock)
+        self._groups = GroupService(context, self.partitions, cluster.routing, clock, self.site)
         self.group_contexts = self._groups.contexts
         self._timers: dict[str, Timer] = {}
         self._stopped = False
@@ -181,12 +186,12 @@ class BrokerCore:
         """Return the handler of each API except Versions, which the server handles itself."""
         topics, broker = self._topic_handlers, self._broker_handlers
         cluster, plans = self._cluster_handlers, self._plan_handlers
-        produce: Handler = self._produce.handle
+        produce = guard_produce(self._produce.handle, self.site)
         fetch: Handler = self._fetch.handle
         if self._context.authorizer is not None:
             throttled = ThrottledHandlers(self._context, produce, self._fetch)
             produce, fetch = throttled.produce, throttled.fetch
-        return {
+        table: dict[ApiKey, Handler] = {
             ApiKey.METADATA: self._metadata.metadata,
             ApiKey.CREATE_TOPIC: topics.create,
             ApiKey.DELETE_TOPIC: topics.delete,
@@ -211,7 +216,19 @@ class BrokerCore:
             **replica_handlers(self._context, self.partitions, self.cluster, self._fair_queue),
             **access_handlers(self._context, self.cluster.routing),
             **self._groups.handlers(),
+            **self._mirror_handlers(),
         }
+        return guard_changes(table, self.site)
+
+    def _mirror_handlers(self) -> Mapping[ApiKey, Handler]:
+        appends = MirrorAppendHandler(self._runtime, self.partitions, self.site, self._produce)
+        others = MirrorHandlers(
+            *(self._context, self.partitions, self.cluster),
+            guard=self.site,
+            topics=self._topic_handlers,
+            coordinator=self.group_coordinator,
+        )
+        return {**others.handlers(), ApiKey.MIRROR_APPEND: appends.handle}
 
     def start(self, on_done: Callable[[Exception | None], None]) -> None:
         """Load the retention clock, measure free space, open partitions and start periodic work."""
@@ -257,6 +274,7 @@ class BrokerCore:
 
     def _stop_periodic_work(self) -> None:
         self._stopped = True
+        self.site.stop()
         self._leadership.stop()
         self._scrubber.stop()
         self._cleaner.stop()
@@ -265,6 +283,7 @@ class BrokerCore:
         self._timers.clear()
 
     def _on_cluster_change(self) -> None:
+        self.site.current()
         self._metadata.on_change()
         self._groups.on_cluster_change()
 
@@ -318,7 +337,8 @@ class BrokerCore:
         now_ms = self._retention_clock.now_ms()
         self._retention_clock.save()
         for partition in left[:RETENTION_SLICE]:
-            partition.apply_retention(now_ms)
-            self._cleaner.check(partition)
+            if self.site.may_expire(partition.key.topic):
+                partition.apply_retention(now_ms)
+                self._cleaner.check(partition)
             self.partitions.on_state_change(partition)
         self._schedule_retention(left[RETENTION_SLICE:])

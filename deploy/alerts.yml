@@ -76,6 +76,16 @@ groups:
           summary: "Commits on broker {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           description: "If flushes are slow too, check the disks. Otherwise check the network and the CPU."
 
+  - name: ringlog-mirror
+    rules:
+      - alert: RinglogMirrorLagging
+        expr: max by (job, topic) (ringlog_mirror_lag_seconds) > 5
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "The standby's copy of {{ $labels.topic }} is {{ $value | humanizeDuration }} behind"
+          description: "Check that ringlog mirror run is running, and read its log."
+
   - name: ringlog-groups
     rules:
       - alert: RinglogGroupLagging

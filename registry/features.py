@@ -27,6 +27,8 @@ def topic_feature(config: Mapping[str, str | None]) -> str:
     """Return the action that these topic settings need `FEATURE_LEVEL` for, or an empty string."""
     if "compact" in (config.get("cleanup.policy") or ""):
         return "use cleanup.policy=compact"
+    if any(name.startswith("ringlog.mirror.") for name in config):
+        return "mirror topics"
     for name in ("delete.retention.ms", "min.compaction.lag.ms", "min.cleanable.dirty.ratio"):
         if config.get(name) is not None:
             return f"set {name}"

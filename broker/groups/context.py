@@ -22,7 +22,7 @@ from ringlog.broker.groups.log import GroupLog
 from ringlog.broker.groups.log_ends import Ends, LogEndTracker
 from ringlog.broker.groups.state.assignors import PartitionKey, TopicShape
 from ringlog.broker.groups.state.commands import Command
-from ringlog.broker.groups.state.group import Groups
+from ringlog.broker.groups.state.group import Group, Groups
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.runtime.interface import Reply, Runtime
 from ringlog.client.errors import BrokerError
@@ -49,6 +49,9 @@ class TopicCatalog(Protocol):
             InvalidGroup: A dead-letter topic would be invalid.
             DeadLetterTopicTaken: The name of a dead-letter topic is already in use.
         """
+
+    def check_writable(self, group_id: str, group: Group | None, more: Iterable[str] = ()) -> None:
+        """Raise BrokerError if mirroring forbids progress in the group's topics and `more`."""
 
 
 class CoordinatorContext:
@@ -87,6 +90,7 @@ class CoordinatorContext:
         self.is_deleted = catalog.is_deleted
         self.has_dead_letter_topic = catalog.has_dead_letter_topic
         self.check_dead_letter_topics = catalog.check_dead_letter_topics
+        self.check_writable = catalog.check_writable
         self.ends = ends
         self.dead_letter_writer = parker
         self.rng = rng

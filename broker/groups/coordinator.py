@@ -149,6 +149,8 @@ class GroupCoordinator:
                 reply, GroupHeartbeatResponse(LEAVING, 0, Settings().wire(), [])
             )
             return
+        if not is_leaving:
+            self.context.check_writable(request.group_id, group, request.topics or ())
         if request.topics:
             self._check_dead_letter_topics(request, group)
         if request.member_epoch == JOINING:
@@ -164,11 +166,11 @@ class GroupCoordinator:
 
     def settle(self, request: SettleRequest, reply: Reply) -> None:
         """Handle a member's acks, nacks and rejects."""
-        self._handlers_for_member(request.group_id, request.member_id).acks.settle(request, reply)
+        self._handlers_to_write(request.group_id, request.member_id).acks.settle(request, reply)
 
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
         """Lease records to a member of a shared-mode group."""
-        self._handlers_for_member(request.group_id, request.member_id).acks.acquire(request, reply)
+        self._handlers_to_write(request.group_id, request.member_id).acks.acquire(request, reply)
 
     def commit_offsets(self, request: CommitOffsetsRequest, reply: Reply) -> None:
         """Commit a member's offsets."""
@@ -219,6 +221,7 @@ class GroupCoordinator:
     def alter(self, request: AlterGroupRequest, reply: Reply) -> None:
         """Change a group's settings."""
         group = self._group(request.group_id)
+        self.context.check_writable(request.group_id, group)
         self.context.change(request.group_id, alter(self.context, request, group))
         self._handlers_for(request.group_id).heartbeats.on_altered()
         self.context.reply_after_commit(reply, Done())
@@ -318,6 +321,10 @@ class GroupCoordinator:
                 hint="join again as a new member",
             )
         return self._handlers_for(group_id)
+
+    def _handlers_to_write(self, group_id: str, member_id: str) -> GroupHandlers:
+        self.context.check_writable(group_id, self.context.groups.get(group_id))
+        return self._handlers_for_member(group_id, member_id)
 
     def _handlers_for(self, group_id: str) -> GroupHandlers:
         handlers = self._handlers.get(group_id)

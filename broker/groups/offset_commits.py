@@ -69,6 +69,7 @@ class OffsetCommitHandler:
 
     def commit(self, request: CommitOffsetsRequest, reply: Reply) -> None:
         """Commit a member's offsets, or set initial offsets if `only_first` is set."""
+        self._check_writable(row.topic for row in request.partitions)
         self._heartbeats.check(request.member_id, request.member_epoch)
         asked = self._ends_to_ask(request)
         # Initial offsets fail per partition and a redrive does not retry them, so wait for an
@@ -83,6 +84,7 @@ class OffsetCommitHandler:
 
         `check` runs just before the offsets are stored, and may raise BrokerError to prevent that.
         """
+        self._check_writable(row.topic for row in rows)
         request = CommitOffsetsRequest(self._heartbeats.group_id, "", _NO_MEMBER, rows)
         keys = [(row.topic_uuid, row.partition) for row in rows]
 
@@ -101,6 +103,7 @@ class OffsetCommitHandler:
 
     def reset(self, request: ResetGroupRequest, reply: Reply) -> None:
         """Reset the group's offsets in one topic and notify the affected members."""
+        self._check_writable([request.topic])
         # Validate first, so that an invalid request does not wait for leaders.
         reset(self._context, request, self._group, lambda _key: NO_EPOCH)
         asked = {
@@ -115,6 +118,9 @@ class OffsetCommitHandler:
         waiting, self._waiting = self._waiting, set()
         for reply in waiting:
             reply.fail(error)
+
+    def _check_writable(self, topics: Iterable[str]) -> None:
+        self._context.check_writable(self._heartbeats.group_id, self._group, topics)
 
     def _with_ends(
         self,

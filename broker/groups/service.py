@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.routing import Routing
+from ringlog.broker.cluster.site import SiteGuard
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.dead_letter_writer import DeadLetterWriter
@@ -16,7 +17,7 @@ from ringlog.broker.groups.log import GroupLog
 from ringlog.broker.groups.log_ends import LogEndTracker
 from ringlog.broker.groups.shards import CoordinatorShards
 from ringlog.broker.groups.state.assignors import PartitionKey, TopicShape
-from ringlog.broker.groups.state.group import Groups
+from ringlog.broker.groups.state.group import Group, Groups
 from ringlog.broker.groups.watch_ends import WatchEndsHandler
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.retention_clock import RetentionClock
@@ -37,10 +38,12 @@ class GroupService:
         partitions: PartitionManager,
         routing: Routing,
         retention_clock: RetentionClock,
+        site: SiteGuard,
     ) -> None:
         self._context = context
         self._retention_clock = retention_clock
         self._routing = routing
+        self._site = site
         self._ends = LogEndTracker(context.runtime, context.internal_client, self._leaders_of)
         self._ends_handler = WatchEndsHandler(
             context.runtime, partitions, max_waiting=context.config.max_waiting_fetches
@@ -145,6 +148,13 @@ class GroupService:
             self._context.registry.view().topics,
             max_batch_bytes=self._context.config.max_message_bytes,
         )
+
+    def check_writable(self, group_id: str, group: Group | None, more: Iterable[str] = ()) -> None:
+        """Raise an error if this site's role forbids changing the group's progress."""
+        if self._site.is_writable:
+            return
+        topics = {*more, *(group.topic_names() if group else ())}
+        self._site.check_group(group_id, topics, is_mirrored=bool(group and group.is_mirrored))
 
     def _leaders_of(self, name: str, topic_uuid: bytes) -> Sequence[int | ErrorInfo]:
         """Return the leader's broker id, or an error, for each partition of a topic."""

@@ -13,6 +13,7 @@ from collections.abc import Set as AbstractSet
 
 from ringlog import __version__
 from ringlog.broker.cluster.context import Context
+from ringlog.broker.cluster.site import site_in
 from ringlog.broker.config.topic import durability_warning
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.scrubber import Scrubber
@@ -30,6 +31,7 @@ from ringlog.client.protocol.messages import (
     VersionsRequest,
     VersionsResponse,
 )
+from ringlog.client.protocol.mirror import SiteRole
 from ringlog.storage import portable
 from ringlog.storage.types import ProducerId
 
@@ -74,6 +76,7 @@ def versions_handler(context: Context, served: AbstractSet[ApiKey]) -> Handler:
         reply: Reply,
         now_ms: int,
     ) -> None:
+        site = site_in(context.registry.view())
         reply.send(
             VersionsResponse(
                 cluster_id=context.cluster_id,
@@ -83,6 +86,7 @@ def versions_handler(context: Context, served: AbstractSet[ApiKey]) -> Handler:
                 max_message_bytes=context.config.max_message_bytes,
                 max_payload_frames=MAX_PAYLOAD_FRAMES,
                 now_ms=now_ms,
+                site=None if site is None else SiteRole(site.pair, site.epoch, site.role),
             )
         )
 

@@ -40,6 +40,7 @@ from ringlog.client.protocol.messages import (
     PartitionMetadata,
     TopicMetadata,
 )
+from ringlog.client.protocol.mirror import lineage_of
 from ringlog.registry.interface import NO_BROKER
 from ringlog.registry.model import TopicInfo, TopicState
 
@@ -170,7 +171,7 @@ class MetadataHandlers:
                 state=str(topic.state),
                 replication_factor=replication_factor_of(topic),
                 config=dict(settings.values),
-                overrides=sorted(topic.config),
+                overrides=sorted(topic.config.keys() & settings.values.keys()),
                 partitions=[
                     self._description(number, leader, slots.get(number), topic)
                     for number, leader in enumerate(leaders)
@@ -261,7 +262,11 @@ class _Wait:
 def _metadata(topic: TopicInfo, leaders: Sequence[Leader]) -> TopicMetadata:
     rows = [_partition(number, leader, topic) for number, leader in enumerate(leaders)]
     limit_bytes = max_batch_bytes_of(topic.config)
-    return TopicMetadata(topic.name, topic.topic_uuid, rows, None, owner_of(topic), limit_bytes)
+    lineage = lineage_of(topic.config)
+    return TopicMetadata(
+        *(topic.name, topic.topic_uuid, rows, None, owner_of(topic), limit_bytes),
+        promotions=() if lineage is None else lineage.promotions,
+    )
 
 
 def _partition(number: int, leader: Leader, topic: TopicInfo) -> PartitionMetadata:

@@ -98,6 +98,7 @@ PARTITION_CODES: Codes = {
     ErrorCode.PRODUCER_FENCED: Code.INVALID_PRODUCER_EPOCH,
     ErrorCode.PARTITION_DAMAGED: Code.KAFKA_STORAGE_ERROR,
     ErrorCode.DISK_FULL: Code.KAFKA_STORAGE_ERROR,
+    ErrorCode.READ_ONLY: Code.POLICY_VIOLATION,
     # The outcome is unknown. The storage and leader codes would tell a client "not stored".
     ErrorCode.REQUEST_TIMED_OUT: Code.REQUEST_TIMED_OUT,
     ErrorCode.STORAGE_FAILED: Code.REQUEST_TIMED_OUT,

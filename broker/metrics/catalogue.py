@@ -108,6 +108,11 @@ METRICS = {
     "zookeeper_connected": Definition(
         "1 while the ZooKeeper session is usable. Absent on a standalone broker."
     ),
+    # Mirror. These are absent unless the cluster is part of a pair.
+    "mirror_writable": Definition("1 if this broker accepts writes to mirrored topics."),
+    "mirror_failover_ready": Definition("1 if the standby may take over automatically."),
+    "mirror_lag_records": Definition("Source records that this broker has yet to get.", _TOPIC),
+    "mirror_lag_seconds": Definition("Time since the copy was last complete.", _TOPIC),
     # Disk
     "disk_free_bytes": Definition("Free space on the data directory's file system."),
     "disk_reserve_bytes": Definition("Free space below which records are rejected."),

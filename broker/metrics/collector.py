@@ -10,6 +10,7 @@ from ringlog.broker.cluster.context import Context
 from ringlog.broker.core import BrokerCore
 from ringlog.broker.metrics.catalogue import Sample, families
 from ringlog.broker.metrics.groups import GroupSampler
+from ringlog.broker.metrics.mirror import mirror_samples
 from ringlog.broker.metrics.partitions import partition_samples
 from ringlog.broker.metrics.reactor_calls import ReactorCalls
 from ringlog.broker.network.dispatch import Dispatcher
@@ -38,6 +39,7 @@ class BrokerCollector(Collector):
             [
                 *partition_samples(self._context, self._core, self._reactor),
                 *self._groups.samples(),
+                *self._reactor.scan(mirror_samples(self._context, self._core)),
                 *self._reactor.scan(self._request_samples()),
                 *self._reactor.scan(self._user_samples()),
             ]

@@ -25,6 +25,7 @@ from ringlog.client.protocol import cluster as c
 from ringlog.client.protocol import group_admin as ga
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
+from ringlog.client.protocol import mirror as mi
 from ringlog.client.protocol import replicas as r
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.registry.access import Operation, Resource
@@ -184,6 +185,13 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     r.DigestReplicaRequest: Permission([cluster(DESCRIBE), topic(READ)]),
     r.RefetchReplicaRequest: ADMINISTER,
     r.ForceReplicaRequest: ADMINISTER,
+    # Mirroring. The frequent requests are not administrative actions, to keep the audit log small.
+    mi.DescribeSiteRequest: INSPECT,
+    mi.AlterSiteRequest: ADMINISTER,
+    mi.MirrorTopicRequest: ADMINISTER,
+    mi.MirrorAppendRequest: Permission([cluster(ALTER)]),
+    mi.ExportGroupsRequest: Permission([cluster(ALTER)]),
+    mi.ImportGroupsRequest: Permission([cluster(ALTER)]),
     # Users and ACLs.
     a.DescribeAccessRequest: Permission(visible=_visible_access),
     a.AlterUserRequest: ADMINISTER,

@@ -297,7 +297,7 @@ class Fetcher:
         self.rewind_cache = RewindCache()
         self.finished = 0
         """Total number of chunks that have been fully consumed."""
-        self._site = (0, 1)
+        self._site: tuple[int, int] | None = None
         """The `site_moves` and `site_epoch` of the metadata that the positions refer to."""
         self._moved: dict[FetchState, int] = {}
         """The partitions whose position is from another site, each with that site's epoch."""
@@ -472,7 +472,8 @@ class Fetcher:
         The promoted site writes new records at the offsets that were never mirrored. Partitions of
         a group are left alone, because the member gets new grants there.
         """
-        (moves, epoch), self._site = self._site, (metadata.site_moves, metadata.site_epoch)
+        current = (metadata.site_moves, metadata.site_epoch)
+        (moves, epoch), self._site = self._site or current, current
         for state in self.states.values() if moves != metadata.site_moves else ():
             if state.is_group_assigned or self._reset == RESET_BY_OWNER:
                 continue

@@ -100,7 +100,7 @@ class MetadataCache:
         self.cluster_id = ""
         self.controller_id = NO_CONTROLLER
         self.site_epoch = 1
-        """The epoch of the cluster in its mirrored pair, if it has one."""
+        """In a mirrored pair, the epoch of the logs that the client has read so far."""
         self.site_moves = 0
         """How often the client has moved to the other site of the pair."""
         self._brokers: dict[int, BrokerView] = {}
@@ -258,8 +258,8 @@ class MetadataCache:
         for name in self.names:
             self.forget(name)
         self._missing.clear()
+        self.site_moves += bool(self.cluster_id)  # the first connection is not a move
         self._brokers, self.controller_id, self.cluster_id = {}, NO_CONTROLLER, cluster_id
-        self.site_moves += 1
 
     def forget(self, topic: str) -> None:
         """Remove everything cached about a topic, including that it is missing."""

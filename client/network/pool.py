@@ -297,21 +297,9 @@ class ConnectionPool:
             self.drop(connection, error.cause, now_ms, close=True)
             return False
         assert isinstance(body, VersionsResponse)
-        ours = self._metadata.cluster_id
-        if connection.address in self.sites.other and connection.cluster_id != ours:
-            if not self.sites.follows(body, ours, now_ms):
-                self.drop(connection, NOT_PROMOTED, now_ms, close=True)
-                return False
-            ours = self._leave_site(connection, now_ms)
-        if ours not in {"", connection.cluster_id}:
-            if not self._has_every_address(connection.cluster_id):
-                reason = f"{WRONG_CLUSTER} ({connection.cluster_id}, expected {ours})"
-                self.drop(connection, reason, now_ms, close=True)
-                return False
-            self._logger.on_replaced(ours, connection.cluster_id)
-        self._metadata.cluster_id = connection.cluster_id
-        self._metadata.site_epoch = 1 if body.site is None else body.site.epoch
-        self.sites.on_connected(body.site, now_ms)
+        if reason := self._accept_cluster(connection, body, now_ms):
+            self.drop(connection, reason, now_ms, close=True)
+            return False
         connection.state = ConnectionState.READY
         connection.attempts = 0
         connection.is_silent = False
@@ -322,6 +310,24 @@ class ConnectionPool:
         if connection.timer is not None:
             connection.timer.cancel()
         return True
+
+    def _accept_cluster(self, connection: Connection, body: VersionsResponse, now_ms: int) -> str:
+        """Adopt the cluster that a handshake names, or return the reason for refusing it."""
+        ours = self._metadata.cluster_id
+        if connection.address in self.sites.other and connection.cluster_id != ours:
+            if not self.sites.follows(body, ours, now_ms):
+                return NOT_PROMOTED
+            ours = self._leave_site(connection, now_ms)
+        if ours not in {"", connection.cluster_id}:
+            if not self._has_every_address(connection.cluster_id):
+                return f"{WRONG_CLUSTER} ({connection.cluster_id}, expected {ours})"
+            self._logger.on_replaced(ours, connection.cluster_id)
+        self._metadata.cluster_id = connection.cluster_id
+        if body.site is not None and (body.site.role == "primary" or not self.has_connected):
+            # A former primary that returns as a standby has a newer epoch than what was read there.
+            self._metadata.site_epoch = body.site.epoch
+        self.sites.on_connected(body.site, now_ms)
+        return ""
 
     def _probe(self, address: str, now_ms: int) -> None:
         if (connection := self.connection(address)).state is ConnectionState.IDLE:

@@ -56,7 +56,19 @@ from ringlog.client.protocol.groups import (
     SettleRequest,
     SettleResponse,
 )
-from ringlog.client.protocol.mirror import Promotion, SiteRole
+from ringlog.client.protocol.mirror import (
+    AlterSiteRequest,
+    DescribeSiteRequest,
+    DescribeSiteResponse,
+    ExportGroupsRequest,
+    ExportGroupsResponse,
+    ImportGroupsRequest,
+    MirrorAppendRequest,
+    MirrorAppendResponse,
+    MirrorTopicRequest,
+    Promotion,
+    SiteRole,
+)
 from ringlog.client.protocol.replicas import (
     DamageMet,
     DigestReplicaRequest,
@@ -492,6 +504,12 @@ APIS: dict[ApiKey, Api] = {
     ApiKey.DIGEST_REPLICA: Api(DigestReplicaRequest, DigestReplicaResponse),
     ApiKey.REFETCH_REPLICA: Api(RefetchReplicaRequest, Done),
     ApiKey.FORCE_REPLICA: Api(ForceReplicaRequest, ForceReplicaResponse),
+    ApiKey.DESCRIBE_SITE: Api(DescribeSiteRequest, DescribeSiteResponse),
+    ApiKey.ALTER_SITE: Api(AlterSiteRequest, Done),
+    ApiKey.MIRROR_TOPIC: Api(MirrorTopicRequest, Done),
+    ApiKey.MIRROR_APPEND: Api(MirrorAppendRequest, MirrorAppendResponse),
+    ApiKey.EXPORT_GROUPS: Api(ExportGroupsRequest, ExportGroupsResponse),
+    ApiKey.IMPORT_GROUPS: Api(ImportGroupsRequest, Done),
     ApiKey.ALTER_USER: Api(AlterUserRequest, Done),
     ApiKey.REMOVE_USER: Api(RemoveUserRequest, Done),
     ApiKey.ALTER_ACLS: Api(AlterAclsRequest, Done),

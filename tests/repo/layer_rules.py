@@ -34,7 +34,10 @@ PACKAGE_ORDER = {
         *("config", "runtime", "security", "network", "peers", "replicas"),
         *("cluster", "groups.state", "groups", "handlers", "kafka", "metrics"),
     ),
-    "tools": ("launch", "history", "simulator", "soak", "bench", "console", "cli", "pages"),
+    "tools": (
+        *("launch", "history", "simulator", "soak", "mirror"),
+        *("bench", "console", "cli", "pages"),
+    ),
 }
 """The packages of each layer, lowest first. A package may import only those before it."""
 
@@ -187,6 +190,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "broker/metrics/collector.py": ("time", "the clock of the histograms"),
     "broker/kafka/listener.py": ("selectors socket", "accepts and polls Kafka connections"),
     "broker/kafka/connection.py": ("selectors socket", "reads and writes one Kafka connection"),
+    "broker/cluster/arbiter_lease.py": ("threading", "the thread that renews the lease"),
     "broker/server.py": ("*", "composition root and life cycle"),
     "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),
     "broker/runtime/workers.py": ("*", "threads for calls that may block on the disk"),

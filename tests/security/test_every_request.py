@@ -14,6 +14,7 @@ from ringlog.client.protocol import cluster as c
 from ringlog.client.protocol import group_admin as ga
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
+from ringlog.client.protocol import mirror as mi
 from ringlog.client.protocol import replicas as r
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.storage.records.codec import encode_batch
@@ -88,6 +89,14 @@ CASES = [
     Case(a.RemoveUserRequest("doomed", WAIT), ALTER),
     Case(a.AlterAclsRequest([a.Acl("kept", "allow", "topic", "x", "read")], [], WAIT), ALTER),
     Case(a.DescribeAccessRequest()),
+    Case(mi.DescribeSiteRequest(), DESCRIBE),
+    Case(
+        mi.AlterSiteRequest(mi.Site("pair", "standby", version=7), WAIT), ALTER, "MIRROR_CONFLICT"
+    ),
+    Case(mi.MirrorTopicRequest(1, "t", b"", 1, 1, {}, WAIT), ALTER, "MIRROR_CONFLICT"),
+    Case(mi.MirrorAppendRequest(1, []), ALTER, "MIRROR_CONFLICT"),
+    Case(mi.ExportGroupsRequest(0), ALTER),
+    Case(mi.ImportGroupsRequest(1, 0, []), ALTER, "MIRROR_CONFLICT"),
 ]
 
 

@@ -35,6 +35,7 @@ COMMANDS = {
     "user": "security.user",
     "acl": "security.acl",
     "quota": "security.quota",
+    "mirror": "mirror",
     "console": "console",
     "top": "top",
     "log": "log",

@@ -21,6 +21,7 @@ from ringlog.tools.bench import ingest as ingest_bench
 from ringlog.tools.bench import latency as latency_bench
 from ringlog.tools.bench import load as load_bench
 from ringlog.tools.bench import machine, plot
+from ringlog.tools.bench import mirror as mirror_bench
 from ringlog.tools.bench import produce as produce_bench
 from ringlog.tools.bench import queue as queue_bench
 from ringlog.tools.bench import record_shapes as kinds_bench
@@ -180,6 +181,31 @@ def replay(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
     The baseline reads and decodes the segment files directly.
     """
     _show(replay_bench.measure(data_dir, **sizes), as_json=as_json)
+
+
+@command.command()
+@_records(1_000_000)
+@_batch_records
+@click.option(
+    "--partitions", type=click.IntRange(1, 1000), default=1, show_default=True, help="Partitions."
+)
+@_comparison_options
+def mirror(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+    """Measure how fast `ringlog mirror run` copies what one producer wrote, and its memory."""
+    figures = mirror_bench.measure(data_dir, **sizes)
+    if as_json:
+        print_json({**_machine(), **msgspec.to_builtins(figures)})
+        return
+    rows = [
+        (name, *(f"{one:{form}}" for one in (found.median, found.low, found.high)))
+        for name, found, form in (
+            ("BatchProducer, records/s", figures.producer, ",.0f"),
+            ("mirror, records/s", figures.mirror, ",.0f"),
+            ("mirror / producer", figures.ratio, ".2f"),
+        )
+    ]
+    title = f"peak memory of the mirror: {figures.peak_rss_bytes / (1 << 20):.0f} MiB"
+    print_table(("", "median", "lowest", "highest"), rows, title)
 
 
 @command.command()

@@ -55,6 +55,7 @@ GROUP_CODES: Codes = {
     ErrorCode.UNKNOWN_MEMBER: Code.UNKNOWN_MEMBER_ID,
     ErrorCode.FENCED_MEMBER: Code.FENCED_MEMBER_EPOCH,
     ErrorCode.LIMIT_EXCEEDED: Code.GROUP_MAX_SIZE_REACHED,
+    ErrorCode.READ_ONLY: Code.POLICY_VIOLATION,
 }
 """The codes for a request to a group's coordinator. Errors about a topic refer to `__groups`."""
 

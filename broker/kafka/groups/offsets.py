@@ -222,6 +222,7 @@ async def offset_delete(
             coordinator.context,
             coordinator.for_kafka(request.group_id).heartbeats.group,
         )
+        context.check_writable(request.group_id, group)
         kinds = {one.kafka.protocol_type for one in group.membership.members.values() if one.kafka}
         if kinds - {"", PROTOCOL_TYPE}:
             return kafka.OffsetDeleteResponse(Code.NON_EMPTY_GROUP)  # its topics are unknown

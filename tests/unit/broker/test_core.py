@@ -22,6 +22,7 @@ from ringlog.client.protocol.group_admin import ListGroupsRequest, ListGroupsRes
 from ringlog.client.protocol.groups import GROUPS_TOPIC, PrepareGroupResponse
 from ringlog.client.protocol.messages import APIS, ApiKey
 from ringlog.storage.fs.interface import Inodes
+from ringlog.storage.types import TopicPartition
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call, SimulatedDirectory
 from tests.unit.broker.cluster_bench import ClusterBench
@@ -187,6 +188,8 @@ def test_retention_pass_is_split_into_slices() -> None:
     looked_at: list[int] = []
 
     class Spy:
+        key = TopicPartition("t", 0)
+
         def apply_retention(self, now_ms: int) -> None:
             looked_at.append(bench.clock_ms)
 

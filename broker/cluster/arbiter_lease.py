@@ -1,0 +1,72 @@
+"""The lease that lets a broker of a primary site acknowledge writes, and the thread that renews it.
+
+A lease counts from before its renewal was sent, so it ends before the standby may take over. It is
+kept only in memory, so a restarted broker has none. Its age is measured with both clocks, because
+the monotonic clock stops while a machine is suspended.
+"""
+
+import logging
+import threading
+
+from ringlog.broker.runtime.interface import Runtime
+from ringlog.client.protocol.mirror import Site
+from ringlog.registry.errors import RegistryError
+from ringlog.registry.zookeeper.arbiter import Arbiter, Primary
+from ringlog.registry.zookeeper.connection import LinkLost
+
+RENEWALS_PER_LEASE = 10
+
+_log = logging.getLogger(__name__)
+
+
+class ArbiterLease:
+    """Renews a lease for one epoch of a site until it is closed."""
+
+    def __init__(self, runtime: Runtime, site: Site, cluster_id: str) -> None:
+        self._runtime = runtime
+        self._site = site
+        self._primary = Primary(cluster_id, site.epoch)
+        self._began = self._now()
+        self._renewed: tuple[int, int] | None = None
+        self._closed = threading.Event()
+        threading.Thread(target=self._run, name="ringlog-arbiter", daemon=True).start()
+
+    @property
+    def age_ms(self) -> int:
+        """The time since the last renewal, or since the first attempt if there has been none."""
+        (monotonic_ms, wall_ms), since = self._now(), self._renewed or self._began
+        return max(monotonic_ms - since[0], wall_ms - since[1])
+
+    @property
+    def is_held(self) -> bool:
+        """Whether the standby cannot have taken over yet."""
+        return self._renewed is not None and self.age_ms < self._site.lease_ms
+
+    def close(self) -> None:
+        """Stop renewing, without waiting for the thread."""
+        self._closed.set()
+
+    def _now(self) -> tuple[int, int]:
+        return self._runtime.monotonic_ms(), self._runtime.now_ms()
+
+    def _run(self) -> None:
+        site, arbiter, reported = self._site, None, ""
+        while not self._closed.is_set():
+            sent, problem = self._now(), ""
+            try:
+                arbiter = arbiter or Arbiter(site.arbiter, site.pair, timeout_ms=site.lease_ms // 5)
+                if arbiter.renew(self._primary):
+                    self._renewed = sent
+                else:
+                    problem = "it does not name this site as the primary"
+            except (LinkLost, RegistryError, OSError, ValueError) as error:
+                problem = str(error)
+            if not problem and reported:
+                _log.info("renewed the lease at the arbiter %s again", site.arbiter)
+                reported = ""
+            elif problem and not reported and self.age_ms > site.lease_ms // 2:
+                _log.warning("cannot renew the lease at the arbiter %s: %s", site.arbiter, problem)
+                reported = problem
+            self._closed.wait(site.lease_ms / RENEWALS_PER_LEASE / 1000)
+        if arbiter is not None:
+            arbiter.close()

@@ -1,0 +1,170 @@
+"""This site's role in a mirrored pair, and the writes that the role allows.
+
+The role is stored in the settings of the topic `__mirror`, so one registry change switches all
+mirrored topics together, and a broker knows the role after a restart without ZooKeeper. Topics that
+are not mirrored are never affected.
+
+| Role                     | Producers and groups | Mirror appends |
+|--------------------------|----------------------|----------------|
+| primary                  | accepted             | refused        |
+| primary, lease expired   | BUSY (retriable)     | refused        |
+| switching                | BUSY (retriable)     | refused        |
+| standby                  | READ_ONLY            | accepted       |
+
+On a standby, groups that the mirror does not copy may read mirrored topics as usual.
+"""
+
+from collections.abc import Iterable
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.replicas.mirror_lag import MirrorLag
+from ringlog.client.errors import BrokerError, Busy, MirrorConflict, ReadOnly
+from ringlog.client.protocol.mirror import SITE_SETTING, SITE_TOPIC, Lineage, Site, lineage_of
+from ringlog.registry.model import RegistryState
+
+if TYPE_CHECKING:
+    from ringlog.broker.cluster.arbiter_lease import ArbiterLease
+
+
+def site_in(view: RegistryState) -> Site | None:
+    """Return the site record, or None if this cluster has never been part of a pair."""
+    topic = view.topics.get(SITE_TOPIC)
+    return None if topic is None else msgspec.json.decode(topic.config[SITE_SETTING], type=Site)
+
+
+class SiteGuard:
+    """Decides whether mirrored topics may be written. Reactor thread only."""
+
+    def __init__(self, context: Context) -> None:
+        self._context = context
+        self._view: RegistryState | None = None
+        self._site: Site | None = None
+        self._lineages: dict[str, Lineage | None] = {}
+        self._lease_terms: object = None
+        self._is_stopped = False
+        self._lags: dict[tuple[bytes, int], MirrorLag] = {}
+        self.lease: ArbiterLease | None = None
+
+    def current(self) -> Site | None:
+        """Return the site record in the latest registry view, and start or end the lease for it."""
+        view = self._context.registry.view()
+        if view is not self._view:
+            self._site, self._view, self._lineages = site_in(view), view, {}
+            self._follow_lease()
+            if self._lags:
+                uuids = {one.topic_uuid for one in view.topics.values()}
+                self._lags = {key: lag for key, lag in self._lags.items() if key[0] in uuids}
+        return self._site
+
+    def stop(self) -> None:
+        """Stop renewing the lease. Pending writes may use what remains of it."""
+        self._is_stopped = True
+        if self.lease is not None:
+            self.lease.close()
+
+    def lineage(self, name: str) -> Lineage | None:
+        """Return a topic's lineage, or None if it is not mirrored."""
+        if self.current() is None or self._view is None or name not in self._view.topics:
+            return None
+        if name not in self._lineages:
+            self._lineages[name] = lineage_of(self._view.topics[name].config)
+        return self._lineages[name]
+
+    def lag(self, topic_uuid: bytes, partition: int) -> MirrorLag:
+        """Return the mirror's reports for a partition."""
+        key = (topic_uuid, partition)
+        return self._lags.get(key) or self._lags.setdefault(key, MirrorLag())
+
+    @property
+    def is_writable(self) -> bool:
+        """Whether this broker accepts writes to mirrored topics."""
+        site = self.current()
+        return site is None or (site.role == "primary" and not self._lacks_lease(site))
+
+    def write_error(self, name: str) -> BrokerError | None:
+        """Return the error for a change of a topic or its records, or None if it is allowed."""
+        lineage = self.lineage(name)
+        if lineage is not None and lineage.state == "saved":
+            return ReadOnly(
+                f"topic {name!r} holds the records that a failback saved, and is read-only",
+                hint="delete it when you no longer need them",
+            )
+        return None if lineage is None else self._refusal(f"topic {name!r}")
+
+    def check_write(self, name: str) -> None:
+        """Raise the error of `write_error`, if there is one."""
+        if (error := self.write_error(name)) is not None:
+            raise error
+
+    def lease_error(self, name: str) -> BrokerError | None:
+        """Return an error if a write that was accepted earlier may no longer be acknowledged."""
+        site = self.current()
+        return self.write_error(name) if site is not None and self._lacks_lease(site) else None
+
+    def may_expire(self, name: str) -> bool:
+        """Return False while a topic may hold records that a failback has yet to save."""
+        site = self.current()
+        if site is None or self.is_writable or (lineage := self.lineage(name)) is None:
+            return True
+        latest = max((one.epoch for one in lineage.promotions), default=0)
+        return site.role == "standby" and site.epoch <= max(latest, lineage.since_epoch)
+
+    def check_group(self, group_id: str, topics: Iterable[str], *, is_mirrored: bool) -> None:
+        """Raise an error unless a group that reads `topics` may change its progress."""
+        site = self.current()
+        if site is None or (error := self._refusal(f"group {group_id!r}")) is None:
+            return
+        if is_mirrored if site.role == "standby" else any(map(self.lineage, topics)):
+            raise error
+
+    def check_version(self, version: int) -> Site:
+        """Return the site record if it has the version that a mirror expects."""
+        site = self.current()
+        if site is None or site.version != version:
+            raise MirrorConflict(
+                f"the mirror expected version {version} of the site record, but it is "
+                f"{0 if site is None else site.version}",
+                hint="another mirror or a promotion has changed it; try again",
+            )
+        return site
+
+    def _lacks_lease(self, site: Site) -> bool:
+        if self.lease is None or self.lease.is_held:
+            return site.needs_lease and self.lease is None
+        # Without its registry, a broker may have missed that leases are needed now.
+        return site.needs_lease or not self._context.registry.membership().connected
+
+    def _refusal(self, what: str) -> BrokerError | None:
+        site = self.current()
+        if site is None or self.is_writable:
+            return None
+        if site.role == "standby":
+            return ReadOnly(
+                f"{what} is a read-only mirror: this site is the standby of {site.peer_servers}",
+                hint="use that site, or make this one the primary with ringlog mirror promote",
+            )
+        why = "the sites are switching roles"
+        if site.role == "primary":
+            why = f"this broker has no lease from the arbiter {site.arbiter}"
+        return Busy(
+            f"{what} is read-only for now, because {why}",
+            hint="the other site may be taking over; see ringlog mirror status",
+        )
+
+    def _follow_lease(self) -> None:
+        site, terms = self._site, None
+        if site is not None and site.role == "primary" and site.arbiter:
+            terms = (site.arbiter, site.pair, site.epoch, site.failover_ms)
+        if terms == self._lease_terms:
+            return
+        if self.lease is not None:
+            self.lease.close()
+        self.lease, self._lease_terms = None, terms
+        if site is not None and terms is not None and not self._is_stopped:
+            # Import late, so that a standalone broker without an arbiter does not load kazoo.
+            from ringlog.broker.cluster.arbiter_lease import ArbiterLease
+
+            self.lease = ArbiterLease(self._context.runtime, site, self._context.cluster_id)

@@ -1,0 +1,89 @@
+"""Exports the progress of groups on a primary site, and imports it on the standby.
+
+Only finished records are copied: the committed offset and the acked ranges above it. Records that
+wait for a retry or for their dead letter count as unfinished, so the other site delivers them again
+and starts counting their attempts anew.
+"""
+
+from collections.abc import Callable
+
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.coordinator import GroupCoordinator
+from ringlog.broker.groups.state.commands import NATIVE, Command, GroupEmptied, GroupMade, Settled
+from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.settings import Settings, altered
+from ringlog.client.errors import InvalidRequest
+from ringlog.client.protocol.groups import coordinator_partition
+from ringlog.client.protocol.leader_epochs import NO_EPOCH
+from ringlog.client.protocol.mirror import ExportGroupsResponse, GroupProgress, ImportGroupsRequest
+
+MAX_RANGES = 1_000
+"""The most acked ranges to copy per partition. Records in later ones are delivered again."""
+
+KEEP_ALIVE_MS = 60_000
+"""How often an imported group, which has no members, restarts its expiry time."""
+
+
+def export_groups(
+    context: CoordinatorContext, is_mirrored: Callable[[str], object]
+) -> ExportGroupsResponse:
+    """Return the progress of a coordinator's groups in the mirrored topics."""
+    rows, topics = [], context.topics()
+    for group_id in context.groups:
+        group = context.groups.get(group_id)
+        assert group is not None
+        settings = group.settings.wire()
+        for name in filter(is_mirrored, {*group.first_seen, *group.topic_names()} & topics.keys()):
+            for number in range(topics[name].partitions):
+                key = (topics[name].topic_uuid, number)
+                ledger = group.ledger(key)
+                if not ledger.has_offset and not group.is_added_later(name, key):
+                    continue
+                # An explicit commit can pass records whose dead letters are not stored yet.
+                offset = min([max(0, ledger.committed), *ledger.parking.flat()[:1]])
+                settled = ledger.settled.flat()[: 2 * MAX_RANGES]
+                rows.append(
+                    GroupProgress(group_id, settings, name, *key, offset, ledger.metadata, settled)
+                )
+    return ExportGroupsResponse(rows)
+
+
+def import_groups(coordinator: GroupCoordinator, request: ImportGroupsRequest) -> None:
+    """Store the progress in a request. Progress that is already stored is not logged again."""
+    context = coordinator.context
+    for row in request.rows:
+        bounds = [row.offset, *row.settled]
+        is_ordered = len(bounds) % 2 == 1 and bounds == sorted(set(bounds))
+        if coordinator_partition(row.group_id) != request.partition or not is_ordered:
+            raise InvalidRequest(f"the progress of group {row.group_id[:255]!r} is malformed")
+        shape = context.topics().get(row.topic)
+        if shape is None or shape.topic_uuid != row.topic_uuid:
+            continue
+        if not 0 <= row.partition < shape.partitions:
+            continue
+        heartbeats = coordinator.for_kafka(row.group_id, create=True).heartbeats
+        group = heartbeats.group
+        if group.membership.protocol == NATIVE:
+            # They are left over from before a switch, and would delay the switch back.
+            for member_id in list(group.membership.members):
+                heartbeats.remove_member(member_id)
+        context.change(row.group_id, _group_changes(group, row, context.log.now_ms()))
+        key = (row.topic_uuid, row.partition)
+        ledger = group.ledger(key)
+        stored = (ledger.committed, ledger.metadata, ledger.settled.flat())
+        if stored != (row.offset, row.metadata, row.settled) or ledger.retries:
+            commands = group.register_topic(row.topic, shape)
+            commands += ledger.commit(row.offset, NO_EPOCH, row.metadata)
+            commands += [Settled(*key, row.settled)] if row.settled else []
+            heartbeats.change_ledgers(commands, [key])
+
+
+def _group_changes(group: Group, row: GroupProgress, now_ms: int) -> list[Command]:
+    # The mode cannot change under Kafka members, which may read here but not commit.
+    settings = group.settings if group.membership else altered(Settings(), row.settings)
+    commands: list[Command] = []
+    if settings != group.settings or not group.is_mirrored:
+        commands.append(GroupMade(settings, is_mirrored=True))
+    if group.empty_since_ms is not None and now_ms - group.empty_since_ms > KEEP_ALIVE_MS:
+        commands.append(GroupEmptied(now_ms))
+    return commands

@@ -1,0 +1,206 @@
+"""Handlers through which `ringlog mirror` reads and changes a site, its topics and its groups.
+
+Every change names the version of the site record that it is based on, and is refused if that is not
+the current one. A mirror with an outdated view therefore changes nothing.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+
+import msgspec
+
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.cluster.member import Cluster
+from ringlog.broker.cluster.site import SiteGuard
+from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
+from ringlog.broker.config.topic import parse_settings
+from ringlog.broker.groups.coordinator import GroupCoordinator
+from ringlog.broker.groups.internal_topics import TopicSpec, reject_internal_name
+from ringlog.broker.groups.mirroring import export_groups, import_groups
+from ringlog.broker.handlers.topics import TopicHandlers
+from ringlog.broker.replicas.manager import PartitionManager
+from ringlog.broker.runtime.interface import Handler, Reply
+from ringlog.client.errors import Busy, InvalidConfig, InvalidRequest, MirrorConflict
+from ringlog.client.protocol.messages import AddPartitionsRequest, ApiKey, Done
+from ringlog.client.protocol.mirror import (
+    LINEAGE_SETTING,
+    SITE_SETTING,
+    SITE_TOPIC,
+    UNKNOWN,
+    AlterSiteRequest,
+    DescribeSiteRequest,
+    DescribeSiteResponse,
+    ExportGroupsRequest,
+    ImportGroupsRequest,
+    MirrorTopicRequest,
+    SitePartition,
+    SiteTopic,
+    as_setting,
+    lineage_of,
+)
+from ringlog.registry.model import TopicInfo, TopicState
+
+MIN_FAILOVER_MS = 1_000
+
+
+def led_partitions(
+    partitions: PartitionManager, guard: SiteGuard, now_ms: int
+) -> Iterator[SitePartition]:
+    """Yield the mirrored partitions that this broker leads. `now_ms` is monotonic time."""
+    for topic in list(partitions.topics.values()):
+        for number, slot in list(topic.slots.items()) if guard.lineage(topic.name) else ():
+            one = slot.partition
+            if one is not None and one.closed_by is None and one.is_leader and one.is_ready:
+                end, lag = one.high_watermark, guard.lag(topic.topic_uuid, number)
+                yield SitePartition(
+                    *(topic.name, topic.topic_uuid, number, one.leader_epoch),
+                    *(end, one.log.end.offset),
+                    *lag.at(end, now_ms),
+                )
+
+
+class MirrorHandlers:
+    """Handles all mirror requests except MirrorAppend."""
+
+    def __init__(
+        self,
+        context: Context,
+        partitions: PartitionManager,
+        cluster: Cluster,
+        *,
+        guard: SiteGuard,
+        topics: TopicHandlers,
+        coordinator: Callable[[int], GroupCoordinator],
+    ) -> None:
+        self._context = context
+        self._partitions = partitions
+        self._cluster = cluster
+        self._guard = guard
+        self._topics = topics
+        self._coordinator = coordinator
+        self._is_changing_site = False
+
+    def handlers(self) -> Mapping[ApiKey, Handler]:
+        """Return the handler of each API."""
+        return {
+            ApiKey.DESCRIBE_SITE: self._describe_site,
+            ApiKey.ALTER_SITE: self._alter_site,
+            ApiKey.MIRROR_TOPIC: self._mirror_topic,
+            ApiKey.EXPORT_GROUPS: self._export_groups,
+            ApiKey.IMPORT_GROUPS: self._import_groups,
+        }
+
+    def _describe_site(
+        self, request: DescribeSiteRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        del frames, now_ms
+        context, site, lease = self._context, self._guard.current(), self._guard.lease
+        topics = context.registry.view().topics.values() if request.with_topics else ()
+        reply.send(
+            DescribeSiteResponse(
+                context.cluster_id,
+                site,
+                lease is not None and lease.is_held,
+                UNKNOWN if lease is None else lease.age_ms,
+                list(led_partitions(self._partitions, self._guard, context.runtime.monotonic_ms())),
+                [
+                    _site_topic(topic)
+                    for topic in topics
+                    if topic.state is TopicState.ONLINE and not topic.is_internal
+                ],
+            )
+        )
+
+    def _alter_site(
+        self, request: AlterSiteRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        del frames
+        self._topics.require_controller()
+        site, before = request.site, self._guard.current()
+        if site.failover_ms < MIN_FAILOVER_MS or (site.needs_lease and not site.arbiter):
+            raise InvalidRequest(f"the site record is invalid: {as_setting(site)[:1000]}")
+        if self._is_changing_site:
+            raise Busy("the site record is being changed", hint="try again in a moment")
+        if before is not None or site.version != 1:
+            self._guard.check_version(site.version - 1)
+        respond = self._topics.respond_when_done(reply, request.timeout_ms, "altering")
+
+        def ended(topic: TopicInfo | None, error: Exception | None) -> None:
+            self._is_changing_site = False
+            respond(topic, error)
+
+        self._is_changing_site, config = True, {SITE_SETTING: as_setting(site)}
+        if before is None:
+            spec = TopicSpec(SITE_TOPIC, 1, -1, config, b"ringlog __mirror")
+            self._topics.ensure_topic(spec, ended, now_ms)
+        else:
+            self._cluster.controller.alter(SITE_TOPIC, config, ended)
+
+    def _mirror_topic(
+        self, request: MirrorTopicRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        self._topics.require_controller()
+        reject_internal_name(request.name)
+        site = self._guard.check_version(request.site_version)
+        if self._is_changing_site:
+            raise Busy("the site record is being changed", hint="try again in a moment")
+        if site.role != "standby" and (
+            not request.topic_uuid or request.config.keys() != {LINEAGE_SETTING}
+        ):
+            raise MirrorConflict(f"only a standby lets a mirror change topic {request.name!r}")
+        topic = self._context.registry.view().topics.get(request.name)
+        if request.topic_uuid and (topic is None or topic.topic_uuid != request.topic_uuid):
+            raise MirrorConflict(f"topic {request.name!r} was deleted or recreated")
+        present = topic.config if topic is not None and request.topic_uuid else {}
+        config = _checked({**present, **request.config})
+        if topic is None or not request.topic_uuid:
+            info = self._topics.new_topic(
+                request.name, request.partitions, request.replication_factor, config, b"", now_ms
+            )
+            ended = self._topics.respond_when_done(reply, request.timeout_ms, "creating")
+            self._cluster.controller.create(info, ended)
+        elif request.config:
+            after = parse_settings(config, replication_factor=replication_factor_of(topic))
+            if after.in_memory != (topic.config.get("storage") == "memory"):
+                raise InvalidConfig(f"topic {request.name!r} has another storage setting")
+            ended = self._topics.respond_when_done(reply, request.timeout_ms, "altering")
+            self._cluster.controller.alter(request.name, request.config, ended)
+        else:
+            grow = AddPartitionsRequest(request.name, request.partitions, request.timeout_ms)
+            self._topics.add_partitions(grow, frames, reply, now_ms)
+
+    def _export_groups(
+        self, request: ExportGroupsRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        del frames, now_ms
+        context = self._coordinator(request.partition).context
+        context.reply_to_read(reply, partial(export_groups, context, self._guard.lineage))
+
+    def _import_groups(
+        self, request: ImportGroupsRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        del frames, now_ms
+        coordinator = self._coordinator(request.partition)
+        site = self._guard.check_version(request.site_version)
+        if site.role == "primary" or not all(self._guard.lineage(r.topic) for r in request.rows):
+            raise MirrorConflict("groups are imported only for the mirrored topics of a standby")
+        import_groups(coordinator, request)
+        coordinator.context.reply_after_commit(reply, Done())
+
+
+def _site_topic(topic: TopicInfo) -> SiteTopic:
+    count = sum(not row.creating for row in topic.partitions)
+    factor = replication_factor_of(topic)
+    return SiteTopic(topic.name, topic.topic_uuid, count, factor, topic.config)
+
+
+def _checked(merged: Mapping[str, str | None]) -> dict[str, str]:
+    """Return the settings that are not None, which must include a valid lineage."""
+    config = {name: value for name, value in merged.items() if value is not None}
+    try:
+        is_valid = lineage_of(config) is not None and SITE_SETTING not in config
+    except msgspec.DecodeError:
+        is_valid = False
+    if not is_valid:
+        raise InvalidConfig(f"a mirrored topic needs a valid {LINEAGE_SETTING} setting")
+    return config

@@ -1,0 +1,161 @@
+"""The MirrorAppend handler: append batches that were copied from the primary, at their offsets.
+
+- Batches are appended only on a standby of the request's epoch, only to a copy of the named source
+  topic, and only at the expected offset. A second mirror, a repeated request and a mirror that has
+  outlived a promotion therefore change nothing.
+- Producer ids and sequence numbers are kept but not checked, because the source has checked them.
+  The standby thus recognizes a batch that its producer sends again after a failover.
+- Offsets that the source no longer has become a gap. In an empty log they move the log start.
+- A result is sent when the log end that it names is committed.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from itertools import islice
+
+from ringlog.broker.cluster.site import SiteGuard
+from ringlog.broker.handlers.produce import ProduceHandler
+from ringlog.broker.replicas.manager import PartitionManager
+from ringlog.broker.replicas.partition import Partition
+from ringlog.broker.runtime.error_codes import broker_error
+from ringlog.broker.runtime.interface import Reply, Runtime
+from ringlog.client.errors import BrokerError, InvalidRequest, MirrorConflict, RequestTimedOut
+from ringlog.client.protocol.mirror import (
+    UNKNOWN,
+    MirrorAppendRequest,
+    MirrorAppendResponse,
+    MirrorPartition,
+    MirrorResult,
+)
+from ringlog.storage.errors import StorageError
+from ringlog.storage.records.batch import check_batch, iter_batches, read_header
+from ringlog.storage.records.gaps import MAX_GAP, gap_batch
+from ringlog.storage.types import LeaderEpoch, Offset, Position
+
+MAX_BATCHES = 4_000
+"""The most batches to append for one request, which limits how long it occupies the reactor."""
+
+TIMEOUT_MS = 5_000
+
+
+class _Then:
+    """Adapts a function to the `Wait` protocol."""
+
+    def __init__(self, on_complete: Callable[[BrokerError | None], None]) -> None:
+        self._on_complete = on_complete
+
+    def on_complete(self, error: BrokerError | None) -> None:
+        self._on_complete(error)
+
+
+class MirrorAppendHandler:
+    """Handles MirrorAppend requests."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        partitions: PartitionManager,
+        guard: SiteGuard,
+        produce: ProduceHandler,
+    ) -> None:
+        self._runtime = runtime
+        self._partitions = partitions
+        self._guard = guard
+        self._produce = produce
+
+    def handle(
+        self, request: MirrorAppendRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """Append each partition's batches, and respond with the committed log ends."""
+        site = self._guard.current()
+        if site is None or site.role != "standby" or site.epoch != request.site_epoch:
+            raise MirrorConflict(
+                f"this site is not a standby in epoch {request.site_epoch}",
+                hint="see ringlog mirror status",
+            )
+        rows, results = request.partitions, dict[int, MirrorResult]()
+        if not rows or any(not UNKNOWN <= row.frame < len(frames) for row in rows):
+            raise InvalidRequest("the request has no partitions, or refers to a missing frame")
+
+        def respond() -> None:
+            timer.cancel()
+            late = MirrorResult(UNKNOWN, RequestTimedOut("the batches are not committed").info())
+            if not reply.done:
+                reply.send(MirrorAppendResponse([results.get(i, late) for i in range(len(rows))]))
+
+        def finish(index: int, end: int, error: BrokerError | None) -> None:
+            results[index] = MirrorResult(UNKNOWN, error.info()) if error else MirrorResult(end)
+            if len(results) == len(rows):
+                respond()
+
+        timer = self._runtime.call_at(self._runtime.monotonic_ms() + TIMEOUT_MS, respond)
+        share = max(1, MAX_BATCHES // max(1, len(frames)))
+        for index, row in enumerate(rows):
+            data = memoryview(b"") if row.frame < 0 else frames[row.frame]
+            try:
+                self._copy(row, data, share, now_ms, partial(finish, index))
+            except (BrokerError, StorageError) as error:
+                finish(index, UNKNOWN, broker_error(error))
+
+    def _copy(
+        self,
+        row: MirrorPartition,
+        data: memoryview,
+        most: int,
+        now_ms: int,
+        finish: Callable[[int, BrokerError | None], None],
+    ) -> None:
+        partition = self._find(row)
+        log = partition.log
+        was_empty = log.log_start == log.end.offset
+        if row.source_end >= 0:
+            lag = self._guard.lag(row.topic_uuid, row.partition)
+            lag.report(row.source_end, partition.high_watermark, self._runtime.monotonic_ms())
+        is_expected = row.expected_offset == log.end.offset
+        try:
+            if is_expected and row.next_offset > row.expected_offset:
+                resume = min(row.next_offset, read_header(data).base_offset if data else 1 << 62)
+                self._append_gap(partition, resume, now_ms, is_lost=not was_empty)
+            for position, header in islice(iter_batches(data), most if is_expected else 0):
+                self._append(partition, data[position : position + header.size_bytes], now_ms)
+        finally:
+            partition.pump()
+        end = log.end.offset
+
+        def committed(error: BrokerError | None) -> None:
+            if error is None and is_expected and was_empty and log.log_start < row.next_offset:
+                with suppress(BrokerError, StorageError):  # the gap already hides these offsets
+                    start = Offset(min(row.next_offset, end))
+                    partition.delete_records(start, _Then(partial(finish, end)))
+                    return
+            finish(end, error)
+
+        partition.await_commit(Position(end, 0), _Then(committed))
+
+    def _find(self, row: MirrorPartition) -> Partition:
+        partition = self._partitions.find(row.topic, row.topic_uuid, row.partition)
+        lineage = self._guard.lineage(row.topic)
+        if lineage is None or lineage.origin != row.origin or not row.topic_uuid:
+            raise MirrorConflict(
+                f"topic {row.topic!r} is not a mirror of that source topic",
+                hint="see ringlog mirror status",
+            )
+        return partition
+
+    def _append_gap(self, partition: Partition, end: int, now_ms: int, *, is_lost: bool) -> None:
+        for begin in range(partition.log.end.offset, end, MAX_GAP)[:MAX_BATCHES]:
+            stop = Offset(min(end, begin + MAX_GAP))
+            gap = gap_batch(Offset(begin), stop, LeaderEpoch(0), lost=is_lost)
+            self._append(partition, memoryview(gap), now_ms)
+
+    def _append(self, partition: Partition, batch: memoryview, now_ms: int) -> None:
+        # The topic's size limit is not applied: it may have been higher when the source got it.
+        header = check_batch(batch, max_bytes=len(batch))
+        if header.base_offset != partition.log.end.offset:
+            raise MirrorConflict(
+                f"a batch for partition {partition.key} begins at offset {header.base_offset}, but "
+                f"the log ends at {partition.log.end.offset}",
+                hint="the source has lost or replaced records that were already copied",
+            )
+        self._produce.append_copy(partition, batch, header, now_ms)

@@ -1,0 +1,1 @@
+"""Tests of mirroring, failover and failback between two sites."""

@@ -1,0 +1,25 @@
+"""The fixtures of the mirror tests."""
+
+import pytest
+
+from tests.fixtures.clients import Clients
+from tests.fixtures.mirror import Pair
+
+
+@pytest.fixture(autouse=True)
+def short_steps(monkeypatch):
+    """Let the mirror look for changes more often than it does in production."""
+    monkeypatch.setattr("ringlog.tools.mirror.run.STEP_S", 0.05)
+
+
+@pytest.fixture
+def pair(tmp_path):
+    with Pair(tmp_path) as sites:
+        yield sites
+
+
+@pytest.fixture(params=["blocking", "asyncio"])
+def clients(request):
+    made = Clients(request.param)
+    yield made
+    made.close()

@@ -1,0 +1,140 @@
+"""Automatic failover between two standalone sites, with a real ZooKeeper as the arbiter."""
+
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+from confluent_kafka import KafkaError, Producer
+
+from ringlog.client import BatchProducer, errors
+from ringlog.tools.mirror.promotion import Promoter
+from tests.fixtures.clients import make_topic
+from tests.fixtures.cutting_proxy import CuttingProxy
+from tests.fixtures.mirror import Pair, Site, mirroring
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+
+pytestmark = pytest.mark.cluster
+
+FAILOVER_MS = 3_000
+
+
+@pytest.fixture
+def pair(tmp_path):
+    with Pair(tmp_path, kafka_listen="127.0.0.1:0") as sites:
+        yield sites
+
+
+@pytest.fixture
+def armed(pair, zookeeper):
+    """A pair whose standby may take over. `arbiter` is the proxy through which all reach it."""
+    make_topic(pair.first.address, "orders", 1)
+    with CuttingProxy(zookeeper.server.address) as arbiter, ExitStack() as running:
+        hosts = zookeeper.hosts.replace(zookeeper.server.address, arbiter.address)
+        mirror = running.enter_context(pair.mirror(arbiter=hosts, failover_ms=FAILOVER_MS))
+        until(lambda: (site := pair.second.record) and site.may_take_over)
+        yield SimpleNamespace(arbiter=arbiter, mirror=mirror, stop_mirror=running.close)
+
+
+def accepts_writes(site):
+    with BatchProducer(site.address, delivery_timeout_ms=300) as producer:
+        try:
+            producer.send("orders", b"probe").result()
+        except (errors.ReadOnly, errors.DeadlineExceeded):
+            return False
+    return True
+
+
+def kafka_write_error(site):
+    errors_seen = []
+    producer = Producer({"bootstrap.servers": str(site.broker.server.kafka_endpoint), "retries": 0})
+    producer.produce("orders", b"probe", on_delivery=lambda error, _: errors_seen.append(error))
+    producer.flush(WAIT_TIMEOUT_S)
+    (error,) = errors_seen
+    return error and error.code()
+
+
+def test_the_standby_takes_over_and_the_old_primary_returns_read_only(pair, armed):
+    first, second = pair.first, pair.second
+    with BatchProducer(first.address, standby_servers=second.address) as producer:
+        producer.send("orders", b"before").result()
+        pair.wait_for_copy("orders")
+        first.stop()
+        assert producer.send("orders", b"after").result(WAIT_TIMEOUT_S).offset == 2
+    (takeover,) = until(lambda: armed.mirror.watch.takeovers)
+    assert takeover.detected_ms - takeover.last_heartbeat_ms >= FAILOVER_MS
+    armed.stop_mirror()
+
+    first.start()
+    assert first.record.role == "primary"
+    assert not accepts_writes(first)
+    with pair.mirror():
+        until(lambda: first.record.may_take_over)
+    assert first.values("orders") == [b"0", b"before", b"after"]
+
+
+def test_a_mirror_that_starts_after_the_failure_takes_over(pair, armed):
+    armed.stop_mirror()
+    assert accepts_writes(pair.first)
+    pair.first.stop()
+    with pair.mirror():
+        until(lambda: pair.second.record.role == "primary")
+
+
+def test_losing_only_the_arbiter_suspends_automatic_failover(pair, armed):
+    armed.arbiter.pause()
+    until(lambda: not pair.first.record.needs_lease)
+    assert not pair.second.record.may_take_over
+    until(lambda: not pair.first.client.survey().brokers[0].has_lease)
+    assert accepts_writes(pair.first)
+    armed.arbiter.restore()
+    until(lambda: pair.second.record.may_take_over)
+    assert (pair.first.record.role, pair.first.record.needs_lease) == ("primary", True)
+
+
+def test_a_primary_without_arbiter_and_mirror_stops_until_it_is_released(pair, armed):
+    armed.stop_mirror()
+    armed.arbiter.pause()
+    until(lambda: not accepts_writes(pair.first))
+    assert kafka_write_error(pair.first) == KafkaError.NOT_ENOUGH_REPLICAS
+    pair.promote(pair.first, force=True)
+    assert accepts_writes(pair.first)
+    assert kafka_write_error(pair.first) is None
+
+
+def test_a_broker_that_may_have_missed_a_change_needs_a_lease(tmp_path, zookeeper):
+    server = zookeeper.server.address
+    with CuttingProxy(server) as registry, CuttingProxy(server) as arbiter, ExitStack() as stack:
+        member = {"broker_id": 1, "zookeeper": zookeeper.hosts.replace(server, registry.address)}
+        first = stack.enter_context(Site(tmp_path / "first", peer_listen="127.0.0.1:0", **member))
+        second = stack.enter_context(Site(tmp_path / "second"))
+        make_topic(first.address, "orders", 1)
+        hosts = zookeeper.hosts.replace(server, arbiter.address)
+        with mirroring(first.address, second.address, arbiter=hosts, failover_ms=FAILOVER_MS):
+            until(lambda: (site := second.record) and site.may_take_over)
+            arbiter.pause()
+            until(lambda: not first.record.needs_lease)
+        until(lambda: not first.client.survey().brokers[0].has_lease)
+        assert accepts_writes(first)
+        registry.refuse()
+        registry.cut()
+        until(lambda: not accepts_writes(first))
+        arbiter.restore()
+        until(lambda: accepts_writes(first))
+        registry.restore()
+
+
+def test_a_forced_promotion_waits_for_the_leases_of_a_running_primary(pair, armed):
+    armed.stop_mirror()
+    Promoter(None, pair.second.client, force=True).promote()
+    assert not pair.first.client.survey().brokers[0].has_lease
+    assert (accepts_writes(pair.first), accepts_writes(pair.second)) == (False, True)
+
+
+def test_a_planned_switch_and_turning_the_arbiter_off(pair, armed):
+    assert pair.promote(pair.second).is_drained
+    until(lambda: pair.first.record.may_take_over)
+    armed.stop_mirror()
+    with pair.mirror(arbiter=""):
+        until(lambda: not pair.second.record.arbiter)
+    assert not pair.second.record.needs_lease
+    assert not pair.first.record.may_take_over

@@ -1,0 +1,1 @@
+"""The mirror, which copies topics and groups to a second site and switches between the sites."""

@@ -1,0 +1,82 @@
+"""One direction of mirroring: the repeated step that keeps a standby in line with its primary."""
+
+from typing import NamedTuple, Self
+
+from ringlog.client.errors import MirrorConflict, RinglogError, TopicExists
+from ringlog.tools.mirror.failback import fail_back
+from ringlog.tools.mirror.groups import GroupCopier
+from ringlog.tools.mirror.records import Copier, Route
+from ringlog.tools.mirror.sites import Problems, SiteClient, Survey
+from ringlog.tools.mirror.topics import TopicPlan, sync_topics
+
+
+class Progress(NamedTuple):
+    """The surveys that a step was based on, and what it found."""
+
+    here: Survey
+    there: Survey
+    plan: TopicPlan
+
+    def has_copied(self, goal: Survey) -> bool:
+        """Return True if all topics are set up, and hold what the source had in survey `goal`."""
+        copied = self.there.partitions
+        keys = [(r.source.name, n) for r in self.plan.routes for n in range(r.source.partitions)]
+        return self.plan.is_complete and all(
+            key in copied
+            and key in goal.partitions
+            and copied[key].high_watermark >= goal.partitions[key].high_watermark
+            for key in keys
+        )
+
+
+class Replication:
+    """Copies from `source` to `target` for the duration of a `with` block.
+
+    Records flow in the background. Everything else happens in `step`, which takes surveys that were
+    made after `groups.read`.
+    """
+
+    def __init__(self, source: SiteClient, target: SiteClient, problems: Problems) -> None:
+        self.source, self.target = source, target
+        self.groups = GroupCopier(source, target)
+        self._problems = problems
+        self._copier = Copier(source, target, problems)
+        self._saver = Copier(target, target, problems)
+        self._before: Survey | None = None
+        self._reported: set[str] = set()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.pause()
+
+    def pause(self) -> None:
+        """Stop copying records until the next step."""
+        self._copier.stop()
+        self._saver.stop()
+
+    def step(self, here: Survey, there: Survey) -> Progress:
+        """Bring topics and groups up to date, and copy records between the current leaders."""
+        plan = sync_topics(self.source, self.target, here, there)
+        self._copier.assign(plan.routes, here, there)
+        self._saver.assign(self._fail_back(plan, there), there, there)
+        self.groups.write(plan.routes, here, there)
+        self._problems.report_if_lasting("copying groups", self.groups.error)
+        for name in {*self._reported, *plan.problems}:
+            self._problems.report(name, plan.problems.get(name))
+        self._reported = set(plan.problems)
+        return Progress(here, there, plan)
+
+    def _fail_back(self, plan: TopicPlan, there: Survey) -> list[Route]:
+        before, self._before = self._before, there
+        saving = []
+        for route in plan.outdated if before and before.site == there.site else ():
+            assert before is not None
+            try:
+                saving.append(fail_back(self.target, route, before, there))
+            except (MirrorConflict, TopicExists):
+                continue  # a second mirror was faster
+            except RinglogError as error:
+                plan.problems[route.source.name] = f"failback of {route.source.name!r}: {error}"
+        return [route for route in saving if route is not None]
