@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 
 from ringlog.client import Admin, BatchProducer
-from ringlog.tools.bench.cluster_processes import running_broker, running_process
+from ringlog.tools.bench.cluster_processes import running_process
 from ringlog.tools.bench.process_usage import peak_rss_bytes
 from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC
 from ringlog.tools.bench.stats import percentile
@@ -26,7 +26,7 @@ IDLE_SENDS = 2000
 """Number of sends that are timed before the compaction, and again after it."""
 
 _SETTINGS = {"cleanup.policy": "compact", "min.cleanable.dirty.ratio": 1}
-_UNLIMITED = ("--compaction-bytes-per-second", "64GiB")
+_UNLIMITED = {"RINGLOG_COMPACTION_BYTES_PER_SECOND": "64GiB"}
 
 
 class CompactionFigures(msgspec.Struct):
@@ -61,8 +61,9 @@ def measure(folder: Path | None, *, records: int, value_bytes: int) -> Compactio
                 idle += [_time_send(producer, value_bytes) for _ in range(IDLE_SENDS)]
             peak_bytes = peak_rss_bytes(broker.pid)
             admin.delete_topic(TOPIC)
-        with running_broker(place, _UNLIMITED) as address, Admin(address) as admin:
-            _fill(admin, address, records, value_bytes)
+        unlimited = BrokerProcess(place, settings=_UNLIMITED)
+        with running_process(unlimited), Admin(unlimited.address) as admin:
+            _fill(admin, unlimited.address, records, value_bytes)
             began_s = time.perf_counter()
             admin.compact_topic(TOPIC)
             unlimited_seconds = time.perf_counter() - began_s
