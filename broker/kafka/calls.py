@@ -256,21 +256,35 @@ class Call:
     def forward(
         self, route: Route, request: Message, response: type[M], timeout_ms: int
     ) -> Pending[M]:
-        """Start a native request on the broker that `route` selects, retrying until the timeout."""
-        if self.gateway.authorizer is not None:  # the other broker sees only this broker's key
-            permissions.check(self.gateway.authorizer, self.user, request)
+        """Start a native request on the broker that `route` selects, retrying until the timeout.
+
+        That broker sees only this broker's key, so the user's request is checked and audited here.
+        """
+        authorizer = self.gateway.authorizer
+        record = permissions.audit_entry(authorizer, self.user, request) if authorizer else None
         pending: Pending[M] = Pending()
+
+        def finish(body: M | None, error: BrokerError | None) -> None:
+            if record is not None:
+                record(error)
+            pending.complete(body, error)
 
         def answered(answer: Response) -> None:
             error = answer.error
             if error is None and isinstance(answer.body, response):
-                pending.complete(answer.body)
+                finish(answer.body, None)
             elif isinstance(error, BrokerError) and not answer.lost:
-                pending.complete(None, error)
+                finish(None, error)
             else:
                 cause = f"the outcome of the forwarded request is unknown: {error}"
-                pending.complete(None, RequestTimedOut(cause))
+                finish(None, RequestTimedOut(cause))
 
+        try:
+            if authorizer is not None:
+                permissions.check(authorizer, self.user, request)
+        except NotAuthorized as error:
+            finish(None, error)
+            return pending
         self.gateway.context.internal_client.request(
             route, request, timeout_ms=timeout_ms, on_done=answered
         )

@@ -172,7 +172,7 @@ def test_users_with_few_rights_are_told_what_they_lack(broker, web, capsys):
     options = ["--interval", "0.5", "-b", broker.address, "--credentials", str(key)]
     assert main(["top", *options]) == 0
     shown = capsys.readouterr().out
-    assert ("orders" in shown, "payroll" in shown) == (True, False)
+    assert ("orders" in shown, "payroll" in shown, "ring share" in shown) == (True, False, False)
 
 
 def test_sessions_expire_and_are_limited(broker):

@@ -40,7 +40,11 @@ def commit(name):
 
 def cases(name):
     """The topic and the group exist, and the group has an offset but no members."""
-    new, join = f"{name}-new", [groups.JoinGroupRequestProtocol("range")]
+    return topic_cases(name) + group_cases(name)
+
+
+def topic_cases(name):
+    new = f"{name}-new"
     ends = [core.ListOffsetsTopic(name, [core.ListOffsetsPartition(0, -1, -1)])]
     epochs = [core.OffsetForLeaderTopic(name, [core.OffsetForLeaderPartition()])]
     trims = [admin.DeleteRecordsTopic(name, [admin.DeleteRecordsPartition()])]
@@ -48,12 +52,6 @@ def cases(name):
     replaced = [admin.AlterConfigsRequestAlterConfigsResource(TOPIC, name)]
     setting = admin.IncrementalAlterConfigsRequestAlterableConfig("retention.ms", 0, "3600000")
     changed = [admin.IncrementalAlterConfigsRequestAlterConfigsResource(TOPIC, name, [setting])]
-    offsets = groups.OffsetFetchRequestGroup(
-        name, topics=[groups.OffsetFetchRequestTopics(name, [0])]
-    )
-    deleted = [groups.OffsetDeleteRequestTopic(name, [groups.OffsetDeleteRequestPartition()])]
-    member = groups.ConsumerGroupHeartbeatRequest(name, "m", 0, None, None, 9000, [name])
-    stranger = [groups.MemberIdentity("stranger")]
     return [
         Case(core.ApiVersionsRequest()),
         Case(core.SaslHandshakeRequest("PLAIN"), "", Code.ILLEGAL_SASL_STATE),
@@ -91,6 +89,18 @@ def cases(name):
             admin.DescribeConfigsRequest([admin.DescribeConfigsResource(BROKER, "0")]),
             "describe:cluster",
         ),
+    ]
+
+
+def group_cases(name):
+    join = [groups.JoinGroupRequestProtocol("range")]
+    offsets = groups.OffsetFetchRequestGroup(
+        name, topics=[groups.OffsetFetchRequestTopics(name, [0])]
+    )
+    deleted = [groups.OffsetDeleteRequestTopic(name, [groups.OffsetDeleteRequestPartition()])]
+    member = groups.ConsumerGroupHeartbeatRequest(name, "m", 0, None, None, 9000, [name])
+    stranger = [groups.MemberIdentity("stranger")]
+    return [
         Case(groups.FindCoordinatorRequest(coordinator_keys=[name]), "describe:group"),
         Case(
             groups.JoinGroupRequest(name, 9000, protocol_type="x", protocols=join),

@@ -15,6 +15,7 @@ from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import core
 from ringlog.client import InvalidArgument
+from ringlog.storage.types import Quota
 from ringlog.tools.cli import main
 from ringlog.tools.launch.ports import free_port
 from tests.fixtures.certificates import kafka_tls
@@ -211,6 +212,18 @@ def test_a_refusal_is_audited_and_names_the_command_that_allows_it(broker, caplo
         message = wire.produce(batch(), topic="other").error_message
     assert "ringlog acl allow billing --topic other --operations write" in message
     assert '"event": "denied", "user": "billing"' in caplog.text
+
+
+def test_the_connection_quota_applies(broker):
+    def attempt():
+        with broker.wire() as wire:
+            return log_in(wire, "billing")
+
+    with broker.admin() as admin:
+        admin.alter_user("billing", quota=Quota(connections=1))
+    with broker.wire_as("billing"):
+        assert "quota of 1 connections" in attempt().error_message
+    until(lambda: attempt().error_code == 0, "a free connection")
 
 
 @contextmanager

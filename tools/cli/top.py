@@ -91,20 +91,21 @@ def _screen(overview: Overview, width: int, height: int) -> Iterator[RenderableT
         bars = "".join(_BARS[round(value / top * (len(_BARS) - 1))] for value in values)
         yield Text.assemble(f"{field:9}{compact(values[-1]):>6} {unit:11}", (bars, "cyan"))
     shares = {number: f"{one.percent:.0f}%" for number, one in ring_shares(brokers).items()}
-    yield _table(
-        ("broker", "state", "ring share", "replicas", "leading"),
-        [
-            (
-                f"{b.broker_id} {b.endpoint}",
-                broker_state(b),
-                shares.get(b.broker_id, "-"),
-                b.replicas,
-                b.leading,
-            )
-            for b in brokers
-        ],
-        len(brokers),
-    )
+    if brokers:  # a user may lack the right to see them
+        yield _table(
+            ("broker", "state", "ring share", "replicas", "leading"),
+            [
+                (
+                    f"{b.broker_id} {b.endpoint}",
+                    broker_state(b),
+                    shares.get(b.broker_id, "-"),
+                    b.replicas,
+                    b.leading,
+                )
+                for b in brokers
+            ],
+            len(brokers),
+        )
     topics = sorted(overview.topics.values(), key=lambda row: -row.rate)
     yield _table(
         ("topic", "partitions", "records", "size", "records/s"),
