@@ -4,6 +4,7 @@ Every change names the version of the site record that it is based on, and is re
 the current one. A mirror with an outdated view therefore changes nothing.
 """
 
+import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
@@ -13,6 +14,7 @@ from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
 from ringlog.broker.cluster.site import SiteGuard
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
+from ringlog.broker.config.endpoint import parse_zookeeper
 from ringlog.broker.config.topic import parse_settings
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.internal_topics import TopicSpec, reject_internal_name
@@ -33,6 +35,7 @@ from ringlog.client.protocol.mirror import (
     ExportGroupsRequest,
     ImportGroupsRequest,
     MirrorTopicRequest,
+    Site,
     SitePartition,
     SiteTopic,
     as_setting,
@@ -40,7 +43,8 @@ from ringlog.client.protocol.mirror import (
 )
 from ringlog.registry.model import TopicInfo, TopicState
 
-MIN_FAILOVER_MS = 1_000
+FAILOVER_RANGE_MS = range(1_000, 3_600_001)
+MAX_SITE_BYTES = 64 << 10
 
 
 def led_partitions(
@@ -117,8 +121,7 @@ class MirrorHandlers:
         del frames
         self._topics.require_controller()
         site, before = request.site, self._guard.current()
-        if site.failover_ms < MIN_FAILOVER_MS or (site.needs_lease and not site.arbiter):
-            raise InvalidRequest(f"the site record is invalid: {as_setting(site)[:1000]}")
+        _check_site(site)
         if self._is_changing_site:
             raise Busy("the site record is being changed", hint="try again in a moment")
         if before is not None or site.version != 1:
@@ -186,6 +189,20 @@ class MirrorHandlers:
             raise MirrorConflict("groups are imported only for the mirrored topics of a standby")
         import_groups(coordinator, request)
         coordinator.context.reply_after_commit(reply, Done())
+
+
+def _check_site(site: Site) -> None:
+    """Refuse a record that the brokers or a mirror could not act on."""
+    try:
+        if len(as_setting(site)) > MAX_SITE_BYTES:
+            raise ValueError(f"it is larger than {MAX_SITE_BYTES} bytes")
+        if site.failover_ms not in FAILOVER_RANGE_MS:
+            raise ValueError("the failover time must be between 1 s and 1 h")
+        if site.arbiter or site.needs_lease:
+            parse_zookeeper(site.arbiter)
+        re.compile(site.topics)
+    except (ValueError, re.error, OverflowError, RecursionError) as error:
+        raise InvalidRequest(f"the site record is invalid: {str(error)[:1000]}") from None
 
 
 def _site_topic(topic: TopicInfo) -> SiteTopic:

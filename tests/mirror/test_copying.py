@@ -14,6 +14,7 @@ from ringlog.client.protocol.mirror import (
     MirrorPartition,
     lineage_of,
 )
+from ringlog.client.protocol.mirror import Site as SiteRecord
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.mirror.groups import GroupCopier
 from ringlog.tools.mirror.pairing import Options
@@ -22,7 +23,7 @@ from ringlog.tools.mirror.sites import MirrorRefused
 from ringlog.tools.mirror.status import topic_statuses
 from ringlog.tools.mirror.topics import sync_topics
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
-from tests.fixtures.mirror import Site
+from tests.fixtures.mirror import Site, site_client
 from tests.fixtures.waiting import until
 
 
@@ -216,6 +217,24 @@ def test_the_standby_checks_every_append(pair):
     pair.lose_first()
     assert append(expected_offset=1) == "MIRROR_CONFLICT"
     assert second.values("orders") == [b"value"]
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"arbiter": "no port"},
+        {"needs_lease": True},
+        {"failover_ms": 0},
+        {"topics": "("},
+        {"peer_servers": "x" * 100_000},
+    ],
+    ids=lambda changes: next(iter(changes)),
+)
+def test_an_unusable_site_record_is_refused(broker, changes):
+    with site_client(broker.address) as site:
+        with pytest.raises(errors.InvalidRequest, match="the site record is invalid"):
+            site.alter(SiteRecord("pair", "standby"), **changes)
+        assert site.survey().site is None
 
 
 def test_the_lag_grows_while_no_mirror_runs(pair):

@@ -25,7 +25,7 @@ from tests.fixtures.processes import running
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.fixtures.zookeeper import ZooKeeperProcess
 
-pytestmark = [pytest.mark.cluster, pytest.mark.long]
+pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(600)]
 
 TOPIC, PARTITIONS = "orders", 6
 RECORDS_PER_S = 2_000

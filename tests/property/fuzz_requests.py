@@ -16,7 +16,7 @@ from typing import Any
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.network.dispatch import Dispatcher
 from ringlog.broker.network.flow_control import Sessions
-from ringlog.client.protocol import framing
+from ringlog.client.protocol import framing, mirror
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.groups import (
     CommitOffsetsRequest,
@@ -24,6 +24,7 @@ from ringlog.client.protocol.groups import (
     GroupHeartbeatRequest,
     GroupHeartbeatResponse,
     GroupSettings,
+    coordinator_partition,
 )
 from ringlog.storage.types import Buffer
 from tests.property.hostile_messages import Hostile, damaged
@@ -33,6 +34,7 @@ REFUSALS = ()
 PEER = b"peer"
 HOUR_MS = 3_600_000
 MEMBERS = ["a" * 32, "b" * 32]
+COPY_CONFIG = {mirror.LINEAGE_SETTING: mirror.as_setting(mirror.Lineage("m"))}
 LIKELY: dict[str, Sequence[Any]] = {
     **{name: ["t", "t", "t", "u"] for name in ("topic", "name")},
     **{name: [1, 2] for name in ("total", "max_records", "min_bytes")},
@@ -85,12 +87,16 @@ class World:
         if rng.random() < 0.1:
             self._set_up(rng)
         self._key = rng.choice(list(m.ApiKey))
-        body = Hostile(rng, self._known).message(m.APIS[self._key].request)
+        kind = m.APIS[self._key].request
+        is_mirror = kind.__module__ == mirror.__name__
+        body = Hostile(rng, self._set_up_mirror() if is_mirror else self._known).message(kind)
+        if self._key == m.ApiKey.ALTER_SITE:
+            body[0]["arbiter"] = ""  # the broker would connect to it
         header = framing.encode_request(int(self._key), 0, 1, body)
         if rng.random() < 0.1:
             header = damaged(rng, header)
         frames: list[memoryview] = []
-        if self._key == m.ApiKey.PRODUCE:
+        if self._key in {m.ApiKey.PRODUCE, m.ApiKey.MIRROR_APPEND}:
             count = len(body[-1]) if rng.random() < 0.9 else rng.randrange(3)
             data = batch(b"v", at_ms=NOW_MS)
             frames = [memoryview(damaged(rng, data) if rng.random() < 0.2 else data)] * count
@@ -123,6 +129,33 @@ class World:
                 begin = CommitOffsetsRequest("g", member_id, reply.body.member_epoch, first, True)
                 bench.send(m.ApiKey.COMMIT_OFFSETS, begin)
                 bench.settle()
+
+    def _set_up_mirror(self) -> dict[str, Sequence[Any]]:
+        """Make the broker a standby with the copy `m`, and return the values that fit it."""
+        bench, site = self.bench, self.bench.core.site.current()
+        version = 0 if site is None else site.version
+        if site is None or (site.role, site.epoch) != ("standby", 1):
+            version += 1
+            standby = mirror.Site("pair", "standby", version=version)
+            bench.send(m.ApiKey.ALTER_SITE, mirror.AlterSiteRequest(standby, 1000))
+            bench.settle()
+        if "m" not in bench.core.partitions.topics:
+            create = mirror.MirrorTopicRequest(version, "m", b"", 2, 1, COPY_CONFIG, 1000)
+            bench.send(m.ApiKey.MIRROR_TOPIC, create)
+            bench.settle()
+        copy = bench.core.partitions.topics.get("m")
+        return self._known | {
+            **{name: ["m"] for name in ("topic", "name", "origin")},
+            **{name: [-1, 0, 0, 1] for name in ("expected_offset", "next_offset", "frame")},
+            "topic_uuid": [copy.topic_uuid if copy else b""],
+            "site_version": [version],
+            "site_epoch": [1],
+            "version": [version + 1],
+            "failover_ms": [mirror.FAILOVER_MS],
+            "topics": [".*"],
+            "partition": [0, 1, coordinator_partition("g")],
+            "settled": [[], [3, 5]],
+        }
 
     def _transmit(self, peer: bytes, frames: Sequence[Buffer]) -> None:
         framing.decode_response(bytes(frames[0]))  # check that a client can decode it

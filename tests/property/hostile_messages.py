@@ -73,6 +73,8 @@ class Hostile:
                 return self._value(rng.choice(info.types))
             case inspect.EnumType():
                 return rng.choice([member.value for member in info.cls])
+            case inspect.LiteralType():
+                return rng.choice([*info.values, *TEXTS[:1]])
             case _:
                 return rng.choice(EDGES[type(info)])
 

@@ -51,6 +51,7 @@ class FakeReply:
         self.error: BrokerError | None = None
         self.available_bytes = 1 << 30
         self.sender = sender
+        self.user = ""
         self.is_connected = True
 
     @property
