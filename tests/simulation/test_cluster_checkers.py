@@ -10,11 +10,12 @@ import pytest
 from ringlog.broker.replicas.disk_io import RuntimeDisk
 from ringlog.broker.replicas.partition import Partition
 from ringlog.replication.driver import Driver
+from ringlog.storage.compaction.key_map import KeyMap
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.state.producer_state import ProducerTable
 from ringlog.storage.state.raft_state import RaftState
 from ringlog.storage.types import Position
-from ringlog.tools.simulator.cluster.options import Topic, draw_options
+from ringlog.tools.simulator.cluster.options import COMPACTED_SEEDS, Topic, draw_options
 from ringlog.tools.simulator.cluster.runs import Result, run_seed, shrink
 from ringlog.tools.simulator.cluster.world import ClusterWorld
 from ringlog.tools.simulator.violation import Violation
@@ -68,6 +69,21 @@ def test_deliberate_bug_is_detected(
     result = _hunt(owner, name, broken)
     assert result.invariant in invariants, result.failure
     assert f"--seed {result.seed} --steps {STEPS}" in result.command
+
+
+def _keep_only_values(_self, records, _horizon):
+    return [index for index, record in enumerate(records) if record.value is not None]
+
+
+@pytest.mark.parametrize(
+    ("survivors", "invariant"),
+    [(lambda _self, _records, _horizon: [], "CO2"), (_keep_only_values, "CO3")],
+    ids=["latest values are removed", "deleted keys come back"],
+)
+def test_deliberate_compaction_bug_is_detected(survivors, invariant):
+    with mock.patch.object(KeyMap, "survivors", survivors):
+        failures = (run_seed(seed, STEPS).invariant for seed in COMPACTED_SEEDS[:5])
+        assert next(filter(None, failures), None) == invariant
 
 
 def test_failing_run_shrinks_to_fewer_steps() -> None:
