@@ -33,11 +33,14 @@ from ringlog.storage.segments.segment import Segment, unreadable_error, verifica
 from ringlog.storage.state.producer_state import ProducerTable
 from ringlog.storage.types import NO_PRODUCER_ID, Offset
 
-SLICE_BYTES: Final = 48 << 10
-"""Work done by one call of `run`, which keeps the GIL for about half a millisecond."""
+SLICE_BYTES: Final = 32 << 10
+"""Work done by one call of `run`, which keeps the GIL for less than a millisecond."""
+
+_PART_RECORDS: Final = 256
+"""A slice can end after this many records of a batch."""
 
 _BATCH_COST_BYTES: Final = 1500
-_RECORD_COST_BYTES: Final = 32
+_RECORD_COST_BYTES: Final = 64
 """The work for a batch or a record apart from its bytes, counted as that many more bytes."""
 
 _READ_BYTES: Final = 1 << 18
@@ -115,9 +118,9 @@ class CompactionPass:
             DamagedLog: A segment is damaged or unreadable.
             DiskFull, LogDirFailed, FileMissing: The new segment could not be written.
         """
-        self._work = 0
+        self._work, read_before = 0, self.read_bytes
         for _ in self._slices:
-            if self._work >= SLICE_BYTES or self._ready:
+            if self._work + self.read_bytes - read_before >= SLICE_BYTES or self._ready:
                 return
         self._is_complete = True
 
@@ -152,7 +155,9 @@ class CompactionPass:
                 if header.next_offset > clean:
                     if not self._keys.has_room_for(header.record_count):
                         return header.base_offset
-                    self._keys.add(self._decode(data, header))
+                    for _start, part in self._parts(header, _decode(data, header)):
+                        self._keys.add(part)
+                        yield
                 self._producers.note(header, header.base_offset)
                 yield
         return target
@@ -164,7 +169,7 @@ class CompactionPass:
         while left and (not group or self._can_merge(group[0], writer, left[-1])):
             group.append(left.pop())
             for header, _position, data in self._batches(group[-1]):
-                self._copy(header, data, writer)
+                yield from self._copy(header, data, writer)
                 yield
             if self._is_deleted(group[0]):
                 left.extend(reversed(group[1:]))
@@ -189,13 +194,16 @@ class CompactionPass:
             and (config.retention_ms < 0 or len(periods) == 1)
         )
 
-    def _copy(self, header: BatchHeader, data: memoryview, writer: SegmentWriter) -> None:
+    def _copy(self, header: BatchHeader, data: memoryview, writer: SegmentWriter) -> Iterator[None]:
         """Write what remains of one batch."""
         if header.base_offset >= self._end or header.is_lost:
             writer.add(data, header)
             return
-        records = self._decode(data, header)
-        kept = self._keys.survivors(records, self._state.horizon)
+        records = _decode(data, header)
+        kept: list[int] = []
+        for start, part in self._parts(header, records):
+            kept += [start + index for index in self._keys.survivors(part, self._state.horizon)]
+            yield
         if len(records) != header.record_count:
             writer.add(data, header)
         elif not kept and header.base_offset not in self._remembered:
@@ -214,13 +222,18 @@ class CompactionPass:
         else:
             writer.add(data, header)
 
-    def _decode(self, data: memoryview, header: BatchHeader) -> list[Record]:
-        """Return a batch's records, or none if its producer has encoded them wrongly."""
-        self._work += _RECORD_COST_BYTES * header.record_count
-        try:
-            return decode_records(data, 0, header) if header.record_count else []
-        except CorruptBatch:
-            return []
+    def _parts(
+        self, header: BatchHeader, records: list[Record]
+    ) -> Iterator[tuple[int, list[Record]]]:
+        """Split a batch's records, and yield each part with the index of its first record.
+
+        Each part counts as its share of the batch's bytes, which spreads the throttle's pauses.
+        """
+        for start in range(0, len(records), _PART_RECORDS):
+            part = records[start : start + _PART_RECORDS]
+            self.read_bytes += header.size_bytes * len(part) // len(records)
+            self._work += _RECORD_COST_BYTES * len(part)
+            yield start, part
 
     def _is_deleted(self, segment: Segment) -> bool:
         return segment.next_offset <= self._log.base.offset
@@ -245,12 +258,21 @@ class CompactionPass:
                 first_offset=segment.base_offset, epoch_at=self._epoch_at, read_bytes=_READ_BYTES,
             ):  # fmt: skip
                 crc = crc32c(batch.data, crc, KEEP_GIL)
-                self.read_bytes += len(batch.data)
-                self._work += len(batch.data) + _BATCH_COST_BYTES
+                read_bytes = self.read_bytes + len(batch.data)
+                self._work += _BATCH_COST_BYTES
                 yield batch
+                self.read_bytes = read_bytes
         except BrokenChain as error:
             raise damaged_log(files, segment, error) from error
         except (FileMissing, ReadFailed) as error:
             raise unreadable_error(files, segment, error) from error
         if crc != expected.crc:
             raise verification_error(files, segment.base_offset, expected)
+
+
+def _decode(data: memoryview, header: BatchHeader) -> list[Record]:
+    """Return a batch's records, or none if its producer has encoded them wrongly."""
+    try:
+        return decode_records(data, 0, header) if header.record_count else []
+    except CorruptBatch:
+        return []
