@@ -5,10 +5,14 @@
 - There are no fetch sessions: the session id is always 0, so clients send full requests.
 - There are no transactions, so the last stable offset is the high watermark.
 - Kafka's format cannot mark offsets as lost to damage, so they are sent as if they were compacted.
+- A response has nothing but empty batches only at the end of a log. KafkaJS does not move past
+  such a response.
 - A failed row has the offset -1, and its records are empty. librdkafka cannot read null records.
 """
 
 from collections.abc import Sequence
+
+from msgspec.structs import replace
 
 from ringlog.broker.handlers.fetch import MAX_PARTITIONS
 from ringlog.broker.kafka.calls import Call, Handlers
@@ -17,6 +21,7 @@ from ringlog.broker.kafka.messages import core as kafka
 from ringlog.client.errors import BrokerError, ErrorCode
 from ringlog.client.protocol import messages as native
 from ringlog.registry.access import Operation
+from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.gaps import without_lost_flags
 from ringlog.storage.types import Buffer, LeaderEpoch
 
@@ -71,18 +76,7 @@ async def fetch(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
             for name, row in map(rows.__getitem__, chosen)
         ]
         wait_ms = 0 if any(codes) else request.max_wait_ms
-        reply = call.native(
-            native.FetchRequest(
-                wait_ms, request.min_bytes, request.max_bytes, targets, reads_gaps=True
-            ),
-            native.FetchResponse,
-        )
-        try:
-            results = (await reply).results
-        except BrokerError as error:
-            results = [native.FetchResult(-1, -1, -1, error.info())] * len(targets)
-        for index, target, result in zip(chosen, targets, results, strict=True):
-            found[index] = _fetched(call, target, result, reply.frames)
+        found = dict(zip(chosen, await _read(call, request, targets, wait_ms), strict=True))
     answers = (
         found.get(index) or _no_records(row.partition, codes[index])
         for index, (_, row) in enumerate(rows)
@@ -94,6 +88,41 @@ async def fetch(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
             for topic in request.topics
         ],
     )
+
+
+async def _read(
+    call: Call, request: kafka.FetchRequest, targets: list[native.FetchPartition], wait_ms: int
+) -> list[kafka.PartitionData]:
+    """Read the targets. If that gives nothing but empty batches, read again after them."""
+    while True:
+        reply = call.native(
+            native.FetchRequest(
+                wait_ms, request.min_bytes, request.max_bytes, targets, reads_gaps=True
+            ),
+            native.FetchResponse,
+        )
+        try:
+            results = (await reply).results
+        except BrokerError as error:
+            results = [native.FetchResult(-1, -1, -1, error.info())] * len(targets)
+        pairs = list(zip(targets, results, strict=True))
+        if all(header.is_empty for frame in reply.frames for _, header in iter_batches(frame)):
+            later = [_after_gap(target, result, reply.frames) for target, result in pairs]
+            if later != targets:
+                targets, wait_ms = later, 0
+                await call.next_turn()
+                continue
+        return [_fetched(call, target, result, reply.frames) for target, result in pairs]
+
+
+def _after_gap(
+    target: native.FetchPartition, result: native.FetchResult, frames: Sequence[Buffer]
+) -> native.FetchPartition:
+    """Move a target past the empty batches that it has read, unless the log ends with them."""
+    if result.frame < 0:
+        return target
+    end = max(header.next_offset for _, header in iter_batches(frames[result.frame]))
+    return replace(target, offset=end) if end < result.high_watermark else target
 
 
 def _no_records(partition: int, code: int) -> kafka.PartitionData:
