@@ -11,12 +11,14 @@ from pathlib import Path
 import pytest
 
 from ringlog.client import BatchProducer, Consumer
+from ringlog.client.errors import InvalidConfig
 from ringlog.tools.broker_process import BrokerProcess
 from ringlog.tools.launch.broker_process import BrokerFailed
 from ringlog.tools.launch.ports import free_port
 from ringlog.tools.local_cluster import LocalCluster
 from tests.compat import sample_data
-from tests.fixtures import processes
+from tests.fixtures import gaps, processes
+from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clusters import LONG_SESSION, status_of, wait_for_brokers
 from tests.fixtures.replicated_cluster import make_topic, wait_until_in_sync
 from tests.kafka import clients as kafka
@@ -186,3 +188,64 @@ def test_kafka_listener_is_allowed_only_after_the_upgrade(links, release, zookee
         assert [message.value() for message in kafka.consume(addresses[2], 2)] == [b"old", b"new"]
         old_client = [*python(release, RUN_CLI), "cluster", "status", "-b", cluster.addresses[0]]
         assert subprocess.check_output(old_client, text=True).startswith("healthy")
+
+
+OLD_READER = """
+from ringlog.client import Consumer, RinglogError
+options = {"group_id": sys.argv[2] or None, "auto_offset_reset": "earliest"}
+with Consumer("t", bootstrap_servers=sys.argv[1], **options) as consumer:
+    try:
+        for record in consumer:
+            print(record.offset)
+    except RinglogError as error:
+        print(type(error).__name__, error)
+"""
+
+
+@pytest.mark.parametrize("group_id", ["", "g"])
+def test_old_client_gets_an_error_at_the_first_gap(release, tmp_path, group_id):
+    def read(broker):
+        command = [*python(release, f"exec({OLD_READER!r})"), broker.address, group_id]
+        *offsets, error = subprocess.check_output(command, text=True, timeout=60).splitlines()
+        assert error.startswith("UnsupportedVersion")
+        assert "upgrade the client" in error
+        return offsets, error
+
+    with gaps.repaired(tmp_path / "repaired") as broker:
+        offsets, error = read(broker)
+    assert offsets == ["0", "1", "2", "3"]
+    assert "offsets 4 to 6 (exclusive) of t-0 were lost to damage" in error
+
+    with InProcessBroker(tmp_path / "compacted") as broker:
+        gaps.create(broker.address, ["ab", "xx"])
+        gaps.compact(broker.address)
+        offsets, error = read(broker)
+    assert offsets == ["0", "1"]
+    assert "were compacted" in error
+
+    for name in ("repaired", "compacted"):
+        with pytest.raises(BrokerFailed, match="written by a newer ringlog"):
+            BrokerProcess(tmp_path / name, name="data", program=python(release, RUN_CLI)).start()
+
+
+def test_compaction_is_allowed_only_after_the_upgrade(links, release, zookeeper, tmp_path):
+    def restart(code):
+        cluster.stop_broker(3)
+        links[3].unlink()
+        links[3].symlink_to(code)
+        cluster.start_broker(3)
+        wait_for_brokers(cluster)
+
+    # Broker 3 starts last, so that a new broker is the controller.
+    programs = {1: python(ROOT, RUN_CLI), 2: python(ROOT, RUN_CLI), 3: python(links[3], RUN_CLI)}
+    with (
+        LocalCluster(tmp_path / "cluster", zookeeper.hosts, programs=programs) as cluster,
+        cluster.admin() as admin,
+    ):
+        restart(release)
+        with pytest.raises(InvalidConfig, match=r"compact while these brokers run .* 0\.1\.0: 3"):
+            admin.create_topic("t", config=gaps.COMPACT)
+        restart(ROOT)
+        admin.create_topic("t", config=gaps.COMPACT)
+        with pytest.raises(BrokerFailed, match="feature level 2"):
+            restart(release)

@@ -11,6 +11,7 @@ import pytest
 from ringlog.client import Admin, Consumer
 from ringlog.testing import LocalBroker
 from ringlog.tools.launch import peer_servers
+from tests.fixtures import gaps
 from tests.fixtures.certificates import kafka_tls
 from tests.kafka.secured import PASSWORD, SecuredKafkaBroker
 from tests.queue.queues import install
@@ -149,6 +150,19 @@ def test_tools_log_in_over_tls(tmp_path, mechanism):
             run("TopicCommand", "--list --command-config", password=PASSWORD[1:])
 
 
+def test_java_consumer_reads_past_gaps(broker):
+    gaps.create(broker.address, topic="sparse")
+    end = gaps.end_in_a_gap(broker.address, "sparse")
+    gaps.write(broker.address, ["z"], "sparse")
+    # With this fetch size, each response holds one batch.
+    arguments = (
+        "--topic sparse --from-beginning --max-messages 7 --property print.offset=true "
+        "--consumer-property max.partition.fetch.bytes=1"
+    )
+    printed = tool(broker, "consumer.ConsoleConsumer", arguments).split()
+    assert printed[::2] == [f"Offset:{offset}" for offset in [*gaps.KEPT, end]]
+
+
 def franz_go(_monkeypatch):
     def download(folder):
         folder.mkdir()
@@ -186,3 +200,12 @@ def test_client_produces_and_consumes_in_a_group(broker, prepare, monkeypatch):
     assert sorted((record.value.decode() for record in records), key=int) == NUMBERS
     assert all(one.key == one.value == dict(one.headers)["number"] for one in records)
     assert_group_is_done(broker, topic, group)
+
+
+@pytest.mark.parametrize("prepare", [franz_go, kafkajs])
+def test_client_reads_past_an_empty_batch(broker, prepare, monkeypatch):
+    topic = group = f"{prepare.__name__}-sparse"
+    gaps.create(broker.address, [], topic)
+    gaps.end_in_a_gap(broker.address, topic)
+    output = output_of(*prepare(monkeypatch), broker.kafka_address, topic, group, COUNT)
+    assert output.split() == NUMBERS

@@ -1,0 +1,73 @@
+"""A stateful Quix Streams job recovers its state from a compacted changelog."""
+
+import json
+import subprocess
+import sys
+from collections import Counter
+
+import pytest
+
+from ringlog.client import Admin, BatchProducer, Consumer
+from tests.kafka.wire import KafkaBroker
+from tests.queue.queues import install
+
+pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
+
+QUIX_STREAMS = "quixstreams==3.28.1"
+
+JOB = """
+import json, sys
+from quixstreams import Application
+
+address, state_dir, records = sys.argv[1:]
+app = Application(
+    address, consumer_group="counter", auto_offset_reset="earliest", state_dir=state_dir,
+    commit_every=5, loglevel="WARNING",
+)
+
+def count(value, state):
+    total = None if value["forget"] else state.get("total", 0) + 1
+    state.delete("total") if total is None else state.set("total", total)
+    return {"word": value["word"], "total": total}
+
+app.dataframe(app.topic("words")).apply(count, stateful=True)
+rows = app.run(count=int(records), timeout=120)
+print(json.dumps({row["word"]: row["total"] for row in rows}))
+"""
+
+
+def run_job(broker, state_dir, words, forget=()):
+    """Send the words, run the job until it has counted them, and return the latest totals."""
+    rows = [{"word": word, "forget": False} for word in words]
+    rows += [{"word": word, "forget": True} for word in forget]
+    with BatchProducer(broker.address, value_serializer="json") as producer:
+        for row in rows:
+            producer.send("words", row, key=row["word"])
+    command = [sys.executable, "-c", JOB, broker.kafka, str(state_dir), str(len(rows))]
+    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=240)
+    assert done.returncode == 0, done.stderr[-3000:]
+    return json.loads(done.stdout.splitlines()[-1])
+
+
+def test_state_is_recovered_from_a_compacted_changelog(tmp_path, monkeypatch):
+    install(QUIX_STREAMS, "quixstreams", monkeypatch)
+    names = list("abcdefg")
+    words = [name for turn in range(40) for name in names[: 1 + turn % 7]]
+    totals = Counter(words)
+    with (
+        KafkaBroker(tmp_path) as broker,
+        Admin(broker.address) as admin,
+        Consumer(bootstrap_servers=broker.address) as consumer,
+    ):
+        admin.create_topic("words", partitions=2)
+        assert run_job(broker, tmp_path / "first", words, forget=["c"]) == {**totals, "c": None}
+
+        (changelog,) = [name for name in admin.list_topics() if name.startswith("changelog")]
+        assert "compact" in admin.describe_topic(changelog).config["cleanup.policy"]
+        assert len(list(consumer.replay(changelog))) > 5 * len(names)
+        admin.compact_topic(changelog)
+        assert len(list(consumer.replay(changelog))) == len(names)
+
+        # The new state directory is empty, so the totals can only come from the changelog.
+        expected = {name: totals[name] + 1 for name in names} | {"c": 1}
+        assert run_job(broker, tmp_path / "second", names) == expected
