@@ -18,6 +18,7 @@ def ringlog_broker(
     """A new, empty ringlog broker. Clients without `bootstrap_servers` connect to it."""
     with testing.LocalBroker(directory=tmp_path_factory.mktemp("ringlog")) as broker:
         monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", broker.address)
+        monkeypatch.delenv("RINGLOG_CREDENTIALS", raising=False)
         yield broker
 
 
@@ -28,4 +29,5 @@ def ringlog_cluster(
     """A new, empty cluster of three ringlog brokers. It needs Java and ZooKeeper installed."""
     with testing.LocalCluster(3, directory=tmp_path_factory.mktemp("ringlog")) as cluster:
         monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", cluster.address)
+        monkeypatch.delenv("RINGLOG_CREDENTIALS", raising=False)
         yield cluster

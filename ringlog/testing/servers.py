@@ -5,17 +5,27 @@ import tempfile
 import threading
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from functools import partial
 from pathlib import Path
 from typing import Self, TypeVar
 
 from ringlog.broker.config.sources import PREFIX, check_setting_name
 from ringlog.client import Admin, BatchProducer, Consumer, Record
-from ringlog.client.errors import DeadlineExceeded, InvalidArgument, RinglogError, TopicExists
+from ringlog.client.errors import (
+    DeadlineExceeded,
+    InvalidArgument,
+    RinglogError,
+    TopicExists,
+    UnknownUser,
+)
 from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.protocol.access import Acl
 from ringlog.client.runtime.config import check_number
+from ringlog.client.runtime.credentials import Credentials, CredentialsSource, credentials_from
 from ringlog.envelope import Envelope
+from ringlog.tools.cli.security.keys import create_keys, write_new
 from ringlog.tools.launch import local_cluster
 from ringlog.tools.launch.broker_process import BrokerProcess
 from ringlog.tools.launch.errors import ProcessFailed
@@ -41,10 +51,23 @@ class _LocalServers(ABC):
     """The life cycle and the conveniences that a broker and a cluster have in common."""
 
     def __init__(
-        self, directory: str | os.PathLike[str] | None, settings: Mapping[str, object]
+        self,
+        directory: str | os.PathLike[str] | None,
+        settings: Mapping[str, object],
+        credentials: CredentialsSource,
+        *,
+        keys: bool,
     ) -> None:
+        if keys and (credentials or "broker_key" in settings):
+            raise InvalidArgument(
+                "keys=True creates its own keys", hint="leave out broker_key and credentials"
+            )
         for name in settings:
             check_setting_name(name, name)  # the broker would only warn about the variable
+        self.credentials = credentials or (None if "broker_key" in settings else "")
+        """The key file that the methods use. With `keys=True`, it is the administrator's."""
+        self._creates_keys = keys
+        self._folder = Path()
         self._directory = directory
         self._environment = {
             PREFIX + name.upper(): str(value)
@@ -64,8 +87,11 @@ class _LocalServers(ABC):
             folder = self._directory or self._cleanup.enter_context(
                 tempfile.TemporaryDirectory(prefix="ringlog-")
             )
+            self._folder = Path(folder).absolute()
+            if self._creates_keys:
+                self._use_own_keys(self._folder / "keys")
             with _starting():
-                self._brokers = self._prepare(Path(folder).absolute())
+                self._brokers = self._prepare(self._folder)
             for broker in self._brokers.values():
                 broker.settings = {_KAFKA_LISTEN: f"{HOST}:{free_port()}", **broker.settings}
             self._cleanup.callback(self._brokers.clear)
@@ -75,6 +101,12 @@ class _LocalServers(ABC):
             self._cleanup.close()
             raise
         return self
+
+    def _use_own_keys(self, folder: Path) -> None:
+        if not folder.exists():  # a directory that is used again keeps its keys
+            create_keys(folder)
+        self._environment[f"{PREFIX}BROKER_KEY"] = str(folder / "broker.key")
+        self.credentials = folder / "admin.key"
 
     def __exit__(self, *_: object) -> None:
         self._cleanup.close()
@@ -116,9 +148,45 @@ class _LocalServers(ABC):
         """Return the output of one broker, or of all of them, since their last start."""
         return "\n".join(broker.log() for broker in self._select(broker_id))
 
+    def add_user(
+        self,
+        name: str,
+        operations: str | Sequence[str] = "all",
+        *,
+        topic: str | Sequence[str] = (),
+        group: str | Sequence[str] = (),
+        cluster: bool = False,
+    ) -> Path:
+        """Add a user with the rights given as for `Admin.allow`, and return its key file.
+
+        It returns once all running brokers know the user and its rights.
+        """
+        own = credentials_from(self.credentials, os.environ)
+        if own is None:
+            raise InvalidArgument("users need keys", hint=f"use {type(self).__name__}(keys=True)")
+        key = Credentials.generate(name, own.broker_keys)
+        with self._admin(self.address) as admin:
+            admin.add_user(name, key.public_key)
+            rules: list[Acl] = []
+            if topic or group or cluster:
+                rules = admin.allow(name, operations, topic=topic, group=group, cluster=cluster)
+        path = Path(tempfile.mkdtemp(prefix="user-", dir=self._folder)) / "user.key"
+        write_new(path, key)
+
+        def knows_user(broker: BrokerProcess) -> bool | None:
+            # A new client asks the broker that it was given.
+            with self._admin(broker.address) as admin, suppress(UnknownUser):
+                return len(admin.list_acls(name)) >= len(rules) or None
+            return None
+
+        for broker in self._select(None):
+            if broker.is_running:
+                _wait_for(f"{broker.name} to know user {name}", partial(knows_user, broker))
+        return path
+
     def create_topic(self, topic: str, partitions: int = 1) -> None:
         """Create a topic, unless it exists."""
-        with Admin(self.address) as admin, suppress(TopicExists):
+        with self._admin(self.address) as admin, suppress(TopicExists):
             if topic not in admin.list_topics():  # while a broker is down, creating would fail
                 admin.create_topic(topic, partitions)
 
@@ -127,7 +195,7 @@ class _LocalServers(ABC):
     ) -> None:
         """Store one record for each value, creating the topic with one partition if needed."""
         self.create_topic(topic)
-        with BatchProducer(self.address) as producer:
+        with BatchProducer(self.address, credentials=self.credentials) as producer:
             deliveries = [
                 producer.send(topic, key=key, **value.to_message())
                 if isinstance(value, Envelope)
@@ -139,8 +207,11 @@ class _LocalServers(ABC):
 
     def records(self, topic: str) -> list[Record]:
         """Return all records of a topic, ordered by partition and offset."""
-        with Consumer(bootstrap_servers=self.address) as consumer:
+        with Consumer(bootstrap_servers=self.address, credentials=self.credentials) as consumer:
             return sorted(consumer.replay(topic), key=lambda one: (one.partition, one.offset))
+
+    def _admin(self, address: str) -> Admin:
+        return Admin(address, credentials=self.credentials)
 
     def _select(self, broker_id: int | None) -> list[BrokerProcess]:
         if not self._brokers:
@@ -159,16 +230,23 @@ class LocalBroker(_LocalServers):
     """A standalone broker that runs for the duration of a `with` block."""
 
     def __init__(
-        self, *, directory: str | os.PathLike[str] | None = None, **settings: object
+        self,
+        *,
+        directory: str | os.PathLike[str] | None = None,
+        keys: bool = False,
+        credentials: CredentialsSource = None,
+        **settings: object,
     ) -> None:
         """Configure the broker without starting it.
 
         Args:
             directory: Where to keep the data and the log. By default they are in a temporary
                 directory that is removed after the block.
+            keys: Create keys and require them. See `credentials` and `add_user`.
+            credentials: The administrator's key file, if you pass your own `broker_key`.
             settings: Broker settings, such as `auto_create_topics=True`.
         """
-        super().__init__(directory, settings)
+        super().__init__(directory, settings, credentials, keys=keys)
 
     def _prepare(self, folder: Path) -> dict[int, BrokerProcess]:
         address = f"{HOST}:{free_port()}"
@@ -186,11 +264,14 @@ class LocalCluster(_LocalServers):
         brokers: int = 3,
         *,
         directory: str | os.PathLike[str] | None = None,
+        keys: bool = False,
+        credentials: CredentialsSource = None,
         **settings: object,
     ) -> None:
         """Configure the cluster without starting it. The arguments are as for `LocalBroker`."""
         # A killed broker stays registered, and may stay the controller, until its session expires.
-        super().__init__(directory, {"zookeeper_session_timeout_ms": 3_000, **settings})
+        settings = {"zookeeper_session_timeout_ms": 3_000, **settings}
+        super().__init__(directory, settings, credentials, keys=keys)
         self._count = check_number("brokers", brokers, 1, 100)
 
     def _prepare(self, folder: Path) -> dict[int, BrokerProcess]:
@@ -214,7 +295,7 @@ class LocalCluster(_LocalServers):
         super().restart(broker_id)
         running = self._running()
         for number in running:
-            with Admin(self._brokers[number].address) as admin:
+            with self._admin(self._brokers[number].address) as admin:
                 _wait_for(
                     f"broker {number} to connect to the others",
                     lambda: running <= _connected_brokers(admin) or None,
@@ -228,7 +309,7 @@ class LocalCluster(_LocalServers):
             leader = partitions[check_number("partition", partition, 0, len(partitions) - 1)].leader
             return leader if leader in self._running() else None
 
-        with Admin(self.address) as admin:
+        with self._admin(self.address) as admin:
             return _wait_for(f"a leader of {topic}-{partition}", running_leader)
 
     def _running(self) -> set[int]:

@@ -9,10 +9,11 @@ import pytest
 
 from ringlog.broker.config.broker import ConfigError
 from ringlog.client import Admin, Consumer
-from ringlog.client.errors import InvalidArgument
+from ringlog.client.errors import AuthenticationFailed, InvalidArgument
 from ringlog.envelope import Envelope
 from ringlog.testing import LocalBroker, LocalCluster, StartFailed
 from ringlog.testing.plugin import ringlog_cluster  # noqa: F401 a fixture
+from ringlog.tools.cli.security.keys import create_keys
 from ringlog.tools.launch.ports import is_free
 from tests.fixtures.waiting import until
 from tests.kafka.clients import consume
@@ -112,3 +113,28 @@ print(*set(sys.modules) - before)
 """
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert set(loaded) == {"ringlog", "ringlog._moved", "ringlog.testing", "ringlog.testing.plugin"}
+
+
+@pytest.mark.parametrize("kind", [LocalBroker, LocalCluster])
+def test_servers_with_keys_add_users_and_enforce_their_rights(kind):
+    with kind(keys=True) as servers:
+        servers.produce("orders", "first")
+        servers.create_topic("wages")
+        key = servers.add_user("billing", "read", topic="orders*")
+        for address in servers.address.split(","):
+            with Admin(address, credentials=key) as admin:
+                assert admin.list_topics() == ["orders"]
+        with Admin(servers.address) as admin, pytest.raises(AuthenticationFailed):
+            admin.list_topics()
+        assert [record.value for record in servers.records("orders")] == [b"first"]
+
+
+def test_broker_uses_given_keys_and_ignores_the_variable_if_it_has_none(tmp_path, monkeypatch):
+    broker_key, admin_key = create_keys(tmp_path)
+    with LocalBroker(broker_key=broker_key, credentials=admin_key) as broker:
+        broker.produce("orders", "first")
+    monkeypatch.setenv("RINGLOG_CREDENTIALS", str(admin_key))
+    with LocalBroker() as broker:
+        broker.produce("orders", "first")
+        with pytest.raises(InvalidArgument, match="keys=True"):
+            broker.add_user("billing")
