@@ -16,6 +16,7 @@ from ringlog.tools.bench import batches as batches_bench
 from ringlog.tools.bench import cluster as cluster_bench
 from ringlog.tools.bench import compaction as compaction_bench
 from ringlog.tools.bench import consume as consume_bench
+from ringlog.tools.bench import encryption as keys_bench
 from ringlog.tools.bench import idle as idle_bench
 from ringlog.tools.bench import ingest as ingest_bench
 from ringlog.tools.bench import latency as latency_bench
@@ -79,6 +80,11 @@ _runs = click.option(
     default=5,
     show_default=True,
     help="Runs to take the median of.",
+)
+_logs = click.option(
+    "--logs",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Take the values from the *.log files in this directory. Default: generated log lines.",
 )
 _replication_factor = click.option(
     "--replication-factor",
@@ -277,6 +283,27 @@ def kinds(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
         _print_comparison(one)
 
 
+@command.command()
+@_records(200_000)
+@_logs
+@_runs
+@_data_dir
+@json_option
+def keys(
+    data_dir: Path | None, logs: Path | None, records: int, runs: int, *, as_json: bool
+) -> None:
+    """Measure what encryption and ACLs cost in throughput.
+
+    A broker with keys and one without take turns. A record is a log line with a key and a header.
+    """
+    found = keys_bench.measure(data_dir, rows=samples.real(records, logs), runs=runs)
+    if as_json:
+        print_json({**_machine(), **msgspec.to_builtins(found)})
+        return
+    for one in found.values():
+        _print_comparison(one)
+
+
 def _chosen_brokers(_: click.Context, __: click.Parameter, text: str) -> list[peer_brokers.Broker]:
     known = peer_brokers.BROKERS
     names = dict.fromkeys(["ringlog", *(name.strip() for name in text.split(","))])
@@ -295,11 +322,7 @@ def _chosen_brokers(_: click.Context, __: click.Parameter, text: str) -> list[pe
     callback=_chosen_brokers,
     help="Brokers to compare ringlog with.",
 )
-@click.option(
-    "--logs",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Take the values from the *.log files in this directory. Default: generated log lines.",
-)
+@_logs
 @click.option("--bare", is_flag=True, help="Send values of --value-bytes without key or header.")
 @click.option(
     "--warm-up",

@@ -10,13 +10,13 @@ from ringlog.tools.bench.peers.records import Row
 class RinglogDriver:
     """A `Driver` that keeps every `Delivery` and acknowledges each record separately."""
 
-    def __init__(self, address: str) -> None:
-        self._address = address
-        self.producer = BatchProducer(address)
+    def __init__(self, address: str, credentials: str = "") -> None:
+        self._address, self._credentials = address, credentials
+        self.producer = BatchProducer(address, credentials=credentials)
 
     def create_topic(self, topic: str, partitions: int = PARTITIONS) -> None:
         """Create a topic."""
-        with Admin(self._address) as admin:
+        with Admin(self._address, credentials=self._credentials) as admin:
             admin.create_topic(topic, partitions)
 
     def produce(self, topic: str, rows: Sequence[Row], meter: Meter) -> None:
@@ -63,5 +63,9 @@ class RinglogDriver:
 
     def _consumer(self, topic: str) -> Consumer:
         return Consumer(
-            topic, bootstrap_servers=self._address, group_id=topic, auto_offset_reset="earliest"
+            topic,
+            bootstrap_servers=self._address,
+            credentials=self._credentials,
+            group_id=topic,
+            auto_offset_reset="earliest",
         )
