@@ -90,7 +90,7 @@ if TYPE_CHECKING:
     from ringlog.client.producer.sync import BatchProducer
     from ringlog.client.record import Record
     from ringlog.client.runtime.credentials import Credentials
-    from ringlog.storage.types import TopicPartition
+    from ringlog.storage.types import Quota, TopicPartition
 
 __all__ = [
     "Admin",
@@ -152,6 +152,7 @@ __all__ = [
     "PartitionDamaged",
     "ProducerFenced",
     "ProducerMetrics",
+    "Quota",
     "QuotaExceeded",
     "Record",
     "RecordMetadata",
@@ -193,7 +194,7 @@ _MODULES = {
     "Record": "record",
     "RecordMetadata": "producer.delivery",
 }
-"""Public name -> defining submodule. The other names are errors, except `TopicPartition`."""
+"""Public name -> defining submodule. The others are errors, `Quota` and `TopicPartition`."""
 
 
 def __getattr__(name: str) -> object:
@@ -202,10 +203,10 @@ def __getattr__(name: str) -> object:
         return importlib.import_module(f"{__name__}.{name}")
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    if name == "TopicPartition":
+    if name in {"Quota", "TopicPartition"}:
         from ringlog.storage import types
 
-        return types.TopicPartition
+        return getattr(types, name)
     return getattr(importlib.import_module(f"{__name__}.{_MODULES.get(name, 'errors')}"), name)
 
 

@@ -121,8 +121,9 @@ are internal** and may change or move in any release.
 
 1. Every name in `ringlog.client.__all__`: the blocking and asyncio clients, `Delivery`,
    `AsyncDelivery`, `RecordMetadata`, `Record`, `TopicPartition`, `Health`, `ProducerMetrics`,
-   `ConsumerMetrics` and the error classes. The names in `ringlog.client.tracing` are public too,
-   and [Operations](operations.md#tracing) describes them.
+   `ConsumerMetrics`, `Credentials`, `Quota` and the error classes. The names in
+   `ringlog.client.tracing` are public too, and
+   [Operations](operations.md#tracing) describes them.
 2. The other types that this page names, imported from the module given in their section. Three
    return types have no section: `ringlog.client.messages.DescribeBrokerResponse`, and
    `DigestReplicaResponse` and `ForceReplicaResponse` from `ringlog.client.replica_messages`.
