@@ -68,6 +68,13 @@ def test_requests_measures_another_installation_too(bench, tmp_path):
     assert all(side["rates"][1] > 0 for side in report["sides"])
 
 
+def test_keys_compares_a_broker_with_keys_to_one_without(bench):
+    report = json.loads(bench("keys", "--json").out)
+    for what in ("produce", "consume"):
+        assert [side["name"] for side in report[what]["sides"]] == ["keys", "no keys"]
+        assert all(side["rates"][1] > 0 for side in report[what]["sides"])
+
+
 def test_scale_multiplies_records_and_partitions_by_ten(bench):
     sizes = json.loads(bench("scale", "--partitions", "2", "--json").out)["sizes"]
     assert [(one["records"], one["partitions"]) for one in sizes] == [(40, 2), (400, 2), (40, 20)]
