@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from contextlib import closing
 from typing import Any
 
-from confluent_kafka import Consumer, KafkaException, Producer
-from confluent_kafka.admin import AdminClient
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]
 from confluent_kafka.cimpl import NewTopic
 
 from ringlog.tools.bench.peers.driver import PARTITIONS, TIMEOUT_S, Meter, invalid
@@ -33,10 +33,14 @@ class KafkaDriver:
         self._immediate: Any = Producer({**safe, "linger.ms": 0})
 
     def create_topic(self, topic: str) -> None:
-        """Create a topic and wait until the broker lists it."""
+        """Create a topic and wait until all its partitions are served.
+
+        Kafka lists a topic before that. If it refuses a producer's first batch and stores the
+        second, the first is lost.
+        """
         self._admin.create_topics([NewTopic(topic, PARTITIONS, 1)])[topic].result(TIMEOUT_S)
         deadline_s = time.monotonic() + TIMEOUT_S
-        while topic not in self._admin.list_topics(timeout=TIMEOUT_S).topics:
+        while not self._is_served(topic):
             if time.monotonic() > deadline_s:
                 raise invalid("Kafka did not create a topic")
             time.sleep(0.01)
@@ -97,6 +101,12 @@ class KafkaDriver:
     def close(self) -> None:
         """Drop the clients, which closes their connections."""
         del self._admin, self._batching, self._immediate
+
+    def _is_served(self, topic: str) -> bool:
+        latest = OffsetSpec.latest()  # type: ignore[no-untyped-call]  # the library is untyped here
+        ends = {TopicPartition(topic, number): latest for number in range(PARTITIONS)}
+        lookups = self._admin.list_offsets(ends, request_timeout=TIMEOUT_S)
+        return not any(lookup.exception() for lookup in lookups.values())
 
     def _consumer(self, topic: str) -> Consumer:
         # With the default backoff, the client sleeps for a second whenever its queue was full.
