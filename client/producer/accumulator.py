@@ -63,7 +63,7 @@ LOCK_TIMEOUT_S = 0.1
 The thread that holds the lock may be in a signal handler that waits for the I/O thread.
 """
 
-MAX_UNENCODED_BATCHES = 64
+MAX_UNENCODED_BATCHES = 24
 """Number of full, unencoded batches above which a sending thread pauses for the I/O thread.
 
 Without the pause the two threads would compete for the GIL while the broker sits idle.

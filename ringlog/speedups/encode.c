@@ -6,6 +6,9 @@
 #include "speedups.h"
 
 #define MAX_DELTA (INT64_C(1) << 55)
+#define PREFETCH_ROWS 8
+#define PREFETCH_BYTES 512
+#define CACHE_LINE_BYTES 64
 
 enum { CONTENTS, PACKED, TIME_DELTAS, OFFSET_DELTAS, COLUMN_COUNT };
 
@@ -33,6 +36,13 @@ static inline void put_body(Output *out, const Row *row)
         put_field(out, row->content);
         put_varint(out, 0); /* no headers */
     }
+}
+
+/* Start loading a record. Another thread wrote it, so it is rarely in this processor's cache. */
+static inline void prefetch(Field content)
+{
+    for (Py_ssize_t at = 0; at < content.size && at < PREFETCH_BYTES; at += CACHE_LINE_BYTES)
+        __builtin_prefetch(content.data + at);
 }
 
 /* Fill `rows`. Return the size of the encoded records, or -1 to decline. */
@@ -75,6 +85,8 @@ PyObject *ringlog_encode(PyObject *module, PyObject *const *args, Py_ssize_t nar
     if (result != NULL) {
         Output out = {PyBytes_AsString(result), 0};
         for (Py_ssize_t i = 0; i < count; i++) {
+            if (i + PREFETCH_ROWS < count)
+                prefetch(rows[i + PREFETCH_ROWS].content);
             put_varint(&out, rows[i].size);
             put_body(&out, &rows[i]);
         }
