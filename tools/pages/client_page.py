@@ -276,8 +276,9 @@ def _is_public(node: ast.FunctionDef) -> bool:
 
 
 def _signature(source: str, node: ast.FunctionDef) -> str:
-    """Return a method's decorators, signature and docstring, formatted as in the source."""
-    first = min([node.lineno, *(one.lineno for one in node.decorator_list)])
+    """Return a method's public decorators, signature and docstring, formatted as in the source."""
+    shown = (one for one in node.decorator_list if not ast.unparse(one).startswith("speedups."))
+    first = min([node.lineno, *(one.lineno for one in shown)])
     last = node.body[0]
     if ast.get_docstring(node) is None:
         raise ValueError(f"{node.name} has no docstring")
