@@ -9,7 +9,7 @@ from contextlib import closing
 from typing import Any
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]
+from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]  # public
 from confluent_kafka.cimpl import NewTopic
 
 from ringlog.tools.bench.peers.driver import PARTITIONS, TIMEOUT_S, Meter, invalid
