@@ -1,6 +1,7 @@
 """A mirror copies topics, groups and dead letters, and the standby protects the copies."""
 
 import shutil
+from contextlib import ExitStack
 
 import pytest
 from msgspec import structs
@@ -89,6 +90,22 @@ def test_two_mirrors_and_restarts_leave_no_gap_or_duplicate(pair):
             fill(first.address, "orders", 10, 2)
         pair.wait_for_copy("orders")
     assert second.records("orders") == first.records("orders")
+
+
+@pytest.mark.parametrize("mirrors", [1, 2])
+@pytest.mark.parametrize("most_batches", [4_000, 4])
+def test_a_backlog_of_many_fetches_is_copied_whole(pair, monkeypatch, mirrors, most_batches):
+    monkeypatch.setattr("ringlog.tools.mirror.records.MAX_FETCH_BYTES", 3_000)
+    monkeypatch.setattr("ringlog.broker.handlers.mirror_append.MAX_BATCHES", most_batches)
+    make_topic(pair.first.address, "orders", 0, 5)
+    with BatchProducer(pair.first.address, batch_size=5) as producer:
+        for number in range(1500):
+            producer.send("orders", b"%20d" % number, partition=number % 7 % 5)
+    with ExitStack() as stack:
+        for _ in range(mirrors):
+            stack.enter_context(pair.mirror())
+        pair.wait_for_copy("orders")
+    assert pair.second.records("orders") == pair.first.records("orders")
 
 
 def test_a_target_topic_with_other_records_is_refused(pair):

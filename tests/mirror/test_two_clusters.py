@@ -178,7 +178,8 @@ def test_killing_a_whole_site_loses_under_5_s_and_recovers_within_30_s(sites, zo
     for killed_s, steps in runs:
         gone = {number for number in lost if load.acked_s[number] < killed_s + 5}
         times, lost = [load.acked_s[number] for number in gone], lost - gone
-        rpo_s, rto_s = killed_s - min([killed_s, *times]), sum(steps.values())
+        rpo_s = max(killed_s - min([killed_s, *times]), len(times) / RECORDS_PER_S)
+        rto_s = sum(steps.values())
         listed = ", ".join(f"{name} {seconds:.2f}" for name, seconds in steps.items())
         figures = f"RPO {rpo_s:.2f} s ({len(times)} records), RTO {rto_s:.1f} s: {listed}"
         print(figures)  # noqa: T201 for the docs
