@@ -10,7 +10,8 @@ and meanings follow Kafka, except for `flush.policy` and `storage`, which are ri
   factor 1. Under Raft, a power loss could otherwise overwrite committed records.
 - The broker stores the internal key `DEAD_LETTER_OF` among the settings of the dead-letter topics
   that it creates. A request that sets this key is rejected like any unknown name. The same
-  holds for `MIRROR_SETTINGS`, which are not among a topic's effective settings.
+  holds for `DELETED_SOURCE` and `MIRROR_SETTINGS`, which are not among a topic's effective
+  settings.
 """
 
 import dataclasses
@@ -19,7 +20,7 @@ from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
 from typing import TypeVar
 
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
+from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.protocol.mirror import MIRROR_SETTINGS
@@ -186,7 +187,7 @@ def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> 
         InvalidConfig: A name is unknown, a value is invalid, or the storage or flush policy is not
             allowed with this replication factor.
     """
-    reject_unknown(overrides.keys() - {DEAD_LETTER_OF, *MIRROR_SETTINGS})
+    reject_unknown(overrides.keys() - {DEAD_LETTER_OF, DELETED_SOURCE, *MIRROR_SETTINGS})
     values = {
         name: _canonical(name, setting, overrides.get(name, setting.default))
         for name, setting in SETTINGS.items()

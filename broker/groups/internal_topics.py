@@ -6,7 +6,8 @@ them afterwards, so a request that is rejected here creates nothing.
 - A dead-letter topic belongs to one (topic UUID, group) pair. The owner is stored in the setting
   `ringlog.dead_letter_of`, which users cannot set. An existing topic is used only if its owner
   matches, or if it belongs to the same group and a deleted topic. It then gets the new owner and
-  keeps its dead letters.
+  keeps its dead letters. If the deleted topic's name is stored, the new topic must have that name,
+  so that the old dead letters stay under the same ACLs.
 - The creation request id is derived from the owner, so repeated or concurrent requests create the
   topic only once.
 - A dead-letter topic cannot have a dead-letter topic of its own.
@@ -21,6 +22,7 @@ from ringlog.broker.groups.state.settings import OFF, check_dead_letter_topic_na
 from ringlog.broker.replicas.manager import unknown_topic
 from ringlog.client.admin.dead_letter_topic import (
     DEAD_LETTER_OF,
+    DELETED_SOURCE,
     dead_letter_topic_name,
 )
 from ringlog.client.consumer.dead_letters import DEAD_LETTER_SUFFIX
@@ -224,9 +226,12 @@ def _check_owner(need: TopicSpec, topic: TopicInfo | None, topics: Mapping[str, 
         raise StaleTopic(f"topic {topic.name!r} is being deleted", hint="try again in a moment")
     owner = owner_of(topic)
     source, _, group_id = owner.partition(":")
+    new_source, _, new_group_id = need.owner.partition(":")
+    names = {one.topic_uuid.hex(): name for name, one in topics.items()}
     is_usable = owner == need.owner or (
-        group_id == need.owner.partition(":")[2]
-        and all(one.topic_uuid.hex() != source for one in topics.values())
+        group_id == new_group_id
+        and source not in names
+        and topic.config.get(DELETED_SOURCE) in {None, names.get(new_source)}
     )
     if topic.name != need.name or not is_usable:
         whose = (
@@ -254,3 +259,9 @@ def _format_owner(owner: str, topics: Mapping[str, TopicInfo]) -> str:
 def owner_of(topic: TopicInfo) -> str:
     """Return a dead-letter topic's owner as `<topic UUID in hex>:<group>`, or "" for others."""
     return topic.config.get(DEAD_LETTER_OF, "")
+
+
+def dead_letter_topics_of(source: TopicInfo, topics: Mapping[str, TopicInfo]) -> list[str]:
+    """Return the names of the dead-letter topics that any group has for `source`."""
+    prefix = dead_letter_owner(source.topic_uuid, "")
+    return [name for name, topic in topics.items() if owner_of(topic).startswith(prefix)]

@@ -32,6 +32,7 @@ from ringlog.broker.config.topic import check_alteration, normalize, parse_setti
 from ringlog.broker.groups.internal_topics import (
     TopicSpec,
     adoption_changes,
+    dead_letter_topics_of,
     owner_of,
     reject_internal_name,
     required_topics,
@@ -39,6 +40,7 @@ from ringlog.broker.groups.internal_topics import (
 from ringlog.broker.replicas.manager import PartitionManager, unknown_topic
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Timer
+from ringlog.client.admin.dead_letter_topic import DELETED_SOURCE
 from ringlog.client.errors import (
     BrokerError,
     InvalidConfig,
@@ -58,7 +60,8 @@ from ringlog.client.protocol.messages import (
     Done,
     Message,
 )
-from ringlog.registry.errors import RegistryError
+from ringlog.registry.errors import RegistryError, TopicMissing
+from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.model import Assignment, TopicInfo, TopicState
 from ringlog.registry.placement.assign import place, with_directories
 
@@ -239,12 +242,30 @@ class TopicHandlers:
     def delete(
         self, request: DeleteTopicRequest, frames: list[memoryview], reply: Reply, now_ms: int
     ) -> None:
-        """Handle DeleteTopic: respond once the topic can no longer be read or written."""
+        """Handle DeleteTopic: respond once the topic can no longer be read or written.
+
+        Its name is first stored in its dead-letter topics, which keep following its ACLs. That is
+        skipped while 0.1.0 brokers may join, because they reject the setting.
+        """
         del frames, now_ms
         self.require_controller()
         reject_internal_name(request.name)
         ended = self.respond_when_done(reply, request.timeout_ms, "deleting")
-        self._controller.delete(request.name, request.topic_uuid, ended)
+        registry = self._context.registry
+        topics, left = registry.view().topics, []
+        if request.name in topics and registry.membership().feature_level >= FEATURE_LEVEL:
+            left = dead_letter_topics_of(topics[request.name], topics)
+
+        def step(_topic: TopicInfo | None = None, error: Exception | None = None) -> None:
+            # A dead-letter topic that was deleted meanwhile needs no change.
+            if error is not None and not isinstance(error, TopicMissing):
+                ended(None, error)
+            elif left:
+                self._controller.alter(left.pop(), {DELETED_SOURCE: request.name}, step)
+            else:
+                self._controller.delete(request.name, request.topic_uuid, ended)
+
+        step()
 
     def alter(
         self, request: AlterTopicRequest, frames: list[memoryview], reply: Reply, now_ms: int

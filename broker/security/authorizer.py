@@ -4,8 +4,9 @@
 - The built-in users, whose keys are in the broker's key file, may do everything. Only they are
   served while the stored users and ACLs cannot be read.
 - An operation on a dead-letter topic needs the same right on its source topic, and the right to
-  read (or, to describe it, describe) its group. The group that tracks a redrive follows the group
-  whose dead letters it redrives.
+  read (or, to describe it, describe) its group. That also holds after the source was deleted. If
+  the source's name is unknown, the operation needs the right to alter the cluster.
+- The group that tracks a redrive follows the group whose dead letters it redrives.
 - Internal topics need the right to alter the cluster, except that everyone may describe `__groups`
   to find a coordinator.
 """
@@ -17,7 +18,7 @@ from typing import NamedTuple
 
 from ringlog.broker.runtime.audit import AuditLog
 from ringlog.broker.security.keys import KEY_CHARACTERS, KeyRing
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, REDRIVE_SUFFIX
+from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DELETED_SOURCE, REDRIVE_SUFFIX
 from ringlog.client.errors import NotAuthorized
 from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.registry.access import (
@@ -28,7 +29,7 @@ from ringlog.registry.access import (
     Rule,
     User,
 )
-from ringlog.registry.model import INTERNAL_PREFIX, RegistryState
+from ringlog.registry.model import INTERNAL_PREFIX, RegistryState, TopicInfo
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 MAX_CACHED = 50_000
@@ -173,24 +174,25 @@ class Authorizer:
             return need
         topic = self._state.topics.get(name) if resource is Resource.TOPIC else None
         if topic is not None and DEAD_LETTER_OF in topic.config:
-            source_uuid, _, group = topic.config[DEAD_LETTER_OF].partition(":")
-            topics = self._state.topics.values()
-            # If the source topic was deleted, the dead-letter topic's own name takes its place.
-            source = next((t.name for t in topics if t.topic_uuid.hex() == source_uuid), name)
-            return self._missing_for_dead_letters(user, operation, source, group)
-        if self._is_allowed(user, need):
-            return None
+            return self._missing_for_dead_letters(user, need, topic)
         if resource is Resource.GROUP and name.endswith(REDRIVE_SUFFIX):
             redriven = need._replace(name=name.removesuffix(REDRIVE_SUFFIX))
-            return None if self._is_allowed(user, redriven) else redriven
-        return need
+            if self._denial(user, redriven) is not None or not self._is_allowed(user, need):
+                need = redriven
+        return None if self._is_allowed(user, need) else need
 
-    def _missing_for_dead_letters(
-        self, user: str, operation: Operation, source: str, group: str
-    ) -> Need | None:
-        on_group = operation if operation is Operation.DESCRIBE else Operation.READ
-        needs = (Need(operation, Resource.TOPIC, source), Need(on_group, Resource.GROUP, group))
-        return next((need for need in needs if not self._is_allowed(user, need)), None)
+    def _missing_for_dead_letters(self, user: str, need: Need, topic: TopicInfo) -> Need | None:
+        source_uuid, _, group = topic.config[DEAD_LETTER_OF].partition(":")
+        names = (t.name for t in self._state.topics.values() if t.topic_uuid.hex() == source_uuid)
+        source = next(names, topic.config.get(DELETED_SOURCE))
+        if source is None:
+            return self._missing(user, Need(Operation.ALTER, Resource.CLUSTER))
+        on_group = need.operation if need.operation is Operation.DESCRIBE else Operation.READ
+        needs = [need._replace(name=source), Need(on_group, Resource.GROUP, group)]
+        if need.operation is Operation.CREATE:
+            # A group that names its dead-letter topic asks to create it at every join.
+            needs[:1] = [need, Need(Operation.READ, Resource.TOPIC, source)]
+        return next((one for one in needs if not self._is_allowed(user, one)), None)
 
     def _is_allowed(self, user: str, need: Need) -> bool:
         effects = {rule.effect for rule in self._rules.get(user, ()) if rule.applies(*need)}

@@ -35,6 +35,8 @@ from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH, Buffer
 
 DEAD_LETTER_OF = "ringlog.dead_letter_of"
 """Topic setting that marks a dead-letter topic: `<source topic UUID in hex>:<group id>`."""
+DELETED_SOURCE = "ringlog.deleted_source"
+"""Setting of a dead-letter topic that holds the name of its source topic once that is deleted."""
 AUTO = dead_letters.AUTO
 DEAD_LETTER_SUFFIX = dead_letters.DEAD_LETTER_SUFFIX
 REDRIVE_SUFFIX = ".redrive"

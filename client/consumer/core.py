@@ -35,6 +35,7 @@ from ringlog.client.errors import (
     GroupSettingsDiffer,
     InvalidArgument,
     InvalidRequest,
+    NotAuthorized,
     UnknownPartition,
     UnknownTopic,
     error_from,
@@ -311,7 +312,8 @@ class ConsumerCore(NotCopyable):
         for topic in answer.expect(MetadataResponse).topics:
             if topic.error is not None:
                 error = error_from(topic.error)
-                is_unknown = isinstance(error, UnknownTopic)
+                # A dead-letter topic follows the ACLs of its source only once it exists.
+                is_unknown = isinstance(error, UnknownTopic | NotAuthorized)
                 if is_unknown and (yield from create_if_dead_letter_topic(topic.name, timeout_ms)):
                     return (yield from self._fetch_partitions(topics))
                 raise error

@@ -6,7 +6,7 @@ makes the check free for ordinary batches. It also keeps the header from having 
 application copies it into a new record.
 """
 
-from ringlog.client.errors import InvalidGroup, UnknownGroup, UnknownTopic
+from ringlog.client.errors import InvalidGroup, NotAuthorized, UnknownGroup, UnknownTopic
 from ringlog.client.network.operations import Steps, send_request
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, AtLeader
 from ringlog.client.protocol.group_admin import DescribeGroupRequest, DescribeGroupResponse
@@ -58,12 +58,13 @@ def create_if_dead_letter_topic(name: str, timeout_ms: int) -> Steps[bool]:
         route = AtLeader(GROUPS_TOPIC, coordinator_partition(group_id))
         body = DescribeGroupRequest(group_id)
         response = yield from send_request(route, body, timeout_ms=timeout_ms)
-        if isinstance(response.error, UnknownGroup | UnknownTopic | InvalidGroup):
+        if isinstance(response.error, UnknownGroup | UnknownTopic | InvalidGroup | NotAuthorized):
             continue
         group = response.expect(DescribeGroupResponse)
         read = {row.topic for row in group.partitions}.union(*(m.topics for m in group.members))
-        if topic in read and group.settings.dead_letter_topic in {AUTO, name}:
-            yield from prepare_dead_letter_topic(topic, group_id, name, timeout_ms)
+        setting = group.settings.dead_letter_topic or ""
+        if topic in read and setting in {AUTO, name}:
+            yield from prepare_dead_letter_topic(topic, group_id, setting, timeout_ms)
             return (yield from _becomes_visible(name, timeout_ms))
     return False
 
