@@ -45,6 +45,7 @@ class InputFormat:
     key: bytes | None
     key_separator: bytes | None
     key_field: str | None
+    null_marker: bytes | None
     skip: int
     warn: Callable[[str], object]
     _has_warned: bool = False
@@ -64,6 +65,11 @@ class InputFormat:
             raise InvalidArgument(
                 "--format csv cannot be combined with --key-separator or --delimiter",
                 hint="the column separator is detected; name the key column with --key-field",
+            )
+        if self.null_marker is not None and (self.form != "value" or self.key_field is not None):
+            raise InvalidArgument(
+                "--null-marker cannot be combined with --key-field, or with --format json or csv",
+                hint='use --key or --key-separator, or write "value": null with --format json',
             )
         try:
             "".encode(self.encoding or "utf-8")
@@ -148,13 +154,13 @@ class InputFormat:
                         "with --key-separator, every record needs a key"
                         + ("" if line.strip() else "; --text skips blank lines"),
                     )
-                yield key, value, (), None
+                yield key, None if value == self.null_marker else value, (), None
             elif self.key_field is not None:
                 yield self._json_key(number, text, self.key_field), line, (), None
             elif self.form == "json":
                 yield self._json_record(number, line)
             else:
-                yield self.key, line, (), None
+                yield self.key, None if line == self.null_marker else line, (), None
 
     def _error(self, number: int, problem: str, hint: str) -> InvalidArgument:
         unit = "line" if self.text and self.delimiter == b"\n" else "record"

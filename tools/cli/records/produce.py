@@ -21,7 +21,13 @@ from typing import Any, BinaryIO, Literal
 import click
 
 from ringlog.client import BatchProducer, Delivery
-from ringlog.client.errors import DeadlineExceeded, DeliveryUnknown, InvalidArgument, RinglogError
+from ringlog.client.errors import (
+    DeadlineExceeded,
+    DeliveryUnknown,
+    InvalidArgument,
+    InvalidRecord,
+    RinglogError,
+)
 from ringlog.client.producer.config import Acks
 from ringlog.client.producer.partitioners import PartitionerName
 from ringlog.tools.cli.exits import Exit, exit_of, one_line
@@ -140,6 +146,12 @@ ACKS: dict[str, Acks] = {"all": "all", "1": 1, "0": 0}
     "column with --format csv. The whole line is the value.",
 )
 @click.option(
+    "--null-marker",
+    metavar="TEXT",
+    help="Send a value that equals this text as null. In a compacted topic, that is a tombstone, "
+    "which deletes the key.",
+)
+@click.option(
     "--header",
     "headers",
     multiple=True,
@@ -253,6 +265,7 @@ def _input_format(
     delimiter: str,
     key: str | None,
     key_separator: str | None,
+    null_marker: str | None,
     quiet: bool,
     **others: Any,  # noqa: ANN401  options that need no conversion
 ) -> InputFormat:
@@ -261,6 +274,7 @@ def _input_format(
         delimiter=parse_separator(delimiter),
         key=None if key is None else os.fsencode(key),
         key_separator=separator,
+        null_marker=None if null_marker is None else os.fsencode(null_marker),
         warn=lambda text: None if quiet else say(f"warning: {text}"),
         **others,
     )
@@ -355,4 +369,8 @@ def _report_early_end(why: str, tracker: DeliveryTracker) -> None:
             f"; {tracker.stored_after_failure} of the later records {are} too "
             "and would be duplicated"
         )
-    say(f"ringlog produce: {why}; {text}; to resume, send the same input with --skip {done}")
+    advice = f"to resume, send the same input with --skip {done}"
+    if isinstance(tracker.failed, InvalidRecord):  # the same input would be refused again
+        advice = "set keys with --key, --key-separator or --key-field, or with `key` in JSON input"
+        advice += f", and resume with --skip {done}" if done else ""
+    say(f"ringlog produce: {why}; {text}; {advice}")

@@ -135,6 +135,23 @@ def test_key_from_a_csv_column(shell, content, stored):
     assert shell.stored() == stored
 
 
+def test_null_marker_sends_tombstones(shell):
+    shell.produce(b"a:NULL\nb:\nc:NULLS\n", *KEYED, "--null-marker", "NULL")
+    shell.produce(b"d:\n", *KEYED, "--null-marker", "")
+    shell.produce(b"-\n", "--key", "e", "--null-marker", "-")
+    rows = map(json.loads, shell.consume(shell.topic, *ALL, "--format", "json").splitlines())
+    stored = {row["key"]: row["value"] for row in rows}
+    assert stored == {"a": None, "b": "", "c": "NULLS", "d": None, "e": None}
+
+
+def test_record_without_a_key_for_a_compacted_topic_names_the_key_options(shell):
+    with Admin(shell.address) as admin:
+        admin.alter_topic(shell.topic, {"cleanup.policy": "compact"})
+    error = shell.produce(b"a\n", code=Exit.REFUSED)
+    assert "set keys with --key, --key-separator" in error
+    assert "--skip" not in error
+
+
 @pytest.mark.parametrize(
     ("content", "options", "message"),
     [
@@ -151,6 +168,7 @@ def test_key_from_a_csv_column(shell, content, stored):
         (b"n,id\n1,5,a\n", CSV, "line 2 of the input has 3 columns"),
         (b"n,id\n1\n", CSV, "has nothing in the column 'id'"),
         (b'n,id\n"1,a\n2,b\n', CSV, "line 2 of the input is not valid CSV"),
+        (b"id\n1\n", [*CSV, "--null-marker", ""], "--null-marker cannot be combined"),
         (b"a\n", ["--skip", "2"], "the input has only 1 record"),
     ],
 )
