@@ -32,10 +32,7 @@ class CompactHandler:
         reject_internal_name(request.topic)
         partition = self._partitions.find(request.topic, request.topic_uuid, request.partition)
         if not partition.settings.is_compacted:
-            raise InvalidConfig(
-                f"topic {request.topic} has cleanup.policy=delete, so it is not compacted",
-                hint=f"run ringlog topic alter {request.topic} --config cleanup.policy=compact",
-            )
+            raise _not_compacted(request.topic)
         if not partition.is_ready:
             raise partition.group.not_available()
         log, end = partition.log, partition.log.end.offset
@@ -48,6 +45,13 @@ class CompactHandler:
         due_ms = self._runtime.monotonic_ms() + min(request.max_wait_ms, MAX_WAIT_MS)
         wait = _CompactWait(self._runtime, self._cleaner, partition, reply, end, due_ms)
         partition.await_commit(Position(end, 0), wait)
+
+
+def _not_compacted(topic: str) -> InvalidConfig:
+    return InvalidConfig(
+        f"topic {topic} has cleanup.policy=delete, so it is not compacted",
+        hint=f"run ringlog topic alter {topic} --config cleanup.policy=compact",
+    )
 
 
 class _CompactWait:
@@ -76,6 +80,8 @@ class _CompactWait:
     def _poll(self) -> None:
         partition, log, group = self._partition, self._partition.log, self._partition.group
         error = partition.closed_by or self._cleaner.failures.pop(partition.key, None)
+        if error is None and not partition.settings.is_compacted:
+            error = _not_compacted(partition.key.topic)
         if error is None and not (partition.is_ready and partition.high_watermark >= self._end):
             error = LeaderNotAvailable(
                 f"partition {partition.key} cannot commit records now", hint="try again in a moment"

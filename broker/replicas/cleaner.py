@@ -7,6 +7,8 @@ followers. Every replica then rewrites its own segments.
 - A pass runs on a worker in short slices, with pauses that keep its reads within
   `bytes_per_second`. The reactor only swaps finished segments into the log.
 - Damage is handled as if a fetch had found it. A pass that fails is retried at the next check.
+- If a topic is no longer compacted, a partition with one replica stops at once. Other partitions
+  finish what the leader has decided, because their replicas must remove the same records.
 """
 
 import logging
@@ -92,6 +94,7 @@ class Cleaner:
         while self._waiting and self._running is None and not self._stopped:
             partition = next(iter(self._waiting))
             del self._waiting[partition]
+            _cancel_if_unwanted(partition)
             log, state = partition.log, partition.log.compaction
             if partition.closed_by is not None or not state.is_due:
                 continue
@@ -128,8 +131,7 @@ class Cleaner:
             running.is_done = True
         elif error is None or running.is_stale:
             self.failures.pop(partition.key, None)
-            running.apply(self._now_ms())
-            partition.pump()
+            self._apply(partition, running)
         else:
             running.is_done = True
             self._on_error(partition, error)
@@ -140,6 +142,21 @@ class Cleaner:
             self._runtime.call_at(due_ms, partial(self._continue, partition, running))
         else:
             self._continue(partition, running)
+
+    def _apply(self, partition: Partition, running: CompactionPass) -> None:
+        _cancel_if_unwanted(partition)
+        known = partition.log.compaction.undecodable
+        running.apply(self._now_ms())
+        found = partition.log.compaction.undecodable
+        if found is not None and found != known:
+            _log.warning(
+                "partition %s has batches from offset %d to %d that cannot be decoded, because "
+                "they are invalid or too large when decompressed; compaction keeps them and all "
+                "later tombstones; to remove them, produce their live keys again and run "
+                "ringlog topic delete-records",
+                partition.key, found[0], found[1] - 1,
+            )  # fmt: skip
+        partition.pump()
 
     def _on_closed(self, partition: Partition, _none: None, error: Exception | None) -> None:
         self._running = None
@@ -161,3 +178,13 @@ class Cleaner:
         else:
             bug = None if isinstance(error, StorageError) else error
             _log.warning("partition %s cannot be compacted: %s", partition.key, error, exc_info=bug)
+
+
+def _cancel_if_unwanted(partition: Partition) -> None:
+    """Cancel the compaction of a topic that is no longer compacted, if no other replica exists."""
+    log, group = partition.log, partition.group
+    if partition.settings.is_compacted or partition.closed_by is not None:
+        return
+    if group.is_sole_voter and not group.configuration.learners:
+        log.set_compaction(log.compaction.cancelled())
+        partition.pump()

@@ -10,7 +10,8 @@ A batch that the producer state remembers keeps its header even if all its recor
 that replaying the compacted log still detects duplicates. Batches of forgotten producers lose
 their producer id, because a replay would otherwise bring back an outdated sequence number.
 
-Every segment is checked against its seal as it is read. A batch that cannot be decoded is kept.
+Every segment is checked against its seal as it is read. A batch that cannot be decoded is kept,
+and noted in the compaction state, so that the leader keeps the tombstones after it.
 """
 
 from collections.abc import Generator, Iterator
@@ -60,13 +61,14 @@ class CompactionPass:
         assert log.start_state is not None
         self._log = log
         self._state, self._config, self._rewrites = log.compaction, log.config, log.rewrites
-        self._segments = segments
+        self._segments, self._log_start = segments, log.log_start
         self._epoch_at = log.raft_log.copy().epoch_at
         self._control_offsets = {entry.offset for entry in log.raft_log.entries}
         self._keys = KeyMap(memory_bytes)
         self._producers = ProducerTable()
         self._producers.restore(log.start_state.producers)
         self._remembered: set[Offset] = set()
+        self._undecodable: tuple[Offset, Offset] | None = None
         self._end = self._state.target
         self._slices = self._compact()
         self._work = 0
@@ -105,8 +107,8 @@ class CompactionPass:
         if self._is_complete:
             self.is_done = True
             log.set_compaction(log.compaction.after_pass(
-                self._end, self._state.horizon,
-                found_tombstones=self._keys.has_tombstones, now_ms=now_ms,
+                self._end, self._state.horizon, found_tombstones=self._keys.has_tombstones,
+                undecodable=self._undecodable, now_ms=now_ms,
             ))  # fmt: skip
 
     # -- on a worker
@@ -205,6 +207,9 @@ class CompactionPass:
             kept += [start + index for index in self._keys.survivors(part, self._state.horizon)]
             yield
         if len(records) != header.record_count:
+            if header.next_offset > self._log_start:
+                begin = self._undecodable[0] if self._undecodable else header.base_offset
+                self._undecodable = begin, header.next_offset
             writer.add(data, header)
         elif not kept and header.base_offset not in self._remembered:
             extend = header.base_offset not in self._control_offsets
@@ -271,7 +276,7 @@ class CompactionPass:
 
 
 def _decode(data: memoryview, header: BatchHeader) -> list[Record]:
-    """Return a batch's records, or none if its producer has encoded them wrongly."""
+    """Return a batch's records, or none if they are invalid or exceed a decompression limit."""
     try:
         return decode_records(data, 0, header) if header.record_count else []
     except CorruptBatch:

@@ -53,7 +53,20 @@ def next_state(
     target = max([end if force or is_dirty else state.target, *reached])
     all_clean = Offset(min([state.clean, *followers_clean]))
     horizon = state.expired_below(now_ms - config.delete_retention_ms, all_clean)
-    return state.advanced(Offset(target), horizon)
+    return state.advanced(Offset(target), min(horizon, _max_horizon(log, high_watermark)))
+
+
+def _max_horizon(log: PartitionLog, high_watermark: Offset) -> Offset:
+    """Return the offset from which tombstones must stay, even if they have expired.
+
+    The last record stays, because librdkafka and KafkaJS never move their position past an empty
+    batch at the end of a log. A batch that cannot be decoded is kept whole, so it may hold a value
+    that any later tombstone has deleted.
+    """
+    limit, undecodable = Offset(high_watermark - 1), log.compaction.undecodable
+    if undecodable is not None and log.log_start < undecodable[1]:
+        return min(limit, undecodable[0])
+    return limit
 
 
 def _is_compactable(segment: Segment, high_watermark: Offset, lag_ms: int, now_ms: int) -> bool:

@@ -34,6 +34,8 @@ class CompactionState(msgspec.Struct, frozen=True):
     """The offset below which this replica has removed all tombstones."""
     tombstone_times: tuple[tuple[Offset, int], ...] = ()
     """(offset, time in ms) of each pass that found new tombstones below that offset, in order."""
+    undecodable: tuple[Offset, Offset] | None = None
+    """The range from the first to the last batch that the latest pass could not decode."""
 
     @classmethod
     def for_copy(cls, horizon: Offset) -> "CompactionState":
@@ -51,7 +53,13 @@ class CompactionState(msgspec.Struct, frozen=True):
         return replace(self, target=max(self.target, target), horizon=horizon)
 
     def after_pass(
-        self, clean: Offset, purged: Offset, *, found_tombstones: bool, now_ms: int
+        self,
+        clean: Offset,
+        purged: Offset,
+        *,
+        found_tombstones: bool,
+        undecodable: tuple[Offset, Offset] | None,
+        now_ms: int,
     ) -> "CompactionState":
         """Return the state after a pass that compacted up to `clean`."""
         times = [one for one in self.tombstone_times if one[0] > self.horizon]
@@ -60,7 +68,13 @@ class CompactionState(msgspec.Struct, frozen=True):
         if len(times) > MAX_TOMBSTONE_TIMES:
             # The tombstones of the dropped entry expire with the next one, so never too early.
             times.remove(min(pairwise(times), key=lambda pair: pair[1][1] - pair[0][1])[0])
-        return replace(self, clean=clean, purged=purged, tombstone_times=tuple(times))
+        return replace(
+            self, clean=clean, purged=purged, tombstone_times=tuple(times), undecodable=undecodable
+        )
+
+    def cancelled(self) -> "CompactionState":
+        """Return the state without the compaction that is due. A running pass then ends."""
+        return replace(self, target=self.clean)
 
     def expired_below(self, time_ms: int, limit: Offset) -> Offset:
         """Return the horizon, at most `limit`, that covers tombstones compacted by `time_ms`."""
@@ -88,4 +102,5 @@ class CompactionState(msgspec.Struct, frozen=True):
             min(self.horizon, end),
             min(self.purged, end),
             tuple((min(offset, end), time_ms) for offset, time_ms in self.tombstone_times),
+            self.undecodable,
         )

@@ -37,6 +37,7 @@ def test_a_broker_that_missed_deletions_leads_without_the_deleted_keys(cluster):
         assert stored() == kept + [(key, None) for key in range(50)]
 
         cluster.start_broker(away)
+        kept.append((49, None))  # the last record of a log always stays
         until(lambda: admin.compact_topic(TOPIC) and stored() == kept)
         assert b"equal on brokers 1, 2, 3" in run("cluster", "compare", TOPIC)
         run("topic", "transfer", TOPIC, "0", str(away))

@@ -17,7 +17,7 @@ from ringlog.tools.console.browse import read_page
 from tests.fixtures import gaps
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import consumer_of, read
-from tests.fixtures.gaps import DAMAGED, END, KEPT, UNDAMAGED, end_in_a_gap
+from tests.fixtures.gaps import DAMAGED, END, KEPT, UNDAMAGED
 from tests.fixtures.processes import run_program
 from tests.fixtures.waiting import until
 
@@ -25,6 +25,7 @@ T0 = TopicPartition("t", 0)
 MODES = ["ordered", "exclusive", "shared"]
 ORDERS = [("ordered", "continue"), ("ordered", "key"), ("ordered", "block"), ("shared", "continue")]
 LOST = [Lost(T0, DAMAGED.start, DAMAGED.stop)]
+GAP_END = END + 2
 
 
 @pytest.fixture
@@ -37,6 +38,13 @@ def compacted(broker):
 @pytest.fixture
 def repaired(tmp_path):
     with gaps.repaired(tmp_path) as broker:
+        yield broker.address
+
+
+@pytest.fixture
+def ends_in_a_gap(tmp_path):
+    """The compacted topic, followed by offsets up to `GAP_END` that a repair has removed."""
+    with gaps.ending_in_a_gap(tmp_path) as broker:
         yield broker.address
 
 
@@ -88,9 +96,9 @@ def test_both_decoders_read_thinned_and_empty_batches(compacted, monkeypatch, de
 
 
 def test_replay_of_any_range_ends(compacted):
-    end = end_in_a_gap(compacted)
+    end = gaps.end_in_a_tombstone(compacted) - 1
     with consumer_of(compacted, on_lost=pytest.fail) as consumer:
-        for low, high in [(0, end), (2, 9), (2, 10), (5, 7), (10, 15), (17, 19), (18, end)]:
+        for low, high in [(0, end), (2, 9), (2, 10), (5, 7), (10, 15), (17, end), (18, end)]:
             expected = [offset for offset in KEPT if low <= offset < high]
             assert offsets(consumer.replay("t", {0: low}, {0: high})) == expected
 
@@ -112,11 +120,10 @@ def test_time_lookup_finds_the_next_record_that_is_left(broker):
             assert consumer.position(T0) == next(offset for offset in KEPT if offset >= start)
 
 
-def test_position_and_lag_pass_a_gap_at_the_end(compacted):
-    end = end_in_a_gap(compacted)
-    with consumer_of(compacted, "t", auto_offset_reset="earliest") as consumer:
+def test_position_and_lag_pass_a_gap_at_the_end(ends_in_a_gap):
+    with consumer_of(ends_in_a_gap, "t", auto_offset_reset="earliest") as consumer:
         assert offsets(read(consumer, len(KEPT))) == KEPT
-        until(lambda: consumer.poll(0.01) == [] and consumer.position(T0) == end)
+        until(lambda: consumer.poll(0.01) == [] and consumer.position(T0) == GAP_END)
         assert consumer.lag() == {T0: 0}
         assert consumer.metrics().records_fetched == len(KEPT)
 
@@ -142,12 +149,20 @@ def test_loss_is_reported_between_the_records_around_it(repaired):
 
 @pytest.mark.parametrize("mode", MODES)
 def test_group_reaches_the_end_of_a_compacted_topic(compacted, mode):
-    end = end_in_a_gap(compacted)
+    end = gaps.end_in_a_tombstone(compacted)
     with member(compacted, group_mode=mode) as consumer:
-        assert finish(consumer) == KEPT
-        assert consumer.metrics().records_acked == len(KEPT)
+        assert finish(consumer) == [*KEPT, end - 1]
+        assert consumer.metrics().records_acked == len(KEPT) + 1
     progress = gaps.finished(compacted, end=end)
     assert (progress.lag, progress.lost) == (0, 0)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_group_passes_a_gap_at_the_end(ends_in_a_gap, mode):
+    with member(ends_in_a_gap, group_mode=mode, on_lost=None) as consumer:
+        assert finish(consumer) == KEPT
+    progress = gaps.finished(ends_in_a_gap, end=GAP_END)
+    assert (progress.lag, progress.lost) == (0, 2)
 
 
 @pytest.mark.parametrize("mode", MODES)
@@ -216,16 +231,15 @@ def test_retry_that_was_lost_to_damage_is_reported(tmp_path):
         assert gaps.finished(broker.address, end=3).lost == 1
 
 
-def test_committing_the_offset_after_the_last_record_does_not_move_back(compacted):
-    end = end_in_a_gap(compacted)
-    with member(compacted, ack_policy="commit") as consumer:
+def test_committing_the_offset_after_the_last_record_does_not_move_back(ends_in_a_gap):
+    with member(ends_in_a_gap, ack_policy="commit", on_lost=None) as consumer:
         for expected in KEPT:
             (record,) = read(consumer, 1)
             assert record.offset == expected
             consumer.commit({T0: record.offset + 1})
-        until(lambda: consumer.poll(0.01) == [] and consumer.committed(T0) == end)
+        until(lambda: consumer.poll(0.01) == [] and consumer.committed(T0) == GAP_END)
         consumer.commit({T0: KEPT[-1] + 1})
-        assert consumer.committed(T0) == end
+        assert consumer.committed(T0) == GAP_END
 
 
 def test_unacked_records_between_gaps_do_not_fill_the_ledger(broker):
@@ -339,9 +353,9 @@ def test_redrive_passes_a_dead_letter_that_was_lost_to_damage(tmp_path):
         (["--group", "g"], "abcdex"),
     ],
 )
-def test_consume_command_reads_to_the_end(compacted, capfd, options, expected):
-    end_in_a_gap(compacted)
-    assert main(["consume", "t", "-b", compacted, "--until-end", *options]) == 0
+def test_consume_command_reads_to_the_end(ends_in_a_gap, capfd, options, expected):
+    capfd.readouterr()
+    assert main(["consume", "t", "-b", ends_in_a_gap, "--until-end", *options]) == 0
     assert capfd.readouterr().out.split() == [f"[{key}]" for key in expected]
 
 

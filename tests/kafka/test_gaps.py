@@ -44,6 +44,20 @@ def test_librdkafka_group_reads_past_gaps(log):
     assert gaps.finished(broker.address).lag == 0
 
 
+def test_librdkafka_reaches_the_end_of_a_log_that_ends_in_an_expired_tombstone(tmp_path):
+    with KafkaBroker(tmp_path) as broker:
+        gaps.create(broker.address)
+        end = gaps.end_in_a_tombstone(broker.address)
+        settings = {"group.id": "g", "auto.offset.reset": "earliest", "enable.partition.eof": True}
+        with consumer_of(broker.kafka, **settings) as consumer:
+            consumer.assign([ck.TopicPartition("t", 0)])
+            while not consumer.poll(WAIT_TIMEOUT_S).error():
+                pass
+            assert consumer.position([ck.TopicPartition("t", 0)])[0].offset == end
+            consumer.commit(asynchronous=False)
+        assert gaps.finished(broker.address, end=end).lag == 0
+
+
 def test_kafka_python_reads_past_gaps(log):
     broker, expected = log
     options = {"auto_offset_reset": "earliest", "max_partition_fetch_bytes": ONE_BATCH}
@@ -92,9 +106,8 @@ def test_response_has_only_empty_batches_just_at_the_end_of_the_log(tmp_path):
         data = wire.fetch(offset=offset).records
         return [(one.next_offset, one.record_count) for _, one in iter_batches(data)]
 
-    with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
-        gaps.create(broker.address, [])
-        end = gaps.end_in_a_gap(broker.address)
+    end = 2
+    with gaps.ending_in_a_gap(tmp_path, [], KafkaBroker) as broker, broker.wire() as wire:
         assert ranges(0)[-1] == (end, 0)
         gaps.write(broker.address, ["a"])
         assert [ranges(offset)[-1] for offset in range(end)] == [(end + 1, 1)] * end

@@ -14,6 +14,7 @@ from ringlog.tools.launch import peer_servers
 from tests.fixtures import gaps
 from tests.fixtures.certificates import kafka_tls
 from tests.kafka.secured import PASSWORD, SecuredKafkaBroker
+from tests.kafka.wire import KafkaBroker
 from tests.queue.queues import install
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
@@ -152,15 +153,14 @@ def test_tools_log_in_over_tls(tmp_path, mechanism):
 
 def test_java_consumer_reads_past_gaps(broker):
     gaps.create(broker.address, topic="sparse")
-    end = gaps.end_in_a_gap(broker.address, "sparse")
-    gaps.write(broker.address, ["z"], "sparse")
+    end = gaps.end_in_a_tombstone(broker.address, "sparse")
     # With this fetch size, each response holds one batch.
     arguments = (
         "--topic sparse --from-beginning --max-messages 7 --property print.offset=true "
         "--consumer-property max.partition.fetch.bytes=1"
     )
     printed = tool(broker, "consumer.ConsoleConsumer", arguments).split()
-    assert printed[::2] == [f"Offset:{offset}" for offset in [*gaps.KEPT, end]]
+    assert printed[::2] == [f"Offset:{offset}" for offset in [*gaps.KEPT, end - 1]]
 
 
 def franz_go(_monkeypatch):
@@ -203,9 +203,7 @@ def test_client_produces_and_consumes_in_a_group(broker, prepare, monkeypatch):
 
 
 @pytest.mark.parametrize("prepare", [franz_go, kafkajs])
-def test_client_reads_past_an_empty_batch(broker, prepare, monkeypatch):
-    topic = group = f"{prepare.__name__}-sparse"
-    gaps.create(broker.address, [], topic)
-    gaps.end_in_a_gap(broker.address, topic)
-    output = output_of(*prepare(monkeypatch), broker.kafka_address, topic, group, COUNT)
+def test_client_reads_past_an_empty_batch(tmp_path, prepare, monkeypatch):
+    with gaps.ending_in_a_gap(tmp_path, [], KafkaBroker) as broker:
+        output = output_of(*prepare(monkeypatch), broker.kafka, "t", "g", COUNT)
     assert output.split() == NUMBERS

@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
+from tests.fixtures.waiting import until
 from tests.kafka.wire import KafkaBroker
 from tests.queue.queues import install
 
@@ -53,21 +54,34 @@ def test_state_is_recovered_from_a_compacted_changelog(tmp_path, monkeypatch):
     install(QUIX_STREAMS, "quixstreams", monkeypatch)
     names = list("abcdefg")
     words = [name for turn in range(40) for name in names[: 1 + turn % 7]]
-    totals = Counter(words)
+    totals = dict(Counter(words))
     with (
         KafkaBroker(tmp_path) as broker,
         Admin(broker.address) as admin,
         Consumer(bootstrap_servers=broker.address) as consumer,
     ):
         admin.create_topic("words", partitions=2)
-        assert run_job(broker, tmp_path / "first", words, forget=["c"]) == {**totals, "c": None}
+        assert run_job(broker, tmp_path / "first", words, forget="bcd") == totals | dict.fromkeys(
+            "bcd"
+        )
 
         (changelog,) = [name for name in admin.list_topics() if name.startswith("changelog")]
         assert "compact" in admin.describe_topic(changelog).config["cleanup.policy"]
-        assert len(list(consumer.replay(changelog))) > 5 * len(names)
+
+        def stored():
+            return list(consumer.replay(changelog))
+
+        assert len(stored()) > 5 * len(names)
         admin.compact_topic(changelog)
-        assert len(list(consumer.replay(changelog))) == len(names)
+        assert len(stored()) == len(names)
+
+        # The job's last action was a deletion. Its tombstone expires, but must stay: Quix Streams
+        # recovers until its position is the end offset, and an empty batch does not move it.
+        admin.alter_topic(changelog, {"delete.retention.ms": 0})
+        until(lambda: admin.compact_topic(changelog) and len(stored()) < len(names))
+        last = {record.partition: record for record in stored()}
+        assert None in [record.value for record in last.values()]
 
         # The new state directory is empty, so the totals can only come from the changelog.
-        expected = {name: totals[name] + 1 for name in names} | {"c": 1}
+        expected = {name: totals[name] + 1 for name in names} | dict.fromkeys("bcd", 1)
         assert run_job(broker, tmp_path / "second", names) == expected

@@ -44,7 +44,9 @@ class CompactedLog(RuleBasedStateMachine):
         log = self.one.log
         ends = [header.next_offset for header, _data in batches_of(log)]
         target = max(log.compaction.target, data.draw(st.sampled_from([0, *ends[-4:]])))
-        horizon = log.compaction.clean if purge else log.compaction.horizon
+        # The leader keeps the horizon below the last record, so it can fall inside a batch.
+        horizon = min(log.compaction.clean, log.end.offset - 1) if purge else 0
+        horizon = max(horizon, log.compaction.horizon)
         log.set_compaction(log.compaction.advanced(target, horizon))
         run_passes(log, memory_bytes=max_keys * ENTRY_BYTES)
         latest = {one.key: one.offset for one in self.expected.values() if one.offset < target}

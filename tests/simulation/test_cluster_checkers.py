@@ -72,7 +72,9 @@ def test_deliberate_bug_is_detected(
 
 
 def _keep_only_values(_self, records, _horizon):
-    return [index for index, record in enumerate(records) if record.value is not None]
+    """Keep replaced values. Keep a tombstone only if it could be the last record of the log."""
+    last = len(records) - 1
+    return [at for at, record in enumerate(records) if record.value is not None or at == last]
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,8 @@
 """Checks compacted replicas against the committed log, which the checker keeps uncompacted.
 
 - CO1: Every record of a replica is the committed record at that offset.
-- CO2: A committed record is missing only if its key has a later record, or if it is a tombstone.
+- CO2: A committed record is missing only if its key has a later record, or if it is a tombstone
+  that is not the last record of the log.
 - CO3: A replica that has passed the last record of a key has the same value for that key as the
   committed log. In particular, a deleted key does not come back.
 - CO4: Replicas that have compacted equally far hold the same records.
@@ -31,7 +32,9 @@ class CompactionModel:
     def is_removable(self, offset: int) -> bool:
         """Return True if compaction may remove the record at `offset`."""
         record = self._records.get(offset)
-        return record is not None and (record.value is None or self._latest[record.key] != record)
+        if record is None or offset + 1 not in self._records:
+            return False
+        return record.value is None or self._latest[record.key] != record
 
     def check(self, partition: Partition) -> list[Record] | None:
         """Check CO1 to CO3, and return the replica's records, or None if it is corrupted."""

@@ -3,16 +3,20 @@
 import errno
 from functools import partial
 
+import lz4.frame
 import pytest
+from msgspec.structs import replace
 
-from ringlog.client.errors import DiskFull, PartitionDamaged
+from ringlog.client.errors import DiskFull, InvalidConfig, PartitionDamaged
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.compaction import CompactRequest, CompactResponse
 from ringlog.client.protocol.replicas import DigestReplicaRequest, DigestReplicaResponse
+from ringlog.storage.records.batch import HEADER_SIZE, pack_header, read_header
+from ringlog.storage.records.compression import CODEC_LZ4
 from ringlog.storage.segments.segment import segment_name
 from ringlog.tools.cli.comparison import Comparison
 from ringlog.tools.simulator.disk.files import Call
-from tests.fixtures.compaction import latest_values, records_of
+from tests.fixtures.compaction import batches_of, latest_values, records_of
 from tests.unit.broker.core_bench import Bench, batch
 from tests.unit.broker.replicated import UUID, Replicated
 
@@ -78,15 +82,81 @@ def test_a_tombstone_stays_for_delete_retention_ms_even_across_a_restart():
     bench = standalone(delete_retention_ms="20000")
     put(bench, b"k")
     put(bench, b"k", None)
+    put(bench, b"last")
     bench.advance(30_000)
     compact(bench, bench.advance)
     bench.advance(15_000)
     bench = bench.crashed()
     compact(bench, bench.advance)
-    assert offsets(bench) == [1]
+    assert offsets(bench) == [1, 2]
     bench.advance(80_000)
-    assert offsets(bench) == []
-    assert bench.produce(batch(keys=[b"k"])) == [2]
+    assert offsets(bench) == [2]
+
+
+def test_an_expired_tombstone_stays_while_it_is_the_last_record():
+    bench = standalone(delete_retention_ms="0")
+    bench.produce(batch(b"v", None, None, keys=[b"a", b"a", b"b"]))
+    compact(bench, bench.advance)
+    bench.advance(3 * CHECK_MS)
+    assert offsets(bench) == [2]
+    put(bench, b"c")
+    bench.advance(3 * CHECK_MS)
+    assert offsets(bench) == [3]
+
+
+def undecodable_batch(key):
+    """Return a valid batch that exceeds the broker's limit on the compression ratio."""
+    plain = batch(bytes(5 << 20), keys=[key])
+    data = lz4.frame.compress(plain[HEADER_SIZE:], block_linked=False, store_size=False)
+    header = replace(read_header(plain), size_bytes=HEADER_SIZE + len(data), attributes=CODEC_LZ4)
+    return pack_header(header, data) + data
+
+
+def test_tombstones_stay_after_a_batch_that_cannot_be_decoded(caplog):
+    def left():
+        compact(bench, bench.advance)
+        bench.advance(3 * CHECK_MS)
+        log = bench.partition().log
+        headers = [header for header, _data in batches_of(log) if header.record_count]
+        return [one.base_offset for one in headers if one.base_offset >= log.log_start]
+
+    bench = standalone(cleanup_policy="delete", delete_retention_ms="0", segment_bytes="1MiB")
+    put(bench, b"earlier", None)
+    bench.produce(undecodable_batch(b"k"))
+    bench.alter(cleanup_policy="compact")
+    put(bench, b"k", None)
+    put(bench, b"last")
+    assert left() == [1, 2, 3]
+    assert caplog.text.count("t-0 has batches from offset 1 to 1 that cannot be decoded") == 1
+    bench = bench.crashed()
+    assert left() == [1, 2, 3]
+    bench.delete_records(2)
+    assert left() == [3]
+
+
+def test_changing_back_to_delete_stops_running_and_queued_compactions():
+    bench = standalone({"compaction_bytes_per_second": 100_000}, min_cleanable_dirty_ratio="1")
+    bench.create("queued", cleanup_policy="compact")
+    put(bench, b"k", count=100)
+    bench.produce(batch(b"1", b"2", keys=[b"k", b"k"]), topic="queued")
+    bench.send(m.ApiKey.COMPACT, CompactRequest("t", b"", 0, -1, 0))
+    bench.advance(7000)
+    waiting = bench.send(m.ApiKey.COMPACT, CompactRequest("queued", b"", 0, -1, 1000))
+    bench.advance(50)
+    for name in ("t", "queued"):
+        bench.alter(name, cleanup_policy="delete")
+    before = offsets(bench)
+    bench.advance(20_000)
+    with pytest.raises(InvalidConfig, match="not compacted"):
+        waiting.result(CompactResponse)
+    bench = bench.crashed()
+    bench.advance(20_000)
+    assert offsets(bench) == before
+    assert len(before) > 50
+    assert len(records_of(bench.partition("queued").log)) == 2
+    bench.alter(cleanup_policy="compact")
+    compact(bench, bench.advance)
+    assert offsets(bench) == [99]
 
 
 @pytest.mark.parametrize(("policy", "left"), [("compact", [2]), ("compact,delete", [])])
@@ -194,6 +264,32 @@ def test_a_new_replica_copies_the_gaps_and_detects_duplicates():
     assert cluster.bench(2).produce(retried) == [1]
 
 
+def test_a_new_replica_agrees_on_a_tombstone_that_stays_as_the_last_record():
+    cluster = Compacted()
+    cluster.bench(1).send_produce(batch(b"1", None, None, keys=[b"a", b"a", b"b"]))
+    cluster.compact()
+    cluster.until(lambda: cluster.records(1) == [(2, b"b", None)])
+    cluster.refetch(2)
+    cluster.until(lambda: all(cluster.records(n) == [(2, b"b", None)] for n in (1, 2, 3)))
+    assert cluster.compare() == ([], {})
+    cluster.put((b"c", b"1"))
+    cluster.until(lambda: all(cluster.records(n) == [(3, b"c", b"1")] for n in (1, 2, 3)))
+    assert cluster.compare() == ([], {})
+
+
+def test_replicas_finish_a_compaction_after_changing_back_to_delete():
+    cluster = Compacted()
+    cluster.put((b"a", b"1"), (b"a", b"2"))
+    cluster.kill(3)
+    cluster.compact()
+    registry = cluster.registries[cluster.shared.controller_id]
+    registry.alter_topic("t", UUID, {"cleanup.policy": "delete"})
+    cluster.start(3)
+    cluster.until(lambda: cluster.records(3) == [(1, b"a", b"2")])
+    assert not cluster.partition_on(3).settings.is_compacted
+    assert cluster.compare() == ([], {})
+
+
 def damage_a_record(cluster, number, value):
     disk = cluster.bench(number).disk
     disk.damage(FIRST, disk.durable_bytes(FIRST).index(value), b"damage")
@@ -220,7 +316,7 @@ def test_the_scrubber_finds_damage_and_replicas_with_different_files_repair_it()
 @pytest.mark.parametrize("loss", ["a batch", "the file"])
 def test_a_damaged_replica_is_repaired_from_replicas_that_compacted_first(loss):
     cluster = Compacted()
-    cluster.put((b"a", b"old value"), (b"b", b"kept"), (b"a", None))
+    cluster.put((b"a", b"old value"), (b"a", None), (b"b", b"kept"))
     if loss == "a batch":
         damage_a_record(cluster, 3, b"old value")
     else:
