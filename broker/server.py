@@ -40,6 +40,7 @@ from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.endpoint import Endpoint
 from ringlog.broker.core import BrokerCore
 from ringlog.broker.handlers.broker import versions_handler
+from ringlog.broker.handlers.following_clients import FollowingClients
 from ringlog.broker.network.connection_quota import ConnectionQuota
 from ringlog.broker.network.dispatch import Dispatcher
 from ringlog.broker.network.internal_client import NetworkInternalClient, own_address
@@ -395,8 +396,9 @@ class Server:
     def _make_dispatcher(self, context: Context, core: Core) -> Dispatcher:
         handlers = dict(core.handlers())
         handlers[ApiKey.VERSIONS] = versions_handler(context, {*handlers, ApiKey.VERSIONS})
+        following = FollowingClients(context, self._reactor.connections.is_connected)
         return Dispatcher(
-            handlers,
+            following.guard(handlers),
             self._reactor.sessions,
             now_ms=self._reactor.now_ms,
             monotonic_ms=self._reactor.monotonic_ms,

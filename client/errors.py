@@ -360,7 +360,7 @@ class ReadOnly(BrokerError, wire=ErrorCode.READ_ONLY):
 
 
 class MirrorConflict(BrokerError, wire=ErrorCode.MIRROR_CONFLICT):
-    """A mirror's request does not fit the site's current role, epoch or topics."""
+    """A mirror or a following client expected another role, epoch or topic at this site."""
 
 
 class NeedsCluster(BrokerError, wire=ErrorCode.NEEDS_CLUSTER):

@@ -485,7 +485,7 @@ class Fetcher:
                 self._moved.setdefault(state, epoch)
         for state in [one for one in self._moved if metadata.topic(one.partition.topic)]:
             view, epoch = metadata.topic(state.partition.topic), self._moved.pop(state)
-            missed = [one for one in view.promotions if one.epoch > epoch] if view else []
+            missed = [one for one in view.promotions if one.epoch > epoch > 0] if view else []
             end = min((one.end_of(state.partition.partition) for one in missed), default=None)
             is_assigned = self.states.get(state.partition) is state
             if is_assigned and end is not None and state.position > end:

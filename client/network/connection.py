@@ -159,9 +159,11 @@ class Connection:
         """True if the connection has failed exactly once since its last handshake."""
         return self.broker_id >= 0 and self.attempts == 1
 
-    def handshake_request(self, client_id: str, client_version: str) -> bytes:
+    def handshake_request(
+        self, client_id: str, client_version: str, *, follows_primary: bool = False
+    ) -> bytes:
         """Return the encoded handshake request."""
-        body = VersionsRequest(client_id, client_version)
+        body = VersionsRequest(client_id, client_version, follows_primary)
         version = APIS[ApiKey.VERSIONS].max_version
         return add_checksum(encode_request(ApiKey.VERSIONS, version, HANDSHAKE_ID, body), ())
 

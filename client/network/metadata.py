@@ -99,10 +99,10 @@ class MetadataCache:
     def __init__(self) -> None:
         self.cluster_id = ""
         self.controller_id = NO_CONTROLLER
-        self.site_epoch = 1
-        """In a mirrored pair, the epoch of the logs that the client has read so far."""
+        self.site_epoch = 0
+        """In a mirrored pair, the epoch of the logs that the client reads, or 0 if unknown."""
         self.site_moves = 0
-        """How often the client has moved to the other site of the pair."""
+        """How often the client has followed a promotion."""
         self._brokers: dict[int, BrokerView] = {}
         self._topics: dict[str, TopicView] = {}
         self._missing: dict[str, ErrorInfo] = {}
@@ -254,7 +254,7 @@ class MetadataCache:
         self._brokers = {broker.broker_id: broker for broker in other.brokers}
 
     def move_to(self, cluster_id: str) -> None:
-        """Forget everything about the current cluster, because the client moves to another."""
+        """Forget everything about the current cluster, because a site has been promoted."""
         for name in self.names:
             self.forget(name)
         self._missing.clear()

@@ -338,6 +338,8 @@ class NetworkClient:
         elif (request := connection.in_flight.pop(reply.correlation_id, None)) is not None:
             connection.last_response_id = max(connection.last_response_id, reply.correlation_id)
             self._on_reply(request, reply.body, reply.error, frames[1:], now_ms)
+            if self._pool.sites.is_outdated(reply.error):
+                self._pool.drop(connection, "the site's role has changed", now_ms, close=True)
 
     def next_deadline_ms(self) -> int | None:
         """Return the time at which to call `on_deadline`, or None."""

@@ -38,9 +38,10 @@ from ringlog.client.network.connection import (
 )
 from ringlog.client.network.metadata import MetadataCache
 from ringlog.client.network.requests import LEADER_CHECK_MS, Request, Response
-from ringlog.client.network.standby import NOT_PROMOTED, SiteFollower
+from ringlog.client.network.standby import FIRST_EPOCH, NOT_PROMOTED, SiteFollower
 from ringlog.client.protocol.framing import CorruptMessage, MalformedFrame
 from ringlog.client.protocol.messages import VersionsResponse
+from ringlog.client.protocol.mirror import SiteRole
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.client.runtime.log_throttle import LogThrottle
@@ -279,7 +280,9 @@ class ConnectionPool:
         connection = self._connections.get(address)
         if connection is not None and connection.state is ConnectionState.OPENING:
             connection.state = ConnectionState.GREETING
-            frame = connection.handshake_request(self._config.client_id, self._version)
+            frame = connection.handshake_request(
+                self._config.client_id, self._version, follows_primary=bool(self.sites.other)
+            )
             self.effects.append(Send(address, [frame]))
 
     def on_handshake(
@@ -314,20 +317,32 @@ class ConnectionPool:
     def _accept_cluster(self, connection: Connection, body: VersionsResponse, now_ms: int) -> str:
         """Adopt the cluster that a handshake names, or return the reason for refusing it."""
         ours = self._metadata.cluster_id
+        moves = self._metadata.site_moves
         if connection.address in self.sites.other and connection.cluster_id != ours:
-            if not self.sites.follows(body, ours, now_ms):
+            if not self.sites.follows(body, ours):
                 return NOT_PROMOTED
             ours = self._leave_site(connection, now_ms)
         if ours not in {"", connection.cluster_id}:
             if not self._has_every_address(connection.cluster_id):
                 return f"{WRONG_CLUSTER} ({connection.cluster_id}, expected {ours})"
             self._logger.on_replaced(ours, connection.cluster_id)
+            self._metadata.site_epoch = 0
         self._metadata.cluster_id = connection.cluster_id
-        if body.site is not None and (body.site.role == "primary" or not self.has_connected):
-            # A former primary that returns as a standby has a newer epoch than what was read there.
-            self._metadata.site_epoch = body.site.epoch
-        self.sites.on_connected(body.site, now_ms)
+        if self.sites.other:
+            self._adopt_epoch(body.site, has_moved=moves != self._metadata.site_moves)
+            self.sites.on_connected(body.site, now_ms)
         return ""
+
+    def _adopt_epoch(self, site: SiteRole | None, *, has_moved: bool) -> None:
+        """Record the epoch of the logs that the client will read, which only a primary serves."""
+        metadata = self._metadata
+        if not metadata.site_epoch:
+            metadata.site_epoch = FIRST_EPOCH if site is None else site.epoch
+        elif site is not None and site.role == "primary" and site.epoch > metadata.site_epoch:
+            if not has_moved:
+                # The current site was promoted, so its logs may differ from what was read there.
+                metadata.move_to(metadata.cluster_id)
+            metadata.site_epoch = site.epoch
 
     def _probe(self, address: str, now_ms: int) -> None:
         if (connection := self.connection(address)).state is ConnectionState.IDLE:
@@ -375,6 +390,8 @@ class ConnectionPool:
         if connection.timer is not None:
             connection.timer.cancel()
         needed = connection.state is not ConnectionState.READY or bool(connection.in_flight)
+        if connection.address in self.sites.other and connection.state is not ConnectionState.READY:
+            self.sites.on_probe_ended(connection.address, reason, now_ms)
         needed = needed and connection.address not in self.sites.other
         self._logger.on_lost(connection.address, reason, now_ms, needed=needed)
         connection.state = ConnectionState.IDLE

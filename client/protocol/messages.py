@@ -107,6 +107,8 @@ class VersionsRequest(Message):
 
     client_name: str
     client_version: str
+    follows_primary: bool = False
+    """Serve this connection only while the site is the primary, in the epoch of the response."""
 
 
 class ApiVersions(Message):

@@ -10,7 +10,7 @@ import click
 import msgspec
 
 from ringlog.client.errors import InvalidArgument, RinglogError, UnknownUser
-from ringlog.client.runtime.credentials import Credentials, credentials_from
+from ringlog.client.runtime.credentials import Credentials, credentials_from, is_key
 from ringlog.tools.cli.exits import Exit, exit_of
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import counted, print_json, print_table, say
@@ -29,24 +29,40 @@ command.add_command(password.command)
 @command.command()
 @click.argument("name")
 @click.option("--out", type=FILE, help="The key file to create for the user. It must not exist.")
+@click.option(
+    "--public-key", metavar="KEY", help="Use an existing key, as `ringlog keys show` prints it."
+)
 @click.option("--no-key", is_flag=True, help="Add a user for Kafka clients only, without a key.")
 @bootstrap_option
-def add(name: str, out: Path | None, bootstrap_servers: str | None, *, no_key: bool) -> None:
+def add(
+    name: str,
+    out: Path | None,
+    public_key: str | None,
+    bootstrap_servers: str | None,
+    *,
+    no_key: bool,
+) -> None:
     """Add a user and write its key file. It has no rights until `ringlog acl allow`.
 
     The secret key is created here and is never sent to a broker. The file trusts the same brokers
-    as your own key file.
+    as your own key file. With --public-key no file is written, so a user of another site can keep
+    its key.
 
     Example: ringlog user add billing --out billing.key --credentials ./keys/admin.key
     """
-    if (out is None) != no_key:
-        raise click.UsageError("give either --out FILE or --no-key")
+    if [out is not None, public_key is not None, no_key].count(True) != 1:
+        raise click.UsageError("give one of --out FILE, --public-key KEY and --no-key")
+    if public_key is not None and not is_key(public_key):
+        raise InvalidArgument(
+            "a public key must have 64 lower-case hexadecimal digits",
+            hint="ringlog keys show FILE prints it",
+        )
     with open_admin(bootstrap_servers) as admin:
         if out is None:
-            admin.add_user(name)
+            admin.add_user(name, public_key)
         else:
-            with _new_key(name, out) as public_key:
-                admin.add_user(name, public_key)
+            with _new_key(name, out) as new_key:
+                admin.add_user(name, new_key)
     say(f"added user {name}" + (f" and wrote {out}" if out else ""))
     say(f"give it rights with: ringlog acl allow {name} --topic NAME --operations read,write")
 
