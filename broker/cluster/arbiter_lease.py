@@ -3,6 +3,10 @@
 A lease counts from before its renewal was sent, so it ends before the standby may take over. It is
 kept only in memory, so a restarted broker has none. Its age is measured with both clocks, because
 the monotonic clock stops while a machine is suspended.
+
+A site can be promoted while the arbiter is down. Its brokers then record the new epoch there as
+soon as they can, which ends the other site's right to take over. If the other site was faster, they
+stop accepting writes.
 """
 
 import logging
@@ -29,6 +33,8 @@ class ArbiterLease:
         self._began = self._now()
         self._renewed: tuple[int, int] | None = None
         self._closed = threading.Event()
+        self.is_superseded = False
+        """Whether the arbiter last named the other site, in this epoch or a later one."""
         threading.Thread(target=self._run, name="ringlog-arbiter", daemon=True).start()
 
     @property
@@ -49,13 +55,24 @@ class ArbiterLease:
     def _now(self) -> tuple[int, int]:
         return self._runtime.monotonic_ms(), self._runtime.now_ms()
 
+    def _renew(self, arbiter: Arbiter) -> bool:
+        ours, found = self._primary, arbiter.read()
+        if found is not None and found.primary.epoch < ours.epoch:
+            arbiter.record(ours)
+            found = arbiter.read()
+        if found is None:
+            return False
+        named = found.primary
+        self.is_superseded = named.cluster_id != ours.cluster_id and named.epoch >= ours.epoch
+        return named == ours and arbiter.renew(found)
+
     def _run(self) -> None:
         site, arbiter, reported = self._site, None, ""
         while not self._closed.is_set():
             sent, problem = self._now(), ""
             try:
                 arbiter = arbiter or Arbiter(site.arbiter, site.pair, timeout_ms=site.lease_ms // 5)
-                if arbiter.renew(self._primary):
+                if self._renew(arbiter):
                     self._renewed = sent
                 else:
                     problem = "it does not name this site as the primary"

@@ -134,8 +134,10 @@ class SiteGuard:
     def _lacks_lease(self, site: Site) -> bool:
         if self.lease is None or self.lease.is_held:
             return site.needs_lease and self.lease is None
+        if site.needs_lease or self.lease.is_superseded:
+            return True
         # Without its registry, a broker may have missed that leases are needed now.
-        return site.needs_lease or not self._context.registry.membership().connected
+        return not self._context.registry.membership().connected
 
     def _refusal(self, what: str) -> BrokerError | None:
         site = self.current()

@@ -58,7 +58,7 @@ def led_partitions(
                 end, lag = one.high_watermark, guard.lag(topic.topic_uuid, number)
                 yield SitePartition(
                     *(topic.name, topic.topic_uuid, number, one.leader_epoch),
-                    *(end, one.log.end.offset),
+                    *(end, one.log.end.offset, one.log.log_start, one.log.lost_below),
                     *lag.at(end, now_ms),
                 )
 

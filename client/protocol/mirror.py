@@ -69,6 +69,8 @@ class Promotion(msgspec.Struct, frozen=True, array_like=True):
 
     epoch: Int64
     ends: tuple[Int64, ...]
+    site: str = ""
+    """The promoted site's cluster id. It tells two promotions to the same epoch apart."""
 
     def end_of(self, partition: int) -> int:
         """Return a partition's end offset, or 0 if it had not been copied."""
@@ -124,6 +126,9 @@ class SitePartition(Message):
     leader_epoch: Int64
     high_watermark: Int64
     log_end: Int64
+    log_start: Int64
+    lost_below: Int64
+    """With `storage=memory`, the offset at which the log began again after a restart. Else 0."""
     lag_records: Int64
     """The records behind the source's last reported end, or -1 if no mirror has reported."""
     lag_ms: Int64

@@ -69,11 +69,8 @@ class Arbiter:
             raise LinkLost(f"znode {self._path} is unreadable: {error}") from error
         return Verdict(named, primary.version, heartbeat)
 
-    def renew(self, primary: Primary) -> bool:
-        """Write a heartbeat and return True, unless another site or epoch is the primary."""
-        found = self.read()
-        if found is None or found.primary != primary:
-            return False
+    def renew(self, found: Verdict) -> bool:
+        """Write a heartbeat and return True, unless the primary has changed since `found`."""
         return self._transact(Check(self._path, found.version), SetData(self._heartbeat, b""))
 
     def take_over(self, primary: Primary, silent_since: Verdict) -> bool:

@@ -187,6 +187,11 @@ class PartitionLog:
         """The partition directory's path, for use in messages."""
         return self._disk.files.directory.path
 
+    @property
+    def lost_below(self) -> Offset:
+        """The offset at which an in-memory log began again after a restart, or 0."""
+        return Offset(0) if self._disk.ceiling is None else self._disk.ceiling.first
+
     # -- appending
 
     def append(

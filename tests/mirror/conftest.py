@@ -2,6 +2,7 @@
 
 import pytest
 
+from ringlog.tools.cli import main
 from tests.fixtures.clients import Clients
 from tests.fixtures.mirror import Pair
 
@@ -16,6 +17,12 @@ def short_steps(monkeypatch):
 def pair(tmp_path):
     with Pair(tmp_path) as sites:
         yield sites
+
+
+@pytest.fixture
+def mirror_command(capfd):
+    """A function that runs `ringlog mirror ...` and returns its exit code, stdout and stderr."""
+    return lambda *words: (main(["mirror", *map(str, words)]), *capfd.readouterr())
 
 
 @pytest.fixture(params=["blocking", "asyncio"])

@@ -1,12 +1,15 @@
 """Automatic failover between two standalone sites, with a real ZooKeeper as the arbiter."""
 
-from contextlib import ExitStack
+import json
+import threading
+from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
 import pytest
 from confluent_kafka import KafkaError, Producer
 
 from ringlog.client import BatchProducer, errors
+from ringlog.registry.zookeeper.arbiter import Arbiter, Primary
 from ringlog.tools.mirror.promotion import Promoter
 from tests.fixtures.clients import make_topic
 from tests.fixtures.cutting_proxy import CuttingProxy
@@ -99,6 +102,48 @@ def test_a_primary_without_arbiter_and_mirror_stops_until_it_is_released(pair, a
     pair.promote(pair.first, force=True)
     assert accepts_writes(pair.first)
     assert kafka_write_error(pair.first) is None
+
+
+def test_a_released_primary_tells_the_arbiter_when_it_returns(pair, armed, mirror_command):
+    first, second = pair.first, pair.second
+
+    def has_lease():
+        shown = mirror_command("status", "--target", first.address, "--json")[1]
+        return json.loads(shown)["has_lease"]
+
+    armed.stop_mirror()
+    armed.arbiter.pause()
+    second.stop()
+    said = mirror_command("promote", "--target", first.address, "--force")[2]
+    assert "Keep every ringlog mirror run stopped" in said
+    assert not has_lease()
+    armed.arbiter.restore()
+    until(has_lease)
+    second.start()
+    site = second.record
+    with closing(Arbiter(site.arbiter, site.pair, timeout_ms=FAILOVER_MS)) as arbiter:
+        assert arbiter.read().primary == Primary(site.peer, site.epoch + 1)
+
+
+def test_a_released_primary_gives_way_if_the_standby_reached_the_arbiter_first(pair, armed):
+    first, second = pair.first, pair.second
+    armed.stop_mirror()
+    armed.arbiter.pause()
+    Promoter(None, first.client, force=True).promote()
+    assert accepts_writes(first)
+    first.stop()
+    # A request that is in flight would still tell the arbiter.
+    until(lambda: "ringlog-arbiter" not in [thread.name for thread in threading.enumerate()])
+    armed.arbiter.restore()
+    with pair.mirror():
+        until(lambda: second.record.role == "primary")
+    first.start()
+    assert first.record.epoch == second.record.epoch
+    until(lambda: not accepts_writes(first))
+    until(lambda: second.client.survey().brokers[0].has_lease)
+    with pair.mirror():
+        until(lambda: "orders.unmirrored.3" in first.admin.list_topics())
+    assert (first.record.role, second.record.role) == ("standby", "primary")
 
 
 def test_a_broker_that_may_have_missed_a_change_needs_a_lease(tmp_path, zookeeper):

@@ -11,7 +11,6 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer, Topi
 from ringlog.client import BatchProducer, Credentials, errors
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Quota
-from ringlog.tools.cli import main
 from ringlog.tools.cli.security.keys import write_new
 from ringlog.tools.mirror.sites import SiteClient
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
@@ -19,12 +18,6 @@ from tests.fixtures.mirror import Pair, Site, mirror_between
 from tests.fixtures.processes import running
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-
-
-@pytest.fixture
-def mirror_command(capfd):
-    """A function that runs `ringlog mirror ...` and returns its exit code, stdout and stderr."""
-    return lambda *words: (main(["mirror", *map(str, words)]), *capfd.readouterr())
 
 
 def test_the_runbook(pair, mirror_command):
@@ -130,6 +123,9 @@ def test_sites_with_different_keys(tmp_path, mirror_command):
         ):
             assert producer.send("orders", b"before").result().offset == 0
             until(lambda: admin.list_topics() == ["orders"])
+            for force in ((), ("--force",)):
+                said = mirror_command("promote", "--target", second.address, *keys[2:], *force)[2]
+                assert ("--source-credentials" in said, "--force" in said) == (True, False)
             assert mirror_command("promote", "--target", second.address, *keys)[0] == 0
             assert producer.send("orders", b"after").result(WAIT_TIMEOUT_S).offset == 1
 

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import click
 
 from ringlog.broker.config.endpoint import parse_zookeeper
-from ringlog.client.errors import InvalidArgument
+from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.credentials import credentials_from
 from ringlog.client.runtime.units import DURATION
@@ -20,7 +20,7 @@ from ringlog.tools.mirror.pairing import Options
 from ringlog.tools.mirror.promotion import Promoted, Promoter
 from ringlog.tools.mirror.run import Mirror
 from ringlog.tools.mirror.sites import SiteClient, log
-from ringlog.tools.mirror.status import failover_state, topic_statuses
+from ringlog.tools.mirror.status import failover_state, topic_statuses, with_problems
 from ringlog.tools.mirror.topics import check_pattern
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -112,21 +112,33 @@ def status(target: str, *, as_json: bool, **keys: str | None) -> None:
 
     The lag in seconds is the time since the copy last had everything that the source had, so it
     grows while no mirror runs. `?` (null in JSON) means that no mirror has reported it yet.
+
+    For a standby, the source is asked too, to find the topics that cannot be copied.
     """
     with ExitStack() as stack:
-        survey = _connect(stack, target, "target", keys).survey(BOOTSTRAP_TIMEOUT_MS)
-    site = survey.record
-    topics = topic_statuses(survey, with_lag=site.role != "primary")
+        stack.enter_context(without_warnings())
+        client = _connect(stack, target, "target", keys)
+        survey = client.survey(BOOTSTRAP_TIMEOUT_MS)
+        site = survey.record
+        topics = topic_statuses(survey, with_lag=site.role != "primary")
+        if site.role != "primary":
+            try:
+                source = _connect(stack, site.peer_servers, "source", keys)
+                topics = with_problems(topics, source, client, survey)
+            except RinglogError as error:
+                say(f"stopped and refused topics are not shown without the source: {error.cause}")
     summary = {
         "role": site.role,
         "epoch": site.epoch,
         "other_site": site.peer_servers,
         "arbiter": site.arbiter,
         "automatic_failover": failover_state(site),
+        "has_lease": any(one.has_lease for one in survey.brokers),
     }
     if as_json:
         print_json({**summary, "topics": [topic._asdict() for topic in topics]})
         return
+    summary["has_lease"] = "yes" if summary["has_lease"] else "no"
     print_table([name.replace("_", " ") for name in summary], [list(summary.values())])
     rows = []
     for one in topics:
@@ -135,12 +147,16 @@ def status(target: str, *, as_json: bool, **keys: str | None) -> None:
         seconds = blank if one.lag_seconds is None else f"{one.lag_seconds:.1f}"
         rows.append((one.topic, _STATES[one.state], len(one.end_offsets), records, seconds))
     print_table(("topic", "state", "partitions", "lag (records)", "lag (seconds)"), rows)
+    for problem in filter(None, (one.problem for one in topics)):
+        say(problem)
 
 
 _STATES = {
     "mirrored": "mirrored",
     "deleted": "deleted on the source",
     "saved": "saved by a failback",
+    "stopped": "stopped",
+    "refused": "refused",
 }
 
 
@@ -179,7 +195,8 @@ def promote(
     """Make the target the primary, so that it accepts writes.
 
     A source that responds is first made read-only and drained, so nothing is lost, and then becomes
-    the standby. If draining fails, the source stays the primary.
+    the standby. If draining fails, the source stays the primary. With --force, a source that
+    responds is still made read-only, and drained as far as possible.
     """
     with ExitStack() as stack:
         _log_to_stderr(stack, "ringlog: %(message)s", logging.WARNING)
@@ -194,15 +211,34 @@ def promote(
         say("the target is already the primary")
         return
     _print_promotion(promoted, as_json=as_json)
+    _explain_promotion(promoted, source, was_primary=before.role == "primary")
+
+
+def _explain_promotion(promoted: Promoted, source: str, *, was_primary: bool) -> None:
     if promoted.is_drained:
         say(f"the target is now the primary and {source} its standby; no record was lost")
-    elif before.role == "primary":
-        say(f"the target has no standby now; the site at {source} must not be promoted")
+    elif promoted.is_source_stopped:
+        say(
+            f"the target is now the primary and {source} its standby. WARNING: records that were "
+            "not copied remain on that site. Leave ringlog mirror run running, and find them with "
+            f"ringlog mirror status --target {source}"
+        )
+    elif was_primary:
+        say(
+            f"the target has no standby now; the site at {source} must not be promoted. If it has "
+            "been, it accepts writes until a mirror reaches both sites"
+        )
     else:
         say(
             f"the target is now the primary. WARNING: the source at {source} must not take writes "
             "again. Keep its clients away, and leave ringlog mirror run running: when the source "
             "returns, the mirror makes it read-only and saves the records that were not copied"
+        )
+    if promoted.is_arbiter_unaware and was_primary and not promoted.is_source_stopped:
+        say(
+            "WARNING: until the target reaches the arbiter, the other site can still take over by "
+            "itself, and both would accept writes. Keep every ringlog mirror run stopped until "
+            "ringlog mirror status shows that the target has a lease"
         )
 
 
@@ -216,7 +252,15 @@ def _print_promotion(promoted: Promoted, *, as_json: bool) -> None:
     if as_json:
         partitions = [{"topic": t, "partition": n, "end_offset": end} for t, n, end in rows]
         drained, epoch = promoted.is_drained, promoted.site.epoch
-        print_json({"epoch": epoch, "drained": drained, "partitions": partitions})
+        print_json(
+            {
+                "epoch": epoch,
+                "drained": drained,
+                "source_stopped": promoted.is_source_stopped,
+                "left_behind": promoted.left_behind,
+                "partitions": partitions,
+            }
+        )
     else:
         shown = [(name, number, "?" if end is None else end) for name, number, end in rows]
         print_table(("topic", "partition", "copied up to offset"), shown)

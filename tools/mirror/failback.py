@@ -5,11 +5,11 @@ nothing beyond them, it simply continues from there. Otherwise those records are
 topic of their own, with their partitions and offsets. A replicated log cannot be truncated below
 its commit position, so the topic is then deleted and copied anew.
 
+A partition that differs even below those offsets, as after a restore from a backup, is saved whole.
+
 Every step can be repeated, so an interrupted failback continues when the mirror starts again.
 """
 
-from ringlog.client.network.requests import AT_CONTROLLER
-from ringlog.client.protocol.messages import DeleteTopicRequest, Done
 from ringlog.client.protocol.mirror import (
     LINEAGE_SETTING,
     Lineage,
@@ -18,9 +18,10 @@ from ringlog.client.protocol.mirror import (
     lineage_of,
 )
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
+from ringlog.tools.mirror.comparison import Prefix, compare
 from ringlog.tools.mirror.records import Route
-from ringlog.tools.mirror.sites import CHANGE_TIMEOUT_MS, MirrorRefused, SiteClient, Survey, log
-from ringlog.tools.mirror.topics import change, set_lineage
+from ringlog.tools.mirror.sites import MirrorRefused, SiteClient, Survey, log
+from ringlog.tools.mirror.topics import change, delete_topic, set_lineage
 
 
 def saved_name(topic: SiteTopic, epoch: int) -> str:
@@ -31,7 +32,9 @@ def saved_name(topic: SiteTopic, epoch: int) -> str:
     return topic.name[: MAX_TOPIC_NAME_LENGTH - len(suffix)] + suffix
 
 
-def fail_back(site: SiteClient, route: Route, before: Survey, after: Survey) -> Route | None:
+def fail_back(
+    primary: SiteClient, site: SiteClient, route: Route, before: Survey, after: Survey
+) -> Route | None:
     """Take the next step for one topic of the former primary `site`.
 
     `before` and `after` are two successive surveys. The ends come from the first and the lineage
@@ -48,10 +51,16 @@ def fail_back(site: SiteClient, route: Route, before: Survey, after: Survey) -> 
     assert ours is not None
     missed = set(theirs.promotions) ^ set(ours.promotions)
     common = [min(end, *(one.end_of(n) for one in missed)) for n, end in enumerate(ends)]
+    same = compare(primary, site, (Prefix(route.source, topic, *one) for one in enumerate(common)))
+    if len(same) < len(common):
+        return None
+    common = [end if same[topic.name, n] else 0 for n, end in enumerate(common)]
+    starts = [before.partitions[topic.name, n].log_start for n in range(len(ends))]
+    firsts = list(map(max, common, starts))
     if common == ends and topic.partitions <= route.source.partitions:
         site.change_topic(set_lineage(after.record, topic, theirs))
         return None
-    if common != ends:
+    if firsts != ends:
         name = saved_name(topic, after.record.epoch)
         saved = after.topics.get(name)
         lineage = Lineage(topic.topic_uuid.hex(), after.record.epoch, state="saved")
@@ -68,12 +77,11 @@ def fail_back(site: SiteClient, route: Route, before: Survey, after: Survey) -> 
             )
         if after.ends(saved) != ends:
             return Route(topic, saved, lineage.origin, tuple(common))
-        for number, (first, end) in enumerate(zip(common, ends, strict=True)):
+        for number, (first, end) in enumerate(zip(firsts, ends, strict=True)):
             if first < end:
                 text = (
                     "%s-%d: offsets %d to %d had not been copied, and are saved in topic %r at %s"
                 )
                 log.warning(text, topic.name, number, first, end - 1, name, site.servers)
-    request = DeleteTopicRequest(topic.name, topic.topic_uuid, CHANGE_TIMEOUT_MS)
-    site.client.call(AT_CONTROLLER, request, timeout_ms=CHANGE_TIMEOUT_MS).expect(Done)
+    delete_topic(site, topic)
     return None

@@ -60,11 +60,25 @@ def check_pair(here: Survey, there: Survey) -> None:
             hint="if that site is gone for good, release the source with "
             "ringlog mirror promote --force --target SOURCE",
         )
-    if theirs is not None and theirs.role == "primary" and theirs.epoch == ours.epoch:
-        raise MirrorRefused(
-            f"both sites were promoted to epoch {ours.epoch}",
-            hint="run ringlog mirror promote --force on the site that should be the primary",
-        )
+
+
+def is_partner(first: Survey, second: Survey) -> bool:
+    """Return True if both sites are of one pair, and neither has moved on to a third site."""
+    ours, theirs = first.site, second.site
+    return (
+        ours is not None
+        and theirs is not None
+        and first.cluster_id != second.cluster_id
+        and ours.pair == theirs.pair
+        and ours.peer in {"", second.cluster_id}
+        and theirs.peer in {"", first.cluster_id}
+    )
+
+
+def precedence(survey: Survey) -> tuple[bool, bool, str]:
+    """Rank two primaries of the same epoch: first the arbiter's choice, then the first primary."""
+    has_lease = any(one.has_lease for one in survey.brokers)
+    return has_lease, survey.cluster_id == survey.record.pair, survey.cluster_id
 
 
 def join(

@@ -2,8 +2,9 @@
 
 1. If the source responds, it stops accepting writes, and its remaining records are copied.
 2. The target stops accepting copies, which fixes its end offsets. Group progress is copied once
-   more, and the end offsets are recorded in each topic's lineage.
-3. The arbiter, if there is one, learns of the new primary.
+   more.
+3. The arbiter, if there is one, learns of the new primary, and the end offsets are recorded in each
+   topic's lineage.
 4. The target becomes the primary in the next epoch, and a source that responds becomes its standby.
 
 Only the last step makes anything writable, so an interrupted promotion can simply be repeated.
@@ -15,29 +16,36 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from ringlog.client.errors import MirrorConflict, RinglogError, reworded
+from ringlog.client.errors import (
+    AuthenticationFailed,
+    MirrorConflict,
+    NotAuthorized,
+    RinglogError,
+    reworded,
+)
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.protocol.mirror import Promotion, Site
 from ringlog.registry.errors import RegistryError
 from ringlog.registry.zookeeper.arbiter import Arbiter, Primary
 from ringlog.registry.zookeeper.connection import LinkLost
+from ringlog.tools.mirror.drain import Drain
 from ringlog.tools.mirror.groups import GroupCopier
-from ringlog.tools.mirror.pairing import Options, check_pair, join
+from ringlog.tools.mirror.pairing import Options, check_pair, is_partner, join
 from ringlog.tools.mirror.records import Route
-from ringlog.tools.mirror.replication import Progress, Replication
+from ringlog.tools.mirror.replication import Progress
 from ringlog.tools.mirror.sites import (
     SURVEY_TIMEOUT_MS,
     MirrorRefused,
-    Problems,
     SiteClient,
     Survey,
     log,
-    wait_for,
 )
 from ringlog.tools.mirror.topics import set_lineage
 
 ATTEMPTS = 5
 """How often a promotion starts again because a running mirror changed a site record."""
+
+_REFUSALS = (AuthenticationFailed, NotAuthorized)
 
 
 class Promoted(NamedTuple):
@@ -48,6 +56,12 @@ class Promoted(NamedTuple):
     site: Site
     is_drained: bool
     """Whether the source was stopped and all of its records were copied."""
+    is_source_stopped: bool
+    """Whether the source was made read-only."""
+    left_behind: list[str]
+    """Why some topics or partitions of a stopped source were not copied."""
+    is_arbiter_unaware: bool
+    """Whether the pair has an arbiter that could not be told."""
 
 
 class Promoter:
@@ -68,7 +82,7 @@ class Promoter:
         Args:
             source: The primary.
             target: The site to promote.
-            force: Continue if the source cannot be drained.
+            force: Continue if the source cannot be reached or drained.
             is_automatic: The arbiter has chosen the target, and the source's leases have expired.
                 That replaces `force` for as long as the target may take over.
             timeout_ms: The time allowed for draining the source.
@@ -84,73 +98,93 @@ class Promoter:
         """Promote the target. Return None if it is the primary already, unless forced."""
         for _ in range(ATTEMPTS - 1):
             with suppress(MirrorConflict):
-                return self._attempt()
-        return self._attempt()
+                return self.attempt(self._target.survey())
+        return self.attempt(self._target.survey())
 
-    def _attempt(self) -> Promoted | None:
-        source, target, drained = self._source, self._target, None
-        there = target.survey()
-        site = there.record
-        if site.role == "primary" and not self._force:
-            return None
-        if site.role != "primary":
-            try:
-                drained = self._drain(there)
-                site = drained.there.record
-            except MirrorConflict:
-                raise
-            except RinglogError as error:
-                site = target.survey().record
-                if site.role == "primary":
-                    return None
-                if not self._may_force(site):
-                    raise
-                log.warning("promoting without the source: %s", error.cause)
-        site, epoch = target.alter(site, role="switching"), site.epoch + 1
+    def attempt(self, there: Survey) -> Promoted | None:
+        """Promote once. Raises MirrorConflict if the target has changed since survey `there`."""
+        source, target, site = self._source, self._target, there.record
+        drain, rival = None, None
+        if site.role == "primary":
+            if not self._force:
+                return None
+            rival = self._stop_rival(there)
+        else:
+            drain = Drain(source, target, force=self._may_force(site)) if source else None
+            site = self._drain(drain, there)
+            if site.role == "primary":
+                return None
+        drain = drain if drain and drain.stopped else None
+        site, epoch = target.alter(site, role="switching"), max(site.epoch, rival or 0) + 1
         there = target.settled(site)
         self.caught_up_ms = monotonic_ms()
-        if source is not None and drained is not None:
-            self._copy_groups(source, drained, there)
+        is_done = drain is not None and drain.is_done
+        if drain and drain.progress and is_done:
+            self._copy_groups(drain.source, drain.progress, there)
+        recorded = self._tell_arbiter(site, Primary(there.cluster_id, epoch), is_drained=is_done)
+        epoch = recorded or epoch
         self._record_ends(there, epoch)
-        if site.arbiter:
-            self._tell_arbiter(
-                site, Primary(there.cluster_id, epoch), is_drained=drained is not None
-            )
         site = target.alter(
             site, role="primary", epoch=epoch, peer="", needs_lease=False, may_take_over=False
         )
-        if source is not None and drained is not None:
-            self._demote(source)
-        return Promoted(there, site, drained is not None)
+        if is_stopped := bool(drain or rival):
+            self._demote()
+        left_behind = drain.left_behind if drain else []
+        is_drained = is_done and not left_behind
+        return Promoted(there, site, is_drained, is_stopped, left_behind, recorded is None)
 
     def _may_force(self, site: Site) -> bool:
         return self._force or (self._is_automatic and site.may_take_over)
 
-    def _drain(self, there: Survey) -> Progress:
-        """Stop the source's writes and copy what is left. On failure, let it write again."""
-        source, target = self._source, self._target
-        here = self._contact_source()
-        assert source is not None
-        if there.record.epoch > here.record.epoch:
-            raise MirrorRefused(f"the site at {source.servers} is not the target's primary")
-        check_pair(here, there)
-        if there.record.epoch < here.record.epoch or not here.record.peer:
-            join(source, target, here, there, Options())
-            raise MirrorConflict("the sites had to be paired first", hint="try again")
-        # Both records are written even if they have these roles, to fail a concurrent promotion.
-        target.alter(there.record, role="standby")
-        until_ms, stopped = monotonic_ms() + self._timeout_ms, None
-        with Replication(source, target, Problems()) as replication:
-            try:
-                here = self._catch_up(replication, until_ms, is_final=False).here
-                stopped = source.alter(here.record, role="switching")
-                return self._catch_up(replication, until_ms, is_final=True)
-            except MirrorConflict:
+    def _stop_rival(self, there: Survey) -> int | None:
+        """Keep the other site of a primary from writing, if it responds.
+
+        Returns:
+            That site's epoch if it was promoted too, and has now been stopped.
+        """
+        try:
+            here = self._contact_source()
+        except RinglogError as error:
+            log.warning("continuing without the other site: %s", error.cause)
+            return None
+        assert self._source is not None
+        if not is_partner(here, there):
+            return None
+        if here.record.role == "standby":
+            self._source.alter(here.record, may_take_over=False)
+            return here.record.epoch if here.record.epoch > there.record.epoch else None
+        return self._source.alter(here.record, role="switching").epoch
+
+    def _drain(self, drain: Drain | None, there: Survey) -> Site:
+        """Drain the source, as far as a forced promotion can. Return the target's site record."""
+        try:
+            here = self._contact_source()
+            assert drain is not None
+            source, target = drain.source, self._target
+            if there.record.epoch > here.record.epoch:
+                raise MirrorRefused(f"the site at {source.servers} is not the target's primary")
+            check_pair(here, there)
+            if there.record.epoch < here.record.epoch or not here.record.peer:
+                join(source, target, here, there, Options())
+                raise MirrorConflict("the sites had to be paired first", hint="try again")
+            # Both records are written even if they have these roles, to fail another promotion.
+            target.alter(there.record, role="standby")
+            drain.run(here, self._timeout_ms)
+            assert drain.progress is not None
+            return drain.progress.there.record
+        except MirrorConflict:
+            raise
+        except RinglogError as error:
+            site, is_stopped = self._target.survey().record, bool(drain and drain.stopped)
+            if site.role == "primary":
+                return site
+            # A source that refuses the key is running, and only a lease would stop its writes.
+            is_running = isinstance(error, _REFUSALS) and not (is_stopped or self._is_automatic)
+            if is_running or not self._may_force(site):
                 raise
-            except BaseException:
-                if stopped is not None and not self._may_force(there.record):
-                    self._resume(source, stopped)
-                raise
+            how = "before the source is drained" if is_stopped else "without the source"
+            log.warning("promoting %s: %s", how, error.cause)
+            return site
 
     def _contact_source(self) -> Survey:
         hint = (
@@ -161,42 +195,13 @@ class Promoter:
             raise MirrorRefused("the address of the source is unknown", hint=hint)
         try:
             return self._source.survey(self._contact_ms)
+        except _REFUSALS as error:
+            hint = "pass a key file for the source with --source-credentials"
+            raise reworded(
+                error, about="the source is running, but refuses access", hint=hint
+            ) from None
         except RinglogError as error:
             raise reworded(error, about="the source cannot be reached", hint=hint) from None
-
-    def _resume(self, source: SiteClient, stopped: Site) -> None:
-        with suppress(RinglogError):
-            theirs = self._target.survey().record
-            if (theirs.role, theirs.epoch) == ("standby", stopped.epoch):
-                self._target.alter(theirs)  # fails a promotion that relies on the stopped source
-                source.alter(stopped, role="primary")
-                return
-        log.warning(
-            "the source stays read-only; promote the target again, or make the source writable "
-            "with ringlog mirror promote --force --target %s",
-            source.servers,
-        )
-
-    def _catch_up(self, replication: Replication, until_ms: int, *, is_final: bool) -> Progress:
-        """Copy until the target has what the source had. With `is_final`, until it has all."""
-        goal: Survey | None = None
-
-        def step() -> Progress | None:
-            nonlocal goal
-            replication.groups.read()
-            here, there = replication.source.survey(), replication.target.survey()
-            role = "switching" if is_final else here.record.role
-            if (here.record.role, there.record.role) != (role, "standby") or role == "standby":
-                raise MirrorConflict("another promotion has changed the roles of the sites")
-            progress = replication.step(here, there)
-            for problem in progress.plan.problems.values():
-                raise MirrorRefused(problem, hint="promote with --force to leave it behind")
-            if is_final or goal is None or goal.partitions.keys() != here.partitions.keys():
-                goal = here
-            is_done = progress.has_copied(goal) and (here.is_settled or not is_final)
-            return progress if is_done else None
-
-        return wait_for("the target to catch up with the source", step, until_ms)
 
     def _copy_groups(self, source: SiteClient, drained: Progress, there: Survey) -> None:
         groups = GroupCopier(source, self._target)
@@ -212,26 +217,38 @@ class Promoter:
             rows = [there.partitions.get((topic.name, n)) for n in range(topic.partitions)]
             ends = tuple(row.high_watermark if row else 0 for row in rows)
             earlier = tuple(one for one in lineage.promotions if one.epoch != epoch)
-            promoted = structs.replace(lineage, promotions=(*earlier, Promotion(epoch, ends)))
+            latest = Promotion(epoch, ends, there.cluster_id)
+            promoted = structs.replace(lineage, promotions=(*earlier, latest))
             requests.append(set_lineage(there.record, topic, promoted))
         for error in self._target.change_topics(requests).values():
             raise error
 
-    def _tell_arbiter(self, site: Site, primary: Primary, *, is_drained: bool) -> None:
-        if self._is_automatic:
-            return
+    def _tell_arbiter(self, site: Site, primary: Primary, *, is_drained: bool) -> int | None:
+        """Return the epoch to use, which is later if the other site has taken this one.
+
+        Return None if the arbiter does not respond. The new primary's brokers then tell it later.
+        """
+        if self._is_automatic or not site.arbiter:
+            return primary.epoch
         try:
             with closing(Arbiter(site.arbiter, site.pair, timeout_ms=SURVEY_TIMEOUT_MS)) as arbiter:
-                arbiter.record(primary)
+                if (found := arbiter.read()) and found.primary != primary:
+                    epoch = max(primary.epoch, found.primary.epoch + 1)
+                    primary = Primary(primary.cluster_id, epoch)
+                if not arbiter.record(primary):
+                    raise MirrorConflict("the arbiter has just chosen a primary", hint="try again")
         except (LinkLost, RegistryError) as error:
             log.warning("cannot tell the arbiter %s yet: %s", site.arbiter, error)
-            return
+            return None
         if site.may_take_over and not is_drained:
             log.warning("waiting %g s for the source's leases to expire", site.failover_ms / 1000)
             threading.Event().wait(site.failover_ms / 1000)
+        return primary.epoch
 
-    def _demote(self, source: SiteClient) -> None:
+    def _demote(self) -> None:
         """Make the source the standby, with the groups marked as mirrored so that they stop."""
+        source = self._source
+        assert source is not None
         try:
             here, there = self._target.survey(), source.survey()
             groups = GroupCopier(self._target, source)

@@ -26,8 +26,9 @@ from ringlog.client.protocol.mirror import (
     MirrorPartition,
     SiteTopic,
 )
-from ringlog.storage.records.batch import BatchHeader, iter_batches, read_header
+from ringlog.storage.records.batch import BatchHeader, iter_batches
 from ringlog.storage.types import Buffer
+from ringlog.tools.mirror.comparison import DIVERGED, batch_request, differ, header_in
 from ringlog.tools.mirror.sites import Problems, SiteClient, Survey, log
 
 BUFFER_BYTES = 24 << 20
@@ -249,7 +250,7 @@ class _Lane:
                 self._on_error(cursor, original)
             elif isinstance(copy, ErrorInfo):
                 self._on_error(cursor, copy)
-            elif original and copy and _differ(original, copy):
+            elif original and copy and differ(original, copy):
                 self._on_error(cursor, ErrorInfo(ErrorCode.LOG_DIVERGED, ""))
             else:
                 cursor.is_checked = True
@@ -258,10 +259,11 @@ class _Lane:
     def _on_error(self, cursor: _Cursor, info: ErrorInfo) -> None:
         pair, error = cursor.pair, error_from(info)
         problem = str(error)
-        if info.code in {ErrorCode.LOG_DIVERGED, ErrorCode.OFFSET_OUT_OF_RANGE}:
+        if info.code in DIVERGED:
             problem = (
                 f"the target has records below offset {cursor.offset} that the source does not "
-                f"have (read what you need, then delete topic {pair.target!r} on the target)"
+                f"have (they may exist nowhere else: read what you need, then delete topic "
+                f"{pair.target!r} on the target)"
             )
         is_passing = error.refresh_metadata or info.code in {
             ErrorCode.BUSY,
@@ -277,19 +279,4 @@ class _Lane:
 def _read_header(
     site: SiteClient, broker: AtBroker, where: FetchPartition
 ) -> BatchHeader | ErrorInfo | None:
-    """Return the header of the batch at an offset, or None if it has been deleted."""
-    response = site.call_once(broker, FetchRequest(0, 1, 1, [where], reads_gaps=True))
-    (row,) = response.expect(FetchResponse).results
-    if row.error is not None:
-        is_deleted = row.error.code == ErrorCode.OFFSET_OUT_OF_RANGE
-        return None if is_deleted and where.offset < row.log_start else row.error
-    if row.frame < 0:
-        is_beyond = where.offset >= row.high_watermark
-        return ErrorInfo(ErrorCode.OFFSET_OUT_OF_RANGE if is_beyond else ErrorCode.BUSY, "")
-    return read_header(response.frames[row.frame])
-
-
-def _differ(original: BatchHeader, copy: BatchHeader) -> bool:
-    if original.has_gaps or copy.has_gaps:
-        return False  # each side compacts and repairs its own log
-    return (original.base_offset, original.crc) != (copy.base_offset, copy.crc)
+    return header_in(site.call_once(broker, batch_request(where)), where.offset)

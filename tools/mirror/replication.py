@@ -17,17 +17,6 @@ class Progress(NamedTuple):
     there: Survey
     plan: TopicPlan
 
-    def has_copied(self, goal: Survey) -> bool:
-        """Return True if all topics are set up, and hold what the source had in survey `goal`."""
-        copied = self.there.partitions
-        keys = [(r.source.name, n) for r in self.plan.routes for n in range(r.source.partitions)]
-        return self.plan.is_complete and all(
-            key in copied
-            and key in goal.partitions
-            and copied[key].high_watermark >= goal.partitions[key].high_watermark
-            for key in keys
-        )
-
 
 class Replication:
     """Copies from `source` to `target` for the duration of a `with` block.
@@ -74,7 +63,7 @@ class Replication:
         for route in plan.outdated if before and before.site == there.site else ():
             assert before is not None
             try:
-                saving.append(fail_back(self.target, route, before, there))
+                saving.append(fail_back(self.source, self.target, route, before, there))
             except (MirrorConflict, TopicExists):
                 continue  # a second mirror was faster
             except RinglogError as error:

@@ -16,7 +16,15 @@ from ringlog.client.errors import (
     reworded,
 )
 from ringlog.tools.mirror.failover import FailoverWatch, Standby
-from ringlog.tools.mirror.pairing import Options, arm_or_disarm, check_pair, is_reversed, join
+from ringlog.tools.mirror.pairing import (
+    Options,
+    arm_or_disarm,
+    check_pair,
+    is_reversed,
+    join,
+    precedence,
+)
+from ringlog.tools.mirror.promotion import Promoter
 from ringlog.tools.mirror.replication import Progress, Replication
 from ringlog.tools.mirror.sites import MirrorRefused, Problems, SiteClient, Survey, log
 
@@ -87,6 +95,9 @@ class Mirror:
         check_pair(here, there)
         ours, theirs = here.site, there.site
         is_same_epoch = ours is not None and theirs is not None and ours.epoch == theirs.epoch
+        if is_same_epoch and here.record.role == there.record.role == "primary":
+            self._choose_primary(here, there)
+            return True
         if (ours and ours.role == "switching") or (
             is_same_epoch and there.record.role != "standby"
         ):
@@ -104,6 +115,15 @@ class Mirror:
         if here.record.arbiter:
             arm_or_disarm(source, target, here, there, is_in_sync=_is_in_sync(progress))
         return False
+
+    def _choose_primary(self, here: Survey, there: Survey) -> None:
+        """Promote one of two primaries of the same epoch again, so that the other fails back."""
+        loser, winner, survey = self._replication.source, self._replication.target, there
+        if precedence(here) > precedence(there):
+            loser, winner, survey = winner, loser, here
+        text = "both sites were promoted to epoch %d; the site at %s stays the primary"
+        log.warning(text, survey.record.epoch, winner.servers)
+        Promoter(loser, winner, force=True).attempt(survey)
 
     def _survey_both(self, source: SiteClient, target: SiteClient) -> tuple[Survey, Survey]:
         """Survey both sites. Even if one fails, tell the failover watch about the other."""

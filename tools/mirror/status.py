@@ -3,7 +3,10 @@
 from typing import NamedTuple
 
 from ringlog.client.protocol.mirror import Site, lineage_of
-from ringlog.tools.mirror.sites import Survey
+from ringlog.tools.mirror.comparison import Prefix, compare, divergences
+from ringlog.tools.mirror.pairing import is_partner
+from ringlog.tools.mirror.sites import SiteClient, Survey
+from ringlog.tools.mirror.topics import conflict, selected
 
 
 class TopicStatus(NamedTuple):
@@ -11,11 +14,16 @@ class TopicStatus(NamedTuple):
 
     topic: str
     state: str
-    """`mirrored`, `deleted` (on the source) or `saved` (by a failback)."""
+    """`mirrored`, `deleted` (on the source) or `saved` (by a failback).
+
+    If the source was asked, also `stopped` (the logs differ) or `refused` (the name is taken).
+    """
     end_offsets: list[int | None]
     """For each partition, the offset up to which it is copied. None while it has no leader."""
     lag_records: int | None
     lag_seconds: float | None
+    problem: str | None = None
+    """Why the topic is stopped or refused."""
 
 
 def topic_statuses(survey: Survey, *, with_lag: bool) -> list[TopicStatus]:
@@ -38,6 +46,34 @@ def topic_statuses(survey: Survey, *, with_lag: bool) -> list[TopicStatus]:
             )
         )
     return found
+
+
+def with_problems(
+    statuses: list[TopicStatus], source: SiteClient, target: SiteClient, there: Survey
+) -> list[TopicStatus]:
+    """Ask the source, and return the statuses with the topics that cannot be copied marked."""
+    here = source.survey()
+    if not is_partner(here, there) or here.record.role == "standby":
+        return statuses
+    problems, prefixes = {}, []
+    for topic in selected(here, here.record.topics):
+        copy = there.topics.get(topic.name)
+        if why := conflict(target, topic, copy):
+            problems[topic.name] = ("refused", why)
+        elif copy and lineage_of(copy.config) == lineage_of(topic.config):
+            rows = [there.partitions.get((copy.name, n)) for n in range(copy.partitions)]
+            prefixes += [
+                Prefix(topic, copy, row.partition, row.high_watermark)
+                for row in rows
+                if row and not row.lost_below
+            ]
+    for (name, _), why in divergences(compare(source, target, prefixes)).items():
+        problems.setdefault(name, ("stopped", why))
+    found = {one.topic: one for one in statuses}
+    for name, (state, why) in problems.items():
+        known = found.get(name) or TopicStatus(name, state, [], None, None)
+        found[name] = known._replace(state=state, lag_records=None, problem=why)
+    return [found[name] for name in sorted(found)]
 
 
 def failover_state(site: Site) -> str:

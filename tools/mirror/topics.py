@@ -7,15 +7,25 @@ that a standby can take over is one that the primary stops writing.
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec import structs
 
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
-from ringlog.client.errors import InvalidArgument, MirrorConflict, TopicExists
-from ringlog.client.network.requests import AtLeader
+from ringlog.client.errors import (
+    InvalidArgument,
+    MirrorConflict,
+    RinglogError,
+    StaleTopic,
+    TopicExists,
+    UnknownTopic,
+)
+from ringlog.client.network.requests import AT_CONTROLLER, AtLeader
 from ringlog.client.protocol.messages import (
     LATEST,
+    DeleteTopicRequest,
+    Done,
     ListOffsetsPartition,
     ListOffsetsRequest,
     ListOffsetsResponse,
@@ -94,8 +104,10 @@ def conflict(site: SiteClient, topic: SiteTopic, copy: SiteTopic | None) -> str:
         why = "has more partitions than the source's"
     else:
         return ""
+    other_way = ", or leave it out with --topics" if ours is None else ""
     return (
-        f"topic {topic.name!r} on the target {why} (delete it there, or leave it out with --topics)"
+        f"topic {topic.name!r} on the target {why} (read what you need, then delete it there"
+        f"{other_way})"
     )
 
 
@@ -127,7 +139,7 @@ def set_lineage(site: Site, topic: SiteTopic, lineage: Lineage) -> MirrorTopicRe
 def sync_topics(source: SiteClient, target: SiteClient, here: Survey, there: Survey) -> TopicPlan:
     """Take the next step for every selected topic. `here` and `there` are the sites' surveys."""
     routes, outdated, problems = [], [], {}
-    marks, changes = [], []
+    marks, changes, emptied = [], [], []
     for topic in selected(here, here.record.topics):
         ours, copy = lineage_of(topic.config), there.topics.get(topic.name)
         theirs = None if copy is None else lineage_of(copy.config)
@@ -140,6 +152,8 @@ def sync_topics(source: SiteClient, target: SiteClient, here: Survey, there: Sur
             )
         elif copy and theirs and theirs.promotions != ours.promotions:
             outdated.append(Route(topic, copy, ours.origin))
+        elif copy and _has_lost_records(copy, here, there):
+            emptied.append(copy)
         else:
             changes += _copy_changes(topic, copy, here, there)
             routes += [Route(topic, copy, ours.origin)] if copy and theirs else []
@@ -147,7 +161,29 @@ def sync_topics(source: SiteClient, target: SiteClient, here: Survey, there: Sur
     for name, error in (source.change_topics(marks) | target.change_topics(changes)).items():
         if not isinstance(error, MirrorConflict | TopicExists):  # a second mirror was faster
             problems[name] = f"topic {name!r} cannot be mirrored: {error}"
-    return TopicPlan(routes, outdated, problems, not (marks or changes or outdated))
+    for copy in emptied:
+        log.warning("the in-memory copy of topic %r was lost in a restart; copying anew", copy.name)
+        try:
+            delete_topic(target, copy)
+        except RinglogError as error:
+            problems[copy.name] = f"topic {copy.name!r} cannot be copied anew: {error}"
+    return TopicPlan(routes, outdated, problems, not (marks or changes or outdated or emptied))
+
+
+def delete_topic(site: SiteClient, topic: SiteTopic) -> None:
+    """Delete a topic, unless a second mirror has deleted or replaced it already."""
+    request = DeleteTopicRequest(topic.name, topic.topic_uuid, CHANGE_TIMEOUT_MS)
+    with suppress(UnknownTopic, StaleTopic):
+        site.client.call(AT_CONTROLLER, request, timeout_ms=CHANGE_TIMEOUT_MS).expect(Done)
+
+
+def _has_lost_records(copy: SiteTopic, here: Survey, there: Survey) -> bool:
+    """Return True if a restart made an in-memory copy skip offsets that the source still uses."""
+    return any(
+        there.partitions[key].lost_below > here.partitions[key].log_start
+        for key in ((copy.name, number) for number in range(copy.partitions))
+        if key in here.partitions and key in there.partitions
+    )
 
 
 def _copy_changes(

@@ -1,0 +1,101 @@
+"""Finds the partitions whose logs differ between the sites, by comparing one batch of each.
+
+Equal offsets do not prove equal records: a site that was restored from a backup assigns offsets a
+second time. Logs that have diverged never agree again, so it is enough to compare the last batch.
+"""
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from ringlog.client.errors import ErrorCode, ErrorInfo
+from ringlog.client.network.requests import AtLeader, Response
+from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
+from ringlog.client.protocol.mirror import SiteTopic
+from ringlog.storage.records.batch import BatchHeader, read_header
+from ringlog.tools.mirror.sites import CHANGE_TIMEOUT_MS, Key, SiteClient
+
+CONCURRENT_READS = 16
+"""Each read returns a whole batch, so this limits the memory that a comparison needs."""
+
+DIVERGED = {ErrorCode.LOG_DIVERGED, ErrorCode.OFFSET_OUT_OF_RANGE}
+"""The errors of a source that lacks records which its copy has."""
+
+
+class Prefix(NamedTuple):
+    """The records of a copy below `end`, which its source should have too."""
+
+    source: SiteTopic
+    target: SiteTopic
+    partition: int
+    end: int
+
+
+def compare(source: SiteClient, target: SiteClient, prefixes: Iterable[Prefix]) -> dict[Key, bool]:
+    """Return whether each prefix is the same on both sites. Those that cannot be read are left out.
+
+    A batch that either site has deleted or compacted counts as the same.
+    """
+    wanted = list(prefixes)
+    found = {(one.target.name, one.partition): True for one in wanted if not one.end}
+    wanted = [one for one in wanted if one.end]
+    originals = _read_headers(source, [(one.source, one) for one in wanted])
+    copies = _read_headers(target, [(one.target, one) for one in wanted])
+    for one, original, copy in zip(wanted, originals, copies, strict=True):
+        key = (one.target.name, one.partition)
+        if isinstance(original, ErrorInfo):
+            if original.code in DIVERGED:
+                found[key] = False
+        elif not isinstance(copy, ErrorInfo):
+            found[key] = not (original and copy and differ(original, copy))
+    return found
+
+
+def divergences(same: Mapping[Key, bool]) -> dict[Key, str]:
+    """Describe each partition for which `compare` found a difference."""
+    return {
+        (name, number): f"{name}-{number} on the target has records that the source does not have"
+        for (name, number), is_same in sorted(same.items())
+        if not is_same
+    }
+
+
+def batch_request(where: FetchPartition) -> FetchRequest:
+    """Return the request for the one batch at an offset."""
+    return FetchRequest(0, 1, 1, [where], reads_gaps=True)
+
+
+def header_in(response: Response, offset: int) -> BatchHeader | ErrorInfo | None:
+    """Return the header that a `batch_request` found, or None if the batch has been deleted."""
+    (row,) = response.expect(FetchResponse).results
+    if row.error is not None:
+        is_deleted = row.error.code == ErrorCode.OFFSET_OUT_OF_RANGE
+        return None if is_deleted and offset < row.log_start else row.error
+    if row.frame < 0:
+        is_beyond = offset >= row.high_watermark
+        return ErrorInfo(ErrorCode.OFFSET_OUT_OF_RANGE if is_beyond else ErrorCode.BUSY, "")
+    return read_header(response.frames[row.frame])
+
+
+def differ(original: BatchHeader, copy: BatchHeader) -> bool:
+    """Return True if two batches that contain the same offset have different records."""
+    if original.has_gaps or copy.has_gaps:
+        return False  # each side compacts and repairs its own log
+    return (original.base_offset, original.crc) != (copy.base_offset, copy.crc)
+
+
+def _read_headers(
+    site: SiteClient, wanted: list[tuple[SiteTopic, Prefix]]
+) -> list[BatchHeader | ErrorInfo | None]:
+    rows = [
+        FetchPartition(t.name, t.topic_uuid, one.partition, one.end - 1, 1) for t, one in wanted
+    ]
+    headers: list[BatchHeader | ErrorInfo | None] = []
+    for first in range(0, len(rows), CONCURRENT_READS):
+        part = rows[first : first + CONCURRENT_READS]
+        requests = [(AtLeader(row.topic, row.partition), batch_request(row)) for row in part]
+        responses = site.client.call_all(requests, timeout_ms=CHANGE_TIMEOUT_MS, retry=False)
+        headers += [
+            ErrorInfo(ErrorCode.BUSY, "") if response.error else header_in(response, row.offset)
+            for row, response in zip(part, responses, strict=True)
+        ]
+    return headers
