@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from ringlog._moved import MOVED
 
 if TYPE_CHECKING:
+    from ringlog.client.admin.compaction import CompactedPartition
     from ringlog.client.admin.sync import Admin
     from ringlog.client.aio.admin import AsyncAdmin
     from ringlog.client.aio.consumer import AsyncConsumer
@@ -53,6 +54,7 @@ if TYPE_CHECKING:
         LeaderNotAvailable,
         LimitExceeded,
         LogDiverged,
+        MirrorConflict,
         NeedsCluster,
         NoBrokerReachable,
         NotAuthorized,
@@ -65,6 +67,7 @@ if TYPE_CHECKING:
         PartitionDamaged,
         ProducerFenced,
         QuotaExceeded,
+        ReadOnly,
         RecordTooLarge,
         RegistryLost,
         RegistryUnavailable,
@@ -108,6 +111,7 @@ __all__ = [
     "ClientClosed",
     "ClientError",
     "ClientForked",
+    "CompactedPartition",
     "Consumer",
     "ConsumerMetrics",
     "CoordinatorNotReady",
@@ -140,6 +144,7 @@ __all__ = [
     "LeaderNotAvailable",
     "LimitExceeded",
     "LogDiverged",
+    "MirrorConflict",
     "NeedsCluster",
     "NoBrokerReachable",
     "NotAuthorized",
@@ -154,6 +159,7 @@ __all__ = [
     "ProducerMetrics",
     "Quota",
     "QuotaExceeded",
+    "ReadOnly",
     "Record",
     "RecordMetadata",
     "RecordTooLarge",
@@ -185,6 +191,7 @@ _MODULES = {
     "AsyncConsumer": "aio.consumer",
     "AsyncDelivery": "aio.delivery",
     "BatchProducer": "producer.sync",
+    "CompactedPartition": "admin.compaction",
     "Consumer": "consumer.sync",
     "ConsumerMetrics": "metrics",
     "Credentials": "runtime.credentials",

@@ -85,7 +85,7 @@ from ringlog.client.protocol.replicas import (
     RefetchReplicaRequest,
 )
 from ringlog.client.runtime.arguments import check_mapping, topic_name
-from ringlog.client.runtime.config import check_number, check_text, parse_address
+from ringlog.client.runtime.config import check_functions, check_number, check_text, parse_address
 from ringlog.client.topic_info import CreatedTopic, TopicInfo
 
 UNKNOWN_LOG_START = -1
@@ -333,6 +333,7 @@ class AdminCalls(AccessCalls):
         on_progress: Callable[[int, int], object] | None = None,
     ) -> Steps[list[CompactedPartition]]:
         """Implement `Admin.compact_topic`."""
+        check_functions(on_progress=on_progress)
         topic = yield from self._metadata(name)
         return (
             yield from compact_partitions(
