@@ -29,6 +29,9 @@ from ringlog.client.errors import BrokerError
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.struct import Message
 
+MemberRefusal = Callable[[bytes, str, Iterable[str]], BrokerError | None]
+"""Given a member's connection, group and topics, returns why it may not consume them, or None."""
+
 
 class TopicCatalog(Protocol):
     """A coordinator's view of topic metadata. No method blocks."""
@@ -96,6 +99,8 @@ class CoordinatorContext:
         self.rng = rng
         self.broker_id = broker_id
         self.silence = silence
+        self.member_refusal: MemberRefusal | None = None
+        """Applies the ACLs to members. It is set only if the broker requires keys."""
         self.is_dropped = False
 
     def ends_for(self, ledger: Ledger) -> Ends | None:

@@ -10,6 +10,8 @@ assignment again.
 - A member is not silent while its connection still carries ZeroMQ's pings. A native thread sends
   them, so they continue while a job holds the GIL, but not in a dead or frozen process. They keep a
   session alive for `max_processing_ms` at most.
+- A native member whose user loses the right to read the group or one of its topics is removed at
+  its next heartbeat or when its session ends, and that costs no record an attempt.
 - The broker's own delays do not expire members. After a stall, all sessions are renewed. While the
   broker has a backlog of unread requests, expiry is postponed by up to one more session.
 - A granted partition is sent with its ledger until the member's heartbeat carries the epoch of the
@@ -114,6 +116,10 @@ class Sessions:
                 if other.sender == sender:
                     other.sender = None
             session.sender = sender
+
+    def sender_of(self, member_id: str) -> bytes | None:
+        """Return the connection that a member uses, if it is known."""
+        return self._sessions[member_id].sender
 
     def prolong(self, member_id: str, now_ms: int, settings: Settings, silence: Silence) -> bool:
         """Prolong an expired session if its connection is alive, and return True if so."""
@@ -301,6 +307,8 @@ class HeartbeatHandler:
             self._context.change(self.group_id, commands)
             if commands:
                 self._note_change(now_ms)
+        if (refusal := self._remove_if_refused(member_id)) is not None:
+            raise refusal
         self.paused.pop(member_id, None)
         if request.paused:
             self.paused[member_id] = request.paused
@@ -334,6 +342,19 @@ class HeartbeatHandler:
             member_id, [one for each in ledgers for one in each.release_leases(member_id)], LEFT
         )
         self.step()
+
+    def _remove_if_refused(self, member_id: str) -> BrokerError | None:
+        """Remove a member that the ACLs no longer allow, and return the reason."""
+        refusal_of, sender = self._context.member_refusal, self._sessions.sender_of(member_id)
+        if refusal_of is None or sender is None or not self._is_native:
+            return None
+        refusal = refusal_of(sender, self.group_id, self.group.membership.members[member_id].topics)
+        if refusal is not None:
+            if (waiting := self._waiting.pop(member_id, None)) is not None:
+                waiting.timer.cancel()
+                waiting.reply.fail(refusal)
+            self.remove_member(member_id)
+        return refusal
 
     def check(self, member_id: str, epoch: int) -> None:
         """Validate a member's id and epoch, and renew its session.
@@ -423,6 +444,8 @@ class HeartbeatHandler:
         settings, silence = self.group.settings, self._context.silence
         try:
             for member_id in self._sessions.expired(self._expiry_cutoff_ms(now_ms)):
+                if self._remove_if_refused(member_id) is not None:
+                    continue
                 if not self._sessions.prolong(member_id, now_ms, settings, silence):
                     self._handle_crash(member_id, SESSION_ENDED)
             for member_id in self.reconciler.overdue(now_ms):

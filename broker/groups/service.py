@@ -106,6 +106,8 @@ class GroupService:
             broker_id=context.broker_id,
             silence=context.silence,
         )
+        if context.authorizer is not None:
+            coordinator_context.member_refusal = context.authorizer.member_refusal
         return GroupCoordinator(
             coordinator_context,
             self._retention_clock,

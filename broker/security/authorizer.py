@@ -13,7 +13,7 @@
 
 import shlex
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from ringlog.broker.runtime.audit import AuditLog
@@ -136,10 +136,23 @@ class Authorizer:
             self._allowed.add(question)
         return True
 
-    def require(self, user: str, operation: Operation, resource: Resource, name: str = "") -> None:
-        """Raise NotAuthorized unless the user may perform the operation."""
+    def require(
+        self, user: str, operation: Operation, resource: Resource, name: str = "", suggest: str = ""
+    ) -> None:
+        """Raise NotAuthorized unless the user may perform the operation. See `refusal`."""
         if not self.allows(user, operation, resource, name):
-            raise self.refusal(user, Need(operation, resource, name))
+            raise self.refusal(user, Need(operation, resource, name), suggest=suggest)
+
+    def member_refusal(
+        self, sender: bytes, group_id: str, topics: Iterable[str]
+    ) -> NotAuthorized | None:
+        """Return why a native connection's user may no longer consume in a group, or None."""
+        user, existing = self.name_of_sender(sender), self.state().topics
+        if user is None:
+            return None  # the connection is being closed, so the member's session will expire
+        needs = [Need(Operation.READ, Resource.GROUP, group_id)]
+        needs += [Need(Operation.READ, Resource.TOPIC, name) for name in topics if name in existing]
+        return next((self.refusal(user, one) for one in needs if not self.allows(user, *one)), None)
 
     def refusal(self, user: str, need: Need, *, suggest: str = "") -> NotAuthorized:
         """Audit a refused operation, and return the error with the command that would allow it.

@@ -162,7 +162,9 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     m.DeleteRecordsRequest: Permission([topic(DELETE)], changes=True),
     CompactRequest: Permission([topic(ALTER)], changes=True),
     # Groups.
-    g.PrepareGroupRequest: Permission([group(READ), topics(READ), _dead_letter_topic]),
+    g.PrepareGroupRequest: Permission(
+        [group(READ), topics(READ), _dead_letter_topic], changes=True
+    ),
     g.GroupHeartbeatRequest: Permission([group(READ), topics(READ), _dead_letter_topic]),
     g.SettleRequest: Permission([group(READ)]),
     g.AcquireRequest: Permission([group(READ)], waits=True),

@@ -8,7 +8,7 @@ not used, because they choose the buckets of their members and expire when they 
 import re
 from collections.abc import Iterable, Mapping
 
-from ringlog.client import AsyncDelivery, InvalidArgument
+from ringlog.client import AsyncDelivery, InvalidArgument, NotAuthorized
 from ringlog.queue.log_store import LogStore, encode
 from ringlog.queue.store import Store
 
@@ -32,9 +32,17 @@ class SavedOffsets:
     async def load(self, buckets: Iterable[int]) -> dict[int, int]:
         """Return the saved offsets of those `buckets` that have one."""
         connection = self._store.connection
-        topic = await connection.ensure_topic(
-            self._topic, self._store.num_buckets, _CONFIG, grow=True
-        )
+        try:
+            topic = await connection.ensure_topic(
+                self._topic, self._store.num_buckets, _CONFIG, grow=True
+            )
+        except NotAuthorized as error:
+            rule = f"{await connection.admin.whoami()} --topic {self._topic}"
+            raise NotAuthorized(
+                error.cause,
+                hint="a named reader saves its offsets in that topic; to allow it, run: "
+                f"ringlog acl allow {rule} --operations create,alter,read,write",
+            ) from None
         cursor = LogStore(connection, topic, "persisting").cursor()
         saved = {}
         try:

@@ -7,6 +7,7 @@ import msgspec
 import pytest
 
 from ringlog.broker.kafka.errors import Code
+from ringlog.broker.kafka.groups.consumer_protocol import encode_assignment, encode_subscription
 from ringlog.broker.kafka.messages import admin, core, groups
 from ringlog.broker.kafka.schema import Row
 from tests.fixtures.certificates import kafka_tls
@@ -255,6 +256,34 @@ def test_a_group_reveals_only_visible_topics(broker, operator, name):
         ask(wire, groups.ConsumerGroupHeartbeatRequest(name, "b", 0, None, None, 9000, [], ".*"))
     members = operator.describe_group(name).members
     assert sorted(list(one.topics) for one in members) == [[hidden], [name]]
+
+
+def test_a_classic_member_reveals_only_visible_topics(broker, operator, name):
+    operator.create_topic(hidden := f"hidden-{name}")
+    operator.allow(name, "read", topic=name, group=name)
+    sent = encode_subscription([hidden, name]), encode_assignment({hidden: [0], name: [0]})
+
+    def described(wire):
+        (member,) = ask(wire, groups.DescribeGroupsRequest([name])).groups[0].members
+        return bytes(member.member_metadata), bytes(member.member_assignment)
+
+    with broker.wire_as("owner") as owner, broker.wire_as(name) as wire:
+        protocols = [groups.JoinGroupRequestProtocol("range", sent[0])]
+        join = groups.JoinGroupRequest(name, 60_000, 60_000, "", "static", "consumer", protocols)
+        joined = ask(owner, join)
+        rows = [groups.SyncGroupRequestAssignment(joined.member_id, sent[1])]
+        sync = groups.SyncGroupRequest(
+            name, joined.generation_id, joined.member_id, "static", assignments=rows
+        )
+        assert not codes_in(ask(owner, sync))
+        assert described(owner) == sent
+        assert described(wire) == (encode_subscription([name]), encode_assignment({name: [0]}))
+
+
+def test_a_consumer_is_told_to_ask_for_the_right_to_read_its_group(broker, name):
+    with broker.wire_as(name) as wire:
+        (row,) = ask(wire, groups.FindCoordinatorRequest(coordinator_keys=[name])).coordinators
+    assert row.error_message.endswith(f"acl allow {name} --group {name} --operations read")
 
 
 def test_a_waiting_fetch_gets_no_records_after_its_right_is_removed(broker, operator, name):

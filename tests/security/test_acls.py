@@ -1,7 +1,5 @@
 """What ACLs mean for producers, consumers, listings and dead letters."""
 
-import shlex
-
 import msgspec
 import pytest
 
@@ -19,7 +17,6 @@ from ringlog.client.errors import ErrorCode
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.access import ScramVerifier
 from ringlog.storage.records.codec import encode_batch
-from ringlog.tools.cli import main
 from tests.fixtures.clients import read
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
@@ -79,8 +76,7 @@ def test_producer_is_refused_and_the_suggested_command_allows_it(broker, rights,
     )
     with pytest.raises(NotAuthorized, match=f"user 'billing' may not {cause}") as refused:
         produce(broker, "orders", key=key)
-    command = shlex.split(refused.value.hint.partition("run: ringlog ")[2])
-    assert main([*command, "-b", broker.address, "--credentials", str(broker.admin_key)]) == 0
+    broker.follow_hint(refused.value.hint)
     assert produce(broker, "orders", key=key).offset == 0
 
 
@@ -209,6 +205,25 @@ def test_waiting_fetch_gets_no_records_once_the_right_is_removed(broker, admin):
     (result,) = msgspec.msgpack.decode(header.body, type=m.FetchResponse).results
     assert result.error.code == ErrorCode.NOT_AUTHORIZED
     assert not any(frames)
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+@pytest.mark.parametrize("lost", [{"topic": "orders"}, {"group": "billing"}])
+def test_member_that_loses_a_right_gives_up_its_partitions(broker, admin, mode, lost):
+    ann, bob = (broker.add_user(n, "read", topic="orders", group="billing") for n in ("ann", "bob"))
+    settings = {"group_id": "billing", "group_mode": mode, "session_timeout_ms": 1000}
+    with consumer(broker, ann, "orders", **settings) as first:
+        produce(broker, "orders", b"first")
+        first.ack(read(first, 1)[0])
+        first.commit()
+        with consumer(broker, bob, "orders", **settings) as second:
+            until(lambda: second.poll(0.05) or len(admin.describe_group("billing").members) == 2)
+            admin.deny("ann", "read", **lost)
+            until(lambda: len(admin.describe_group("billing").members) == 1)
+            produce(broker, "orders", b"second")
+            assert [(one.value, one.attempt) for one in read(second, 1)] == [(b"second", 1)]
+        with pytest.raises(NotAuthorized, match="user 'ann' may not read"):
+            first.poll(30)
 
 
 def test_users_and_acls_survive_a_restart_and_leave_with_their_user(tmp_path):

@@ -83,3 +83,12 @@ def test_administrative_actions_are_logged_with_their_user_and_outcome(broker, e
     assert actions[5]["details"]["quota"]["connections"] == 7
     assert actions[6]["details"]["scram"] == ["SCRAM-SHA-256", "SCRAM-SHA-512"]
     assert [(one["user"], one["operation"]) for one in entries("denied")] == [("ann", "delete")]
+
+
+def test_creating_a_dead_letter_topic_is_logged(broker, entries):
+    with broker.admin() as admin:
+        admin.create_topic("orders")
+        admin.create_dead_letter_topic("orders", "billing")
+    entry = entries("action")[-1]
+    assert (entry["user"], entry["action"], entry["outcome"]) == ("admin", "prepare_group", "ok")
+    assert (entry["details"]["topics"], entry["details"]["group_id"]) == (["orders"], "billing")

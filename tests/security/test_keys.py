@@ -3,6 +3,7 @@
 import dataclasses
 import json
 import logging
+import shutil
 import threading
 import traceback
 
@@ -245,12 +246,17 @@ def test_running_producer_survives_the_rotation_of_its_key(secured, run, tmp_pat
 
 
 def test_admin_key_is_replaced_without_a_restart(secured, tmp_path):
-    old, new = Credentials.load(secured.admin_key), tmp_path / "new.key"
+    old = Credentials.load(shutil.copy(secured.admin_key, tmp_path / "old.key"))
+    new = tmp_path / "new.key"
     assert keys("rotate", secured.admin_key, "--out", new) == 0
-    change = ("--add", Credentials.load(new).public_key, "--remove", old.public_key)
-    assert keys("trust", secured.broker_key, "--admin", *change) == 0
+    trust = ("trust", secured.broker_key, "--admin")
+    assert keys(*trust, "--add", Credentials.load(new).public_key) == 0
     until(lambda: can_connect(secured.address, new))
-    assert not can_connect(secured.address, old)
+    assert can_connect(secured.address, old)
+    new.replace(secured.admin_key)
+    assert keys(*trust, "--remove", old.public_key) == 0
+    until(lambda: not can_connect(secured.address, old))
+    assert can_connect(secured.address, secured.admin_key)
 
 
 def test_keys_allow_a_public_address_unless_they_are_not_required(tmp_path):

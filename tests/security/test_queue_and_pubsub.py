@@ -91,3 +91,22 @@ def test_queue_and_pulsing_backend_use_the_given_key(broker):
 def test_private_broker_rejects_a_key(broker, tmp_path):
     with pytest.raises(InvalidArgument, match="private broker"):
         asyncio.run(ringlog.init(data_dir=tmp_path / "private", credentials=broker.admin_key))
+
+
+def test_suggested_command_lets_a_named_reader_save_its_offsets(broker):
+    key = broker.add_user("ann", "create,read,write", topic="clicks")
+
+    async def use():
+        await ringlog.init(broker.address, credentials=key)
+        try:
+            await (await ringlog.queue.write("clicks")).put({"id": 1})
+            with pytest.raises(NotAuthorized, match=r"clicks\.offsets\.counter") as refused:
+                await ringlog.queue.read("clicks", name="counter")
+            broker.follow_hint(refused.value.hint)
+            reader = await ringlog.queue.read("clicks", name="counter")
+            assert await reader.get(limit=1) == [{"id": 1}]
+            await reader.commit()
+        finally:
+            await ringlog.shutdown()
+
+    asyncio.run(use())

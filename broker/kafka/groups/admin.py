@@ -122,6 +122,7 @@ def _described(
         elif state is Phase.STABLE:
             assignor, assignment = stored.assignor, stored.assignment
             metadata = dict(stored.protocols).get(assignor, b"")
+            metadata, assignment = _visible_bytes(call, stored.protocol_type, metadata, assignment)
         rows.append(
             kafka.DescribedGroupMember(
                 member_id, stored.instance_id, member.client_id, stored.host, metadata, assignment
@@ -129,6 +130,22 @@ def _described(
         )
     kind = _protocol_type(membership.members.values())
     return kafka.DescribeGroupsResponseDescribedGroup(0, group_id, state, kind, assignor, rows)
+
+
+def _visible_bytes(
+    call: Call, protocol_type: str, metadata: bytes, assignment: bytes
+) -> tuple[bytes, bytes]:
+    """Return a classic member's subscription and assignment without the user's hidden topics."""
+    subscribed = consumer_protocol.subscribed_topics(protocol_type, metadata)
+    assigned = consumer_protocol.assigned_topics(protocol_type, assignment)
+    names = {*subscribed, *assigned}
+    if len(_visible(call, names)) == len(names):
+        return metadata, assignment
+    # This also drops the assignor's own data, which can name topics too.
+    return (
+        consumer_protocol.encode_subscription(_visible(call, subscribed)),
+        consumer_protocol.encode_assignment({n: assigned[n] for n in _visible(call, assigned)}),
+    )
 
 
 def _visible(call: Call, topics: Iterable[str]) -> list[str]:

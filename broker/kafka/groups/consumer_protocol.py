@@ -25,19 +25,26 @@ def subscribed_topics(protocol_type: str, data: bytes) -> Sequence[str]:
     return ()
 
 
-def assigned_partitions(protocol_type: str, data: bytes, topics: Topics) -> set[PartitionKey]:
-    """Return the existing partitions in a member's assignment."""
+def assigned_topics(protocol_type: str, data: bytes) -> dict[str, list[int]]:
+    """Return the partition numbers in a member's assignment, by topic name."""
+    found: dict[str, list[int]] = {}
     if protocol_type == PROTOCOL_TYPE:
         with suppress(codec.Malformed):
             rows = codec.decode(kafka.ConsumerProtocolAssignment, 0, data[2:]).assigned_partitions
-            return {
-                (shape.topic_uuid, number)
-                for row in rows
-                if (shape := topics.get(row.topic)) is not None
-                for number in row.partitions
-                if 0 <= number < shape.partitions
-            }
-    return set()
+            for row in rows:
+                found.setdefault(row.topic, []).extend(row.partitions)
+    return found
+
+
+def assigned_partitions(protocol_type: str, data: bytes, topics: Topics) -> set[PartitionKey]:
+    """Return the existing partitions in a member's assignment."""
+    return {
+        (shape.topic_uuid, number)
+        for name, numbers in assigned_topics(protocol_type, data).items()
+        if (shape := topics.get(name)) is not None
+        for number in numbers
+        if 0 <= number < shape.partitions
+    }
 
 
 def encode_subscription(topics: Sequence[str]) -> bytes:

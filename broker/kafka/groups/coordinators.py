@@ -192,7 +192,8 @@ def _coordinator(
 ) -> kafka.Coordinator:
     if key_type == GROUP_KEY:
         try:
-            call.require(Operation.DESCRIBE, Resource.GROUP, key)
+            # Consumers ask for their coordinator first, so suggest what they need.
+            call.require(Operation.DESCRIBE, Resource.GROUP, key, suggest=Operation.READ)
         except BrokerError as error:
             return kafka.Coordinator(key, -1, "", -1, group_code(error), message_of(error))
         if node := nodes.get(coordinator_partition(key)):
