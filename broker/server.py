@@ -430,12 +430,19 @@ class Server:
 
     def _announce_access(self) -> None:
         config, zookeeper = self._config, self._config.zookeeper_address
+        access = None if self._registry is None else self._registry.view().access
         if config.is_secured:
             self._announce("connections are encrypted, clients need a key, and ACLs apply")
             if zookeeper and not zookeeper.is_loopback and not config.zookeeper_auth_file:
                 _log.warning(
                     "anyone who can reach ZooKeeper can add users and ACLs; set zookeeper_auth_file"
                 )
+        elif access is not None and (access.users or access.error):
+            _log.warning(
+                "users and ACLs are stored but NOT ENFORCED: anyone who can connect may do "
+                "everything; unless you are switching to keys, restart with --broker-key FILE%s",
+                " and without --no-require-keys" if config.broker_key else "",
+            )
         elif config.broker_key or not config.listen_endpoint.is_loopback:
             _log.warning("keys are not required: anyone who can connect may do everything")
 

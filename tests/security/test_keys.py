@@ -259,6 +259,17 @@ def test_admin_key_is_replaced_without_a_restart(secured, tmp_path):
     assert can_connect(secured.address, secured.admin_key)
 
 
+def test_broker_that_has_users_warns_when_it_starts_without_its_key(tmp_path, caplog):
+    with InProcessBroker(tmp_path) as broker, Admin(broker.address) as admin:
+        admin.add_user("billing")
+    with SecuredBroker(tmp_path):
+        assert "NOT ENFORCED" not in caplog.text
+    with InProcessBroker(tmp_path):
+        (warning,) = [one for one in caplog.records if "NOT ENFORCED" in one.getMessage()]
+    assert warning.levelno == logging.WARNING
+    assert "--broker-key" in warning.getMessage()
+
+
 def test_keys_allow_a_public_address_unless_they_are_not_required(tmp_path):
     settings = {"listen": "0.0.0.0:5555", "advertise": "broker:5555", "broker_key": "broker.key"}
     assert BrokerConfig(**settings).is_secured
