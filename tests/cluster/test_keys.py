@@ -184,3 +184,15 @@ def test_adoption_brings_the_users_unless_a_name_is_taken(tmp_path, zookeeper):
         SecuredBroker(second, zookeeper=zookeeper.hosts, broker_id=2, adopt=True),
     ):
         pass
+
+
+def test_dead_letters_of_a_deleted_topic_keep_its_acls_across_a_restart(tmp_path, zookeeper):
+    with member(tmp_path, zookeeper.hosts) as broker, broker.admin() as admin:
+        key = broker.add_user("billing", "read", topic=["orders*", "pay"], group="g")
+        admin.deny("billing", "all", topic="orders-secret")
+        for name in ("orders-secret", "pay"):
+            admin.create_topic(name)
+            admin.create_dead_letter_topic(name, "g")
+            admin.delete_topic(name)
+    with member(tmp_path, zookeeper.hosts) as broker:
+        assert topics_seen(broker.address, key) == ["pay.g.dlq"]
