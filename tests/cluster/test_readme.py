@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -14,6 +15,7 @@ import pytest
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import ringlog
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperChroot
 
@@ -201,18 +203,21 @@ def test_bulk_write_example_flushes_while_records_trickle_in(tmp_path: Path) -> 
 
 
 def test_cluster_example_brokers_find_each_other(
-    tmp_path: Path, zookeeper: ZooKeeperChroot
+    tmp_path: Path, zookeeper: ZooKeeperChroot, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (block,) = [block for block in blocks("sh") if "--zookeeper" in block]
     addresses = [free_address() for _ in range(3)]
+    assert ringlog("keys", "init", str(tmp_path)).returncode == 0
+    monkeypatch.setenv("RINGLOG_CREDENTIALS", str(tmp_path / "admin.key"))
     with ExitStack() as running:
         for number, args in enumerate(block.splitlines()):
             command = re.sub(r"--listen \S+", f"--listen {addresses[number]}", args, count=1)
             command = re.sub(r"--peer-listen \S+", f"--peer-listen {free_address()}", command)
             command = re.sub(r"--zookeeper \S+", f"--zookeeper {zookeeper.hosts}", command)
-            assert command.endswith(" --insecure")
+            assert command.endswith(" --broker-key broker.key")
             folder = tmp_path / str(number)
             folder.mkdir()
+            shutil.copy(tmp_path / "broker.key", folder)
             running.enter_context(broker_from(command, folder, environment(addresses[number])))
         with Admin(addresses) as admin:
             until(lambda: [row.broker_id for row in admin.describe_cluster().brokers] == [1, 2, 3])
