@@ -1,7 +1,7 @@
 """Copies record batches from the leaders of one site to those of another, without decoding them.
 
-Partitions that have the same leaders on both sides share a *lane*: a thread that alternates between
-one fetch and one append. A broker that is slow or down therefore delays only its own partitions.
+A *lane* is a thread that alternates between one fetch and one append. Its partitions have the same
+leaders on both sides, so a broker that is slow or down delays only its own partitions.
 
 A lane keeps no progress of its own. Each append returns the target's committed log end, and the
 next fetch starts there. Before a lane continues a log that it has not written itself, it checks
@@ -12,6 +12,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
+from math import ceil
 from typing import NamedTuple, Self
 
 from ringlog.client.errors import ErrorCode, ErrorInfo, RinglogError, error_from
@@ -35,6 +36,8 @@ BUFFER_BYTES = 24 << 20
 """The fetch size of all lanes together. A response can exceed its share by one batch."""
 MAX_FETCH_BYTES = 4 << 20
 LANE_PARTITIONS = 500
+MIN_LANES = 4
+"""The least number of lanes to spread partitions over, so that fetches and appends overlap."""
 
 WAIT_MS = 250
 """The long-poll time of a fetch, and the interval at which idle partitions report their lag."""
@@ -116,9 +119,9 @@ class Copier:
                     start = starts[number] if starts else 0
                     wanted[here, there].append(_Pair(*names, number, origin, start))
         lanes: dict[tuple[int, ...], _Lane] = {}
-        for brokers, partitions in wanted.items():
+        for (here, there, share), partitions in _spread(wanted).items():
             for first in range(0, len(partitions), LANE_PARTITIONS):
-                key = (*brokers, target.record.epoch, first)
+                key = (here, there, target.record.epoch, share, first)
                 lanes[key] = self._lanes.pop(key) if key in self._lanes else _Lane(self, *key[:3])
                 lanes[key].assign(partitions[first : first + LANE_PARTITIONS])
         self.stop()
@@ -274,6 +277,16 @@ class _Lane:
             self._copier.problems.report((pair.source, pair.partition), text)
         cursor.offset, cursor.resume, cursor.is_checked = UNKNOWN, UNKNOWN, False
         cursor.due_ms = monotonic_ms() + (RETRY_MS if is_passing else RECHECK_MS)
+
+
+def _spread(wanted: dict[tuple[int, int], list[_Pair]]) -> dict[tuple[int, int, int], list[_Pair]]:
+    """Divide each broker pair's partitions into shares, which a new topic does not rearrange."""
+    shares: dict[tuple[int, int, int], list[_Pair]] = defaultdict(list)
+    for (here, there), partitions in wanted.items():
+        count = ceil(MIN_LANES / len(wanted))
+        for one in partitions:
+            shares[here, there, (sum(one.source_uuid) + one.partition) % count].append(one)
+    return shares
 
 
 def _read_header(
