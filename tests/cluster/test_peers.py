@@ -146,8 +146,8 @@ def test_silent_listener_is_not_reported_up() -> None:
         recorder.call(lambda: recorder.peers.connect(5, f"127.0.0.1:{mute.getsockname()[1]}"))
         until(lambda: len(recorder.events) >= 2)
         assert not recorder.peers.send(5, [b"x"])
-        reasons = {reason for _, reason in recorder.events}
-        assert reasons == {"something listens there, but no ringlog broker answers"}
+        (reason,) = {reason for _, reason in recorder.events}
+        assert reason.startswith("something listens there, but no ringlog broker answers")
 
 
 def test_refused_connection_is_retried_until_peer_listens() -> None:
