@@ -11,7 +11,6 @@ the heartbeat has not changed since it began to wait. ZooKeeper orders the two, 
 renewal or the takeover fails. No step depends on a session, a watch or synchronized clocks.
 """
 
-import threading
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -46,13 +45,11 @@ class Arbiter:
     def __init__(self, hosts: str, pair: str, *, timeout_ms: int) -> None:
         """Connect, or go on trying in the background after `timeout_ms`, the request timeout."""
         settings = ZooKeeperSettings(hosts, session_timeout_ms=3 * timeout_ms)
-        connected = threading.Event()  # the first signal is always that of the connection
-        self._link = ZooKeeperLink(settings, lambda _signal: connected.set())
+        self._link = ZooKeeperLink(settings, lambda _signal: None)
         self._path = f"/ringlog-arbiter-{pair}"
         self._heartbeat = f"{self._path}/heartbeat"
         self._failures = 0
-        self._link.start()
-        connected.wait(timeout_ms / 1000)  # kazoo fails requests until its thread has started
+        self._link.start(wait_ms=timeout_ms)  # kazoo fails requests until its thread has started
 
     def read(self) -> Verdict | None:
         """Return the current state, or None if the pair has no znodes."""

@@ -164,9 +164,9 @@ class ZooKeeperLink:
             for host, port in self._client.hosts
         )
 
-    def start(self) -> None:
-        """Start connecting in the background, retrying indefinitely."""
-        self._client.start_async()
+    def start(self, *, wait_ms: int = 0) -> None:
+        """Connect in the background, retrying indefinitely, and wait up to `wait_ms` for it."""
+        self._client.start_async().wait(wait_ms / 1000)
 
     def log_wait(self) -> None:
         """Log once that startup is waiting for ZooKeeper. Call this repeatedly while it waits."""
