@@ -93,7 +93,7 @@ def _read_headers(
     for first in range(0, len(rows), CONCURRENT_READS):
         part = rows[first : first + CONCURRENT_READS]
         requests = [(AtLeader(row.topic, row.partition), batch_request(row)) for row in part]
-        responses = site.client.call_all(requests, timeout_ms=CHANGE_TIMEOUT_MS, retry=False)
+        responses = site.client.call_all(requests, timeout_ms=CHANGE_TIMEOUT_MS)
         headers += [
             ErrorInfo(ErrorCode.BUSY, "") if response.error else header_in(response, row.offset)
             for row, response in zip(part, responses, strict=True)
