@@ -1,6 +1,7 @@
 """Tests of `ringlog bench peers` against real servers. Run them with `tools/test peers`."""
 
 import json
+import os
 import subprocess
 import sys
 
@@ -12,12 +13,23 @@ from ringlog.tools.bench.peers.driver import Meter
 
 pytestmark = [pytest.mark.peers, pytest.mark.cluster, pytest.mark.timeout(900)]
 
+NATS_MODULE = "github.com/nats-io/nats-server/v2@v2.15.3"
+
+
+@pytest.fixture(scope="module")
+def path_with_nats(tmp_path_factory):
+    """A PATH with a nats-server that Go has built. Debian's does not support `sync_interval`."""
+    folder = tmp_path_factory.mktemp("nats")
+    subprocess.run(["go", "install", NATS_MODULE], env={**os.environ, "GOBIN": folder}, check=True)
+    return os.pathsep.join([str(folder), *os.get_exec_path()])
+
 
 @pytest.mark.parametrize("kind", [[], ["--bare"]], ids=["real", "bare"])
-def test_bench_peers_measures_every_broker(tmp_path, kind):
+def test_bench_peers_measures_every_broker(tmp_path, path_with_nats, kind):
     options = ["--records", "2048", "--runs", "1", "--warm-up", "1", "--install", "--json", *kind]
     done = subprocess.run(
         [sys.executable, "-m", "ringlog", "bench", "peers", *options, "--data-dir", tmp_path],
+        env={**os.environ, "PATH": path_with_nats},
         capture_output=True,
         text=True,
         check=False,

@@ -108,7 +108,8 @@ def metrics_address(broker):
 
 def test_promtool_accepts_the_configuration_the_rules_and_the_metrics(programs, tmp_path):
     checked = run(programs / "promtool", "check", "config", DEPLOY / "prometheus.yml")
-    assert "12 rules found" in checked
+    alerts = (DEPLOY / "alerts.yml").read_text().count("- alert:")
+    assert f" {alerts} rules found" in checked
     with InProcessBroker(tmp_path, metrics_listen=f"{HOST}:0") as broker:
         make_topic(broker.address, "orders", records=1)
         Consumer("orders", group_id="billing", bootstrap_servers=broker.address).close()
