@@ -36,10 +36,17 @@ def test_failed_login_is_logged_with_its_reason(broker, entries, reason):
         "different broker key": Credentials.generate("eve", [Credentials.generate("x").public_key]),
         "to no user": Credentials.generate("eve", trusted),
     }[reason]
-    with Admin(broker.address, credentials=credentials) as admin:
-        with pytest.raises(AuthenticationFailed):
+
+    def log_in():
+        with (
+            Admin(broker.address, credentials=credentials) as admin,
+            pytest.raises(AuthenticationFailed),
+        ):
             admin.whoami()
-        found = until(lambda: [one for one in entries("login_failed") if reason in one["reason"]])
+        return [one for one in entries("login_failed") if reason in one["reason"]]
+
+    # A client without a key can disconnect before it has sent its greeting, like a port check.
+    found = until(log_in)
     assert found[0]["listener"] == "client"
     assert found[0]["address"] in {"127.0.0.1", "unknown"}
 
