@@ -7,13 +7,13 @@ from tests.fixtures.replicated_cluster import BROKERS, leaders, make_topic, tran
 
 
 def test_a_comparison_finds_a_partitions_new_leader(cluster):
-    make_topic(cluster, "compared", 1)
-    fill(cluster.bootstrap_servers, "compared", 3)
+    make_topic(cluster, "mirror-logs", 1)
+    fill(cluster.bootstrap_servers, "mirror-logs", 3)
     with site_client(cluster.bootstrap_servers) as site:
-        topic = site.survey().topics["compared"]
+        topic = site.survey().topics["mirror-logs"]
         prefixes = [Prefix(topic, topic, 0, 3)]
-        assert compare(site, site, prefixes) == {("compared", 0): True}
+        assert compare(site, site, prefixes) == {("mirror-logs", 0): True}
 
-        (leader,) = leaders(cluster, "compared")
-        transfer_leadership(cluster, "compared", 0, min(set(BROKERS) - {leader}))
-        assert compare(site, site, prefixes) == {("compared", 0): True}
+        (leader,) = leaders(cluster, "mirror-logs")
+        transfer_leadership(cluster, "mirror-logs", 0, min(set(BROKERS) - {leader}))
+        assert compare(site, site, prefixes) == {("mirror-logs", 0): True}
