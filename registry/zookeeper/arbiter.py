@@ -31,7 +31,7 @@ class Primary(msgspec.Struct, frozen=True):
     epoch: int
 
 
-class Verdict(NamedTuple):
+class ArbiterState(NamedTuple):
     """The arbiter's state. It stays equal for as long as no broker renews a lease."""
 
     primary: Primary
@@ -51,7 +51,7 @@ class Arbiter:
         self._failures = 0
         self._link.start(wait_ms=timeout_ms)  # kazoo fails requests until its thread has started
 
-    def read(self) -> Verdict | None:
+    def read(self) -> ArbiterState | None:
         """Return the current state, or None if the pair has no znodes."""
         try:
             primary, heartbeat = self._link.get_many([self._path, self._heartbeat])
@@ -67,13 +67,13 @@ class Arbiter:
             named = msgspec.json.decode(primary.data, type=Primary)
         except msgspec.DecodeError as error:
             raise LinkLost(f"znode {self._path} is unreadable: {error}") from error
-        return Verdict(named, primary.version, heartbeat)
+        return ArbiterState(named, primary.version, heartbeat)
 
-    def renew(self, found: Verdict) -> bool:
+    def renew(self, found: ArbiterState) -> bool:
         """Write a heartbeat and return True, unless the primary has changed since `found`."""
         return self._transact(Check(self._path, found.version), SetData(self._heartbeat, b""))
 
-    def take_over(self, primary: Primary, silent_since: Verdict) -> bool:
+    def take_over(self, primary: Primary, silent_since: ArbiterState) -> bool:
         """Record a new primary and return True, unless anything changed since `silent_since`."""
         return self._transact(
             Check(self._heartbeat, silent_since.heartbeat.version),

@@ -8,7 +8,7 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.protocol.mirror import Site
 from ringlog.registry.errors import RegistryError
-from ringlog.registry.zookeeper.arbiter import Arbiter, Primary, Verdict
+from ringlog.registry.zookeeper.arbiter import Arbiter, ArbiterState, Primary
 from ringlog.registry.zookeeper.connection import LinkLost
 from ringlog.tools.mirror.promotion import Promoter
 from ringlog.tools.mirror.sites import Problems, SiteClient, Survey, log
@@ -48,7 +48,7 @@ class FailoverWatch:
         self._stopped = stopped
         self._arbiter: Arbiter | None = None
         self._hosts = ""
-        self._seen: Verdict | None = None
+        self._seen: ArbiterState | None = None
         self._seen_ms = 0
 
     def run(self) -> None:
@@ -76,25 +76,25 @@ class FailoverWatch:
         return self._arbiter
 
     def _poll(self, standby: Standby, arbiter: Arbiter) -> None:
-        site, verdict = standby.survey.record, arbiter.read()
+        site, state = standby.survey.record, arbiter.read()
         primary = Primary(site.peer, site.epoch)
         successor = Primary(standby.survey.cluster_id, site.epoch + 1)
-        if verdict is None or verdict.primary.epoch < site.epoch:
+        if state is None or state.primary.epoch < site.epoch:
             arbiter.record(primary)
             return
-        if verdict != self._seen:
-            self._seen, self._seen_ms = verdict, monotonic_ms()
+        if state != self._seen:
+            self._seen, self._seen_ms = state, monotonic_ms()
         detected_ms = monotonic_ms()
         if detected_ms - self._seen_ms < site.failover_ms:
             return
         # The arbiter names the successor already if an earlier takeover was interrupted.
-        if verdict.primary == successor or (
-            verdict.primary == primary
+        if state.primary == successor or (
+            state.primary == primary
             and standby.client.survey().record.may_take_over
-            and arbiter.take_over(successor, verdict)
+            and arbiter.take_over(successor, state)
         ):
-            if verdict.primary != successor:  # so that a failed attempt is repeated at once
-                self._seen = verdict._replace(primary=successor, version=verdict.version + 1)
+            if state.primary != successor:  # so that a failed attempt is repeated at once
+                self._seen = state._replace(primary=successor, version=state.version + 1)
             self._take_over(standby, detected_ms)
 
     def _take_over(self, standby: Standby, detected_ms: int) -> None:
