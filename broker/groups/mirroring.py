@@ -28,14 +28,14 @@ def export_groups(
     context: CoordinatorContext, is_mirrored: Callable[[str], object], group_ids: list[str] | None
 ) -> ExportGroupsResponse:
     """Return the progress of a coordinator's groups in the mirrored topics."""
-    rows, imported, topics = [], {}, context.topics()
+    rows, imported, topics = list[GroupProgress](), {}, context.topics()
     for group_id in context.groups if group_ids is None else sorted(set(group_ids)):
         if (group := context.groups.get(group_id)) is None:
             continue
         names = {*group.first_seen, *group.topic_names()} & topics.keys()
         if group.is_mirrored:
             imported[group_id] = all(map(is_mirrored, names))
-        settings = group.settings.wire()
+        settings, count = group.settings.wire(), len(rows)
         for name in filter(is_mirrored, names):
             for number in range(topics[name].partitions):
                 key = (topics[name].topic_uuid, number)
@@ -48,6 +48,10 @@ def export_groups(
                 rows.append(
                     GroupProgress(group_id, settings, name, *key, offset, ledger.metadata, settled)
                 )
+        # Without topics, a group may be one that each site runs by itself, such as Kafka Connect's.
+        is_shared = group.is_mirrored or not (group.membership or group.settings == Settings())
+        if len(rows) == count and (any(map(is_mirrored, names)) if names else is_shared):
+            rows.append(GroupProgress(group_id, settings, "", b"", 0, 0, "", []))
     recorded = context.groups.deletions
     deleted = {one: recorded[one].was_mirrored for one in group_ids or () if one in recorded}
     return ExportGroupsResponse(rows, imported, deleted)
@@ -91,9 +95,8 @@ def import_groups(coordinator: GroupCoordinator, request: ImportGroupsRequest) -
         if coordinator_partition(row.group_id) != request.partition or not is_ordered:
             raise InvalidRequest(f"the progress of group {row.group_id[:255]!r} is malformed")
         shape = context.topics().get(row.topic)
-        if shape is None or shape.topic_uuid != row.topic_uuid:
-            continue
-        if not 0 <= row.partition < shape.partitions:
+        is_known = shape and shape.topic_uuid == row.topic_uuid
+        if row.topic and not (shape and is_known and 0 <= row.partition < shape.partitions):
             continue
         heartbeats = coordinator.for_kafka(row.group_id, create=True).heartbeats
         group = heartbeats.group
@@ -102,6 +105,8 @@ def import_groups(coordinator: GroupCoordinator, request: ImportGroupsRequest) -
             for member_id in list(group.membership.members):
                 heartbeats.remove_member(member_id)
         context.change(row.group_id, _group_changes(group, row, context.log.now_ms()))
+        if shape is None:
+            continue
         key = (row.topic_uuid, row.partition)
         ledger = group.ledger(key)
         stored = (ledger.committed, ledger.metadata, ledger.settled.flat())

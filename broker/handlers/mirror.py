@@ -120,6 +120,7 @@ class MirrorHandlers:
                 ],
                 supported_level=FEATURE_LEVEL,
                 deleted=recorded(context.registry.view(), request.marks),
+                has_arbiter_password=bool(context.config.arbiter_auth_file),
             )
         )
 
@@ -201,7 +202,8 @@ class MirrorHandlers:
         del frames, now_ms
         coordinator = self._coordinator(request.partition)
         site = self._guard.check_version(request.site_version)
-        if site.role == "primary" or not all(self._guard.lineage(r.topic) for r in request.rows):
+        topics = {row.topic for row in request.rows} - {""}
+        if site.role == "primary" or not all(map(self._guard.lineage, topics)):
             raise MirrorConflict("groups are imported only for the mirrored topics of a standby")
         if request.pruned:
             self._guard.check_standby(request.site_version)

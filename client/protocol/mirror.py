@@ -118,7 +118,7 @@ class Lineage(msgspec.Struct, frozen=True):
     state: Literal["mirrored", "deleted", "saved"] = "mirrored"
     """`deleted` if the primary no longer has the topic. `saved` for the records of a failback."""
     copy: CopyState | None = None
-    """Belongs to one site, and is not copied."""
+    """Belongs to one site, and is not copied. In a saved topic, it names the saved copy."""
 
 
 def deletion_mark(*identity: str) -> str:
@@ -194,6 +194,7 @@ class DescribeSiteResponse(Message):
     """The highest feature level that this broker supports."""
     deleted: tuple[str, ...] = ()
     """Those of the requested marks that this site has recorded."""
+    has_arbiter_password: bool = False
 
 
 class AlterSiteRequest(Message):
@@ -267,7 +268,10 @@ class MirrorAppendResponse(Message):
 
 
 class GroupProgress(Message):
-    """A group's progress in one mirrored partition. Every record below `offset` is finished."""
+    """A group's progress in one mirrored partition. Every record below `offset` is finished.
+
+    A group without such progress has one row with an empty `topic`, for its settings.
+    """
 
     group_id: str
     settings: GroupSettings

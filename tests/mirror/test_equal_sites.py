@@ -1,14 +1,18 @@
 """A standby does not count as caught up while a client could tell it from its primary."""
 
+from contextlib import closing
+
 import pytest
 
+from ringlog.broker.kafka.messages import groups
 from ringlog.tools.mirror.pairing import Options, join
 from ringlog.tools.mirror.replication import Replication
 from ringlog.tools.mirror.sites import Problems
 from tests.fixtures.clients import fill, make_topic
-from tests.fixtures.mirror import Site
+from tests.fixtures.mirror import Pair, Site
 from tests.fixtures.waiting import until
-from tests.mirror.test_reconciling import catch_up, consume, differences
+from tests.kafka.wire import Wire
+from tests.mirror.test_reconciling import catch_up, consume, differences, status
 
 
 def expire_own_topic(site, name):
@@ -30,6 +34,27 @@ def test_a_changed_group_setting_is_a_difference(pair):
     assert second.admin.describe_group("billing").settings["max_attempts"] == 77
 
 
+def test_a_group_without_offsets_is_copied_compared_and_deleted(tmp_path):
+    with Pair(tmp_path, kafka_listen="127.0.0.1:0") as pair:
+        first, second = pair.first, pair.second
+        consume(first, make_topic(first.address, "orders", 2), "billing", 2)
+        catch_up(first.client, second.client)
+        with closing(Wire(str(first.broker.server.kafka_endpoint))) as wire:
+            row = groups.OffsetDeleteRequestTopic(
+                "orders", [groups.OffsetDeleteRequestPartition(0)]
+            )
+            wire.ask(groups.OffsetDeleteRequest("billing", [row]), groups.OffsetDeleteResponse)
+        first.admin.alter_group("billing", max_attempts=77)
+        catch_up(first.client, second.client)
+        copy = second.admin.describe_group("billing")
+        assert (copy.settings["max_attempts"], second.committed("billing")) == (77, {})
+        first.admin.alter_group("billing", max_attempts=78)
+        assert len(differences(first.client, second.client)) == 1
+        first.admin.delete_group("billing")
+        catch_up(first.client, second.client)
+        assert second.admin.list_groups() == []
+
+
 def test_a_standby_keeps_records_until_the_primary_expires_them(tmp_path):
     with (
         Site(tmp_path / "first", retention_check_interval_ms=3_600_000) as first,
@@ -44,7 +69,7 @@ def test_a_standby_keeps_records_until_the_primary_expires_them(tmp_path):
         assert second.values("orders") == first.values("orders") == [b"0", b"1"]
 
 
-def test_records_that_only_the_former_primary_deleted_are_a_difference(pair):
+def test_records_that_only_the_former_primary_deleted_are_a_difference(pair, mirror_command):
     first, second = pair.first, pair.second
     make_topic(first.address, "orders", 3)
     catch_up(first.client, second.client)
@@ -59,6 +84,7 @@ def test_records_that_only_the_former_primary_deleted_are_a_difference(pair):
     with pair.mirror():
         until(lambda: first.record.role == "standby")
         until(lacks_only_those, lambda: differences(second.client, first.client))
+    assert status(mirror_command, first)[0] == 1
     first.admin.delete_topic("orders")
     catch_up(second.client, first.client)
     assert first.values("orders") == [b"0", b"1", b"2"]

@@ -174,6 +174,41 @@ def test_compaction_on_a_restored_primary_does_not_delete_the_copy(pair, tmp_pat
     assert (code, "that the primary has lost" in found["differences"][0]) == (1, True)
 
 
+def test_a_divergence_is_found_after_compaction_has_emptied_the_last_batch(pair, tmp_path):
+    first, second = pair.first, pair.second
+    gaps.create(first.address, ["x"])
+    pair.copy("t")
+    first.stop()
+    shutil.copytree(tmp_path / "first", tmp_path / "backup")
+    first.start()
+    gaps.write(first.address, ["ab", "c"])
+    pair.copy("t")
+    first.stop()
+    shutil.rmtree(tmp_path / "first")
+    shutil.move(tmp_path / "backup", tmp_path / "first")
+    first.start()
+    gaps.write(first.address, ["k", "y", "y"])
+    gaps.end_in_a_tombstone(first.address)
+    with pair.mirror():
+        until(lambda: "has lost" in " ".join(differences(first.client, second.client)))
+    assert b"a" in [row[2] for row in second.records("t")]
+
+
+def test_the_old_copy_of_a_topic_that_is_recreated_meanwhile_is_deleted(pair, monkeypatch):
+    first, second = pair.first, pair.second
+    gaps.create(first.address, ["xaxy"])
+    pair.copy("t")
+    gaps.end_in_a_tombstone(first.address)
+    with monkeypatch.context() as patch:
+        patch.setattr("ringlog.tools.mirror.topics.copy_changes", lambda *_: [])  # no new copy yet
+        with pair.mirror():
+            until(lambda: second.admin.list_topics() == ["t.stale.1"])
+    first.admin.delete_topic("t")
+    gaps.create(first.address, ["n"])
+    catch_up(first.client, second.client)
+    assert (second.admin.list_topics(), second.records("t")) == (["t"], first.records("t"))
+
+
 def test_a_mirror_with_an_old_view_deletes_nothing_after_a_promotion(pair):
     make_topic(pair.first.address, "orders", 1)
     pair.copy("orders")

@@ -8,6 +8,10 @@ from ringlog.broker.config.arbiter import ArbiterSecurity
 from ringlog.broker.config.broker import ConfigError
 from ringlog.registry.errors import RegistryRefused
 from ringlog.registry.zookeeper.arbiter import Arbiter
+from ringlog.tools.mirror.pairing import Options
+from ringlog.tools.mirror.promotion import Promoter
+from ringlog.tools.mirror.run import Mirror
+from ringlog.tools.mirror.sites import MirrorRefused
 from tests.cluster.test_zookeeper_process import make_pair
 from tests.cluster.test_zookeeper_registry_tls import Certificates, server_with
 from tests.fixtures.clients import make_topic
@@ -40,6 +44,8 @@ def test_failover_gets_ready_and_the_znodes_need_the_password(tmp_path, auth_fil
         Pair(tmp_path, **settings) as pair,
     ):
         make_topic(pair.first.address, "orders", 1)
+        with pytest.raises(MirrorRefused, match="--arbiter-auth-file"):
+            Mirror(pair.first.client, pair.second.client, Options(arbiter=server.address)).run()
         pair.second.client.arbiter = security
         with mirror_between(pair.first.client, pair.second.client, arbiter=server.address):
             until(lambda: (site := pair.second.record) and site.may_take_over)
@@ -49,6 +55,11 @@ def test_failover_gets_ready_and_the_znodes_need_the_password(tmp_path, auth_fil
             pytest.raises(RegistryRefused),
         ):
             arbiter.read()
+        for credentials in (None, ("pair", "another one")):
+            pair.second.client.arbiter = security._replace(credentials=credentials)
+            with pytest.raises(MirrorRefused, match="--arbiter-auth-file"):
+                Promoter(None, pair.second.client, force=True).promote()
+        assert pair.second.record.role == "standby"
 
 
 def test_a_password_is_not_sent_in_clear_text(auth_file):

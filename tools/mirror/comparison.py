@@ -11,12 +11,13 @@ from ringlog.client.errors import ErrorCode, ErrorInfo
 from ringlog.client.network.requests import AtLeader, Response
 from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
 from ringlog.client.protocol.mirror import SiteTopic
-from ringlog.storage.records.batch import BatchHeader, read_header
+from ringlog.storage.records.batch import BatchHeader, iter_batches, read_header
 from ringlog.storage.types import NO_PRODUCER_ID
 from ringlog.tools.mirror.sites import CHANGE_TIMEOUT_MS, Key, SiteClient
 
 CONCURRENT_READS = 16
 """Each read returns a whole batch, so this limits the memory that a comparison needs."""
+LOOK_BACK_BYTES = 64 << 10
 
 DIVERGED = {ErrorCode.LOG_DIVERGED, ErrorCode.OFFSET_OUT_OF_RANGE}
 """The errors of a source that lacks records which its copy has."""
@@ -34,12 +35,18 @@ class Prefix(NamedTuple):
 def compare(source: SiteClient, target: SiteClient, prefixes: Iterable[Prefix]) -> dict[Key, bool]:
     """Return whether each prefix is the same on both sites. Those that cannot be read are left out.
 
-    A batch that either site has deleted or compacted counts as the same.
+    Where compaction has emptied the source's batch, an earlier one is compared. A batch that
+    either site has deleted counts as the same.
     """
     wanted = list(prefixes)
     found = {(one.target.name, one.partition): True for one in wanted if not one.end}
     wanted = [one for one in wanted if one.end]
     originals = _read_headers(source, [(one.source, one) for one in wanted])
+    for index, header in enumerate(originals):
+        is_emptied = isinstance(header, BatchHeader) and header.is_empty
+        if is_emptied and (earlier := _last_with_records(source, wanted[index])):
+            end = min(earlier.next_offset, wanted[index].end)
+            wanted[index], originals[index] = wanted[index]._replace(end=end), earlier
     copies = _read_headers(target, [(one.target, one) for one in wanted])
     for one, original, copy in zip(wanted, originals, copies, strict=True):
         key = (one.target.name, one.partition)
@@ -79,15 +86,37 @@ def header_in(response: Response, offset: int) -> BatchHeader | ErrorInfo | None
 
 def differ(original: BatchHeader, copy: BatchHeader) -> bool:
     """Return True if two batches that contain the same offset have different records."""
-    if original.has_gaps or copy.has_gaps:
+    if original.is_empty or copy.is_empty:
         return False  # each side compacts and repairs its own log
-    if (original.producer_id == NO_PRODUCER_ID) != (copy.producer_id == NO_PRODUCER_ID):
-        # Compaction may have removed the producer id on one side, which changes the CRC.
+    is_thinned = original.has_gaps or copy.has_gaps
+    if is_thinned or (original.producer_id == NO_PRODUCER_ID) != (
+        copy.producer_id == NO_PRODUCER_ID
+    ):
+        # Compaction may have removed records or the producer id, which changes the CRC.
         shapes = {
             (one.base_offset, one.next_offset, one.base_timestamp) for one in (original, copy)
         }
         return len(shapes) > 1
     return (original.base_offset, original.crc) != (copy.base_offset, copy.crc)
+
+
+def _last_with_records(source: SiteClient, prefix: Prefix) -> BatchHeader | None:
+    """Look back from the end of a prefix for a batch that compaction has not emptied."""
+    topic, offset = prefix.source, prefix.end - 1
+    while offset:
+        offset = max(0, prefix.end - 4 * (prefix.end - offset))
+        row = FetchPartition(
+            topic.name, topic.topic_uuid, prefix.partition, offset, LOOK_BACK_BYTES
+        )
+        request = FetchRequest(0, 1, LOOK_BACK_BYTES, [row], reads_gaps=True)
+        leader = AtLeader(row.topic, row.partition)
+        frames = source.client.call(leader, request, timeout_ms=CHANGE_TIMEOUT_MS).frames
+        if not frames:
+            break
+        headers = (one for _, one in iter_batches(frames[0]) if one.base_offset < prefix.end)
+        if found := [one for one in headers if not one.is_empty]:
+            return found[-1]
+    return None
 
 
 def _read_headers(

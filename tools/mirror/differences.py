@@ -34,7 +34,7 @@ from ringlog.client.protocol.mirror import (
     lineage_of,
 )
 from ringlog.tools.mirror.comparison import Prefix, compare
-from ringlog.tools.mirror.failback import saved_name, set_aside
+from ringlog.tools.mirror.failback import set_aside
 from ringlog.tools.mirror.sites import CHANGE_TIMEOUT_MS, SURVEY_TIMEOUT_MS, SiteClient, Survey
 from ringlog.tools.mirror.topics import copy_changes, delete_topic, selected
 
@@ -137,29 +137,23 @@ def deleted_topics(sites: Sites) -> Iterator[Difference]:
 
 def unfinished_rebuilds(sites: Sites) -> Iterator[Difference]:
     """Find the topics that hold the old records of a copy. A switch would leave them for ever."""
-    there, epoch = sites.there, sites.there.record.epoch
-    ours = list(sites.here.mirrored())
-    origins = {lineage.origin for _, lineage in ours}
-    stale = {saved_name(topic, epoch, "stale") for topic, _ in ours}
+    there, origins = sites.there, {lineage.origin for _, lineage in sites.here.mirrored()}
     for holder in (there.topics[name] for name in set_aside(there)):
         lineage = lineage_of(holder.config)
         assert lineage is not None
-        copies = [
-            one for t, one in there.mirrored() if saved_name(t, epoch, "stale") == holder.name
-        ]
-        marks = [deletion_mark("topic", one.origin) for one in (lineage, *copies)]
+        marks = [deletion_mark("topic", lineage.origin)]
         text = f"topic {holder.name!r} holds the old records of a copy"
         if lineage.origin in origins:
             yield Difference("due", f"{text} that is being rebuilt")
         elif sites.here.record.copies_deletions and sites.deleted(marks):
             repair = partial(delete_topic, sites.target, holder, there.record.version)
             yield Difference("due", f"{text} whose topic was deleted on the primary", repair)
-        elif holder.name not in stale:  # otherwise `TombstoneCheck` reports it
+        else:
             yield sites.leftover(f"topic {holder.name!r}")
 
 
 def deleted_records(sites: Sites) -> Iterator[Difference]:
-    """Find the copies whose log start is not their source's."""
+    """Find the copies whose log start is below their source's."""
 
     def trim(row: SitePartition, start: int) -> None:
         request = DeleteRecordsRequest(
@@ -173,13 +167,6 @@ def deleted_records(sites: Sites) -> Iterator[Difference]:
     for topic, copy in sites.copies():
         for ours, theirs in sites.partitions(topic):
             start = min(ours.log_start, theirs.high_watermark)
-            if theirs.log_start > ours.log_start:
-                text = (
-                    f"the standby has deleted the records of {topic.name}-{ours.partition} below "
-                    f"offset {theirs.log_start}, but the primary has some of them (delete them "
-                    "there too, or delete the copy, and the mirror makes it anew)"
-                )
-                yield Difference("kept", text)
             if start <= theirs.log_start:
                 continue
             what = f"the records of {topic.name}-{ours.partition} below offset {start}"
@@ -196,6 +183,28 @@ def deleted_records(sites: Sites) -> Iterator[Difference]:
             yield sites.leftover(what)
         else:
             yield Difference("due", f"the primary has deleted {what}", repair if is_same else None)
+
+
+def missing_records(sites: Sites) -> Iterator[Difference]:
+    """Find the copies whose log start is above their source's.
+
+    A former primary may have deleted records just before a failover. Only the operator knows which
+    site is right, so the mirror changes neither.
+    """
+
+    def ahead(sites: Sites) -> list[tuple[SiteTopic, SitePartition]]:
+        pairs = ((t, *pair) for t, _ in sites.copies() for pair in sites.partitions(t))
+        return [(t, theirs) for t, ours, theirs in pairs if theirs.log_start > ours.log_start]
+
+    # Another mirror may have copied a deletion between the two surveys.
+    for topic, row in ahead(sites) and ahead(sites._replace(here=sites.source.survey())):
+        text = (
+            f"the standby has deleted the records of {topic.name}-{row.partition} below offset "
+            f"{row.log_start}, but the primary has some of them (delete them there too, or delete "
+            "the copy, and the mirror makes it anew)"
+        )
+        follows = sites.here.record.copies_deletions and topic.config.get("storage") != "memory"
+        yield Difference("lasting" if follows else "kept", text)
 
 
 def group_differences(
@@ -226,14 +235,13 @@ def group_differences(
         if group_id in deleted and sites.here.record.copies_deletions:
             text = f"group {group_id!r} or some of its offsets were deleted on the primary"
             yield Difference("due", text, partial(_prune, sites, group_id, rows))
-        elif group_id in theirs:
+        elif any(row.topic for row in theirs.get(group_id, ())):
             yield sites.leftover(f"some offsets of group {group_id!r}")
 
 
 def _progress(rows: Sequence[GroupProgress]) -> set[object]:
-    return {
-        (r.topic, r.partition, r.offset, r.metadata, *r.settled, astuple(r.settings)) for r in rows
-    }
+    offsets = ((r.topic, r.partition, r.offset, r.metadata, *r.settled) for r in rows if r.topic)
+    return {*offsets, *(astuple(row.settings) for row in rows)}
 
 
 def _export(

@@ -24,6 +24,7 @@ from contextlib import contextmanager
 from ringlog.client.errors import MirrorConflict, RinglogError, TopicExists
 from ringlog.client.protocol.mirror import (
     LINEAGE_SETTING,
+    CopyState,
     Lineage,
     SiteTopic,
     as_setting,
@@ -96,11 +97,14 @@ class Failback:
         if (ends := there.ends(topic)) is None or not there.is_applied:
             return self._wait(topic, "all of its partitions to have a leader and a final end")
         name, origin = saved_name(topic, there.record.epoch, kind), topic.topic_uuid.hex()
-        earlier = lineage_of(there.topics[name].config) if name in there.topics else None
-        # A copy that becomes stale while it is made anew is worth less than the one before it.
-        is_saved = kind == "stale" and earlier is not None and earlier.origin != origin
+        copy, is_saved = None, False
+        if kind == "stale" and (ours := lineage_of(topic.config)):
+            origin, copy = ours.origin, CopyState(origin)
+            earlier = lineage_of(there.topics[name].config) if name in there.topics else None
+            # A copy that becomes stale while it is made anew is worth less than the one before it.
+            is_saved = earlier is not None and earlier.origin == origin and earlier.copy != copy
         if not is_saved and list(_starts(topic, there)) != ends:
-            saved = self._holder(name, origin, topic, there)
+            saved = self._holder(name, origin, topic, there, copy)
             if saved is None or not _has_reached(there.ends(saved), ends):
                 self._wait(topic, f"its records to be saved in {name!r}")
                 return [Route(topic, saved, origin)] if saved else []
@@ -152,7 +156,7 @@ class Failback:
     ) -> list[Route] | None:
         """Return the routes that set the shared records aside, or None if nothing is left to do."""
         topic, text = route.target, "topic %r is copied anew from the primary, because %s"
-        if len(there.able_ids) < len(there.brokers):
+        if not there.is_able:
             log.warning(text, topic.name, "a broker of the standby runs release 0.2.0")
             return None
         policies = (one.config.get("cleanup.policy", "") for one in (topic, route.source))
@@ -201,9 +205,11 @@ class Failback:
         self._compared[topic.name] = ((route, ends), common)
         return common
 
-    def _holder(self, name: str, origin: str, topic: SiteTopic, there: Survey) -> SiteTopic | None:
+    def _holder(
+        self, name: str, origin: str, topic: SiteTopic, there: Survey, copy: CopyState | None = None
+    ) -> SiteTopic | None:
         """Return the read-only topic that holds records of `topic`, or begin to create it."""
-        holder, lineage = there.topics.get(name), _held(origin, there.record.epoch)
+        holder, lineage = there.topics.get(name), _held(origin, there.record.epoch, copy)
         if holder is None:
             config = {LINEAGE_SETTING: as_setting(lineage), "retention.ms": "-1"}
             new = SiteTopic(name, b"", topic.partitions, -1, {})
@@ -234,8 +240,8 @@ def _failures(plan: TopicPlan, name: str) -> Iterator[None]:
         plan.problems[name] = f"failback of {name!r}: {error}"
 
 
-def _held(origin: str, epoch: int) -> Lineage:
-    return Lineage(origin, epoch, state="saved")
+def _held(origin: str, epoch: int, copy: CopyState | None = None) -> Lineage:
+    return Lineage(origin, epoch, state="saved", copy=copy)
 
 
 def _starts(topic: SiteTopic, survey: Survey) -> tuple[int, ...]:

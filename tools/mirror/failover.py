@@ -68,6 +68,7 @@ class FailoverWatch:
 
     def _connect(self, standby: Standby) -> Arbiter:
         site = standby.survey.record
+        standby.client.check_arbiter_password(standby.survey)
         if self._arbiter is None or self._hosts != site.arbiter:
             settings = standby.client.arbiter.settings(site.arbiter)
             if self._arbiter is not None:

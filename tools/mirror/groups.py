@@ -139,7 +139,9 @@ def _imports(
     by_coordinator = defaultdict(list)
     for row in rows:
         copied = there.partitions.get((row.topic, row.partition))
-        if copied is not None and copied.topic_uuid == copies.get(row.topic_uuid):
+        if not row.topic and there.is_able:
+            by_coordinator[coordinator_partition(row.group_id)].append(row)
+        elif copied is not None and copied.topic_uuid == copies.get(row.topic_uuid):
             end = copied.high_watermark
             kept = [(first, min(last, end)) for first, last in pairs(row.settled) if first < end]
             by_coordinator[coordinator_partition(row.group_id)].append(

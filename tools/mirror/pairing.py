@@ -92,7 +92,9 @@ def complete_options(
 ) -> Options:
     """Add a new pair's defaults and the mirror's own users. Refuse what the brokers cannot do."""
     recorded = here.site or there.site
-    if any(len(one.able_ids) < len(one.brokers) for one in (here, there)):
+    if recorded and recorded.arbiter if options.arbiter is None else options.arbiter:
+        target.check_arbiter_password(here, there)
+    if not (here.is_able and there.is_able):
         if options.copies_deletions or options.copies_access:
             raise MirrorRefused(
                 "brokers of release 0.2.0 cannot copy deletions, users or ACLs",

@@ -26,7 +26,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.protocol.mirror import Promotion, Site, lineage_of
-from ringlog.registry.errors import RegistryError
+from ringlog.registry.errors import RegistryError, RegistryRefused
 from ringlog.registry.zookeeper.arbiter import Arbiter, Primary
 from ringlog.registry.zookeeper.connection import LinkLost
 from ringlog.tools.mirror.drain import Drain
@@ -117,13 +117,18 @@ class Promoter:
             if site.role == "primary":
                 return None
         drain = drain if drain and drain.stopped else None
+        if site.may_take_over and not (drain or self._is_automatic):
+            self._check_arbiter(there)
         site, epoch = target.alter(site, role="switching"), max(site.epoch, rival or 0) + 1
         there = target.settled(site)
         self.caught_up_ms = monotonic_ms()
         is_done = drain is not None and drain.is_done
         if drain and drain.progress and is_done:
             self._copy_groups(drain.source, drain.progress, there)
-        recorded = self._tell_arbiter(site, Primary(there.cluster_id, epoch), is_drained=is_done)
+        recorded = self._tell_arbiter(there, site, epoch)
+        if site.may_take_over and not (is_done or self._is_automatic):
+            log.warning("waiting %g s for the source's leases to expire", site.failover_ms / 1000)
+            threading.Event().wait(site.failover_ms / 1000)
         epoch = recorded or epoch
         self._record_ends(there, epoch)
         site = target.alter(
@@ -231,27 +236,40 @@ class Promoter:
         for error in self._target.change_topics(requests).values():
             raise error
 
-    def _tell_arbiter(self, site: Site, primary: Primary, *, is_drained: bool) -> int | None:
+    def _arbiter(self, there: Survey) -> closing[Arbiter]:
+        self._target.check_arbiter_password(there)
+        settings = self._target.arbiter.settings(there.record.arbiter)
+        return closing(Arbiter(settings, there.record.pair, timeout_ms=SURVEY_TIMEOUT_MS))
+
+    def _check_arbiter(self, there: Survey) -> None:
+        """Raise an error if the arbiter refuses access, since the source would keep its leases."""
+        try:
+            with suppress(LinkLost), self._arbiter(there) as arbiter:
+                arbiter.read()
+        except RegistryRefused as error:
+            raise MirrorRefused(
+                f"the arbiter {there.record.arbiter} refuses access",
+                hint="pass the brokers' password for it with --arbiter-auth-file",
+            ) from error
+
+    def _tell_arbiter(self, there: Survey, site: Site, epoch: int) -> int | None:
         """Return the epoch to use, which is later if the other site has taken this one.
 
         Return None if the arbiter does not respond. The new primary's brokers then tell it later.
         """
         if self._is_automatic or not site.arbiter:
-            return primary.epoch
+            return epoch
+        primary = Primary(there.cluster_id, epoch)
         try:
-            settings = self._target.arbiter.settings(site.arbiter)
-            with closing(Arbiter(settings, site.pair, timeout_ms=SURVEY_TIMEOUT_MS)) as arbiter:
+            with self._arbiter(there) as arbiter:
                 if (found := arbiter.read()) and found.primary != primary:
                     epoch = max(primary.epoch, found.primary.epoch + 1)
                     primary = Primary(primary.cluster_id, epoch)
                 if not arbiter.record(primary):
                     raise MirrorConflict("the arbiter has just chosen a primary", hint="try again")
-        except (LinkLost, RegistryError, ConfigError) as error:
+        except (LinkLost, RegistryError, ConfigError, MirrorRefused) as error:
             log.warning("cannot tell the arbiter %s yet: %s", site.arbiter, error)
             return None
-        if site.may_take_over and not is_drained:
-            log.warning("waiting %g s for the source's leases to expire", site.failover_ms / 1000)
-            threading.Event().wait(site.failover_ms / 1000)
         return primary.epoch
 
     def _demote(self, drained: list[Route]) -> None:

@@ -21,6 +21,7 @@ from ringlog.tools.mirror.differences import (
     deleted_topics,
     group_differences,
     missing_copies,
+    missing_records,
     unfinished_rebuilds,
 )
 from ringlog.tools.mirror.sites import SURVEY_TIMEOUT_MS, Problems, log
@@ -50,6 +51,7 @@ def _checks(tombstones: TombstoneCheck, exported: Exported) -> list[tuple[str, C
         ("deleted topics", deleted_topics, True),
         ("compacted topics", tombstones, True),
         ("deleted records", deleted_records, False),
+        ("missing records", missing_records, False),
         ("groups", partial(group_differences, exported=exported), False),
         ("users and ACLs", access_to_copy, False),
         ("rights", access_differences, False),

@@ -92,6 +92,11 @@ class Survey(NamedTuple):
         return ends if len(ends) == len(rows) else None
 
     @property
+    def is_able(self) -> bool:
+        """Whether all responding brokers support `RECONCILING_LEVEL`."""
+        return len(self.able_ids) == len(self.brokers)
+
+    @property
     def is_applied(self) -> bool:
         """Whether all responding brokers act on the current site record."""
         # Only the versions compare, because a broker leaves out the fields that it does not know.
@@ -120,6 +125,15 @@ class SiteClient:
     def __exit__(self, *_: object) -> None:
         self.client.close()
         self._records.close()
+
+    def check_arbiter_password(self, *surveys: Survey) -> None:
+        """Raise MirrorRefused if only the brokers have one. New znodes would be open to all."""
+        has_one = any(one.has_arbiter_password for survey in surveys for one in survey.brokers)
+        if has_one and not self.arbiter.credentials:
+            raise MirrorRefused(
+                "the brokers have a password for the arbiter, but this command has none",
+                hint="pass the same one with --arbiter-auth-file",
+            )
 
     def start(
         self, broker: AtBroker, body: Message, frames: Sequence[Buffer] = ()

@@ -55,11 +55,14 @@ class TombstoneCheck:
                     "due", text, partial(sites.target.change_topic, request), copy.name
                 )
             elif old := sites.there.topics.get(saved_name(copy, sites.there.record.epoch, "stale")):
-                yield from self._old_copy(sites, copy, old)
+                yield from self._old_copy(sites, copy, lineage.origin, old)
 
-    def _old_copy(self, sites: Sites, copy: SiteTopic, old: SiteTopic) -> Iterator[Difference]:
+    def _old_copy(
+        self, sites: Sites, copy: SiteTopic, origin: str, old: SiteTopic
+    ) -> Iterator[Difference]:
         """Delete the saved records of a stale copy, once the new copy has every key."""
-        if (lineage := lineage_of(old.config)) is None or lineage.state != "saved":
+        lineage = lineage_of(old.config)
+        if lineage is None or (lineage.state, lineage.origin) != ("saved", origin):
             return
         ends, rows = sites.there.ends(old), list(sites.partitions(copy))
         text = f"the copy of topic {copy.name!r} is being made anew; {old.name!r} has the old one"
