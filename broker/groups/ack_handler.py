@@ -238,7 +238,7 @@ class AckHandler:
 
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
         """Lease records to a member, waiting if none are available."""
-        for key in self.group.ledgers:
+        for key in list(self.group.active):
             self._truncation.follow_epoch(key)
         self._heartbeats.check(request.member_id, request.member_epoch)
         if not self._is_shared:

@@ -79,6 +79,7 @@ class GroupHandlers:
         def on_ends(key: PartitionKey) -> None:
             if self._is_dropped:
                 return
+            group.activate(key)
             try:
                 self.truncation.follow_epoch(key)
             except BrokerError:

@@ -678,6 +678,7 @@ class HeartbeatHandler:
         for key, name in wanted.items():
             if key not in self._watched:
                 self._context.ends.watch(name, *key, self._on_ends)
+                group.activate(key)
                 # Another group may already track the partition, at an epoch that is new to this
                 # group.
                 ledger, epoch = group.ledgers.get(key), self._context.ends.epoch(key)

@@ -9,6 +9,7 @@
   most once, to the next member that asks for records of that topic.
 - When one waiting request finds no records, the search is skipped for equivalent requests. Most
   workers in a pool are idle, and every event would otherwise cost one search per worker.
+- Searches visit only the group's active ledgers, so idle partitions cost nothing.
 
 An isolation batch is a small set of suspected poison records that is delivered with nothing else in
 flight, so that a crash can be blamed on it (see "Poison records" in docs/guides/groups.md).
@@ -233,6 +234,7 @@ class LeaseHandler:
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
         """Lease records to a member, waiting if none are available."""
         self._stop_waiting(request.member_id)
+        self._deactivate_idle()
         member_id, runtime = request.member_id, self._context.runtime
         ranges = self._unreported_leases(request) or self._lease(
             request, self._holders().get(member_id)
@@ -255,6 +257,7 @@ class LeaseHandler:
             self._timer = None
         if not self._waiting:
             return
+        self._deactivate_idle()
         members, holders = self._group.membership.members, self._holders()
         unserved: set[object] = set()
         for member_id, waiter in list(self._waiting.items()):
@@ -310,10 +313,17 @@ class LeaseHandler:
         body.is_isolating = bool(isolating_ledgers(self._group, member_id))
         self._context.reply_after_commit(reply, body)
 
+    def _deactivate_idle(self) -> None:
+        active = self._group.active
+        for key, ledger in list(active.items()):
+            is_busy = ledger.leases or ledger.retries or ledger.careful_until
+            if not is_busy and not any(count_available(ledger, self._end(key), 0, 1)):
+                del active[key]
+
     def _holders(self) -> dict[str, _Holds]:
         """Map each member with leases to "lot" (suspected poison records) or "leases" (others)."""
         found: dict[str, _Holds] = {}
-        for ledger in self._group.ledgers.values():
+        for ledger in self._group.active.values():
             for _, _, lease in ledger.leases:
                 if lease.is_alone:
                     found[lease.member_id] = "lot"
@@ -404,21 +414,16 @@ class LeaseHandler:
             held[row.topic_uuid, row.partition] = RangeSet(row.ranges)
         return [
             Acquired(self._group.topics.get(key[0], ""), *key, row.start, row.end, row.attempt)
-            for key, ledger in self._group.ledgers.items()
+            for key, ledger in self._group.active.items()
             for row in unreported_leases(ledger, request.member_id, held.get(key, RangeSet()))
         ]
 
     def _keys_of(self, member_id: str) -> list[PartitionKey]:
-        """Return the member's subscribed partitions, starting at a random one."""
+        """Return the active partitions of the member's topics, starting at a random one."""
         topics = self._context.topics()
-        shapes = [
-            topics[name]
-            for name in self._group.membership.members[member_id].topics
-            if name in topics
-        ]
-        keys = [
-            (shape.topic_uuid, number) for shape in shapes for number in range(shape.partitions)
-        ]
+        names = self._group.membership.members[member_id].topics
+        counts = {topics[one].topic_uuid: topics[one].partitions for one in names if one in topics}
+        keys = sorted(key for key in self._group.active if key[1] < counts.get(key[0], 0))
         turn = self._context.rng.randrange(len(keys)) if keys else 0
         return keys[turn:] + keys[:turn]
 
@@ -431,7 +436,7 @@ class LeaseHandler:
     def _await_retries(self) -> None:
         """Schedule `serve_waiting` for the time of the next retry."""
         now_ms = self._context.log.now_ms()
-        times = (ledger.due.next_ms(now_ms) for ledger in self._group.ledgers.values())
+        times = (ledger.due.next_ms(now_ms) for ledger in self._group.active.values())
         due_ms = min((time for time in times if time is not None), default=None)
         if due_ms is not None:
             self._serve_within(due_ms - now_ms)
@@ -461,6 +466,6 @@ def isolating_ledgers(group: Group, member_id: str) -> list[Ledger]:
 
     return [
         ledger
-        for key, ledger in group.ledgers.items()
+        for key, ledger in group.active.items()
         if (ledger.careful_until and is_read(key)) or isolation_batch(ledger, member_id)
     ]

@@ -1,17 +1,19 @@
 """Tracks the log start offset and high watermark of the partitions that groups read.
 
-The coordinator long-polls partition leaders with WatchEnds requests and caches the results.
+The coordinator long-polls partition leaders with WatchEnds requests and caches the results. It
+calls its own broker's handler directly.
 
 - Offsets come only from leaders, never from members. They decrease only when a leader with a later
   epoch reports it, so a deposed leader cannot move them back.
-- Each partition is in one outstanding request at a time. A pause follows each response, so the cost
-  does not grow with the record rate. After a leader change, the new leader is asked at once,
-  because the old one may hang.
+- There is one session with each leader, so a record costs work only for its own partition. The
+  partitions are listed again only when they change or the session is lost. After a leader change,
+  the new leader is asked at once, because the old one may hang.
 - An unresponsive or unknown leader affects only its own partitions.
 - Cached offsets may be stale. `fetch_latest` returns end offsets that a majority confirmed after
   the call. A log is reported as shortened only after such a confirmation.
 """
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -38,8 +40,8 @@ from ringlog.client.protocol.replicas import (
 WAIT_MS = 5_000
 """Maximum time that a leader delays its response while nothing changes."""
 
-PAUSE_MS = 25
-"""Pause between a response and the next request."""
+RELIST_PAUSE_MS = 25
+"""Pause before all partitions are listed again. A leader of an older version keeps no sessions."""
 
 FAILED_PAUSE_MS = 500
 REQUEST_TIMEOUT_MS = 3 * WAIT_MS + 5_000
@@ -98,6 +100,9 @@ class Clock(Protocol):
 LeadersOf = Callable[[str, bytes], Sequence[int | ErrorInfo]]
 """Takes a topic's name and UUID, and returns each partition's leader id or an error."""
 
+LocalLeader = Callable[[WatchEndsRequest, Callable[[WatchEndsResponse], None], None], None]
+"""`WatchEndsHandler.serve` of this broker."""
+
 
 class _Watched:
     """The cached state of one watched partition."""
@@ -111,9 +116,9 @@ class _Watched:
         "listeners",
         "lost",
         "partition",
-        "polled_broker",
         "reported_end",
         "reported_epoch",
+        "session",
         "short_of",
         "starts",
         "topic",
@@ -132,8 +137,8 @@ class _Watched:
         self.error_ms = 0
         """Monotonic time since which `error` has been set."""
         self.lost: Sequence[LostRange] = ()
-        self.polled_broker: int | None = None
-        """The broker that has an outstanding request for this partition."""
+        self.session: _Session | None = None
+        """The session through which a leader reports this partition's changes."""
         self.reported_end: int | None = None
         """High watermark in the latest response, even if it is lower than the cached one."""
         self.reported_epoch = NO_EPOCH
@@ -149,6 +154,20 @@ class _Watched:
         return self.uuid, self.partition
 
 
+class _Session:
+    """The partitions that one leader was asked to report."""
+
+    __slots__ = ("is_outdated", "leader", "rows", "with_lost")
+
+    def __init__(self, leader: int, rows: list[_Watched]) -> None:
+        self.leader = leader
+        self.rows = rows
+        self.with_lost = rows
+        """The rows that may have lost ranges, which every response repeats."""
+        self.is_outdated = False
+        """Whether a partition has been forgotten or has moved, so that the session should end."""
+
+
 class LogEndTracker:
     """Caches partitions' start and end offsets for all coordinators. Reactor thread only."""
 
@@ -157,8 +176,12 @@ class LogEndTracker:
         self._client = client
         self._leaders_of = leaders_of
         self._watched: dict[Key, _Watched] = {}
+        self._sessions: dict[int, _Session] = {}
+        self._sequences: Counter[int] = Counter()
         self._timer: Timer | None = None
         self._due_ms = 0
+        self.local_leaders: dict[int, LocalLeader] = {}
+        """The brokers that are called instead of being sent requests: this one."""
 
     def known(self, key: Key) -> Ends | None:
         """Return the cached offsets of a watched partition, or None."""
@@ -252,6 +275,7 @@ class LogEndTracker:
                 row.listeners.pop(on_ends, None)
                 if not row.listeners:
                     del self._watched[key]
+                    _leave_session(row)
 
     def when_known(self, asked: Mapping[Key, str], then: Callable[[], None]) -> None:
         """Call `then` once the offsets of these partitions are known, or after `BRIEF_WAIT_MS`.
@@ -333,8 +357,8 @@ class LogEndTracker:
         """Send new requests for the watched partitions whose leader has changed."""
         leader_of = self._leader_lookup()
         for row in self._watched.values():
-            if row.polled_broker is not None and row.polled_broker != leader_of(row.topic, row.key):
-                row.polled_broker = None
+            if row.session is not None and row.session.leader != leader_of(row.topic, row.key):
+                _leave_session(row)
                 self._poll_within(0)
 
     # -- requests --------------------------------------------------------------------------
@@ -349,21 +373,21 @@ class LogEndTracker:
         self._timer = self._clock.call_at(due_ms, self._poll)
 
     def _poll(self) -> None:
-        """Send each leader a request for its partitions that have none outstanding."""
+        """Start a new session with each leader that has a partition outside its current one."""
         self._timer = None
         by_leader: dict[int, list[_Watched]] = {}
         is_leaderless = False
         leader_of = self._leader_lookup()
         for row in self._watched.values():
-            if row.polled_broker is None:
-                leader = leader_of(row.topic, row.key)
-                if isinstance(leader, ErrorInfo):
-                    is_leaderless = True
-                    self._set_error(row, leader)
-                else:
-                    by_leader.setdefault(leader, []).append(row)
+            leader = leader_of(row.topic, row.key) if row.session is None else row.session.leader
+            if isinstance(leader, ErrorInfo):
+                is_leaderless = True
+                self._set_error(row, leader)
+            else:
+                by_leader.setdefault(leader, []).append(row)
         for leader, rows in by_leader.items():
-            self._poll_leader(leader, rows)
+            if any(row.session is None for row in rows):
+                self._start_session(leader, rows)
         if is_leaderless:
             self._poll_within(FAILED_PAUSE_MS)
 
@@ -379,51 +403,90 @@ class LogEndTracker:
 
         return leader_of
 
-    def _poll_leader(self, leader: int, rows: list[_Watched]) -> None:
+    def _start_session(self, leader: int, rows: list[_Watched]) -> None:
+        session = self._sessions[leader] = _Session(leader, rows)
         partitions = []
         for row in rows:
-            row.polled_broker = leader
+            row.session = session
             ends = row.ends or Ends(-1, -1)
             partitions.append(
                 WatchedPartition(row.topic, row.uuid, row.partition, *ends, row.reported_epoch)
             )
         # Do not long-poll if a partition is still unknown or has an error.
         wait_ms = WAIT_MS if all(row.ends and row.error is None for row in rows) else 0
+        self._request(session, partitions, wait_ms)
 
-        def answered(answer: Response) -> None:
-            self._on_response(leader, rows, answer)
+    def _request(self, session: _Session, partitions: list[WatchedPartition], wait_ms: int) -> None:
+        leader = session.leader
+        self._sequences[leader] += 1
+        request = WatchEndsRequest(partitions, wait_ms, self._sequences[leader])
+        on_done = partial(self._on_response, session, is_first=bool(partitions))
 
-        self._client.request(
-            AtBroker(leader),
-            WatchEndsRequest(partitions, wait_ms),
-            timeout_ms=REQUEST_TIMEOUT_MS,
-            on_done=answered,
-        )
+        def respond(body: WatchEndsResponse) -> None:
+            # Listeners append to logs, so they must not run inside another partition's event.
+            self._clock.call_at(self._clock.monotonic_ms(), partial(on_done, Response(body=body)))
 
-    def _on_response(self, leader: int, rows: list[_Watched], answer: Response) -> None:
-        waiting = [row for row in rows if row.polled_broker == leader]
-        for row in waiting:
-            row.polled_broker = None
-        reported: dict[_Watched, PartitionEnds] = {}
-        if isinstance(answer.body, WatchEndsResponse):
-            reported = {
-                rows[one.index]: one for one in answer.body.changed if 0 <= one.index < len(rows)
-            }
-            for row in {*waiting, *reported}:
-                self._set_error(row, reported[row].error if row in reported else None)
-            for row in waiting:
-                row.lost = reported[row].lost if row in reported else ()
+        if leader in self.local_leaders:
+            self.local_leaders[leader](request, respond, None)
         else:
-            for row in waiting:
+            route = AtBroker(leader)
+            self._client.request(route, request, timeout_ms=REQUEST_TIMEOUT_MS, on_done=on_done)
+
+    def _on_response(self, session: _Session, answer: Response, *, is_first: bool) -> None:
+        if self._sessions.get(session.leader) is not session:
+            return
+        body = answer.body
+        if not isinstance(body, WatchEndsResponse):
+            for row in self._end_session(session):
                 self._set_error(row, ErrorInfo(0, str(answer.error), ""))
-        changed = [
-            row for row, one in reported.items() if one.error is None and self._update(row, one)
-        ]
-        has_failed = answer.body is None or any(one.error is not None for one in reported.values())
-        self._poll_within(FAILED_PAUSE_MS if has_failed else PAUSE_MS)
+            self._poll_within(FAILED_PAUSE_MS)
+            return
+        changed = self._apply(session, body, is_first=is_first)
+        has_failed = any(one.error is not None for one in body.changed)
+        if has_failed:
+            self._poll_within(FAILED_PAUSE_MS)
+        if body.has_session and not session.is_outdated:
+            self._request(session, [], WAIT_MS)
+        elif self._end_session(session) and (body.has_session or not has_failed):
+            self._poll_within(0 if body.has_session else RELIST_PAUSE_MS)
         for row in changed:
             for listener in tuple(row.listeners):
                 listener(row.key)
+
+    def _apply(
+        self, session: _Session, body: WatchEndsResponse, *, is_first: bool
+    ) -> list[_Watched]:
+        """Cache the contents of a response, and return the rows whose offsets or epoch changed."""
+        rows, changed = session.rows, []
+        if is_first or body.has_session:  # otherwise the leader has not looked at any partition
+            for row in session.with_lost:
+                if row.session is session:
+                    row.lost = ()
+            session.with_lost = []
+        reported = {rows[one.index]: one for one in body.changed if 0 <= one.index < len(rows)}
+        for row in rows if is_first else reported:
+            if row.session is not session:
+                continue
+            found = reported.get(row)
+            self._set_error(row, None if found is None else found.error)
+            if found is None:
+                continue
+            if found.error is not None:
+                row.session = None
+            elif self._update(row, found):
+                changed.append(row)
+            if found.lost:
+                row.lost = found.lost
+                session.with_lost.append(row)
+        return changed
+
+    def _end_session(self, session: _Session) -> list[_Watched]:
+        """End a session, and return the rows that were still in it."""
+        del self._sessions[session.leader]
+        rows = [row for row in session.rows if row.session is session]
+        for row in rows:
+            row.session = None
+        return rows
 
     def _set_error(self, row: _Watched, error: ErrorInfo | None) -> None:
         if row.error is None:
@@ -443,3 +506,9 @@ class LogEndTracker:
         if found.leader_epoch == NO_EPOCH or (found.starts and found.leader_epoch >= row.epoch):
             row.epoch, row.starts = found.leader_epoch, found.starts
         return (row.ends, row.epoch) != before
+
+
+def _leave_session(row: _Watched) -> None:
+    if row.session is not None:
+        row.session.is_outdated = True
+        row.session = None

@@ -67,10 +67,11 @@ class GroupService:
         self._retention_clock = retention_clock
         self._routing = routing
         self._site = site
-        self._ends = LogEndTracker(context.runtime, context.internal_client, self._leaders_of)
         self._ends_handler = WatchEndsHandler(
             context.runtime, partitions, max_waiting=context.config.max_waiting_fetches
         )
+        self._ends = LogEndTracker(context.runtime, context.internal_client, self._leaders_of)
+        self._ends.local_leaders[context.broker_id] = self._ends_handler.serve
         # Use one worker thread at most, leaving the others free for disk I/O.
         self._workers = TopicQueues(context.runtime, threads=1)
         self._next_raise_ms = 0

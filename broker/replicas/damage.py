@@ -290,6 +290,10 @@ class DamageHandler:
         losses = (one for one in self._ranges if one.partition is partition and not one.is_obsolete)
         return next((one.operator_error() for one in losses), None)
 
+    def damaged_partitions(self) -> list[Partition]:
+        """Return the open partitions that have unrepaired damage."""
+        return list({one.partition: None for one in self._ranges if not one.is_obsolete})
+
     def permanent_errors(self, partition: Partition) -> list[tuple[Exception, BrokerError]]:
         """Return (storage error, error for readers) for each range that cannot be repaired."""
         losses = (one for one in self._ranges if one.partition is partition and not one.is_obsolete)

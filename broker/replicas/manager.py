@@ -89,6 +89,8 @@ class PartitionManager:
         """Called when a partition has been opened, before it starts."""
         self.on_term: Callable[[Partition], None] = _ignore_partition
         """Called when a partition's leader changes or the partition is closed."""
+        self.on_ends: Callable[[Partition], None] = _ignore_partition
+        """Called when a partition's offsets or leader may have changed, or it is closed."""
         self.unserved: dict[Partition, BrokerError] = {}
         """Locally led `__groups` partitions that could not be replayed, with their errors."""
         self.readers: ByteWaits[Partition, WaitingFetch] = ByteWaits()
@@ -298,6 +300,7 @@ class PartitionManager:
         self.on_term(partition)
 
     def _wake_readers(self, partition: Partition) -> None:
+        self.on_ends(partition)
         for reader in self.readers.gone(partition):
             reader.wake()
 
@@ -313,6 +316,8 @@ class PartitionManager:
         """Announce a leader change, and wake waiting fetches once the new leader is known."""
         if partition.group.leader is not None:
             self._wake_readers(partition)
+        else:
+            self.on_ends(partition)
         if partition.is_leader:
             self.metrics.elections_won += 1
         self._leadership.on_leader(partition)
@@ -327,6 +332,7 @@ class PartitionManager:
         """Report that the partition is ready, and wake the fetches that now have enough bytes."""
         if partition.is_ready:
             self._loader.ready(partition, None)
+        self.on_ends(partition)
         if size_bytes:
             for reader in self.readers.arrived(partition, size_bytes):
                 reader.wake()
@@ -336,6 +342,8 @@ class PartitionManager:
         if not partition.key.topic.startswith(INTERNAL_PREFIX):
             self._wake_readers(partition)
             self.event_logger.log_start_moved(partition.key, log_start, cause=cause)
+        else:
+            self.on_ends(partition)
 
     def on_disk_full(self, partition: Partition, error: Exception) -> None:
         """Mark the disk as full, so that new batches are rejected, and schedule a retry."""

@@ -119,7 +119,10 @@ class WatchEndsRequest(Message):
     """Wait up to `wait_ms` for partition offsets to change. Sent to their leader."""
 
     partitions: list[WatchedPartition]
+    """Empty to continue the connection's session, with the partitions of its first request."""
     wait_ms: Int64
+    sequence: Int64 = 0
+    """Starts at 1 and rises by 1 with each request to this broker. 0 if no session is wanted."""
 
 
 class LostRange(Message):
@@ -149,3 +152,5 @@ class WatchEndsResponse(Message):
     """The partitions that changed or have lost records."""
 
     changed: list[PartitionEnds]
+    has_session: bool = False
+    """False if the next request must list the partitions again."""

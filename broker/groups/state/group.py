@@ -47,9 +47,10 @@ MAX_DELETIONS = 4_000
 
 
 class Group:
-    """A group's settings, members and ledgers. Only `apply` may modify the attributes."""
+    """A group's settings, members and ledgers. Only `apply` may modify the stored state."""
 
     __slots__ = (
+        "active",
         "empty_since_ms",
         "first_seen",
         "is_mirrored",
@@ -65,6 +66,11 @@ class Group:
         """Whether the progress comes from another site, and so is read-only on a standby."""
         self.membership = Membership()
         self.ledgers: dict[PartitionKey, Ledger] = {}
+        self.active: dict[PartitionKey, Ledger] = {}
+        """The ledgers that may have leases, retries, suspects or records to lease. Not persisted.
+
+        Every change adds its ledger. `broker.groups.lease_handler` removes the idle ones.
+        """
         self.topics: dict[bytes, str] = {}
         """Names of the topics that have ledgers, by UUID."""
         self.first_seen: dict[str, TopicMet] = {}
@@ -76,6 +82,11 @@ class Group:
     def ledger(self, key: PartitionKey) -> Ledger:
         """Return a partition's ledger, or a temporary empty one if it has none."""
         return self.ledgers.get(key) or Ledger(*key)
+
+    def activate(self, key: PartitionKey) -> None:
+        """Add a partition's ledger to `active`, because its end offset may have changed."""
+        if key in self.ledgers:
+            self.active[key] = self.ledgers[key]
 
     def topic_names(self) -> set[str]:
         """Return the topics that the group has offsets in or that a member subscribes to."""
@@ -139,6 +150,7 @@ class Group:
                 self.topics.pop(topic_uuid, None)
                 for key in [key for key in self.ledgers if key[0] == topic_uuid]:
                     del self.ledgers[key]
+                    self.active.pop(key, None)
             case GroupDeleted() | DeletionRecorded():
                 raise AssertionError(f"{command} must be applied to Groups, not to a Group")
             case _:
@@ -149,6 +161,7 @@ class Group:
         ledger = self.ledgers.get(key)
         if ledger is None:
             ledger = self.ledgers[key] = Ledger(*key)
+        self.active[key] = ledger
         ledger.apply(command)
 
     def _apply_to_members(self, command: MembershipCommand) -> None:

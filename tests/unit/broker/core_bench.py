@@ -132,6 +132,8 @@ class Bench:
             internal_client=courier or NullInternalClient(self),
         )
         self.core = BrokerCore(context)
+        if getattr(courier, "carries_watches", False):
+            self.core._groups._ends.local_leaders.clear()
         self.handlers = self.core.handlers()
         if start:
             self.start()

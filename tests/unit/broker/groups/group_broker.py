@@ -39,6 +39,9 @@ class CallbackReply(FakeReply):
 class LoopbackClient:
     """An internal client that sends every request to its own broker."""
 
+    carries_watches = True
+    """Whether the coordinator treats its own broker as a remote leader, which tests can fail."""
+
     def __init__(self) -> None:
         self.bench: Bench | None = None
         self.refuse: Callable[[m.Message], RinglogError | None] = lambda _body: None

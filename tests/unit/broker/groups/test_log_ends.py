@@ -4,8 +4,8 @@ from collections.abc import Callable, Sequence
 
 from ringlog.broker.groups.log_ends import (
     FAILED_PAUSE_MS,
-    PAUSE_MS,
     PERSISTENT_ERROR_MS,
+    RELIST_PAUSE_MS,
     WAIT_MS,
     Ends,
     Key,
@@ -105,7 +105,7 @@ def test_reported_offsets_are_cached_and_listeners_are_notified() -> None:
     world.answer(PartitionEnds(0, 5, 9))
     assert world.book.known((UUID, 0)) == Ends(5, 9)
     assert world.news == [(UUID, 0)]
-    world.advance(PAUSE_MS - 1)
+    world.advance(RELIST_PAUSE_MS - 1)
     assert world.asked == []
     world.advance(1)
     ((_, body, _),) = world.asked
@@ -123,7 +123,7 @@ def test_deposed_leader_cannot_lower_the_offsets() -> None:
     world.watch(0)
     world.advance(1)
     world.answer(PartitionEnds(0, 5, 9))
-    world.advance(PAUSE_MS)
+    world.advance(RELIST_PAUSE_MS)
     world.answer(PartitionEnds(0, 4, 8))
     assert world.book.known((UUID, 0)) == Ends(5, 9)
     assert world.news == [(UUID, 0)]
@@ -137,7 +137,7 @@ def test_error_is_kept_until_the_leader_responds_again() -> None:
     world.answer(PartitionEnds(0, -1, -1, refusal), PartitionEnds(1, 0, 4))
     assert world.book.error((UUID, 0)) == refusal
     assert world.book.error((UUID, 1)) is None
-    world.advance(PAUSE_MS)
+    world.advance(RELIST_PAUSE_MS)
     assert world.asked == []
     world.advance(FAILED_PAUSE_MS)
     world.answer(PartitionEnds(0, 0, 2))
@@ -214,7 +214,7 @@ def test_shortened_log_is_reported_only_after_confirmation() -> None:
     world.watch(0)
     for end in (10, 3):
         assert world.book.end_below(key, 10) is None
-        world.advance(PAUSE_MS)
+        world.advance(RELIST_PAUSE_MS)
         world.answer(PartitionEnds(0, 0, end))
     for answer in (
         Response(body=m.ListOffsetsResponse([m.ListOffsetsResult(10, -1)])),
@@ -258,7 +258,7 @@ def test_new_leader_is_polled_immediately_even_if_the_old_one_hangs() -> None:
     world.book.on_leaders_changed()
     world.advance(1)
     ((leader, body, _),) = world.asked
-    assert (leader, [row.partition for row in body.partitions]) == (2, [0])
+    assert (leader, [row.partition for row in body.partitions]) == (2, [0, 2])
     hung(Response(error=NoBrokerReachable("away"), sent=True))
     assert world.book.error((UUID, 0)) is None, "the new leader is polled"
     world.answer(PartitionEnds(0, 5, 9))
@@ -281,7 +281,7 @@ def test_only_a_later_epoch_can_lower_the_offsets() -> None:
     world.watch(0)
 
     def report(found: PartitionEnds) -> tuple[Ends | None, int | None]:
-        world.advance(PAUSE_MS)
+        world.advance(RELIST_PAUSE_MS)
         world.answer(found)
         return world.book.known(key), world.book.epoch(key)
 
@@ -301,7 +301,7 @@ def test_leaderless_partition_has_an_error_until_a_leader_responds() -> None:
     world.advance(1)
     world.answer(PartitionEnds(0, 0, 5))
     world.leaders[0] = AWAY
-    world.advance(PAUSE_MS)
+    world.advance(RELIST_PAUSE_MS)
     assert world.book.error((UUID, 0)) is not None
     assert world.book.persistent_error((UUID, 0)) is None, "it may be an election"
     world.advance(PERSISTENT_ERROR_MS)

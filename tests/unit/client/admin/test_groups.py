@@ -254,9 +254,10 @@ def test_group_is_stuck_only_at_the_offsets_of_lost_records(
         user.heartbeat(epoch=-1)
     hint = "ringlog group reset {} t"
     refusals = [(damage(), PartitionDamaged("offsets 1 to 4 are lost", hint=hint.format("GROUP")))]
-    monkeypatch.setattr(
-        harness.bench.core.partitions.damage_handler, "permanent_errors", lambda _: refusals
-    )
+    partitions = harness.bench.core.partitions
+    damaged = [partitions.find(TOPIC, b"", 0)]
+    monkeypatch.setattr(partitions.damage_handler, "permanent_errors", lambda _: refusals)
+    monkeypatch.setattr(partitions.damage_handler, "damaged_partitions", lambda: damaged)
 
     def told_at(offset: int) -> tuple[str, str, str]:
         harness.run(harness.calls.reset_group(GROUP, TOPIC, {0: offset}, force=True))
