@@ -170,6 +170,30 @@ def alter_user(access: AccessState, name: str, fields: dict[str, Any]) -> Access
     return _with_user(access, _validated(_require_user(access, name), fields))
 
 
+def patch_user(
+    access: AccessState, name: str, fields: dict[str, Any], only: Sequence[str]
+) -> AccessState:
+    """Take only the named mechanisms and quota limits from `fields`. A missing user is added.
+
+    Raises:
+        BadAccessChange: The name or a value is invalid.
+        UserMissing: The user has no password for a mechanism that is to be removed.
+    """
+    added = access if name in access.users else add_user(access, name, {})
+    before, given = added.users[name], _validated(User(name), fields)
+    known = {one.mechanism for one in before.scram + given.scram}.union(Quota._fields)
+    if missing := sorted(set(only) - known):
+        raise UserMissing(f"user {name!r} has no password for {missing[0][:64]}")
+    limits = {field: getattr(given.quota, field) for field in Quota._fields if field in only}
+    changes = {
+        "scram": (*(one for one in before.scram if one.mechanism not in only), *given.scram),
+        "old_scram": tuple(one for one in before.old_scram if one.mechanism not in only),
+        "quota": before.quota._replace(**limits),
+    }
+    user = _validated(before, changes)
+    return access if only and user == before else _with_user(access, user)
+
+
 def overlap_password(access: AccessState, name: str, fields: dict[str, Any]) -> AccessState:
     """Like `alter_user`, but keep accepting the passwords that the user has now.
 

@@ -45,7 +45,11 @@ from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 MAX_WEIGHT = 100
 
 INTERNAL_PREFIX = "__"
-"""Name prefix of internal topics, which users cannot create or list."""
+"""Name prefix of internal topics. Below feature level 3, every name with it is reserved."""
+
+_INTERNAL_NAME = re.compile(
+    r"__(groups|mirror|ringlog.*|consumer_offsets|transaction_state|cluster_metadata)"
+)
 
 _NAME = re.compile(r"[A-Za-z0-9._-]+", re.ASCII)
 
@@ -147,7 +151,7 @@ class TopicInfo(msgspec.Struct, frozen=True):
     @property
     def is_internal(self) -> bool:
         """Whether this is an internal topic, such as `__groups`."""
-        return self.name.startswith(INTERNAL_PREFIX)
+        return is_internal_name(self.name)
 
 
 class DeletedTopic(msgspec.Struct, frozen=True):
@@ -192,6 +196,11 @@ def check_topic_name(name: str) -> None:
 def folded_name(name: str) -> str:
     """Return the normalized form of a topic name, which is used to detect collisions."""
     return name.lower().replace(".", "_")
+
+
+def is_internal_name(name: str) -> bool:
+    """Return True if the name is reserved for an internal topic, of ringlog or of Kafka."""
+    return name.startswith(INTERNAL_PREFIX) and bool(_INTERNAL_NAME.fullmatch(folded_name(name)))
 
 
 def create_topic(state: RegistryState, topic: TopicInfo) -> RegistryState:

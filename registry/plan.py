@@ -35,6 +35,8 @@ class PlanKind(enum.StrEnum):
     WEIGHT = "weight"
     REPLICATION = "replication"
     """Raise the replication factor of one topic."""
+    ASSIGNMENT = "assignment"
+    """Move partitions to the brokers that a client has chosen. Needs feature level 3."""
 
 
 class PlanState(enum.StrEnum):

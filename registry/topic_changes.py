@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from ringlog.registry import model
 from ringlog.registry.access import AccessState
 from ringlog.registry.errors import TopicMissing
-from ringlog.registry.features import ACCESS_CONTROL, Feature, topic_feature
+from ringlog.registry.features import ACCESS_CONTROL, UNDERSCORE_NAMES, Feature, topic_feature
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo
 
 Change = Callable[[RegistryState], RegistryState]
@@ -37,6 +37,9 @@ class TopicChanges(ABC):
 
     def create_topic(self, topic: TopicInfo) -> TopicInfo:
         """Add a topic in the `creating` state. A repeated request id returns the existing topic."""
+        if topic.name.startswith(model.INTERNAL_PREFIX) and not topic.is_internal:
+            model.create_topic(self.view(), topic)  # a trial, as in `_configure`
+            self.require_feature_level(UNDERSCORE_NAMES)
         return self._configure(
             topic.name, topic.config, lambda state: model.create_topic(state, topic)
         )

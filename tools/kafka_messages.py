@@ -26,7 +26,7 @@ TIERS: dict[str, dict[str, tuple[int, int]]] = {
         # Versions 0 to 2 are offered but refused: without them, librdkafka does not compress.
         "Produce": (0, 9),
         "Fetch": (4, 12),
-        "ListOffsets": (1, 6),
+        "ListOffsets": (1, 8),
         "Metadata": (0, 12),
         "ApiVersions": (0, 4),
         "InitProducerId": (0, 4),
@@ -44,7 +44,7 @@ TIERS: dict[str, dict[str, tuple[int, int]]] = {
         "SyncGroup": (0, 5),
         "ConsumerGroupHeartbeat": (0, 1),
         "ConsumerGroupDescribe": (0, 1),
-        "DescribeGroups": (0, 5),
+        "DescribeGroups": (0, 6),
         "ListGroups": (0, 5),
         "DeleteGroups": (0, 2),
         "OffsetDelete": (0, 0),
@@ -60,6 +60,25 @@ TIERS: dict[str, dict[str, tuple[int, int]]] = {
         "CreatePartitions": (0, 3),
         "IncrementalAlterConfigs": (0, 1),
         "DescribeCluster": (0, 1),
+        "ListConfigResources": (0, 1),
+    },
+    "access": {
+        "DescribeAcls": (1, 3),
+        "CreateAcls": (1, 3),
+        "DeleteAcls": (1, 3),
+        "DescribeClientQuotas": (0, 1),
+        "AlterClientQuotas": (0, 1),
+        "DescribeUserScramCredentials": (0, 0),
+        "AlterUserScramCredentials": (0, 0),
+    },
+    "replicas": {
+        "AlterReplicaLogDirs": (1, 2),
+        "DescribeLogDirs": (1, 4),
+        "ElectLeaders": (0, 2),
+        "AlterPartitionReassignments": (0, 1),
+        "ListPartitionReassignments": (0, 0),
+        "DescribeProducers": (0, 0),
+        "DescribeTopicPartitions": (0, 0),
     },
 }
 """The inclusive range of offered versions of each API, by generated module."""
@@ -67,6 +86,7 @@ TIERS: dict[str, dict[str, tuple[int, int]]] = {
 _TYPES = {
     **{f"int{bits}": (f"Int{bits}", "0") for bits in (8, 16, 32, 64)},
     "bool": ("Bool", "False"),
+    "float64": ("Float64", "0.0"),
     "uuid": ("Uuid", "NO_UUID"),
     "string": ("str", '""'),
     "bytes": ("bytes", 'b""'),
@@ -74,7 +94,7 @@ _TYPES = {
 }
 """The annotation and the default of each primitive type."""
 
-_IMPORTS = "NO_UUID Api Bool Int8 Int16 Int32 Int64 Message Records Row Uuid"
+_IMPORTS = "NO_UUID Api Bool Float64 Int8 Int16 Int32 Int64 Message Records Row Uuid"
 
 Json = dict[str, Any]
 
@@ -152,10 +172,11 @@ def generate(jar: zipfile.ZipFile, tier: str) -> str:
     uses = Counter(name for message in messages for name in message.structs)
     body = "\n\n".join(text for message in messages for text in _classes(message, uses))
     used = [name for name in _IMPORTS.split() if re.search(rf"\b{name}\b", body)]
+    typing = "from typing import Annotated\n" if "Annotated[" in body else ""
     return (
         f'"""Kafka\'s {tier} messages, written by `tools/generate_kafka_messages`."""\n'
-        "\n# ruff: noqa: D101, E501, I001\n# fmt: off\n\n"
-        "from collections.abc import Sequence\nfrom typing import Annotated\n\n"
+        "\n# ruff: noqa: D101, E501, I001, RUF100\n# fmt: off\n\n"
+        f"from collections.abc import Sequence\n{typing}\n"
         f"from ringlog.broker.kafka.schema import {', '.join(used)}\n\n\n{body}"
     )
 

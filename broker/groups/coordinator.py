@@ -221,6 +221,10 @@ class GroupCoordinator:
 
     def alter(self, request: AlterGroupRequest, reply: Reply) -> None:
         """Change a group's settings."""
+        if request.create and self.context.groups.get(request.group_id) is None:
+            altered(Settings(), request.settings)  # an invalid request creates nothing
+            self.context.check_writable(request.group_id, None)
+            self.for_kafka(request.group_id, create=True)
         group = self._group(request.group_id)
         self.context.check_writable(request.group_id, group)
         self.context.change(request.group_id, alter(self.context, request, group))

@@ -31,11 +31,11 @@ from ringlog.client.errors import DeadLetterTopicTaken, InvalidGroup, InvalidTop
 from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC, PrepareGroupRequest
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import (
-    INTERNAL_PREFIX,
     TopicInfo,
     TopicState,
     check_topic_name,
     folded_name,
+    is_internal_name,
 )
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
@@ -70,11 +70,9 @@ class TopicSpec(NamedTuple):
 
 def reject_internal_name(name: str) -> None:
     """Raise InvalidTopicName if `name` is reserved for internal topics."""
-    if name.startswith(INTERNAL_PREFIX):
+    if is_internal_name(name):
         raise InvalidTopicName(
-            f"topic names that begin with {INTERNAL_PREFIX!r} are reserved for internal "
-            f"topics: {name!r}",
-            hint="choose another name",
+            f"the name {name!r} is reserved for internal topics", hint="choose another name"
         )
 
 
@@ -84,7 +82,7 @@ def can_auto_create(name: str) -> bool:
     Names with the dead-letter suffix are excluded, because they could block a real dead-letter
     topic.
     """
-    return not (name.startswith(INTERNAL_PREFIX) or name.endswith(DEAD_LETTER_SUFFIX))
+    return not (is_internal_name(name) or name.endswith(DEAD_LETTER_SUFFIX))
 
 
 def check_group_id(group_id: str) -> None:
@@ -167,7 +165,7 @@ def required_topics(
 
 
 def _source(name: str, topics: Mapping[str, TopicInfo]) -> TopicInfo:
-    if name.startswith(INTERNAL_PREFIX):
+    if is_internal_name(name):
         raise InvalidGroup(f"{name!r} is an internal topic and cannot be read by a group")
     topic = topics.get(name)
     if topic is None or topic.state is TopicState.DELETING:

@@ -1,7 +1,8 @@
 """Handles the explicit offset commits and offset resets of one group.
 
 - An offset is stored only if the partition's log reaches it. An offset beyond the end would
-  silently skip future records.
+  silently skip future records. Kafka clients may commit one, as in Kafka. It belongs to no leader
+  epoch until the log reaches it.
 - The cached end offset may be stale, so an offset is rejected only after asking the leader. If no
   leader responds, the member gets a retriable error. A damaged partition gives a permanent error
   instead, because waiting does not repair it.
@@ -236,7 +237,11 @@ class OffsetCommitHandler:
         try:
             self._check(request, row)
             self._truncation.reject_stale_commit(row)
-            _check_within_log(row.topic, key, row.offset, ends)
+            end, is_kafka = ends.get(key), request.member_epoch == _NO_MEMBER
+            if is_kafka and isinstance(end, LatestEnd) and row.offset > end.offset:
+                epoch = NO_EPOCH
+            else:
+                _check_within_log(row.topic, key, row.offset, ends)
             if request.only_first:
                 commands = ledger.begin(row.offset, row.leader_epoch, log_epoch=epoch)
             else:

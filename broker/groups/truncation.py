@@ -57,6 +57,9 @@ class TruncationHandler:
         ledger, epoch = self._group.ledgers.get(key), self._context.ends.epoch(key)
         if ledger is None or not ledger.has_offset or epoch is None or epoch == ledger.log_epoch:
             return
+        known = self._context.ends.known(key)
+        if ledger.log_epoch == NO_EPOCH and known and ledger.committed > known.high_watermark:
+            return  # a Kafka client has committed beyond the end, which is no sign of truncation
         if NO_EPOCH not in {epoch, ledger.log_epoch}:
             cut = self._context.ends.end_of(key, ledger.log_epoch)
             if cut is None:

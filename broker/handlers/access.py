@@ -121,6 +121,8 @@ def _change_of(request: ChangeRequest) -> Callable[[AccessState], AccessState]:
         return partial(access.alter_rules, add=add, remove=remove)
     given = {name: getattr(request, name) for name in ("public_keys", "scram", "quota")}
     fields = {name: value for name, value in given.items() if value is not None}
+    if request.only is not None:
+        return partial(access.patch_user, name=request.name, fields=fields, only=request.only)
     if request.keep_old_passwords:
         return partial(access.overlap_password, name=request.name, fields=fields)
     if request.scram is not None or request.keep_old_passwords is not None:

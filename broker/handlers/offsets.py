@@ -30,6 +30,7 @@ from ringlog.client.protocol.messages import (
     COMPACTED,
     EARLIEST,
     LATEST,
+    MAX_TIMESTAMP,
     DeleteRecordsRequest,
     DeleteRecordsResponse,
     ListOffsetsPartition,
@@ -43,6 +44,7 @@ from ringlog.storage.types import NO_TIMESTAMP, Offset
 MAX_TIMEOUT_MS = 600_000
 MAX_SEARCHES = 4
 SEARCHES_PER_JOB = 16
+_SPECIAL = frozenset({EARLIEST, LATEST, MAX_TIMESTAMP, COMPACTED})
 
 CONFIRM_TIMEOUT_MS = 2_000
 """Timeout of a leadership confirmation.
@@ -65,7 +67,9 @@ class ListOffsetsHandler:
         """Answer EARLIEST at once, LATEST after a leadership check, and timestamps on a worker."""
         del frames, now_ms
         searched = Counter(
-            (row.topic, row.partition) for row in request.partitions if row.timestamp_ms >= 0
+            (row.topic, row.partition)
+            for row in request.partitions
+            if row.timestamp_ms >= 0 or row.timestamp_ms == MAX_TIMESTAMP
         )
         if max(searched.values(), default=0) > MAX_SEARCHES:
             raise InvalidRequest(
@@ -108,7 +112,7 @@ class ListOffsetsHandler:
         partition = self._partitions.find(target.topic, target.topic_uuid, target.partition)
         if not partition.is_ready:
             raise partition.group.not_available()
-        if target.timestamp_ms < 0 and target.timestamp_ms not in {EARLIEST, LATEST, COMPACTED}:
+        if target.timestamp_ms < 0 and target.timestamp_ms not in _SPECIAL:
             raise InvalidRequest(
                 f"timestamp_ms is {target.timestamp_ms}",
                 hint="use milliseconds since the Unix epoch, -1 for the latest offset or -2 "
@@ -320,7 +324,8 @@ def _look_up(lookup: _Lookup) -> tuple[_Lookup, ListOffsetsResult | Exception]:
     log = lookup.partition.log
     changes, searched = log.changes, log.plan_search(end=lookup.end)
     try:
-        found = searched.search(lookup.timestamp_ms)
+        is_largest = lookup.timestamp_ms == MAX_TIMESTAMP
+        found = searched.search_largest() if is_largest else searched.search(lookup.timestamp_ms)
     except StorageError as error:
         # If the log changed during the search, the error may be due to a deleted segment: retry.
         return (lookup, error) if log.changes == changes else _look_up(lookup)

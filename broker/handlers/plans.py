@@ -32,8 +32,14 @@ from ringlog.client.protocol.cluster import (
 )
 from ringlog.client.protocol.messages import Message
 from ringlog.registry.errors import NeedsCluster, PlanStale
+from ringlog.registry.features import CHOSEN_REPLICAS
 from ringlog.registry.model import RegistryState
-from ringlog.registry.placement.planner import check_fits, make_plan, make_replication_plan
+from ringlog.registry.placement.planner import (
+    check_fits,
+    make_assignment_plan,
+    make_plan,
+    make_replication_plan,
+)
 from ringlog.registry.plan import Move, MoveState, Plan, PlanKind, PlanState, by_state, state_of
 
 MAX_TIMEOUT_MS = 600_000
@@ -66,7 +72,7 @@ class PlanHandlers:
 
         def work() -> PlanDescription:
             plan_id = f"{rng.getrandbits(64):016x}"
-            if kind is PlanKind.REPLICATION:
+            if kind in {PlanKind.REPLICATION, PlanKind.ASSIGNMENT}:
                 plan = self._replication_plan(request, plan_id, now_ms)
             else:
                 plan = make_plan(
@@ -80,6 +86,8 @@ class PlanHandlers:
                     now_ms,
                 )
             check_disk_space(plan, self._cluster.move_space)
+            if kind is PlanKind.ASSIGNMENT:
+                registry.require_feature_level(CHOSEN_REPLICAS)
             registry.store_plan(plan)
             return self._describe(plan, {})
 
@@ -137,7 +145,7 @@ class PlanHandlers:
             raise refusal
 
     def _replication_plan(self, request: MakePlanRequest, plan_id: str, now_ms: int) -> Plan:
-        """Compute a plan for more replicas, with the checks that a new topic must pass."""
+        """Compute a plan that may add replicas, with the checks that a new topic must pass."""
         config, factor = self._context.config, request.replication_factor
         view, brokers = self._registry.view(), self._registry.membership().brokers
         if not config.zookeeper:
@@ -145,9 +153,13 @@ class PlanHandlers:
                 "a standalone broker keeps only one replica of each partition",
                 hint="restart it with --zookeeper and --adopt, and start more brokers",
             )
-        replication_factor.check(factor, len(brokers))
-        plan = make_replication_plan(request.topic, factor, view, brokers, plan_id, now_ms)
-        parse_settings(view.topics[request.topic].config, replication_factor=factor)
+        if request.kind == PlanKind.ASSIGNMENT:
+            plan = make_assignment_plan(request.targets or (), view, brokers, plan_id, now_ms)
+        else:
+            replication_factor.check(factor, len(brokers))
+            plan = make_replication_plan(request.topic, factor, view, brokers, plan_id, now_ms)
+        for name, count in sorted({(move.topic, len(move.after)) for move in plan.moves}):
+            parse_settings(view.topics[name].config, replication_factor=count)
         total = plan.replicas + sum(len(move.after) - len(move.before) for move in plan.moves)
         if total > config.max_partitions * len(brokers):
             raise LimitExceeded(

@@ -66,10 +66,13 @@ from ringlog.client.protocol.mirror import deletion_mark, lineage_of
 from ringlog.registry.errors import RegistryError, TopicMissing
 from ringlog.registry.features import DEAD_LETTER_OWNERS
 from ringlog.registry.model import Assignment, BrokerInfo, TopicInfo, TopicState
-from ringlog.registry.placement.assign import place, stand_ins, with_directories
+from ringlog.registry.placement.assign import place, place_on, stand_ins, with_directories
 
 MAX_TIMEOUT_MS = 600_000
 REQUEST_ID_BYTES = 16
+
+Chosen = Sequence[Sequence[int]] | None
+"""The brokers of each new partition, or None if the controller places them."""
 
 
 class TopicHandlers:
@@ -118,10 +121,11 @@ class TopicHandlers:
                 config,
                 request.request_id,
                 now_ms,
+                chosen=request.replicas,
             )
             self._controller.create(info, ended)
 
-        self._with_fresh_brokers(request.replication_factor, create, ended)
+        self._with_fresh_brokers(request.replication_factor, create, ended, request.replicas)
 
     def auto_create(self, name: str, ended: OnComplete, now_ms: int) -> None:
         """Create a topic on first use, with this broker's defaults."""
@@ -142,6 +146,8 @@ class TopicHandlers:
         config: dict[str, str],
         request_id: bytes,
         now_ms: int,
+        *,
+        chosen: Chosen = None,
     ) -> TopicInfo:
         """Validate a new topic, assign its replicas and return it. Raises if it is not allowed."""
         reject_internal_name(name)
@@ -154,7 +160,7 @@ class TopicHandlers:
             self._check_batch_size(config)
             self._check_limits(partitions * factor, new_topic=True)
             self._partitions.check_space_for(max(0, partitions))
-            assignments = self._assign(name, partitions, factor)
+            assignments = self.assign(name, partitions, factor, chosen=chosen)
         return self._info(name, config, assignments, request_id, now_ms)
 
     def _info(
@@ -205,13 +211,20 @@ class TopicHandlers:
         ids -= {broker.broker_id for broker in up}
         return up, {one: known.get(one, BrokerInfo(one, "")) for one in sorted(ids)}
 
-    def _assign(
-        self, name: str, count: int, factor: int, existing: Sequence[Assignment] = ()
+    def assign(
+        self,
+        name: str,
+        count: int,
+        factor: int,
+        existing: Sequence[Assignment] = (),
+        chosen: Chosen = None,
     ) -> tuple[Assignment, ...]:
         """Return the assignments for `count` partitions that follow the `existing` ones."""
         if count < 1:
             return ()  # the registry rejects this count with a specific error
         up, down = self._brokers()
+        if chosen is not None:
+            return place_on(chosen, count, factor, up, down.values())
         brokers = [*up, *stand_ins(down.values())[: max(0, factor - len(up))]]
         rows = place(name, count, factor, brokers, existing)
         return with_directories(rows, brokers)
@@ -337,10 +350,10 @@ class TopicHandlers:
                 self._fixed_factor(factor)
             self._check_limits(more * factor, new_topic=False)
             self._partitions.check_space_for(more)
-            added = self._assign(topic.name, more, factor, topic.partitions)
+            added = self.assign(topic.name, more, factor, topic.partitions, request.replicas)
             self._controller.add_partitions(request.name, added, count, ended)
 
-        self._with_fresh_brokers(factor, grow, ended)
+        self._with_fresh_brokers(factor, grow, ended, request.replicas)
 
     # -- consumer groups
 
@@ -384,11 +397,11 @@ class TopicHandlers:
                 self._check_limits(more * factor, new_topic=present is None)
                 self._partitions.check_space_for(more)
             if present is None:
-                rows = self._assign(need.name, more, factor)
+                rows = self.assign(need.name, more, factor)
                 info = self._info(need.name, need.config, rows, need.request_id, now_ms)
                 self._controller.create(info, ended)
             elif more and present.state is TopicState.ONLINE:
-                rows = self._assign(need.name, more, factor, present.partitions)
+                rows = self.assign(need.name, more, factor, present.partitions)
                 self._controller.add_partitions(need.name, rows, first, ended)
             else:
                 # The request id marks this as a retry, which is answered once the topic is served.
@@ -409,9 +422,9 @@ class TopicHandlers:
     # -- helpers
 
     def _with_fresh_brokers(
-        self, replicas: int, step: Callable[[], None], ended: OnComplete
+        self, replicas: int, step: Callable[[], None], ended: OnComplete, chosen: Chosen = None
     ) -> None:
-        """Run `step`, first refreshing the broker list if it is too short for `replicas`.
+        """Run `step`, first refreshing the broker list if it may lack some for `replicas`.
 
         Errors raised by `step` are passed to `ended`.
         """
@@ -428,7 +441,7 @@ class TopicHandlers:
                 ended(None, refusal)
 
         wanted = replicas if replicas > 0 else DEFAULT_REPLICATION_FACTOR
-        if known >= wanted or is_standalone:
+        if (known >= wanted and chosen is None) or is_standalone:
             known_now(None, None)
         else:
             context.runtime.run(context.registry.refresh_brokers, known_now)

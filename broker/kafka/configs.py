@@ -1,48 +1,45 @@
 """DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
 
 Kafka programs often set topic settings that ringlog does not have. Those whose value describes what
-ringlog does anyway are accepted and not stored. Brokers' settings can be read but not changed.
+ringlog does anyway are accepted and not stored. `admin.resources` has the other resources.
 """
 
 from collections.abc import Iterable, Mapping
 
-from ringlog.broker.cluster.replication_factor import default_factor
+from msgspec.structs import replace
+
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of, settings_of
 from ringlog.broker.config.topic import FIXED_AT_CREATION, SETTINGS, check_alteration, normalize
+from ringlog.broker.kafka.admin.resources import (
+    APPEND,
+    DEFAULT,
+    DELETE,
+    DOUBLE,
+    GROUP,
+    LONG,
+    SESSION_TIMEOUT,
+    SET,
+    SET_ON_TOPIC,
+    STRING,
+    SUBTRACT,
+    TOPIC,
+    alter_resource,
+    codes_for,
+    describe_resource,
+    read_only,
+)
 from ringlog.broker.kafka.calls import DEFAULT_TIMEOUT_MS, Call, Gateway, Handlers
-from ringlog.broker.kafka.controller import ADMIN_CODES, at_controller
-from ringlog.broker.kafka.errors import Code, code_of, message_of
+from ringlog.broker.kafka.controller import at_controller
+from ringlog.broker.kafka.errors import Code, attempt
 from ringlog.broker.kafka.messages import admin as kafka
-from ringlog.client.errors import BrokerError, ErrorCode, InvalidConfig, InvalidRequest
+from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol import messages as native
 from ringlog.registry.access import Operation, Resource
 from ringlog.registry.model import TopicInfo
 
-# Resource types.
-TOPIC = 2
-BROKER = 4
-
-# Sources of a setting's value.
-SET_ON_TOPIC = 1
-SET_ON_BROKER = 4
-DEFAULT = 5
-
-# Types of a setting's value.
-STRING = 2
-LONG = 5
-DOUBLE = 6
-
-# Operations of IncrementalAlterConfigs.
-SET = 0
-DELETE = 1
-APPEND = 2
-SUBTRACT = 3
-
 CLEANUP_POLICY = "cleanup.policy"
 MAX_COMPACTION_LAG = "max.compaction.lag.ms"
 MIN_INSYNC_REPLICAS = "min.insync.replicas"
-
-_BROKER_CODES = {**ADMIN_CODES, ErrorCode.NOT_AUTHORIZED: Code.CLUSTER_AUTHORIZATION_FAILED}
 
 _Entry = kafka.DescribeConfigsResourceResult
 
@@ -51,6 +48,8 @@ def _implied(replication_factor: int) -> dict[str, str]:
     """Return the values of Kafka's topic settings that describe every ringlog topic."""
     return {
         "compression.type": "producer",
+        "follower.replication.throttled.replicas": "",
+        "leader.replication.throttled.replicas": "",
         "message.timestamp.type": "CreateTime",
         MIN_INSYNC_REPLICAS: str(replication_factor // 2 + 1),
         "unclean.leader.election.enable": "false",
@@ -103,72 +102,50 @@ def topic_entries(topic: TopicInfo, *, documented: bool = False) -> list[_Entry]
         )
         for name, setting in SETTINGS.items()
     ]
-    return entries + _read_only(_implied(replication_factor_of(topic)), DEFAULT)
-
-
-def _read_only(values: Mapping[str, object], source: int) -> list[_Entry]:
-    return [
-        _Entry(name, str(value), read_only=True, config_source=source, config_type=STRING)
-        for name, value in values.items()
-    ]
-
-
-def _broker_entries(gateway: Gateway, name: str) -> list[_Entry]:
-    """Return the settings of this broker that Kafka has too, under Kafka's names."""
-    context, config = gateway.context, gateway.context.config
-    if not name:
-        return []  # the cluster-wide dynamic defaults, of which there are none
-    if name != str(context.broker_id):
-        raise InvalidRequest(
-            f"this is broker {context.broker_id}, not {name!r}", hint="ask that broker"
-        )
-    values = {
-        "auto.create.topics.enable": str(config.auto_create_topics).lower(),
-        "broker.id": context.broker_id,
-        "default.replication.factor": default_factor(len(gateway.core.cluster.routing.brokers())),
-        "max.connections": config.max_connections,
-        "message.max.bytes": config.max_message_bytes,
-        "num.partitions": config.default_partitions,
-        "socket.request.max.bytes": config.max_session_bytes,
-    }
-    return _read_only(values, SET_ON_BROKER)
+    return entries + read_only(_implied(replication_factor_of(topic)), DEFAULT)
 
 
 async def describe_configs(
     request: kafka.DescribeConfigsRequest, call: Call
 ) -> kafka.DescribeConfigsResponse:
-    """Return the settings of topics or of this broker. A repeated resource is described once."""
+    """Return the settings of resources. A repeated resource is described once."""
     results = []
     resources = {(row.resource_type, row.resource_name): row for row in request.resources}
     for (kind, name), resource in resources.items():
-        entries, failure = [], None
-        try:
+        entries = []
+        with attempt(codes_for(kind)) as outcome:
             if kind == TOPIC:
                 call.require(Operation.DESCRIBE, Resource.TOPIC, name)
                 topic = topic_named(call.gateway, name)
                 entries = topic_entries(topic, documented=request.include_documentation)
-            elif kind == BROKER:
-                call.require(Operation.DESCRIBE, Resource.CLUSTER)
-                entries = _broker_entries(call.gateway, name)
             else:
-                raise InvalidRequest("only topics and brokers have settings")
-        except BrokerError as error:
-            failure = error.info()
+                entries = await describe_resource(call, kind, name)
         if keys := resource.configuration_keys:
             entries = [entry for entry in entries if entry.name in keys]
-        code = code_of(failure, ADMIN_CODES if kind == TOPIC else _BROKER_CODES)
-        results.append(kafka.DescribeConfigsResult(code, message_of(failure), kind, name, entries))
+        if request.include_synonyms:
+            entries = [replace(entry, synonyms=[_synonym(entry)]) for entry in entries]
+        results.append(
+            kafka.DescribeConfigsResult(outcome.code, outcome.message, kind, name, entries)
+        )
     return kafka.DescribeConfigsResponse(results=results)
+
+
+def _synonym(entry: _Entry) -> kafka.DescribeConfigsSynonym:
+    return kafka.DescribeConfigsSynonym(entry.name, entry.value, entry.config_source)
 
 
 async def alter_configs(
     request: kafka.AlterConfigsRequest, call: Call
 ) -> kafka.AlterConfigsResponse:
-    """Replace the settings of topics. Those that are not named return to their defaults."""
-    resets = [(name, DELETE, None) for name in SETTINGS if name not in FIXED_AT_CREATION]
+    """Replace the settings of resources. Those that are not named return to their defaults."""
+    changeable = {
+        TOPIC: [name for name in SETTINGS if name not in FIXED_AT_CREATION],
+        GROUP: [SESSION_TIMEOUT],
+    }
     responses = []
     for resource in request.resources:
         kind, name = resource.resource_type, resource.resource_name
+        resets = [(setting, DELETE, None) for setting in changeable.get(kind, ())]
         changes = [*resets, *((row.name, SET, row.value) for row in resource.configs)]
         code, message = await _alter(call, kind, name, changes, dry_run=request.validate_only)
         responses.append(
@@ -180,7 +157,7 @@ async def alter_configs(
 async def incremental_alter_configs(
     request: kafka.IncrementalAlterConfigsRequest, call: Call
 ) -> kafka.IncrementalAlterConfigsResponse:
-    """Set or reset single settings of topics."""
+    """Set or reset single settings."""
     responses = []
     for resource in request.resources:
         kind, name = resource.resource_type, resource.resource_name
@@ -211,12 +188,10 @@ async def _alter(
 ) -> tuple[int, str | None]:
     """Apply (setting, operation, value) changes to a resource. Return an error code and message."""
     await call.next_turn()
-    try:
+    with attempt(codes_for(kind)) as outcome:
         if kind != TOPIC:
-            raise InvalidRequest(
-                "only the settings of topics can be changed",
-                hint="to change a broker, edit its configuration and restart it",
-            )
+            await alter_resource(call, kind, name, changes, dry_run=dry_run)
+            return Code.NONE, None
         call.require(Operation.ALTER, Resource.TOPIC, name)
         settings = {}
         for setting, operation, value in changes:
@@ -238,9 +213,7 @@ async def _alter(
         else:
             request = native.AlterTopicRequest(name, settings, DEFAULT_TIMEOUT_MS)
             await at_controller(call, request, native.Done, DEFAULT_TIMEOUT_MS)
-    except BrokerError as error:
-        return code_of(error, ADMIN_CODES), message_of(error)
-    return 0, None
+    return outcome.code, outcome.message
 
 
 HANDLERS: Handlers = {

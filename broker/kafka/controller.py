@@ -1,4 +1,4 @@
-"""Sends the topic changes of Kafka clients to the controller.
+"""Sends the administrative changes of Kafka clients to the controller.
 
 Kafka clients send some of these requests to any broker and expect it to forward them, so every
 broker forwards all of them.
@@ -6,12 +6,13 @@ broker forwards all of them.
 
 from typing import TypeVar
 
-from ringlog.broker.kafka.calls import Call
+from ringlog.broker.kafka.calls import DEFAULT_TIMEOUT_MS, Call
 from ringlog.broker.kafka.errors import PARTITION_CODES, Code, Codes
 from ringlog.broker.runtime.coroutines import Pending
 from ringlog.client.errors import ErrorCode, NotController
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.messages import Message
+from ringlog.registry.features import Feature, check_brokers
 
 M = TypeVar("M", bound=Message)
 
@@ -30,8 +31,27 @@ ADMIN_CODES: Codes = {
 }
 """The codes for a request that changes a topic."""
 
+CLUSTER_CODES: Codes = {
+    **ADMIN_CODES,
+    ErrorCode.NOT_AUTHORIZED: Code.CLUSTER_AUTHORIZATION_FAILED,
+    ErrorCode.UNKNOWN_USER: Code.RESOURCE_NOT_FOUND,
+    ErrorCode.UNKNOWN_ACL: Code.RESOURCE_NOT_FOUND,
+    ErrorCode.BUSY: Code.REQUEST_TIMED_OUT,
+}
+"""The codes for a request that needs a right on the cluster."""
 
-def at_controller(call: Call, request: Message, response: type[M], timeout_ms: int) -> Pending[M]:
+PLACEMENT_CODES: Codes = {ErrorCode.INVALID_REPLICATION_FACTOR: Code.INVALID_REPLICA_ASSIGNMENT}
+"""Replaces other codes if the client has chosen the replicas."""
+
+
+def require_support(call: Call, feature: Feature) -> None:
+    """Raise FeatureRefused if a broker would ignore the new fields that a feature needs."""
+    check_brokers(call.gateway.context.registry.membership().brokers, feature)
+
+
+def at_controller(
+    call: Call, request: Message, response: type[M], timeout_ms: int = DEFAULT_TIMEOUT_MS
+) -> Pending[M]:
     """Start a native request on the controller, which may be this broker."""
     gateway = call.gateway
     is_elsewhere = isinstance(gateway.core.cluster.routing.controller_error(), NotController)

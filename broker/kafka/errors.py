@@ -5,9 +5,12 @@ also accept only certain codes in each response, so some APIs override the gener
 """
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 
+from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.client.errors import BrokerError, ErrorCode, ErrorInfo
+from ringlog.registry.errors import RegistryError
 
 MAX_MESSAGE_LENGTH = 2000
 
@@ -22,6 +25,7 @@ class Code(enum.IntEnum):
     LEADER_NOT_AVAILABLE = 5
     NOT_LEADER_OR_FOLLOWER = 6
     REQUEST_TIMED_OUT = 7
+    REPLICA_NOT_AVAILABLE = 9
     MESSAGE_TOO_LARGE = 10
     OFFSET_METADATA_TOO_LARGE = 12
     COORDINATOR_LOAD_IN_PROGRESS = 14
@@ -46,6 +50,7 @@ class Code(enum.IntEnum):
     TOPIC_ALREADY_EXISTS = 36
     INVALID_PARTITIONS = 37
     INVALID_REPLICATION_FACTOR = 38
+    INVALID_REPLICA_ASSIGNMENT = 39
     INVALID_CONFIG = 40
     NOT_CONTROLLER = 41
     INVALID_REQUEST = 42
@@ -53,18 +58,28 @@ class Code(enum.IntEnum):
     OUT_OF_ORDER_SEQUENCE_NUMBER = 45
     INVALID_PRODUCER_EPOCH = 47
     TRANSACTIONAL_ID_AUTHORIZATION_FAILED = 53
+    SECURITY_DISABLED = 54
     KAFKA_STORAGE_ERROR = 56
+    LOG_DIR_NOT_FOUND = 57
     SASL_AUTHENTICATION_FAILED = 58
+    REASSIGNMENT_IN_PROGRESS = 60
     NON_EMPTY_GROUP = 68
     GROUP_ID_NOT_FOUND = 69
     FENCED_LEADER_EPOCH = 74
     UNKNOWN_LEADER_EPOCH = 75
     OFFSET_NOT_AVAILABLE = 78
     MEMBER_ID_REQUIRED = 79
+    PREFERRED_LEADER_NOT_AVAILABLE = 80
     GROUP_MAX_SIZE_REACHED = 81
     FENCED_INSTANCE_ID = 82
+    ELIGIBLE_LEADERS_NOT_AVAILABLE = 83
+    ELECTION_NOT_NEEDED = 84
+    NO_REASSIGNMENT_IN_PROGRESS = 85
     GROUP_SUBSCRIBED_TO_TOPIC = 86
     INVALID_RECORD = 87
+    RESOURCE_NOT_FOUND = 91
+    DUPLICATE_RESOURCE = 92
+    UNACCEPTABLE_CREDENTIAL = 93
     UNKNOWN_TOPIC_ID = 100
     FENCED_MEMBER_EPOCH = 110
     UNRELEASED_INSTANCE_ID = 111
@@ -120,3 +135,32 @@ def message_of(error: BrokerError | ErrorInfo | None) -> str | None:
     if error is None:
         return None
     return (f"{error.cause}; {error.hint}" if error.hint else error.cause)[:MAX_MESSAGE_LENGTH]
+
+
+class Refused(Exception):
+    """Fails a request with an error that has no native equivalent."""
+
+    def __init__(self, code: Code, message: str | None = None) -> None:
+        super().__init__(code, message)
+        self.code = code
+        self.message = message and message[:MAX_MESSAGE_LENGTH]
+
+
+class Outcome:
+    """The error code and message of one row of a response."""
+
+    code: int = Code.NONE
+    message: str | None = None
+
+
+@contextmanager
+def attempt(codes: Codes, outcome: Outcome | None = None) -> Iterator[Outcome]:
+    """Turn an error that the block raises into an outcome, with Kafka's code from `codes`."""
+    outcome = outcome or Outcome()
+    try:
+        yield outcome
+    except Refused as error:
+        outcome.code, outcome.message = error.code, error.message
+    except (BrokerError, RegistryError) as error:
+        native = broker_error(error)
+        outcome.code, outcome.message = code_of(native, codes), message_of(native)

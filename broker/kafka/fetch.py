@@ -38,6 +38,9 @@ _NOT_READY_CODES: Codes = {
 }
 """The codes of ListOffsets from version 5 on (KIP-207)."""
 
+_ALIASES = {-4: native.EARLIEST}
+"""Without tiered storage, the earliest local offset (KIP-405) is the earliest offset."""
+
 
 def _check(call: Call, refused: set[str], topic: str, partition: int, epoch: int) -> int:
     """Return the error code for a refused topic or a leader epoch that is not current, or 0."""
@@ -159,7 +162,9 @@ async def list_offsets(request: kafka.ListOffsetsRequest, call: Call) -> kafka.L
         for name, row in rows
     ]
     targets = [
-        native.ListOffsetsPartition(name, b"", row.partition_index, row.timestamp)
+        native.ListOffsetsPartition(
+            name, b"", row.partition_index, _ALIASES.get(row.timestamp, row.timestamp)
+        )
         for (name, row), code in zip(rows, codes, strict=True)
         if not code
     ]

@@ -1,4 +1,4 @@
-"""Metadata and DescribeCluster.
+"""Metadata, DescribeTopicPartitions and DescribeCluster.
 
 Only brokers with a Kafka listener are listed. To Kafka clients, a partition that another broker
 leads has no leader. The in-sync replicas are the replicas on live brokers.
@@ -8,16 +8,21 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
+from msgspec.structs import asdict, replace
+
 from ringlog.broker.config.endpoint import parse_endpoint
 from ringlog.broker.kafka.calls import Call, Gateway, Handlers
 from ringlog.broker.kafka.errors import Code
-from ringlog.broker.kafka.messages import admin
+from ringlog.broker.kafka.messages import admin, replicas
 from ringlog.broker.kafka.messages import core as kafka
+from ringlog.broker.kafka.security.operations import authorized_operations
 from ringlog.client.errors import BrokerError, UnknownTopic
 from ringlog.client.protocol import messages as native
 from ringlog.registry.access import Operation, Resource
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import TopicState, check_topic_name
+
+PAGE_PARTITIONS = 2_000
 
 BROKER_ENDPOINTS = 1
 """The endpoint type with which DescribeCluster asks for brokers rather than KRaft controllers."""
@@ -55,11 +60,7 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
     names: dict[str, None] = {}
     unknown_ids = []
     if request.topics is None or (call.header.version == 0 and not request.topics):
-        names = {
-            name: None
-            for name, topic in topics.items()
-            if not topic.is_internal and call.allows(Operation.DESCRIBE, Resource.TOPIC, name)
-        }
+        names = dict.fromkeys(visible_topics(call))
     for row in request.topics or ():
         if row.name:
             names[row.name] = None
@@ -79,18 +80,31 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
             await call.native(native.MetadataRequest(missing), native.MetadataResponse)
     nodes = nodes_of(gateway)
     live = {broker.broker_id for broker in gateway.core.cluster.routing.brokers()}
+    rows = [_topic(call, name, nodes, live, refused) for name in names]
+    if request.include_topic_authorized_operations:
+        rows = [replace(row, topic_authorized_operations=_rights(call, row)) for row in rows]
     return kafka.MetadataResponse(
         brokers=[kafka.MetadataResponseBroker(*node) for node in nodes.values()],
         cluster_id=context.cluster_id,
         controller_id=_controller_id(gateway, nodes),
-        topics=[
-            kafka.MetadataResponseTopic(Code.TOPIC_AUTHORIZATION_FAILED, name)
-            if name in refused
-            else _topic(gateway, name, nodes, live)
-            for name in names
-        ]
-        + unknown_ids,
+        topics=rows + unknown_ids,
+        cluster_authorized_operations=authorized_operations(
+            call, Resource.CLUSTER, is_wanted=request.include_cluster_authorized_operations
+        ),
     )
+
+
+def visible_topics(call: Call) -> list[str]:
+    """Return the topics that the user may describe, except the internal ones."""
+    return [
+        name
+        for name, topic in call.gateway.context.registry.view().topics.items()
+        if not topic.is_internal and call.allows(Operation.DESCRIBE, Resource.TOPIC, name)
+    ]
+
+
+def _rights(call: Call, topic: kafka.MetadataResponseTopic) -> int:
+    return authorized_operations(call, Resource.TOPIC, topic.name or "")
 
 
 def _is_valid(name: str) -> bool:
@@ -102,10 +116,12 @@ def _is_valid(name: str) -> bool:
 
 
 def _topic(
-    gateway: Gateway, name: str, nodes: Mapping[int, Node], live: set[int]
+    call: Call, name: str, nodes: Mapping[int, Node], live: set[int], refused: set[str]
 ) -> kafka.MetadataResponseTopic:
-    routing = gateway.core.cluster.routing
-    topic = gateway.context.registry.view().topics.get(name)
+    if name in refused:
+        return kafka.MetadataResponseTopic(Code.TOPIC_AUTHORIZATION_FAILED, name)
+    routing = call.gateway.core.cluster.routing
+    topic = call.gateway.context.registry.view().topics.get(name)
     if topic is None or topic.state is not TopicState.ONLINE:
         if not _is_valid(name):
             return kafka.MetadataResponseTopic(Code.INVALID_TOPIC_EXCEPTION, name)
@@ -114,21 +130,52 @@ def _topic(
         return kafka.MetadataResponseTopic(Code.LEADER_NOT_AVAILABLE, name)
     partitions = []
     for number, leader in enumerate(routing.leaders(topic)):
-        replicas, is_led = topic.partitions[number].replicas, leader.broker_id in nodes
+        brokers, is_led = topic.partitions[number].replicas, leader.broker_id in nodes
         partitions.append(
             kafka.MetadataResponsePartition(
                 error_code=Code.NONE if is_led else Code.LEADER_NOT_AVAILABLE,
                 partition_index=number,
                 leader_id=leader.broker_id if is_led else -1,
                 leader_epoch=leader.leader_epoch,
-                replica_nodes=replicas,
-                isr_nodes=[replica for replica in replicas if replica in live],
-                offline_replicas=[replica for replica in replicas if replica not in live],
+                replica_nodes=brokers,
+                isr_nodes=[replica for replica in brokers if replica in live],
+                offline_replicas=[replica for replica in brokers if replica not in live],
             )
         )
     return kafka.MetadataResponseTopic(
         Code.NONE, name, topic.topic_uuid, topic.is_internal, partitions
     )
+
+
+async def describe_topic_partitions(
+    request: replicas.DescribeTopicPartitionsRequest, call: Call
+) -> replicas.DescribeTopicPartitionsResponse:
+    """Describe topics in the order of their names, one page of partitions at a time (KIP-966)."""
+    start = request.cursor or replicas.DescribeTopicPartitionsRequestCursor()
+    asked = {row.name for row in request.topics} or visible_topics(call)
+    names = sorted(name for name in asked if name >= start.topic_name)
+    refused, nodes = call.refused_topics(Operation.DESCRIBE, names), nodes_of(call.gateway)
+    live = {broker.broker_id for broker in call.gateway.core.cluster.routing.brokers()}
+    room, rows, cursor = max(1, min(request.response_partition_limit, PAGE_PARTITIONS)), [], None
+    for name in names:
+        topic = _topic(call, name, nodes, live, refused)
+        left = topic.partitions[max(0, start.partition_index) if name == start.topic_name else 0 :]
+        page = [
+            replicas.DescribeTopicPartitionsResponsePartition(
+                **asdict(row) | {"error_code": 0}, eligible_leader_replicas=(), last_known_elr=()
+            )
+            for row in left[:room]
+        ]
+        if page or not left:
+            fields = {"partitions": page, "topic_authorized_operations": _rights(call, topic)}
+            rows.append(replicas.DescribeTopicPartitionsResponseTopic(**asdict(topic) | fields))
+        if len(left) > room:
+            cursor = replicas.DescribeTopicPartitionsResponseCursor(
+                name, left[room].partition_index
+            )
+            break
+        room -= len(page)
+    return replicas.DescribeTopicPartitionsResponse(topics=rows, next_cursor=cursor)
 
 
 async def describe_cluster(
@@ -145,10 +192,14 @@ async def describe_cluster(
         cluster_id=call.gateway.context.cluster_id,
         controller_id=_controller_id(call.gateway, nodes),
         brokers=[admin.DescribeClusterBroker(*node) for node in nodes.values()],
+        cluster_authorized_operations=authorized_operations(
+            call, Resource.CLUSTER, is_wanted=request.include_cluster_authorized_operations
+        ),
     )
 
 
 HANDLERS: Handlers = {
+    replicas.DescribeTopicPartitionsRequest: describe_topic_partitions,
     kafka.MetadataRequest: metadata,
     admin.DescribeClusterRequest: describe_cluster,
 }

@@ -1,36 +1,46 @@
 """CreateTopics, DeleteTopics, CreatePartitions and DeleteRecords.
 
-The topics of a request are changed one after another, and each has its own result. Replicas are
-always placed by the controller, so explicit assignments are refused.
+The topics of a request are changed one after another, and each has its own result.
 """
 
+from msgspec.structs import replace
+
 from ringlog.broker.cluster.replication_factor import default_factor
-from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
+from ringlog.broker.cluster.topic_lifecycle import replication_factor_of, settings_of
 from ringlog.broker.config.topic import normalize
 from ringlog.broker.groups.internal_topics import reject_internal_name
 from ringlog.broker.handlers.topics import REQUEST_ID_BYTES, TopicHandlers
 from ringlog.broker.kafka.calls import Call, Gateway, Handlers, timeout_of
-from ringlog.broker.kafka.configs import topic_entries, topic_named, without_implied
-from ringlog.broker.kafka.controller import ADMIN_CODES, at_controller
-from ringlog.broker.kafka.errors import Code, code_of, message_of
+from ringlog.broker.kafka.configs import CLEANUP_POLICY, topic_entries, topic_named, without_implied
+from ringlog.broker.kafka.controller import (
+    ADMIN_CODES,
+    PLACEMENT_CODES,
+    at_controller,
+    require_support,
+)
+from ringlog.broker.kafka.errors import PARTITION_CODES, Code, Codes, Outcome, Refused, attempt
 from ringlog.broker.kafka.messages import admin as kafka
 from ringlog.broker.kafka.schema import NO_UUID
 from ringlog.broker.runtime.coroutines import Pending
-from ringlog.broker.runtime.error_codes import broker_error
-from ringlog.client.errors import BrokerError, InvalidPartitions, InvalidRequest
+from ringlog.client.errors import InvalidPartitions
 from ringlog.client.protocol import messages as native
 from ringlog.registry.access import Operation, Resource
-from ringlog.registry.errors import RegistryError
-from ringlog.registry.model import TopicInfo, create_topic
+from ringlog.registry.features import CHOSEN_REPLICAS
+from ringlog.registry.model import TopicInfo, create_topic, folded_name
 
 USE_DEFAULT = -1
 
+_FAULTS_OF_REQUEST = {
+    Code.INVALID_PARTITIONS,
+    Code.INVALID_REPLICATION_FACTOR,
+    Code.INVALID_REPLICA_ASSIGNMENT,
+    Code.INVALID_CONFIG,
+    Code.POLICY_VIOLATION,
+}
 
-def _no_assignments() -> InvalidRequest:
-    return InvalidRequest(
-        "explicit replica assignments are not supported",
-        hint="give only the number of partitions and the replication factor",
-    )
+
+def _codes(*, is_placed: bool) -> Codes:
+    return {**ADMIN_CODES, **PLACEMENT_CODES} if is_placed else ADMIN_CODES
 
 
 async def create_topics(
@@ -40,12 +50,36 @@ async def create_topics(
     results = []
     for row in request.topics:
         await call.next_turn()
-        try:
+        with attempt(_codes(is_placed=bool(row.assignments))) as outcome:
             results.append(await _create(row, request, call))
-        except BrokerError as error:
-            code = code_of(error, ADMIN_CODES)
-            results.append(kafka.CreatableTopicResult(row.name, NO_UUID, code, message_of(error)))
+        if outcome.code:
+            failure = _creation_failure(call.gateway, row.name, outcome)
+            results.append(kafka.CreatableTopicResult(row.name, NO_UUID, *failure))
     return kafka.CreateTopicsResponse(topics=results)
+
+
+def _creation_failure(gateway: Gateway, name: str, outcome: Outcome) -> tuple[int, str | None]:
+    """Report "already exists" for this very name only, and before any fault in the request."""
+    topics = gateway.context.registry.view().topics
+    if name in topics:
+        if outcome.code in _FAULTS_OF_REQUEST:
+            return Code.TOPIC_ALREADY_EXISTS, f"topic {name!r} already exists"
+    elif outcome.code == Code.TOPIC_ALREADY_EXISTS and folded_name(name) in map(
+        folded_name, topics
+    ):
+        return Code.INVALID_TOPIC_EXCEPTION, outcome.message
+    return outcome.code, outcome.message
+
+
+def _chosen_replicas(row: kafka.CreatableTopic) -> list[list[int]]:
+    if (row.num_partitions, row.replication_factor) != (USE_DEFAULT, USE_DEFAULT):
+        cause = "with an assignment, the partition count and the replication factor must be -1"
+        raise Refused(Code.INVALID_REQUEST, cause)
+    chosen = {one.partition_index: list(one.broker_ids) for one in row.assignments}
+    if sorted(chosen) != list(range(len(row.assignments))):
+        cause = "the assignment must number its partitions from 0, without gaps or repeats"
+        raise Refused(Code.INVALID_REPLICA_ASSIGNMENT, cause)
+    return [chosen[number] for number in range(len(chosen))]
 
 
 async def _create(
@@ -53,8 +87,10 @@ async def _create(
 ) -> kafka.CreatableTopicResult:
     gateway, context = call.gateway, call.gateway.context
     call.require(Operation.CREATE, Resource.TOPIC, row.name)
-    if row.assignments:
-        raise _no_assignments()
+    chosen = _chosen_replicas(row) if row.assignments else None
+    if chosen:
+        require_support(call, CHOSEN_REPLICAS)
+        row = replace(row, num_partitions=len(chosen), replication_factor=len(chosen[0]))
     factor = row.replication_factor
     if factor < 1:
         factor = default_factor(len(gateway.core.cluster.routing.brokers()))
@@ -67,6 +103,7 @@ async def _create(
         {name: value for name, value in settings.items() if value is not None},
         context.rng.randbytes(REQUEST_ID_BYTES),
         timeout_of(request.timeout_ms),
+        chosen,
     )
     topic: TopicInfo | None
     if request.validate_only:
@@ -85,24 +122,25 @@ async def _create(
     )
 
 
+def _handlers(gateway: Gateway) -> TopicHandlers:
+    core = gateway.core
+    return TopicHandlers(
+        gateway.context, core.partitions, core.cluster.controller, core.cluster.routing
+    )
+
+
 def _validate(gateway: Gateway, creation: native.CreateTopicRequest) -> TopicInfo:
     """Run the checks of a creation without storing anything, and return the topic."""
-    context, core = gateway.context, gateway.core
-    handlers = TopicHandlers(
-        context, core.partitions, core.cluster.controller, core.cluster.routing
+    topic = _handlers(gateway).new_topic(
+        creation.name,
+        creation.partitions,
+        creation.replication_factor,
+        normalize(creation.config),
+        creation.request_id,
+        gateway.context.runtime.now_ms(),
+        chosen=creation.replicas,
     )
-    try:
-        topic = handlers.new_topic(
-            creation.name,
-            creation.partitions,
-            creation.replication_factor,
-            normalize(creation.config),
-            creation.request_id,
-            context.runtime.now_ms(),
-        )
-        create_topic(context.registry.view(), topic)
-    except RegistryError as error:
-        raise broker_error(error) from error
+    create_topic(gateway.context.registry.view(), topic)
     return topic
 
 
@@ -114,7 +152,7 @@ async def delete_topics(
     results = []
     for row in request.topics or map(kafka.DeleteTopicState, request.topic_names):
         await call.next_turn()
-        name, topic_uuid, failure = row.name, b"", None
+        name, topic_uuid = row.name, b""
         if name is None:
             topic = call.topic_by_uuid(row.topic_id)
             if topic is None:
@@ -123,13 +161,12 @@ async def delete_topics(
                 )
                 continue
             name, topic_uuid = topic.name, topic.topic_uuid
-        try:
+        with attempt(ADMIN_CODES) as outcome:
             deletion = native.DeleteTopicRequest(name, topic_uuid, timeout_ms)
             await at_controller(call, deletion, native.Done, timeout_ms)
-        except BrokerError as error:
-            failure = error.info()
-        code = code_of(failure, ADMIN_CODES)
-        results.append(kafka.DeletableTopicResult(name, row.topic_id, code, message_of(failure)))
+        results.append(
+            kafka.DeletableTopicResult(name, row.topic_id, outcome.code, outcome.message)
+        )
     return kafka.DeleteTopicsResponse(responses=results)
 
 
@@ -141,30 +178,32 @@ async def create_partitions(
     results = []
     for row in request.topics:
         await call.next_turn()
-        failure = None
-        try:
+        chosen = [list(one.broker_ids) for one in row.assignments or ()] or None
+        growth = native.AddPartitionsRequest(row.name, row.count, timeout_ms, chosen)
+        with attempt(_codes(is_placed=bool(chosen))) as outcome:
             call.require(Operation.ALTER, Resource.TOPIC, row.name)
-            if row.assignments:
-                raise _no_assignments()
+            if chosen:
+                require_support(call, CHOSEN_REPLICAS)
             if request.validate_only:
-                _validate_growth(topic_named(call.gateway, row.name), row.count)
+                _validate_growth(call.gateway, growth)
             else:
-                growth = native.AddPartitionsRequest(row.name, row.count, timeout_ms)
                 await at_controller(call, growth, native.Done, timeout_ms)
-        except BrokerError as error:
-            failure = error.info()
-        code = code_of(failure, ADMIN_CODES)
-        results.append(kafka.CreatePartitionsTopicResult(row.name, code, message_of(failure)))
+        results.append(kafka.CreatePartitionsTopicResult(row.name, outcome.code, outcome.message))
     return kafka.CreatePartitionsResponse(results=results)
 
 
-def _validate_growth(topic: TopicInfo, total: int) -> None:
+def _validate_growth(gateway: Gateway, growth: native.AddPartitionsRequest) -> None:
+    topic = topic_named(gateway, growth.name)
     reject_internal_name(topic.name)
-    if total <= len(topic.partitions):
+    more = growth.total - len(topic.partitions)
+    if more <= 0:
         raise InvalidPartitions(
             f"topic {topic.name!r} already has {len(topic.partitions)} partitions",
             hint="partitions can be added but not removed",
         )
+    if growth.replicas:
+        factor = max(len(row.replicas) for row in topic.partitions)
+        _handlers(gateway).assign(topic.name, more, factor, chosen=growth.replicas)
 
 
 async def delete_records(
@@ -176,6 +215,12 @@ async def delete_records(
     def start(
         name: str, row: kafka.DeleteRecordsPartition
     ) -> Pending[native.DeleteRecordsResponse]:
+        topic = call.gateway.context.registry.view().topics.get(name)
+        is_kept = topic and "delete" not in settings_of(topic).values[CLEANUP_POLICY]
+        if is_kept and call.allows(Operation.DELETE, Resource.TOPIC, name):
+            refusal: Pending[native.DeleteRecordsResponse] = Pending()
+            refusal.complete(None, Refused(Code.POLICY_VIOLATION))
+            return refusal
         deletion = native.DeleteRecordsRequest(
             name, b"", row.partition_index, row.offset, timeout_ms
         )
@@ -186,11 +231,12 @@ async def delete_records(
     for topic, replies in zip(request.topics, started, strict=True):
         results = []
         for row, reply in zip(topic.partitions, replies, strict=True):
-            try:
-                log_start, code = (await reply).log_start, 0
-            except BrokerError as error:
-                log_start, code = -1, code_of(error)
-            results.append(kafka.DeleteRecordsPartitionResult(row.partition_index, log_start, code))
+            log_start = -1
+            with attempt(PARTITION_CODES) as outcome:
+                log_start = (await reply).log_start
+            results.append(
+                kafka.DeleteRecordsPartitionResult(row.partition_index, log_start, outcome.code)
+            )
         topics.append(kafka.DeleteRecordsTopicResult(topic.name, results))
     return kafka.DeleteRecordsResponse(topics=topics)
 

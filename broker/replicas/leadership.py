@@ -30,7 +30,7 @@ from ringlog.broker.replicas.reconfiguration import Reconfigurator
 from ringlog.broker.replicas.slots import ReplicaSlot
 from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.client.errors import BrokerError
-from ringlog.registry.model import INTERNAL_PREFIX
+from ringlog.registry.model import is_internal_name
 
 RECONNECT_CHECK_MS = 500
 MOVE_CHECK_MS = 100
@@ -255,7 +255,7 @@ class LeadershipManager:
         if len(voters) == 1:
             return None
         reachable = [self._links.broker_of(voter) for voter in voters if group.is_up(voter)]
-        is_internal = partition.key.topic.startswith(INTERNAL_PREFIX)
+        is_internal = is_internal_name(partition.key.topic)
         is_full = self.is_full_for_groups if is_internal else self.is_full
         full = [n for n in reachable if n is not None and n != self._broker_id and is_full(n)]
         if not len(reachable) - len(full) <= len(voters) // 2 < len(reachable):

@@ -34,7 +34,7 @@ from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.log_throttle import LimitedLog
 from ringlog.broker.runtime.topic_tasks import TopicQueues
 from ringlog.client.errors import BrokerStopping
-from ringlog.registry.model import INTERNAL_PREFIX
+from ringlog.registry.model import is_internal_name
 from ringlog.replication.driver import Driver
 from ringlog.replication.entry_cache import CacheBudget
 from ringlog.replication.raft import Raft
@@ -403,7 +403,7 @@ class PartitionLoader:
             ready(None)
 
     def _build_partition(self, topic: HostedTopic, slot: ReplicaSlot, opened: Opened) -> Partition:
-        is_internal = slot.identity.topic.startswith(INTERNAL_PREFIX)
+        is_internal = is_internal_name(slot.identity.topic)
         has_room = partial(self._host.follower_has_space, is_internal=is_internal)
         raft = Raft(
             opened.log, opened.state, me=self._voter, rng=self._rng, budget=self._cache_budget,

@@ -39,7 +39,7 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.protocol.groups import GROUPS_TOPIC
-from ringlog.registry.model import INTERNAL_PREFIX
+from ringlog.registry.model import is_internal_name
 from ringlog.storage.errors import DiskFull as StorageFull
 from ringlog.storage.log.write_job import LogJob
 from ringlog.storage.types import Offset, TopicPartition
@@ -339,7 +339,7 @@ class PartitionManager:
 
     def on_log_start(self, partition: Partition, log_start: Offset, *, cause: str) -> None:
         """Wake waiting fetches and log the new log start offset, except for internal topics."""
-        if not partition.key.topic.startswith(INTERNAL_PREFIX):
+        if not is_internal_name(partition.key.topic):
             self._wake_readers(partition)
             self.event_logger.log_start_moved(partition.key, log_start, cause=cause)
         else:
@@ -366,7 +366,7 @@ class PartitionManager:
             return
         now_ms = self.runtime.monotonic_ms()
         self.runtime.call_at(now_ms + DISK_FULL_RETRY_MS, partition.retry)
-        if not partition.key.topic.startswith(INTERNAL_PREFIX):
+        if not is_internal_name(partition.key.topic):
             # Only the broker itself waits on a consumer group log, so there is no producer to
             # notify.
             self.runtime.call_at(

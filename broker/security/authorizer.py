@@ -35,7 +35,7 @@ from ringlog.registry.access import (
     Rule,
     User,
 )
-from ringlog.registry.model import INTERNAL_PREFIX, RegistryState, TopicInfo
+from ringlog.registry.model import RegistryState, TopicInfo, is_internal_name
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 MAX_CACHED = 50_000
@@ -187,7 +187,7 @@ class Authorizer:
     def _missing(self, user: str, need: Need) -> Need | None:
         """Return the right that the user lacks for `need`, or None if it has them all."""
         operation, resource, name = need
-        if resource is Resource.TOPIC and name.startswith(INTERNAL_PREFIX):
+        if resource is Resource.TOPIC and is_internal_name(name):
             if name == GROUPS_TOPIC and operation is Operation.DESCRIBE:
                 return None
             return self._missing(user, Need(Operation.ALTER, Resource.CLUSTER))

@@ -32,6 +32,10 @@ class AlterUserRequest(Message):
     quota: Quota | None = None
     keep_old_passwords: bool | None = None
     """Whether earlier passwords stay valid. None removes them only if `scram` is given."""
+    only: list[str] | None = None
+    """Change only these SCRAM mechanisms and fields of `quota`, and add the user if it is missing.
+    Brokers before 0.3.0 ignore this.
+    """
 
 
 class RemoveUserRequest(Message):

@@ -92,9 +92,9 @@ class MakePlanRequest(Message):
     """Compute and store a reassignment plan without applying it. Sent to the controller."""
 
     kind: str
-    """`join`, `decommission`, `replace`, `weight` or `replication`."""
+    """`join`, `decommission`, `replace`, `weight`, `replication` or `assignment`."""
     broker_id: Int64
-    """-1 for `replication`."""
+    """-1 for `replication` and `assignment`."""
     by_broker_id: Int64
     """The replacement broker for `replace`, otherwise -1."""
     weight: Int64
@@ -104,6 +104,8 @@ class MakePlanRequest(Message):
     """For `replication`: the topic that gets more replicas."""
     replication_factor: Int64 = 0
     """For `replication`: the new number of replicas of each partition."""
+    targets: list[tuple[str, Int64, list[Int64]]] | None = None
+    """For `assignment`: the topic, number and new brokers of each partition to move."""
 
 
 class PlanDescription(Message):

@@ -96,6 +96,8 @@ class AlterGroupRequest(Message):
 
     group_id: str
     settings: GroupSettings
+    create: bool = False
+    """Create the group if it does not exist. Brokers before 0.3.0 ignore this."""
 
 
 class ResetPartition(Message):

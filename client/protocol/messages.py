@@ -94,6 +94,9 @@ LATEST = -1
 EARLIEST = -2
 """The ListOffsets timestamp that selects the log start offset."""
 
+MAX_TIMESTAMP = -3
+"""The ListOffsets timestamp that selects the first record with the largest timestamp."""
+
 COMPACTED = -100
 """The ListOffsets timestamp that selects the offset up to which the log is being compacted."""
 
@@ -214,6 +217,8 @@ class CreateTopicRequest(Message):
     config: dict[str, str]
     request_id: bytes
     timeout_ms: Int64
+    replicas: list[list[Int64]] | None = None
+    """The brokers of each partition, if the client chooses them. Ignored before 0.3.0."""
 
 
 class CreateTopicResponse(Message):
@@ -297,6 +302,8 @@ class AddPartitionsRequest(Message):
     name: str
     total: Int64
     timeout_ms: Int64
+    replicas: list[list[Int64]] | None = None
+    """The brokers of each new partition, if the client chooses them. Ignored before 0.3.0."""
 
 
 # -- Produce ------------------------------------------------------------------------------
@@ -393,7 +400,8 @@ class FetchResponse(Message):
 class ListOffsetsPartition(Message):
     """Find the first record at or after `timestamp_ms`. -1 is latest, and -2 is earliest.
 
-    -100 is the offset up to which the log is being compacted. Brokers before 0.3.0 refuse it.
+    -3 is the first record with the largest timestamp, and -100 the offset up to which the log is
+    being compacted. Brokers before 0.3.0 refuse both.
     """
 
     topic: str

@@ -46,8 +46,13 @@ def derive_keys(
     mechanism: str, password: bytes, salt: bytes, iterations: int
 ) -> tuple[bytes, bytes]:
     """Return SCRAM's StoredKey and ServerKey. This is slow on purpose."""
+    salted = hashlib.pbkdf2_hmac(SCRAM_HASHES[mechanism], password, salt, iterations)
+    return keys_of(mechanism, salted)
+
+
+def keys_of(mechanism: str, salted: bytes) -> tuple[bytes, bytes]:
+    """Return the StoredKey and ServerKey of a SaltedPassword."""
     hash_name = SCRAM_HASHES[mechanism]
-    salted = hashlib.pbkdf2_hmac(hash_name, password, salt, iterations)
     client_key = hmac.digest(salted, b"Client Key", hash_name)
     stored_key = hashlib.new(hash_name, client_key).digest()
     return stored_key, hmac.digest(salted, b"Server Key", hash_name)

@@ -13,7 +13,7 @@ clockwise from its point on the hash ring that satisfy these rules, in order of 
    all eligible brokers are raised by a sixteenth plus one.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from uuid import UUID
 
 import msgspec
@@ -54,6 +54,39 @@ def place(
         for _ in range(replication_factor - 1):
             followers.add(row, ring.walk(key))
     return tuple(Assignment(tuple(row)) for row in rows)
+
+
+def check_chosen(replicas: Sequence[int], known: Collection[int]) -> None:
+    """Raise BadReplicationFactor unless `replicas` are distinct brokers among the `known` ones."""
+    if not replicas or len(set(replicas).intersection(known)) != len(replicas):
+        raise BadReplicationFactor(
+            f"{list(replicas[:16])} is not a valid list of replicas",
+            hint=f"choose from brokers {sorted(known)}, and name each at most once",
+        )
+
+
+def place_on(
+    chosen: Sequence[Sequence[int]],
+    partitions: int,
+    replication_factor: int,
+    up: Sequence[BrokerInfo],
+    down: Iterable[BrokerInfo],
+) -> tuple[Assignment, ...]:
+    """Return the assignments that a client has chosen. Raises BadReplicationFactor."""
+    if len(chosen) != partitions or any(len(row) != replication_factor for row in chosen):
+        raise BadReplicationFactor(
+            f"the assignment must list {replication_factor} brokers for each of the "
+            f"{partitions} new partitions"
+        )
+    brokers, live = [*up, *stand_ins(down)], {broker.broker_id for broker in up}
+    known = {broker.broker_id for broker in brokers}
+    for row in chosen:
+        check_chosen(row, known)
+        if len(live.intersection(row)) <= len(row) // 2:
+            raise BadReplicationFactor(
+                f"no majority of brokers {list(row)} is up", hint="start them, or choose others"
+            )
+    return with_directories((Assignment(tuple(row)) for row in chosen), brokers)
 
 
 def with_directories(

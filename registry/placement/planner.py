@@ -25,12 +25,13 @@ not registered count with weight 1.
 from collections.abc import Sequence
 from math import ceil
 
-from ringlog.registry.errors import PlanRefused, PlanStale, TopicMissing
+from ringlog.registry.errors import BadReplicationFactor, PlanRefused, PlanStale, TopicMissing
 from ringlog.registry.model import MAX_WEIGHT, BrokerInfo, RegistryState, TopicState
+from ringlog.registry.placement.assign import check_chosen
 from ringlog.registry.placement.layout import Layout, TopicLayout, load_keys, with_weight, without
 from ringlog.registry.placement.rebalance import attract, release_all, release_some
 from ringlog.registry.placement.shares import leader_shares
-from ringlog.registry.plan import Plan, PlanKind
+from ringlog.registry.plan import Move, Plan, PlanKind
 from ringlog.storage.types import TopicPartition
 
 NO_BROKER = -1
@@ -66,8 +67,8 @@ def make_plan(
             _replace(layout, broker_id, by_broker_id)
         case PlanKind.WEIGHT:
             _reweight(layout, broker_id, weight)
-        case PlanKind.REPLICATION:
-            raise AssertionError("use make_replication_plan")
+        case PlanKind.REPLICATION | PlanKind.ASSIGNMENT:
+            raise AssertionError(f"use make_{kind}_plan")
     return Plan(
         plan_id=plan_id,
         kind=kind,
@@ -125,6 +126,51 @@ def make_replication_plan(
         moves=layout.moves(),
         replicas=layout.replicas,
     )
+
+
+def chosen_move(
+    name: str,
+    number: int,
+    after: Sequence[int],
+    state: RegistryState,
+    brokers: Sequence[BrokerInfo],
+) -> Move:
+    """Return the move of one partition to the brokers `after`.
+
+    Raises:
+        TopicMissing: The partition does not exist yet.
+        BadReplicationFactor: The brokers are invalid, or fewer than the partition has.
+    """
+    topic = state.topics.get(name)
+    rows = topic.partitions if topic and topic.state is TopicState.ONLINE else ()
+    if topic is None or not 0 <= number < len(rows) or rows[number].creating:
+        raise TopicMissing(f"partition {TopicPartition(name, number)} does not exist")
+    row = rows[number]
+    check_chosen(after, {*row.replicas, *(broker.broker_id for broker in brokers)})
+    if len(after) < len(row.replicas):
+        raise BadReplicationFactor(
+            f"{TopicPartition(name, number)} has {len(row.replicas)} replicas, and that number "
+            "can only be raised",
+            hint="for fewer replicas, create a new topic and copy the records to it",
+        )
+    return Move(name, topic.topic_uuid, number, row.replicas, tuple(after), row.generation)
+
+
+def make_assignment_plan(
+    targets: Sequence[tuple[str, int, Sequence[int]]],
+    state: RegistryState,
+    brokers: Sequence[BrokerInfo],
+    plan_id: str,
+    now_ms: int,
+) -> Plan:
+    """Return a plan for (topic, partition, brokers) rows. See `chosen_move` for the errors."""
+    latest = {target[:2]: chosen_move(*target, state, brokers) for target in targets}
+    moves = tuple(move for move in latest.values() if move.after != move.before)
+    if not moves:
+        raise PlanRefused("the partitions are already on those brokers")
+    replicas = sum(len(row.replicas) for one in state.topics.values() for row in one.partitions)
+    kind = PlanKind.ASSIGNMENT
+    return Plan(plan_id, kind, NO_BROKER, NO_BROKER, 0, state.version, now_ms, moves, replicas)
 
 
 def check_fits(plan: Plan, state: RegistryState) -> None:

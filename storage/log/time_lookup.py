@@ -51,6 +51,19 @@ class TimeSearch(msgspec.Struct, frozen=True):
                     return found
         return None
 
+    def search_largest(self) -> tuple[Offset, int] | None:
+        """Return the first record with the largest timestamp, or None. Raises as `search`."""
+        high = max((segment.max_timestamp for segment in self.segments), default=-1)
+        if (best := self.search(max(high, 0))) is not None:
+            return best
+        # That record is deleted or not yet committed, so bisect the timestamps below it.
+        best = self.search(0)
+        while best is not None and best[1] + 1 < high:
+            middle = (best[1] + high) // 2
+            found = msgspec.structs.replace(self, begin=best[0]).search(middle)
+            best, high = (best, middle) if found is None else (found, high)
+        return best
+
     def _search_segment(self, segment: Segment, timestamp_ms: int) -> tuple[Offset, int] | None:
         segment.check(self.place, self.epoch_at)
         was_loaded = segment.index_if_loaded() is not None

@@ -2,7 +2,14 @@
 
 import pytest
 
+from ringlog.broker.kafka.groups import consumer
 from tests.kafka.wire import KafkaBroker
+
+
+@pytest.fixture(autouse=True)
+def quick_rebalances(monkeypatch):
+    """A KIP-848 rebalance takes two heartbeats, so in-process brokers ask for them more often."""
+    monkeypatch.setattr(consumer, "HEARTBEAT_INTERVAL_MS", 1_000)
 
 
 @pytest.fixture

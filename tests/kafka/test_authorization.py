@@ -1,6 +1,7 @@
 """Every Kafka request type without a login, with a wrong password, and without and with rights."""
 
 import itertools
+import sys
 from typing import NamedTuple
 
 import msgspec
@@ -8,7 +9,7 @@ import pytest
 
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.groups.consumer_protocol import encode_assignment, encode_subscription
-from ringlog.broker.kafka.messages import admin, core, groups
+from ringlog.broker.kafka.messages import access, admin, core, groups, replicas
 from ringlog.broker.kafka.schema import Row
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import until
@@ -16,7 +17,7 @@ from tests.kafka.members import find_coordinator
 from tests.kafka.secured import SecuredKafkaBroker, choose
 from tests.kafka.wire import batch, fetch_request, frame, produce_request
 
-TOPIC, BROKER = 2, 4
+TOPIC, BROKER, GROUP = 2, 4, 32
 REFUSALS = {
     "topic": Code.TOPIC_AUTHORIZATION_FAILED,
     "group": Code.GROUP_AUTHORIZATION_FAILED,
@@ -41,7 +42,7 @@ def commit(name):
 
 def cases(name):
     """The topic and the group exist, and the group has an offset but no members."""
-    return topic_cases(name) + group_cases(name)
+    return topic_cases(name) + group_cases(name) + admin_cases(name)
 
 
 def topic_cases(name):
@@ -125,6 +126,49 @@ def group_cases(name):
     ]
 
 
+def admin_cases(name):
+    acl = (TOPIC, name, 3, "User:nobody", "*", 3, 3)
+    user = access.AlterClientQuotasRequestEntityData("user", "nobody")
+    quota = access.AlterClientQuotasRequestEntryData(
+        [user], [access.OpData("producer_byte_rate", 1e6)]
+    )
+    password = access.ScramCredentialUpsertion(f"{name}-new", 1, 4096, b"salt", bytes(32))
+    move = replicas.ReassignableTopic(name, [replicas.ReassignablePartition(0, [0])])
+    folder = replicas.AlterReplicaLogDir("/other", [replicas.AlterReplicaLogDirTopic(name, [0])])
+    writers = [replicas.DescribeProducersRequestTopicRequest(name, [0])]
+    pages = [replicas.DescribeTopicPartitionsRequestTopicRequest(name)]
+    setting = admin.IncrementalAlterConfigsRequestAlterableConfig(
+        "consumer.session.timeout.ms", 0, "50000"
+    )
+    changed = [admin.IncrementalAlterConfigsRequestAlterConfigsResource(GROUP, name, [setting])]
+    reset = [admin.AlterConfigsRequestAlterConfigsResource(BROKER, "0")]
+    return [
+        Case(access.DescribeAclsRequest(*acl), "describe:cluster"),
+        Case(access.CreateAclsRequest([access.AclCreation(*acl)]), "alter:cluster"),
+        Case(access.DeleteAclsRequest([access.DeleteAclsFilter(*acl)]), "alter:cluster"),
+        Case(access.DescribeClientQuotasRequest(), "describe:cluster"),
+        Case(access.AlterClientQuotasRequest([quota]), "alter:cluster"),
+        Case(access.DescribeUserScramCredentialsRequest(), "describe:cluster"),
+        Case(access.AlterUserScramCredentialsRequest([], [password]), "alter:cluster"),
+        Case(replicas.DescribeLogDirsRequest(), "describe:cluster"),
+        Case(
+            replicas.AlterReplicaLogDirsRequest([folder]), "alter:cluster", Code.LOG_DIR_NOT_FOUND
+        ),
+        Case(replicas.ElectLeadersRequest(), "alter:cluster"),
+        Case(replicas.AlterPartitionReassignmentsRequest(topics=[move]), "alter:cluster"),
+        Case(replicas.ListPartitionReassignmentsRequest(), "describe:cluster"),
+        Case(replicas.DescribeProducersRequest(writers), "read:topic"),
+        Case(replicas.DescribeTopicPartitionsRequest(pages), "describe:topic"),
+        Case(admin.ListConfigResourcesRequest(), "describe:cluster"),
+        Case(
+            admin.DescribeConfigsRequest([admin.DescribeConfigsResource(GROUP, name)]),
+            "describe:group",
+        ),
+        Case(admin.IncrementalAlterConfigsRequest(changed), "alter:group"),
+        Case(admin.AlterConfigsRequest(reset), "alter:cluster"),
+    ]
+
+
 each_case = pytest.mark.parametrize(
     "index", range(len(cases("t"))), ids=[type(case.request).__name__ for case in cases("t")]
 )
@@ -159,8 +203,7 @@ def name(broker, operator):
 
 def ask(wire, request):
     answer = type(request).__name__.replace("Request", "Response")
-    (kind,) = [getattr(one, answer) for one in (core, admin, groups) if hasattr(one, answer)]
-    return wire.ask(request, kind)
+    return wire.ask(request, getattr(sys.modules[type(request).__module__], answer))
 
 
 def codes_in(value):

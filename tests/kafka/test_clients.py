@@ -107,7 +107,10 @@ def test_refused_topics_say_why(admin, validate_only):
     assert refusal("t", 1).startswith("TOPIC_ALREADY_EXISTS")
     assert refusal("bad name", 1).startswith("TOPIC_EXCEPTION: invalid topic name")
     assert refusal("a", 1, 3).startswith("INVALID_REPLICATION_FACTOR")
-    assert "assignments are not supported" in refusal("a", 1, replica_assignment=[[0]])
+    assert refusal("a", 1, replica_assignment=[[7]]).startswith("INVALID_REPLICA_ASSIGNMENT")
+    assert refusal("t", 1, 3).startswith("TOPIC_ALREADY_EXISTS")
+    assert refusal("T", 1).startswith("TOPIC_EXCEPTION: topic 'T' collides")
+    assert "reserved" in refusal("__consumer_offsets", 1)
     assert "did you mean retention.ms" in refusal("a", 1, config={"retention.m": "1"})
     assert refusal("a", 1, config={"min.insync.replicas": "2"}).startswith("INVALID_CONFIG")
 

@@ -14,12 +14,12 @@ from kio.serial import entity_reader, entity_writer
 from kio.static.constants import EntityType
 
 from ringlog.broker.kafka import codec
-from ringlog.broker.kafka.messages import admin, core, groups
+from ringlog.broker.kafka.messages import access, admin, core, groups, replicas
 from ringlog.broker.kafka.schema import Message, Records, Row
 
 KINDS = [
     kind
-    for module in (core, groups, admin)
+    for module in (core, groups, admin, access, replicas)
     for kind in vars(module).values()
     if isinstance(kind, type) and issubclass(kind, Message) and kind is not Message
 ]

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from ringlog.broker.kafka.groups.consumer_protocol import encode_assignment
-from ringlog.broker.kafka.messages import groups
+from ringlog.broker.kafka.messages import admin, core, groups
 from ringlog.client import Admin
 from tests.fixtures.waiting import until
 from tests.kafka.members import (
@@ -14,6 +14,7 @@ from tests.kafka.members import (
     await_coordinator,
     commit,
     describe,
+    fetch_offsets,
     form_pair,
     offsets,
 )
@@ -38,7 +39,7 @@ def test_commits_are_checked_and_offsets_can_be_deleted(broker, connect):
     assert commit(wire, 1, partition=2) == 3
     assert commit(wire, 1, metadata="x" * 5000) == 12
     assert describe(wire).group_state == "Dead"
-    assert [commit(wire, offset) for offset in (3, 2, 4)] == [0, 0, 1]
+    assert [commit(wire, offset) for offset in (3, 4, 2)] == [0, 0, 0]
     assert commit(wire, 0, partition=1) == 0
     assert offsets(wire) == {0: 2, 1: 0}
     assert commit(wire, -1, partition=1) == 0
@@ -244,3 +245,69 @@ def test_the_offsets_of_a_repeated_group_are_sent_once(broker):
         assert commit(wire, 0) == 0
         response = wire.ask(groups.OffsetFetchRequest(groups=rows), groups.OffsetFetchResponse)
     assert [(row.group_id, len(row.topics)) for row in response.groups] == [("g", 1)]
+
+
+@pytest.mark.full
+def test_a_commit_beyond_the_end_outlasts_leader_changes_and_has_no_epoch(tmp_path):
+    def stored(wire):
+        rows = fetch_offsets(wire).topics[0].partitions
+        return [(row.committed_offset, row.committed_leader_epoch) for row in rows]
+
+    with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
+        broker.create_topic("t", 3)
+        await_coordinator(wire)
+        (topic,) = wire.ask(core.MetadataRequest(None), core.MetadataResponse).topics
+        epoch = topic.partitions[0].leader_epoch
+        rows = [(0, 10, epoch), (1, 0, epoch), (2, 0, epoch + 7)]
+        topics = [
+            groups.OffsetCommitRequestTopic(
+                "t", [groups.OffsetCommitRequestPartition(*row) for row in rows]
+            )
+        ]
+        wire.ask(groups.OffsetCommitRequest("g", topics=topics), groups.OffsetCommitResponse)
+        assert stored(wire) == [(10, -1), (0, epoch), (0, -1)]
+    for _ in range(2):
+        with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
+            await_coordinator(wire)
+            assert [offset for offset, _ in stored(wire)] == [10, 0, 0]
+
+
+def test_an_empty_group_keeps_its_types(connect):
+    def types():
+        (row,) = wire.ask(groups.ListGroupsRequest(), groups.ListGroupsResponse).groups
+        return row.group_state, row.group_type, row.protocol_type
+
+    wire = connect()
+    assert describe(wire).error_code == 69
+    assert commit(wire, 0) == 0
+    assert types() == ("Empty", "classic", "")
+    classic = ClassicMember(wire)
+    kind = classic.join().protocol_type
+    assert classic.id.startswith("test-")
+    wire.ask(groups.LeaveGroupRequest("g", classic.id), groups.LeaveGroupResponse, 0)
+    assert types() == ("Empty", "classic", kind)
+    member = ConsumerMember(wire, "a")
+    assert member.join(subscribed_topic_names=[f"t{n}" for n in range(1001)]).error_code == 0
+    member.heartbeat(member_epoch=-1)
+    assert types() == ("Empty", "consumer", "consumer")
+    request = groups.ConsumerGroupDescribeRequest(["g"])
+    assert wire.ask(request, groups.ConsumerGroupDescribeResponse).groups[0].group_state == "Empty"
+
+
+def test_the_session_timeout_can_be_set_before_the_group_exists(broker):
+    def alter(value, operation=0):
+        setting = admin.IncrementalAlterConfigsRequestAlterableConfig(name, operation, value)
+        rows = [admin.IncrementalAlterConfigsRequestAlterConfigsResource(32, "g", [setting])]
+        request = admin.IncrementalAlterConfigsRequest(rows)
+        return wire.ask(request, admin.IncrementalAlterConfigsResponse).responses[0].error_code
+
+    def described():
+        request = admin.DescribeConfigsRequest([admin.DescribeConfigsResource(32, "g", [name])])
+        return wire.ask(request, admin.DescribeConfigsResponse).results[0].configs[0].value
+
+    name = "consumer.session.timeout.ms"
+    with broker.wire() as wire, Admin(broker.address) as native:
+        assert (alter("44999"), alter("soon"), described()) == (40, 40, "45000")
+        assert (alter("50000"), described()) == (0, "50000")
+        assert native.describe_group("g").settings["session_timeout_ms"] == 50_000
+        assert (alter(None, 1), described()) == (0, "45000")

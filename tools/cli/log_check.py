@@ -26,7 +26,13 @@ from ringlog.broker.replicas.damage import LOST_REPLICA_HINT
 from ringlog.broker.replicas.directories import deleted_name, left_name
 from ringlog.registry.errors import FeatureRefused
 from ringlog.registry.features import FEATURE_LEVEL, OFFSET_GAPS, check_brokers
-from ringlog.registry.model import INTERNAL_PREFIX, Assignment, RegistryState, TopicInfo, TopicState
+from ringlog.registry.model import (
+    Assignment,
+    RegistryState,
+    TopicInfo,
+    TopicState,
+    is_internal_name,
+)
 from ringlog.registry.standalone import FILE_NAME as REGISTRY_NAME
 from ringlog.registry.standalone import LOST_HINT
 from ringlog.registry.zookeeper.local_cache import FILE_NAME as KEPT_NAME
@@ -352,7 +358,7 @@ def plan_of(
     directory = root.subdirectory(Path(report.path).name)
     marks = marks if marks is not None else _no_marks()
     # Group state is a sequence of changes, which cannot be replayed past a gap.
-    is_internal = report.identity is not None and report.identity.topic.startswith(INTERNAL_PREFIX)
+    is_internal = report.identity is not None and is_internal_name(report.identity.topic)
     plan = plan_repair(directory, marks, replicated=has_others, gaps=not (truncate or is_internal))
     if plan is not None and plan.rewrites and (reason := _why_no_gaps(root)):
         return refuse(report, f"{reason}; or drop all later records too with --truncate")
@@ -402,7 +408,7 @@ def finish_interrupted(root: Directory, path: Path) -> None:
 def drop_oldest_advice(report: PartitionReport, plan: RepairPlan) -> list[str]:
     """Return advice on dropping the oldest records instead of the newest, or [] if impossible."""
     identity, edge = report.identity, plan.whole_from
-    if identity is None or edge is None or identity.topic.startswith(INTERNAL_PREFIX):
+    if identity is None or edge is None or is_internal_name(identity.topic):
         return []
     line = (
         f"OR keep offsets from {edge} on, and lose the "

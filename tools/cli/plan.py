@@ -331,6 +331,8 @@ def _goal(plan: Plan) -> str:
             return f"weight {plan.weight} for broker {plan.broker_id}"
         case "replication":
             return f"replication factor {len(plan.moves[0].after)} for {plan.moves[0].topic}"
+        case "assignment":
+            return f"chosen brokers for {counted(len(plan.moves), 'partition')}"
         case _:
             return f"{plan.kind} broker {plan.broker_id}"
 

@@ -301,10 +301,14 @@ class GroupAltered(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=6
     settings: Settings
 
 
-class GroupEmptied(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=62):
+class GroupEmptied(
+    msgspec.Struct, frozen=True, gc=False, array_like=True, omit_defaults=True, tag=62
+):
     """Records when the last member left, which starts the offset retention period."""
 
     at_ms: int
+    last_protocol: tuple[str, str] | None = None
+    """In a snapshot, `Group.last_protocol`."""
 
 
 class GroupDeleted(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=63):

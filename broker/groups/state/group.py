@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 
 from ringlog.broker.groups.state.assignors import PartitionKey, TopicShape
 from ringlog.broker.groups.state.commands import (
+    NATIVE,
     AnyLedgerCommand,
     Command,
     CopyNumbered,
@@ -54,6 +55,7 @@ class Group:
         "empty_since_ms",
         "first_seen",
         "is_mirrored",
+        "last_protocol",
         "ledgers",
         "membership",
         "settings",
@@ -65,6 +67,8 @@ class Group:
         self.is_mirrored = False
         """Whether the progress comes from another site, and so is read-only on a standby."""
         self.membership = Membership()
+        self.last_protocol: tuple[str, str] | None = None
+        """The protocol and the classic protocol type of the last member that joined."""
         self.ledgers: dict[PartitionKey, Ledger] = {}
         self.active: dict[PartitionKey, Ledger] = {}
         """The ledgers that may have leases, retries, suspects or records to lease. Not persisted.
@@ -139,8 +143,8 @@ class Group:
                 self.settings, self.is_mirrored = settings, is_mirrored
             case GroupAltered(settings):
                 self.settings = settings
-            case GroupEmptied(at_ms):
-                self.empty_since_ms = at_ms
+            case GroupEmptied(at_ms, last_protocol):
+                self.empty_since_ms, self.last_protocol = at_ms, last_protocol or self.last_protocol
             case TopicNamed(topic_uuid, name):
                 self.topics[topic_uuid] = name
             case TopicMet(name):
@@ -166,14 +170,15 @@ class Group:
 
     def _apply_to_members(self, command: MembershipCommand) -> None:
         if isinstance(command, MemberJoined):
-            self.empty_since_ms = None
+            self.empty_since_ms, kafka = None, command.kafka
+            self.last_protocol = (kafka.protocol, kafka.protocol_type) if kafka else (NATIVE, "")
         self.membership.apply(command)
 
     def snapshot(self) -> Iterator[Command]:
         """Yield the commands that rebuild this group."""
         yield GroupMade(self.settings, self.is_mirrored)
         if self.empty_since_ms is not None:
-            yield GroupEmptied(self.empty_since_ms)
+            yield GroupEmptied(self.empty_since_ms, self.last_protocol)
         for topic_uuid, name in sorted(self.topics.items()):
             yield TopicNamed(topic_uuid, name)
         yield from (self.first_seen[name] for name in sorted(self.first_seen))

@@ -9,7 +9,7 @@ import msgspec
 from ringlog.client.errors import GroupSettingsDiffer, InvalidGroup
 from ringlog.client.protocol.groups import DEFAULT_MAX_ATTEMPTS, LIMITS, GroupSettings, check_limits
 from ringlog.registry.errors import BadTopicName
-from ringlog.registry.model import INTERNAL_PREFIX, check_topic_name
+from ringlog.registry.model import check_topic_name, is_internal_name
 
 CHOICES = {
     "group_mode": ("ordered", "exclusive", "shared"),
@@ -124,10 +124,9 @@ def check_dead_letter_topic_name(name: str) -> None:
         check_topic_name(name)
     except BadTopicName as error:
         raise InvalidGroup(f"dead_letter_topic: {error}", hint=error.hint) from error
-    if name.startswith(INTERNAL_PREFIX):
+    if is_internal_name(name):
         raise InvalidGroup(
-            f"dead_letter_topic: topic names that begin with {INTERNAL_PREFIX!r} are "
-            f"reserved for internal topics: {name!r}",
+            f"dead_letter_topic: the name {name!r} is reserved for internal topics",
             hint="choose another name",
         )
 

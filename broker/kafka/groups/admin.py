@@ -1,22 +1,24 @@
 """ListGroups, DescribeGroups, ConsumerGroupDescribe and DeleteGroups.
 
-Kafka's tools see every group. Native and empty groups appear as classic consumer groups.
+Kafka's tools see every group. Native groups appear as classic consumer groups.
 """
 
 from collections.abc import Iterable
+
+from msgspec.structs import replace
 
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import CLASSIC, CONSUMER, KafkaMember
-from ringlog.broker.groups.state.membership import Member, by_topic
+from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.membership import by_topic
 from ringlog.broker.kafka.calls import Call, Handlers
-from ringlog.broker.kafka.errors import Code, message_of
+from ringlog.broker.kafka.errors import Code, Refused, message_of
 from ringlog.broker.kafka.groups import consumer_protocol
 from ringlog.broker.kafka.groups.consumer import assigned_to
 from ringlog.broker.kafka.groups.coordinators import (
-    Refused,
     after_commit,
     coordinator_at,
     coordinator_of,
@@ -24,6 +26,7 @@ from ringlog.broker.kafka.groups.coordinators import (
 )
 from ringlog.broker.kafka.groups.rebalance import Phase, classic_group
 from ringlog.broker.kafka.messages import groups as kafka
+from ringlog.broker.kafka.security.operations import authorized_operations
 from ringlog.client.errors import BrokerError, UnknownGroup
 from ringlog.client.protocol.group_admin import DeleteGroupRequest
 from ringlog.client.protocol.groups import GROUP_PARTITIONS
@@ -42,9 +45,12 @@ def _classic_state(context: CoordinatorContext, heartbeats: HeartbeatHandler) ->
     return states.get(heartbeats.reconciler.state, Phase.COMPLETING)
 
 
-def _protocol_type(members: Iterable[Member]) -> str:
-    first = next((member.kafka for member in members), None) or _NO_DETAILS
-    return first.protocol_type or consumer_protocol.PROTOCOL_TYPE
+def _types_of(group: Group) -> tuple[str, str]:
+    """Return Kafka's group type and protocol type. The latter is empty if it never had a member."""
+    if group.last_protocol is None:
+        return CLASSIC, ""
+    protocol, kind = group.last_protocol
+    return CONSUMER if protocol == CONSUMER else CLASSIC, kind or consumer_protocol.PROTOCOL_TYPE
 
 
 async def list_groups(request: kafka.ListGroupsRequest, call: Call) -> kafka.ListGroupsResponse:
@@ -76,11 +82,12 @@ async def list_groups(request: kafka.ListGroupsRequest, call: Call) -> kafka.Lis
 
 def _listed(coordinator: GroupCoordinator, group_id: str) -> kafka.ListedGroup:
     group = coordinator.context.groups.get(group_id)
-    if group is None or not group.membership:
-        return kafka.ListedGroup(group_id, consumer_protocol.PROTOCOL_TYPE, Phase.EMPTY, CLASSIC)
+    assert group is not None
+    group_type, kind = _types_of(group)
+    if not group.membership:
+        return kafka.ListedGroup(group_id, kind, Phase.EMPTY, group_type)
     heartbeats = coordinator.for_kafka(group_id).heartbeats
-    kind = _protocol_type(group.membership.members.values())
-    if group.membership.protocol == CONSUMER:
+    if group_type == CONSUMER:
         return kafka.ListedGroup(group_id, kind, heartbeats.reconciler.state.title(), CONSUMER)
     state = _classic_state(coordinator.context, heartbeats)
     return kafka.ListedGroup(group_id, kind, state, CLASSIC)
@@ -95,11 +102,16 @@ async def describe_groups(
         try:
             coordinator = coordinator_of(call, group_id, Operation.DESCRIBE)
             row = _described(call, coordinator, group_id)
-            rows.append(await after_commit(coordinator.context, row))
-        except UnknownGroup:
-            rows.append(kafka.DescribeGroupsResponseDescribedGroup(Code.NONE, group_id, "Dead"))
+            await after_commit(coordinator.context, None)
+        except UnknownGroup as error:
+            code = Code.GROUP_ID_NOT_FOUND if call.header.version >= 6 else Code.NONE
+            row = kafka.DescribeGroupsResponseDescribedGroup(code, error.cause, group_id, "Dead")
         except (BrokerError, Refused) as error:
-            rows.append(kafka.DescribeGroupsResponseDescribedGroup(group_code(error), group_id))
+            row = kafka.DescribeGroupsResponseDescribedGroup(group_code(error), None, group_id)
+        rights = authorized_operations(
+            call, Resource.GROUP, group_id, is_wanted=request.include_authorized_operations
+        )
+        rows.append(replace(row, authorized_operations=rights))
     return kafka.DescribeGroupsResponse(groups=rows)
 
 
@@ -128,8 +140,10 @@ def _described(
                 member_id, stored.instance_id, member.client_id, stored.host, metadata, assignment
             )
         )
-    kind = _protocol_type(membership.members.values())
-    return kafka.DescribeGroupsResponseDescribedGroup(0, group_id, state, kind, assignor, rows)
+    _, kind = _types_of(heartbeats.group)
+    return kafka.DescribeGroupsResponseDescribedGroup(
+        0, None, group_id, state, kind, assignor, rows
+    )
 
 
 def _visible_bytes(
@@ -172,7 +186,10 @@ async def consumer_group_describe(
             row = kafka.ConsumerGroupDescribeResponseDescribedGroup(
                 group_code(error), message, group_id
             )
-        rows.append(row)
+        rights = authorized_operations(
+            call, Resource.GROUP, group_id, is_wanted=request.include_authorized_operations
+        )
+        rows.append(replace(row, authorized_operations=rights))
     return kafka.ConsumerGroupDescribeResponse(groups=rows)
 
 
@@ -184,8 +201,8 @@ def _consumer_group(
         _topic_names(call, coordinator.context),
     )
     members = heartbeats.group.membership.members
-    if heartbeats.group.membership.protocol != CONSUMER:
-        raise Refused(Code.GROUP_ID_NOT_FOUND, "the group has no members that use KIP-848")
+    if _types_of(heartbeats.group)[0] != CONSUMER:
+        raise Refused(Code.GROUP_ID_NOT_FOUND, "the group does not use KIP-848")
 
     def assignment(keys: Iterable[PartitionKey]) -> kafka.ConsumerGroupDescribeResponseAssignment:
         return kafka.ConsumerGroupDescribeResponseAssignment(
@@ -214,7 +231,7 @@ def _consumer_group(
         for member_id, member in members.items()
         if (stored := member.kafka) is not None
     ]
-    epoch = max(row.member_epoch for row in rows)
+    epoch = max((row.member_epoch for row in rows), default=0)
     is_range = any(one.kafka and one.kafka.assignor == "range" for one in members.values())
     return kafka.ConsumerGroupDescribeResponseDescribedGroup(
         group_id=group_id,

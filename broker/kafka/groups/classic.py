@@ -1,13 +1,14 @@
 """JoinGroup, SyncGroup, Heartbeat and LeaveGroup: Kafka's classic group protocol."""
 
+from uuid import UUID
+
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.commands import CLASSIC, KafkaMember, MemberJoined
 from ringlog.broker.kafka.calls import Call, Handlers
-from ringlog.broker.kafka.errors import Code, Codes
+from ringlog.broker.kafka.errors import Code, Codes, Refused
 from ringlog.broker.kafka.groups.consumer_protocol import subscribed_topics
 from ringlog.broker.kafka.groups.coordinators import (
     GROUP_CODES,
-    Refused,
     after_commit,
     check_protocol,
     checked_id,
@@ -57,7 +58,8 @@ async def join_group(request: kafka.JoinGroupRequest, call: Call) -> kafka.JoinG
             expel_unless_readable(call, heartbeats, member_id, topics)
         _require_readable(call, topics)
         if not member_id:
-            member_id = coordinator.context.rng.randbytes(16).hex()
+            unique = UUID(bytes=coordinator.context.rng.randbytes(16), version=4)
+            member_id = f"{stored.instance_id or client_id_of(call)}-{unique}"
             group.offer(member_id)
             if version >= 4 and stored.instance_id is None:
                 return _not_joined(Code.MEMBER_ID_REQUIRED, member_id)

@@ -1,7 +1,7 @@
 """ConsumerGroupHeartbeat (KIP-848), translated to the native heartbeat, which has the same model.
 
-Kafka's heartbeats are not long polls, so members are asked to send them more often while the group
-is rebalancing.
+Members get Kafka's heartbeat interval even during a rebalance. librdkafka also uses the interval as
+the heartbeat's timeout, so after a short one it would never read a slower response again.
 """
 
 import functools
@@ -14,9 +14,8 @@ from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import CONSUMER, KafkaMember, MemberJoined
 from ringlog.broker.groups.state.membership import by_topic
 from ringlog.broker.kafka.calls import Call, Handlers, NativeReply
-from ringlog.broker.kafka.errors import Code, message_of
+from ringlog.broker.kafka.errors import Code, Refused, message_of
 from ringlog.broker.kafka.groups.coordinators import (
-    Refused,
     after_commit,
     check_protocol,
     checked_id,
@@ -39,14 +38,15 @@ from ringlog.client.protocol.groups import (
     PartitionSet,
 )
 from ringlog.registry.access import Operation, Resource
-from ringlog.registry.model import INTERNAL_PREFIX
+from ringlog.registry.model import is_internal_name
 
 STATIC_LEAVING = -2
 """The epoch with which a static member stops, but keeps its partitions for its successor."""
 
 SESSION_TIMEOUT_MS = 45_000
-STABLE_INTERVAL_MS = 2_000
-REBALANCING_INTERVAL_MS = 250
+"""Kafka's default and minimum. A longer `session_timeout_ms` of the group replaces it."""
+
+HEARTBEAT_INTERVAL_MS = 5_000
 ASSIGNORS = ("uniform", "range")
 
 Request = kafka.ConsumerGroupHeartbeatRequest
@@ -93,7 +93,7 @@ def _new_member(request: Request, call: Call) -> KafkaMember:
     if request.rebalance_timeout_ms <= 0 or not has_topics:
         raise Refused(Code.INVALID_REQUEST, "a join needs a rebalance timeout and a subscription")
     instance_id = checked_id(request.instance_id) or None
-    return KafkaMember(CONSUMER, call.client.host, instance_id, SESSION_TIMEOUT_MS)
+    return KafkaMember(CONSUMER, call.client.host, instance_id)
 
 
 def _updated(
@@ -104,8 +104,12 @@ def _updated(
         raise Refused(Code.UNSUPPORTED_ASSIGNOR, f"the assignors are {' and '.join(ASSIGNORS)}")
     names, pattern = request.subscribed_topic_names, request.subscribed_topic_regex
     timeout_ms = request.rebalance_timeout_ms
+    group = context.groups.get(request.group_id)
     stored = replace(
         stored,
+        session_timeout_ms=max(
+            SESSION_TIMEOUT_MS, group.settings.session_timeout_ms if group else 0
+        ),
         rebalance_timeout_ms=timeout_ms if timeout_ms > 0 else stored.rebalance_timeout_ms,
         assignor=request.server_assignor or stored.assignor,
         rack_id=checked_id(request.rack_id) or stored.rack_id,
@@ -137,7 +141,7 @@ def _matching(pattern: str, names: tuple[str, ...]) -> list[str]:
     except re2.error as error:
         message = f"the subscription is not a valid RE2 pattern, or is too large: {error}"
         raise Refused(Code.INVALID_REGULAR_EXPRESSION, message[:500]) from None
-    return [one for one in names if compiled.fullmatch(one) and not one.startswith(INTERNAL_PREFIX)]
+    return [one for one in names if compiled.fullmatch(one) and not is_internal_name(one)]
 
 
 def _join(heartbeats: HeartbeatHandler, joined: MemberJoined) -> None:
@@ -188,10 +192,7 @@ async def _exchange(
     request = GroupHeartbeatRequest(heartbeats.group_id, member_id, member.epoch, "", 0, owned=sets)
     reply: NativeReply[GroupHeartbeatResponse] = NativeReply(call.client)
     heartbeats.heartbeat(request, reply)
-    assigned, is_stable = (
-        assigned_to(heartbeats, member_id),
-        heartbeats.reconciler.state == "stable",
-    )
+    assigned = assigned_to(heartbeats, member_id)
     body = await reply
     is_news = body.assignment is not None or epoch != body.member_epoch
     assignment = None
@@ -205,7 +206,7 @@ async def _exchange(
     return Response(
         member_id=member_id,
         member_epoch=body.member_epoch,
-        heartbeat_interval_ms=STABLE_INTERVAL_MS if is_stable else REBALANCING_INTERVAL_MS,
+        heartbeat_interval_ms=HEARTBEAT_INTERVAL_MS,
         assignment=assignment,
     )
 

@@ -7,7 +7,6 @@ from typing import TypeVar
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator, GroupHandlers
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
-from ringlog.broker.groups.internal_topics import MAX_TOPICS
 from ringlog.broker.groups.shards import MAX_KAFKA_ID_BYTES, is_kafka_group_id
 from ringlog.broker.groups.state.commands import KafkaMember
 from ringlog.broker.groups.state.group import Group
@@ -15,7 +14,7 @@ from ringlog.broker.groups.state.membership import Member
 from ringlog.broker.groups.state.settings import OFF
 from ringlog.broker.kafka.calls import Call, Gateway, Handlers
 from ringlog.broker.kafka.controller import at_controller
-from ringlog.broker.kafka.errors import Code, Codes, code_of, message_of
+from ringlog.broker.kafka.errors import Code, Codes, Refused, code_of, message_of
 from ringlog.broker.kafka.messages import groups as kafka
 from ringlog.broker.kafka.metadata import Node, nodes_of
 from ringlog.broker.runtime.coroutines import Pending
@@ -42,6 +41,9 @@ T = TypeVar("T")
 
 GROUP_KEY, TRANSACTION_KEY = 0, 1
 PREPARE_TIMEOUT_MS = 5_000
+
+MAX_TOPICS, MAX_TOPIC_BYTES = 10_000, 250_000
+"""Limits for a member's subscription, which is stored in one record."""
 
 GROUP_CODES: Codes = {
     ErrorCode.NOT_LEADER: Code.NOT_COORDINATOR,
@@ -70,15 +72,6 @@ GROUP_CODES: Codes = {
 """The codes for a request to a group's coordinator. Errors about a topic refer to `__groups`."""
 
 
-class Refused(Exception):
-    """Fails a group request with an error that has no native equivalent."""
-
-    def __init__(self, code: Code, message: str | None = None) -> None:
-        super().__init__(code, message)
-        self.code = code
-        self.message = message
-
-
 def group_code(error: BrokerError | Refused, codes: Codes = GROUP_CODES) -> int:
     """Return Kafka's code for the failure of a group request."""
     return error.code if isinstance(error, Refused) else code_of(error, codes)
@@ -99,9 +92,14 @@ def coordinator_of(
     Raises BrokerError or Refused.
     """
     call.require(operation, Resource.GROUP, group_id)
+    return coordinator_at(call.gateway, partition_of(group_id))
+
+
+def partition_of(group_id: str) -> int:
+    """Return a group's partition of `__groups`. Raises Refused if the id is invalid."""
     if not is_kafka_group_id(group_id):
         raise Refused(Code.INVALID_GROUP_ID, f"a group id has 1 to {MAX_KAFKA_ID_BYTES} bytes")
-    return coordinator_at(call.gateway, coordinator_partition(group_id))
+    return coordinator_partition(group_id)
 
 
 def handlers_for_member(coordinator: GroupCoordinator, group_id: str) -> GroupHandlers:
@@ -187,8 +185,9 @@ def client_id_of(call: Call) -> str:
 def subscription_of(names: Iterable[str]) -> tuple[str, ...]:
     """Return the sorted names that a topic could have. Raises Refused if there are too many."""
     topics = {name for name in names if name.isascii() and len(name) <= MAX_TOPIC_NAME_LENGTH}
-    if len(topics) > MAX_TOPICS:
-        raise Refused(Code.INVALID_REQUEST, f"a member may read at most {MAX_TOPICS} topics")
+    if len(topics) > MAX_TOPICS or sum(map(len, topics)) > MAX_TOPIC_BYTES:
+        limits = f"{MAX_TOPICS} topics, whose names may have {MAX_TOPIC_BYTES} bytes in all"
+        raise Refused(Code.INVALID_REQUEST, f"a member may read at most {limits}")
     return tuple(sorted(topics))
 
 
@@ -203,20 +202,24 @@ def after_commit(
     return result
 
 
+async def create_groups_topic(call: Call) -> None:
+    """Create `__groups` unless it exists. Raises BrokerError."""
+    if GROUPS_TOPIC not in call.gateway.context.registry.view().topics:
+        prepare = PrepareGroupRequest("any", [], OFF, PREPARE_TIMEOUT_MS)
+        await at_controller(call.as_broker(), prepare, PrepareGroupResponse, PREPARE_TIMEOUT_MS)
+
+
 async def find_coordinator(
     request: kafka.FindCoordinatorRequest, call: Call
 ) -> kafka.FindCoordinatorResponse:
     """Name the coordinator of each group. The first request creates `__groups`."""
     gateway = call.gateway
     keys = request.coordinator_keys if call.header.version >= 4 else [request.key]
-    if (
-        request.key_type == GROUP_KEY
-        and GROUPS_TOPIC not in gateway.context.registry.view().topics
-        and any(call.allows(Operation.DESCRIBE, Resource.GROUP, key) for key in keys)
+    if request.key_type == GROUP_KEY and any(
+        call.allows(Operation.DESCRIBE, Resource.GROUP, key) for key in keys
     ):
-        prepare = PrepareGroupRequest("any", [], OFF, PREPARE_TIMEOUT_MS)
         with suppress(BrokerError):  # the client is told to try again
-            await at_controller(call.as_broker(), prepare, PrepareGroupResponse, PREPARE_TIMEOUT_MS)
+            await create_groups_topic(call)
     nodes = _coordinator_nodes(gateway)
     rows = [_coordinator(call, request.key_type, key, nodes) for key in keys]
     if call.header.version >= 4:

@@ -2,24 +2,25 @@
 
 - A commit is checked against the member's generation or epoch. A client that is no member, such as
   one that assigns itself partitions, may commit only while the group is empty.
-- As for native clients, an offset beyond the end of its partition is refused. A negative offset
-  deletes the committed one.
-- Leader epochs are not returned. Native acks move an offset without updating its epoch, which a
-  Kafka client would take for truncation. The coordinator itself rewinds after real truncation.
+- An offset may be beyond the end of its partition. A negative offset deletes the committed one.
+- A committed leader epoch is returned only while it is the one that the coordinator has checked the
+  offset against. Any other may come from another cluster, or predate native acks, and a Kafka
+  client would take it for truncation. The coordinator itself rewinds after real truncation.
 """
 
 from collections.abc import Sequence
+
+from msgspec.structs import astuple
 
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator, GroupHandlers
 from ringlog.broker.groups.state.assignors import PartitionKey, Topics
 from ringlog.broker.groups.state.commands import CLASSIC, CONSUMER, GroupEmptied
 from ringlog.broker.kafka.calls import Call, Handlers, NativeReply
-from ringlog.broker.kafka.errors import Code, Codes, code_of
+from ringlog.broker.kafka.errors import Code, Codes, Refused, code_of
 from ringlog.broker.kafka.groups.consumer_protocol import PROTOCOL_TYPE
 from ringlog.broker.kafka.groups.coordinators import (
     GROUP_CODES,
-    Refused,
     after_commit,
     coordinator_of,
     find_member,
@@ -95,8 +96,9 @@ def _valid_rows(
             elif len(metadata.encode()) > MAX_METADATA_BYTES:
                 refused[topic.name, row.partition_index] = Code.OFFSET_METADATA_TOO_LARGE
             else:
+                epoch = max(row.committed_leader_epoch, NO_EPOCH)
                 rows[key] = native.CommitPartition(
-                    topic.name, *key, row.committed_offset, NO_EPOCH, metadata, is_seek=True
+                    topic.name, *key, row.committed_offset, epoch, metadata, is_seek=True
                 )
     return list(rows.values())
 
@@ -169,12 +171,7 @@ async def offset_fetch(request: kafka.OffsetFetchRequest, call: Call) -> kafka.O
     topics = [
         kafka.OffsetFetchResponseTopic(
             topic.name,
-            [
-                kafka.OffsetFetchResponsePartition(
-                    row.partition_index, row.committed_offset, -1, row.metadata, row.error_code
-                )
-                for row in topic.partitions
-            ],
+            [kafka.OffsetFetchResponsePartition(*astuple(row)) for row in topic.partitions],
         )
         for topic in found.topics
     ]
@@ -192,8 +189,10 @@ async def _fetch(
         context = coordinator_of(call, group_id, Operation.DESCRIBE).context
         request = native.FetchCommittedRequest(group_id)
         for row in (await call.native(request, native.FetchCommittedResponse)).partitions:
-            if row.topic in context.topics():
-                found.setdefault(row.topic, {})[row.partition] = (row.offset, -1, row.metadata)
+            if row.topic in context.topics() and (group := context.groups.get(group_id)):
+                checked = group.ledger((row.topic_uuid, row.partition)).log_epoch
+                epoch = checked if checked == row.leader_epoch else NO_EPOCH
+                found.setdefault(row.topic, {})[row.partition] = (row.offset, epoch, row.metadata)
     except (BrokerError, Refused) as error:
         code = group_code(error)
     wanted: dict[str, dict[int, None]] = {}

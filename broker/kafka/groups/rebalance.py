@@ -32,9 +32,9 @@ from ringlog.broker.groups.state.commands import (
     PartitionsReleased,
 )
 from ringlog.broker.groups.state.membership import FIRST_EPOCH, by_topic
-from ringlog.broker.kafka.errors import Code
+from ringlog.broker.kafka.errors import Code, Refused
 from ringlog.broker.kafka.groups.consumer_protocol import assigned_partitions
-from ringlog.broker.kafka.groups.coordinators import Refused, after_commit, find_member
+from ringlog.broker.kafka.groups.coordinators import after_commit, find_member
 from ringlog.broker.kafka.messages import groups as kafka
 from ringlog.broker.runtime.coroutines import Pending
 from ringlog.broker.runtime.interface import Timer

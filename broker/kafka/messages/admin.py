@@ -1,6 +1,6 @@
 """Kafka's admin messages, written by `tools/generate_kafka_messages`."""
 
-# ruff: noqa: D101, E501, I001
+# ruff: noqa: D101, E501, I001, RUF100
 # fmt: off
 
 from collections.abc import Sequence
@@ -273,3 +273,20 @@ class DescribeClusterResponse(Message, frozen=True):
     controller_id: Int32 = -1
     brokers: Sequence[DescribeClusterBroker] = ()
     cluster_authorized_operations: Int32 = -2147483648
+
+
+class ListConfigResourcesRequest(Message, frozen=True):
+    api = Api(74, 0, 1, 0)
+    resource_types: Annotated[Sequence[Int8], "1+"] = ()
+
+
+class ConfigResource(Row, frozen=True):
+    resource_name: str = ""
+    resource_type: Annotated[Int8, "1+"] = 16
+
+
+class ListConfigResourcesResponse(Message, frozen=True):
+    api = Api(74, 0, 1, 0)
+    throttle_time_ms: Int32 = 0
+    error_code: Int16 = 0
+    config_resources: Sequence[ConfigResource] = ()

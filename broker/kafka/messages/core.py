@@ -1,6 +1,6 @@
 """Kafka's core messages, written by `tools/generate_kafka_messages`."""
 
-# ruff: noqa: D101, E501, I001
+# ruff: noqa: D101, E501, I001, RUF100
 # fmt: off
 
 from collections.abc import Sequence
@@ -127,7 +127,7 @@ class ListOffsetsTopic(Row, frozen=True):
 
 
 class ListOffsetsRequest(Message, frozen=True):
-    api = Api(2, 1, 6, 6)
+    api = Api(2, 1, 8, 6)
     replica_id: Int32 = 0
     isolation_level: Annotated[Int8, "2+"] = 0
     topics: Sequence[ListOffsetsTopic] = ()
@@ -147,7 +147,7 @@ class ListOffsetsTopicResponse(Row, frozen=True):
 
 
 class ListOffsetsResponse(Message, frozen=True):
-    api = Api(2, 1, 6, 6)
+    api = Api(2, 1, 8, 6)
     throttle_time_ms: Annotated[Int32, "2+"] = 0
     topics: Sequence[ListOffsetsTopicResponse] = ()
 

@@ -1,6 +1,6 @@
 """Kafka's groups messages, written by `tools/generate_kafka_messages`."""
 
-# ruff: noqa: D101, E501, I001
+# ruff: noqa: D101, E501, I001, RUF100
 # fmt: off
 
 from collections.abc import Sequence
@@ -328,7 +328,7 @@ class ConsumerGroupDescribeResponse(Message, frozen=True):
 
 
 class DescribeGroupsRequest(Message, frozen=True):
-    api = Api(15, 0, 5, 5)
+    api = Api(15, 0, 6, 5)
     groups: Sequence[str] = ()
     include_authorized_operations: Annotated[Bool, "3+"] = False
 
@@ -344,6 +344,7 @@ class DescribedGroupMember(Row, frozen=True):
 
 class DescribeGroupsResponseDescribedGroup(Row, frozen=True):
     error_code: Int16 = 0
+    error_message: Annotated[str | None, "6+"] = None
     group_id: str = ""
     group_state: str = ""
     protocol_type: str = ""
@@ -353,7 +354,7 @@ class DescribeGroupsResponseDescribedGroup(Row, frozen=True):
 
 
 class DescribeGroupsResponse(Message, frozen=True):
-    api = Api(15, 0, 5, 5)
+    api = Api(15, 0, 6, 5)
     throttle_time_ms: Annotated[Int32, "1+"] = 0
     groups: Sequence[DescribeGroupsResponseDescribedGroup] = ()
 

@@ -88,7 +88,7 @@ def test_dead_letter_topic_has_the_default_or_configured_name() -> None:
 
 @pytest.mark.parametrize(
     ("setting", "topic"),
-    [("__x", "t"), ("t", "t"), ("a b", "t"), ("auto", "t" * 244), ("x" * 250, "t")],
+    [("__groups", "t"), ("t", "t"), ("a b", "t"), ("auto", "t" * 244), ("x" * 250, "t")],
 )
 def test_invalid_dead_letter_topic_names_are_rejected(setting: str, topic: str) -> None:
     with pytest.raises(InvalidGroup):
@@ -356,7 +356,7 @@ def test_groups_topic_is_read_only_for_clients(bench: Bench) -> None:
             m.ApiKey.ADD_PARTITIONS, m.AddPartitionsRequest(GROUPS_TOPIC, 32, 100), m.Done
         )
     with pytest.raises(InvalidTopicName):
-        bench.create("__mine")
+        bench.create("__Groups")
     assert bench.partition(GROUPS_TOPIC).log.end.offset == 0
 
 

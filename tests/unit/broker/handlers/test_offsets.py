@@ -47,8 +47,8 @@ def test_timestamp_lookup_ignores_uncommitted_records(bench: Bench) -> None:
 
 
 def test_bad_timestamp_or_topic_fails_only_its_own_entry(bench: Bench) -> None:
-    with pytest.raises(InvalidRequest, match="timestamp_ms is -3"):
-        bench.offset_at(-3)
+    with pytest.raises(InvalidRequest, match="timestamp_ms is -4"):
+        bench.offset_at(-4)
     with pytest.raises(UnknownTopic):
         bench.offset_at(m.LATEST, topic="nope")
 

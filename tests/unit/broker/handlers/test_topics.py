@@ -87,7 +87,7 @@ def test_colliding_names_are_rejected(bench: Bench, name: str) -> None:
 
 
 @pytest.mark.parametrize(
-    "name", ["", ".", "..", "a/b", "a b", "ä", "a\n", "x" * (MAX_TOPIC_NAME_LENGTH + 1), "__x"]
+    "name", ["", ".", "..", "a/b", "a b", "ä", "a\n", "x" * (MAX_TOPIC_NAME_LENGTH + 1), "__groups"]
 )
 def test_invalid_names_are_rejected(bench: Bench, name: str) -> None:
     with pytest.raises(InvalidTopicName):
@@ -224,7 +224,7 @@ def test_delete_fails_waiting_produce_requests(bench: Bench) -> None:
     assert bench.core.metrics.unstored_bytes_now == 0
 
 
-@pytest.mark.parametrize("name", ["__x", "__consumer"])
+@pytest.mark.parametrize("name", ["__groups", "__consumer_offsets"])
 def test_internal_names_cannot_be_deleted_altered_or_grown(bench: Bench, name: str) -> None:
     with pytest.raises(InvalidTopicName):
         bench.delete(name)
@@ -356,9 +356,9 @@ def test_unknown_topics_are_not_created_by_default(bench: Bench) -> None:
 def test_metadata_creates_requested_topics_with_auto_create() -> None:
     bench = Bench(auto_create_topics=True, default_partitions=2)
     bench.create("old")
-    found = metadata(bench, "old", "new", "a/b", "__internal", "OLD")
+    found = metadata(bench, "old", "new", "a/b", "__mirror", "OLD")
     assert len(found["new"].partitions) == 2
-    assert [found[name].error is None for name in ("a/b", "__internal", "OLD")] == [False] * 3
+    assert [found[name].error is None for name in ("a/b", "__mirror", "OLD")] == [False] * 3
     error = found["OLD"].error
     assert error is not None
     assert "collides" in error.cause

@@ -32,7 +32,7 @@ def test_wire_form_sets_every_field() -> None:
         ({"retry_backoff_ms": 2_000, "retry_backoff_max_ms": 1_999}, "less than retry_backoff_ms"),
         ({"retry_backoff_ms": 60_000}, "set retry_backoff_max_ms to 60000 or more"),
         ({"dead_letter_topic": "bad name!"}, "dead_letter_topic"),
-        ({"dead_letter_topic": "__x"}, "dead_letter_topic: topic names that begin with '__'"),
+        ({"dead_letter_topic": "__groups"}, "dead_letter_topic: the name '__groups' is reserved"),
     ],
 )
 def test_invalid_settings_are_rejected(named: dict[str, Any], said: str) -> None:

@@ -1,0 +1,1 @@
+"""Kafka's administrative calls about access, replicas and settings."""

@@ -1,0 +1,222 @@
+"""The settings of brokers and groups under Kafka's names, and ListConfigResources.
+
+Only a group's session timeout can be changed. Any other setting may be deleted, or set to the value
+that it has, since neither changes anything. Kafka's reassignment tool deletes some in that way.
+"""
+
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import TypeVar
+
+from ringlog.broker.cluster.replication_factor import default_factor
+from ringlog.broker.config.topic import SETTINGS
+from ringlog.broker.groups.state.settings import Settings
+from ringlog.broker.kafka.calls import DEFAULT_TIMEOUT_MS, Call, Gateway, Handlers
+from ringlog.broker.kafka.controller import ADMIN_CODES, CLUSTER_CODES
+from ringlog.broker.kafka.errors import Code, Codes, attempt
+from ringlog.broker.kafka.groups import consumer
+from ringlog.broker.kafka.groups.coordinators import create_groups_topic, partition_of
+from ringlog.broker.kafka.messages import admin as kafka
+from ringlog.broker.kafka.metadata import nodes_of, visible_topics
+from ringlog.broker.runtime.coroutines import Pending
+from ringlog.client.errors import ErrorCode, InvalidConfig, InvalidRequest, UnknownGroup
+from ringlog.client.network.requests import AtLeader
+from ringlog.client.protocol import group_admin as native
+from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC, LIMITS, GroupSettings
+from ringlog.client.protocol.messages import Done, Message
+from ringlog.registry.access import Operation, Resource
+
+M = TypeVar("M", bound=Message)
+
+# Resource types.
+TOPIC = 2
+BROKER = 4
+GROUP = 32
+
+# Sources of a setting's value.
+SET_ON_TOPIC = 1
+SET_ON_BROKER = 4
+DEFAULT = 5
+SET_ON_GROUP = 8
+
+# Types of a setting's value.
+STRING = 2
+INT = 3
+LONG = 5
+DOUBLE = 6
+
+# Operations of IncrementalAlterConfigs.
+SET = 0
+DELETE = 1
+APPEND = 2
+SUBTRACT = 3
+
+SESSION_TIMEOUT = "consumer.session.timeout.ms"
+
+_TOPIC_DEFAULTS = ("cleanup.policy", "retention.bytes", "retention.ms", "segment.bytes")
+"""The topic settings whose default a Kafka broker has under the prefix `log.`."""
+
+_GROUP_CODES = {**ADMIN_CODES, ErrorCode.NOT_AUTHORIZED: Code.GROUP_AUTHORIZATION_FAILED}
+
+_Entry = kafka.DescribeConfigsResourceResult
+
+
+def codes_for(kind: int) -> Codes:
+    """Return the codes for a request about this type of resource."""
+    return {TOPIC: ADMIN_CODES, GROUP: _GROUP_CODES}.get(kind, CLUSTER_CODES)
+
+
+def read_only(values: Mapping[str, object], source: int) -> list[_Entry]:
+    """Return the entries of settings that cannot be changed."""
+    return [
+        _Entry(name, str(value), read_only=True, config_source=source, config_type=STRING)
+        for name, value in values.items()
+    ]
+
+
+def _broker_values(gateway: Gateway, name: str) -> dict[str, object]:
+    """Return the settings of this broker that Kafka has too."""
+    context, config = gateway.context, gateway.context.config
+    if not name:
+        return {}  # the cluster-wide dynamic defaults, of which there are none
+    if name != str(context.broker_id):
+        raise InvalidRequest(
+            f"this is broker {context.broker_id}, not {name!r}", hint="ask that broker"
+        )
+    brokers = gateway.core.cluster.routing.brokers()
+    own = "".join(one.kafka_endpoint for one in brokers if one.broker_id == context.broker_id)
+    protocols = ("SASL_PLAINTEXT", "SASL_SSL") if config.broker_key else ("PLAINTEXT", "SSL")
+    protocol, factor = protocols[bool(config.kafka_tls_certificate)], default_factor(len(brokers))
+    return {
+        **{f"log.{setting}": SETTINGS[setting].default for setting in _TOPIC_DEFAULTS},
+        "advertised.listeners": f"{protocol}://{own}",
+        "auto.create.topics.enable": str(config.auto_create_topics).lower(),
+        "broker.id": context.broker_id,
+        "default.replication.factor": factor,
+        "delete.topic.enable": "true",
+        "listeners": f"{protocol}://{config.kafka_listen}",
+        "log.dirs": context.directory.path,
+        "max.connections": config.max_connections,
+        "message.max.bytes": config.max_message_bytes,
+        "min.insync.replicas": factor // 2 + 1,
+        "node.id": context.broker_id,
+        "num.partitions": config.default_partitions,
+        "offsets.retention.minutes": config.group_offsets_retention_ms // 60_000,
+        "socket.request.max.bytes": config.max_session_bytes,
+    }
+
+
+def _fixed_values(gateway: Gateway, kind: int, name: str) -> dict[str, object]:
+    if kind == BROKER:
+        return _broker_values(gateway, name)
+    if kind == GROUP:
+        return {"consumer.heartbeat.interval.ms": consumer.HEARTBEAT_INTERVAL_MS}
+    raise InvalidRequest("only topics, brokers and groups have settings")
+
+
+def _require(call: Call, operation: Operation, kind: int, name: str) -> None:
+    if kind == GROUP:
+        call.require(operation, Resource.GROUP, name)
+    else:
+        call.require(operation, Resource.CLUSTER)
+
+
+def _at_coordinator(call: Call, number: int, request: Message, response: type[M]) -> Pending[M]:
+    return call.forward(AtLeader(GROUPS_TOPIC, number), request, response, DEFAULT_TIMEOUT_MS)
+
+
+def _has_groups(call: Call) -> bool:
+    return GROUPS_TOPIC in call.gateway.context.registry.view().topics
+
+
+async def _session_timeout_ms(call: Call, group_id: str) -> int:
+    """Return the session timeout of a group's KIP-848 members, which need not exist."""
+    number, stored_ms = partition_of(group_id), 0
+    if _has_groups(call):
+        with suppress(UnknownGroup):
+            request = native.DescribeGroupRequest(group_id)
+            group = await _at_coordinator(
+                call.as_broker(), number, request, native.DescribeGroupResponse
+            )
+            stored_ms = group.settings.session_timeout_ms or 0
+    return max(stored_ms, consumer.SESSION_TIMEOUT_MS)
+
+
+async def describe_resource(call: Call, kind: int, name: str) -> list[_Entry]:
+    """Return the settings of this broker or of a group. Raises BrokerError or Refused."""
+    _require(call, Operation.DESCRIBE, kind, name)
+    fixed = _fixed_values(call.gateway, kind, name)
+    if kind == BROKER:
+        return read_only(fixed, SET_ON_BROKER)
+    timeout_ms = await _session_timeout_ms(call, name)
+    source = DEFAULT if timeout_ms == consumer.SESSION_TIMEOUT_MS else SET_ON_GROUP
+    session = _Entry(SESSION_TIMEOUT, str(timeout_ms), config_source=source, config_type=INT)
+    return [*read_only(fixed, DEFAULT), session]
+
+
+async def alter_resource(
+    call: Call,
+    kind: int,
+    name: str,
+    changes: Iterable[tuple[str, int, str | None]],
+    *,
+    dry_run: bool,
+) -> None:
+    """Apply (setting, operation, value) changes. Raises BrokerError or Refused."""
+    _require(call, Operation.ALTER, kind, name)
+    fixed, timeout_ms = _fixed_values(call.gateway, kind, name), None
+    for setting, operation, value in changes:
+        if (kind, setting) == (GROUP, SESSION_TIMEOUT) and operation in {SET, DELETE}:
+            timeout_ms = _parse_timeout(value) if operation == SET else 0
+        elif operation != DELETE and (operation, value) != (SET, str(fixed.get(setting))):
+            raise InvalidConfig(
+                f"{setting[:200]} cannot be changed through Kafka's protocol",
+                hint=f"only {SESSION_TIMEOUT} can"
+                if kind == GROUP
+                else "to change a broker, edit its configuration and restart it",
+            )
+    if timeout_ms is None:
+        return
+    # A shorter timeout is that of native members, which a deletion leaves alone.
+    is_default = await _session_timeout_ms(call, name) == consumer.SESSION_TIMEOUT_MS
+    if not dry_run and (timeout_ms or not is_default):
+        await create_groups_topic(call)
+        settings = GroupSettings(session_timeout_ms=timeout_ms or Settings().session_timeout_ms)
+        request = native.AlterGroupRequest(name, settings, create=True)
+        await _at_coordinator(call, partition_of(name), request, Done)
+
+
+def _parse_timeout(value: str | None) -> int:
+    shortest_ms, longest_ms = consumer.SESSION_TIMEOUT_MS, LIMITS["session_timeout_ms"][1]
+    with suppress(ValueError):
+        if shortest_ms <= (timeout_ms := int(value or "")) <= longest_ms:
+            return timeout_ms
+    raise InvalidConfig(f"{SESSION_TIMEOUT} must be from {shortest_ms} to {longest_ms}")
+
+
+async def list_config_resources(
+    request: kafka.ListConfigResourcesRequest, call: Call
+) -> kafka.ListConfigResourcesResponse:
+    """List topics, brokers and groups. Version 0 asks for client metrics, which do not exist."""
+    kinds = set(request.resource_types) or (
+        {TOPIC, BROKER, GROUP} if call.header.version else set()
+    )
+    rows = []
+    with attempt(CLUSTER_CODES) as outcome:
+        call.require(Operation.DESCRIBE, Resource.CLUSTER)
+        if TOPIC in kinds:
+            rows += [kafka.ConfigResource(name, TOPIC) for name in visible_topics(call)]
+        if BROKER in kinds:
+            rows += [kafka.ConfigResource(str(one), BROKER) for one in nodes_of(call.gateway)]
+        for number in range(GROUP_PARTITIONS) if GROUP in kinds and _has_groups(call) else ():
+            listing = native.ListGroupsRequest(number)
+            found = await _at_coordinator(call, number, listing, native.ListGroupsResponse)
+            rows += [
+                kafka.ConfigResource(one.group_id, GROUP)
+                for one in found.groups
+                if call.allows(Operation.DESCRIBE, Resource.GROUP, one.group_id)
+            ]
+    return kafka.ListConfigResourcesResponse(0, outcome.code, rows)
+
+
+HANDLERS: Handlers = {kafka.ListConfigResourcesRequest: list_config_resources}
