@@ -136,7 +136,7 @@ class BrokerCore:
 
     def _make_fetch(self) -> FetchHandler:
         config = self._context.config
-        return FetchHandler(
+        fetch = FetchHandler(
             self._runtime,
             self.partitions,
             self._fair_queue,
@@ -144,6 +144,9 @@ class BrokerCore:
             max_wait_ms=config.fetch_max_wait_ms,
             max_waiting=config.max_waiting_fetches,
         )
+        if self._context.authorizer is not None:
+            self._context.authorizer.subscribe(fetch.sessions.on_access_changed)
+        return fetch
 
     def _make_transfer_leader(self) -> TransferLeaderHandler:
         context, cluster = self._context, self.cluster

@@ -13,6 +13,7 @@
   that time.
 - A fetch holds no records while it waits for data or for a worker, and reads none while the
   outbound buffers are full.
+- A fetch in a session reads only the marked partitions (see `fetch_sessions`).
 - Fetches that wake together get a limited share of each event-loop iteration.
 
 Based on Kafka's delayed fetch, KIP-74 (a size limit across partitions) and KIP-320 (detecting
@@ -24,6 +25,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+from ringlog.broker.handlers.fetch_sessions import FetchSession, FetchSessions
 from ringlog.broker.replicas.manager import PartitionManager, WaitingFetch
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.purgatory import ByteWait
@@ -61,9 +63,10 @@ MAX_REPLANS = 3
 class _Read:
     """The read of one partition in one fetch attempt."""
 
-    __slots__ = ("data", "error", "failed_at", "is_limited", "partition", "plan")
+    __slots__ = ("data", "error", "failed_at", "is_at_end", "is_limited", "partition", "plan")
 
     def __init__(self) -> None:
+        self.is_at_end = False
         self.partition: Partition | None = None
         self.error: BrokerError | None = None
         self.failed_at: int | None = None
@@ -104,6 +107,7 @@ class FetchHandler:
         self.partitions = partitions
         self.fair_queue = fair_queue
         self.max_waiting = max_waiting
+        self.sessions = FetchSessions(shell, partitions)
         self._max_bytes = max_bytes
         self._max_wait_ms = max_wait_ms
         self._woken: deque[Callable[[], None]] = deque()
@@ -146,9 +150,9 @@ class FetchHandler:
             raise InvalidRequest(
                 "a fetch request must not have payload frames", hint="send only the header"
             )
-        if not request.partitions:
+        if not (request.partitions or request.session_id):
             raise InvalidRequest("a fetch request must name at least one partition")
-        if len(request.partitions) > MAX_PARTITIONS:
+        if len(request.partitions) > MAX_PARTITIONS and not request.session_id:
             raise InvalidRequest(
                 f"a fetch request may name at most {MAX_PARTITIONS} partitions",
                 hint="split it into several requests",
@@ -158,7 +162,12 @@ class FetchHandler:
         if allowed_bytes is not None:
             max_bytes = min(max_bytes, allowed_bytes)
         deadline_ms = self.runtime.monotonic_ms() + wait_ms
-        _Fetch(self, request, reply, max_bytes=max_bytes, deadline_ms=deadline_ms).attempt()
+        session = self.sessions.update(request, reply, deadline_ms) if request.session_id else None
+        if request.session_id and session is None:
+            reply.send(FetchResponse([], 0))
+            return
+        fetch = _Fetch(self, request, reply, session, max_bytes=max_bytes, deadline_ms=deadline_ms)
+        fetch.attempt()
 
 
 class _Fetch:
@@ -175,6 +184,8 @@ class _Fetch:
         "_replans",
         "_reply",
         "_request",
+        "_session",
+        "_targets",
         "_timer",
         "_unconfirmed",
         "_was_cold",
@@ -186,6 +197,7 @@ class _Fetch:
         handler: FetchHandler,
         request: FetchRequest,
         reply: Reply,
+        session: FetchSession | None,
         *,
         max_bytes: int,
         deadline_ms: int,
@@ -194,7 +206,10 @@ class _Fetch:
         self._request = request
         self._reply = reply
         self._max_bytes = max_bytes
-        self._min_bytes = min(request.min_bytes, max_bytes)
+        self._session = session
+        self._targets = request.partitions if session is None else []
+        """The partitions that the response has results for."""
+        self._min_bytes = min(request.min_bytes, max_bytes, max_bytes if session is None else 1)
         self._deadline_ms = deadline_ms
         self._woken = False
         self._was_cold = False
@@ -231,14 +246,22 @@ class _Fetch:
 
     def _plan(self, *, reads_memory: bool) -> tuple[list[_Read], int]:
         """Start a new attempt. Return the reads left for a worker and the remaining byte budget."""
-        self._reads = [_Read() for _ in self._request.partitions]
-        self._unconfirmed = []
+        session, wanted = self._session, [(target, False) for target in self._targets]
+        if session is not None and session.epoch == self._request.session_epoch:
+            wanted += session.take(MAX_PARTITIONS - len(wanted))
+        self._targets, self._reads, self._unconfirmed = [], [], []
         cold: list[_Read] = []
         left = min(self._max_bytes, self._reply.available_bytes)
-        for target, read in zip(self._request.partitions, self._reads, strict=True):
+        for target, is_added in wanted:
+            read = _Read()
             # Check for errors even with no budget left, so the fetch never waits on a missing
             # partition.
             self._read_one(target, read, left, reads_memory=reads_memory)
+            if is_added and read.is_at_end and session is not None and read.partition is not None:
+                session.park(target, read.partition)
+                continue
+            self._targets.append(target)
+            self._reads.append(read)
             if isinstance(read.error, OffsetOutOfRange):
                 self._require_confirmation(target, read)
             elif read.plan is not None and read.error is None and not read.data:
@@ -285,6 +308,7 @@ class _Fetch:
             _check_truncated(partition, target)
             is_readable = partition.readable_from(Offset(target.offset))
             _check_epoch(partition, target)
+            read.is_at_end = not is_readable
             if not is_readable or left <= 0:
                 return
             max_bytes = max(1, min(left, target.max_bytes))
@@ -348,6 +372,10 @@ class _Fetch:
             or self._was_cold
             or any(read.error is not None for read in self._reads)
             or self._handler.runtime.monotonic_ms() >= self._deadline_ms
+            or (
+                (session := self._session) is not None
+                and (session.epoch != self._request.session_epoch or bool(session.marked))
+            )
         )
         if not total and self._reply.available_bytes <= 0:
             hint = (
@@ -385,14 +413,17 @@ class _Fetch:
                 if read.partition and (topic := topics.get(read.partition.key.topic)):
                     topic.bytes_out += len(read.data)
             results.append(_result(read, frame))
-        self._reply.send(FetchResponse(results), frames)
+        named = () if self._session is None else tuple(self._targets)
+        self._reply.send(FetchResponse(results, self._request.session_id, named), frames)
 
     def _wait(self, missing_bytes: int) -> None:
         readers = self._handler.partitions.readers
         if len(readers) >= self._handler.max_waiting:
             self._fail(too_many_waiting_fetches(self._handler.max_waiting))
             return
-        keys = [read.partition for read in self._reads if read.partition is not None]
+        keys: list[object] = [read.partition for read in self._reads if read.partition is not None]
+        if self._session is not None:
+            keys.append(self._session)
         self._reads = []  # hold no records while waiting
         self._entry = readers.add(keys, missing_bytes, self)
         if self._timer is None:

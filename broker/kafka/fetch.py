@@ -2,7 +2,9 @@
 
 - A leader epoch is the partition's Raft term. A request that names another one than the leader's is
   refused, so that the client refreshes its metadata or waits for this broker (KIP-320).
-- There are no fetch sessions: the session id is always 0, so clients send full requests.
+- A fetch session (KIP-227) belongs to its connection and is served by a native session. A partition
+  leaves that when a response names it, so the next request adds it again. A client that waits for
+  more than one byte gets no session.
 - There are no transactions, so the last stable offset is the high watermark.
 - Kafka's format cannot mark offsets as lost to damage, so they are sent as if they were compacted.
 - No response has nothing but empty batches, because KafkaJS would not move past it. A gap at the
@@ -11,6 +13,7 @@
 """
 
 from collections.abc import Sequence
+from itertools import groupby
 
 from msgspec.structs import replace
 
@@ -41,6 +44,9 @@ _NOT_READY_CODES: Codes = {
 _ALIASES = {-4: native.EARLIEST}
 """Without tiered storage, the earliest local offset (KIP-405) is the earliest offset."""
 
+_SESSION = "fetch session"
+_Key = tuple[str, int]
+
 
 def _check(call: Call, refused: set[str], topic: str, partition: int, epoch: int) -> int:
     """Return the error code for a refused topic or a leader epoch that is not current, or 0."""
@@ -57,8 +63,103 @@ def _check(call: Call, refused: set[str], topic: str, partition: int, epoch: int
     return Code.FENCED_LEADER_EPOCH if epoch < current else Code.UNKNOWN_LEADER_EPOCH
 
 
+class _Session:
+    """The partitions of a client's fetch session."""
+
+    def __init__(self, session_id: int) -> None:
+        self.id = session_id
+        self.epoch = 0
+        """The epoch that the next request must have."""
+        self.rows: dict[_Key, kafka.FetchPartition] = {}
+        self.due: dict[_Key, None] = {}
+        """The partitions that the native session lacks, in the order in which to read them."""
+
+    def apply(self, request: kafka.FetchRequest) -> list[_Key]:
+        """Apply a request's changes, and return the partitions that are new."""
+        listed = {
+            (one.topic, row.partition): row for one in request.topics for row in one.partitions
+        }
+        new = [key for key in listed if key not in self.rows]
+        self.rows.update(listed)
+        self.due.update(dict.fromkeys(listed))
+        for one in request.forgotten_topics_data:
+            for number in one.partitions:
+                self.rows.pop((one.topic, number), None)
+                self.due.pop((one.topic, number), None)
+        return [key for key in new if key in self.rows]
+
+
 async def fetch(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
     """Read the partitions, waiting for records unless a row has an error."""
+    session: _Session | None = call.client.state.pop(_SESSION, None)
+    if request.session_epoch > 0:
+        if session is None or session.id != request.session_id:
+            return kafka.FetchResponse(error_code=Code.FETCH_SESSION_ID_NOT_FOUND)
+        if session.epoch != request.session_epoch:
+            return kafka.FetchResponse(error_code=Code.INVALID_FETCH_SESSION_EPOCH)
+        response = await _fetch_changes(request, call, session)
+        return response or kafka.FetchResponse(error_code=Code.FETCH_SESSION_ID_NOT_FOUND)
+    if request.session_epoch == 0 and request.topics and request.min_bytes <= 1:
+        session = _Session(call.gateway.context.rng.randrange(1, 2**31))
+        if (response := await _fetch_changes(request, call, session)) is not None:
+            return response
+    return await _fetch_all(request, call)
+
+
+async def _fetch_changes(
+    request: kafka.FetchRequest, call: Call, session: _Session
+) -> kafka.FetchResponse | None:
+    """Answer with the new and the changed partitions. Return None if the session has ended."""
+    new, targets = session.apply(request), []
+    answers: dict[_Key, kafka.PartitionData] = {}
+    refused = call.refused_topics(Operation.READ, (name for name, _ in session.due))
+    for name, number in session.due:
+        row = session.rows[name, number]
+        if code := _check(call, refused, name, number, row.current_leader_epoch):
+            answers[name, number] = _no_records(number, code)
+        else:
+            targets.append(_target(name, row))
+    body = _native_request(request, targets, 0 if answers else request.max_wait_ms)
+    body.session_id, body.session_epoch = session.id, session.epoch
+    try:
+        response = await (reply := call.native(body, native.FetchResponse))
+    except BrokerError:
+        return None
+    if response.session_id != session.id:
+        return None
+    named = list(response.partitions)
+    found = await _past_gaps(call, request, named, response.results, reply.frames)
+    for target, data in zip(named, found, strict=True):
+        if (target.topic, target.partition) in session.rows:  # it may have been forgotten
+            answers[target.topic, target.partition] = data
+    # A partition that got records goes last, so that a size limit starves none.
+    session.due = dict.fromkeys(sorted(answers, key=lambda key: bool(answers[key].records)))
+    session.epoch += 1
+    known = call.gateway.context.registry.view().topics
+    failed = [name for (name, _), data in answers.items() if data.error_code]
+    if len(failed) <= MAX_PARTITIONS and all(name in known for name in failed):
+        call.client.state[_SESSION] = session  # otherwise made-up rows could pile up
+    answers |= {key: _offsets_only(call, *key) for key in new if key not in answers}
+    return kafka.FetchResponse(
+        throttle_time_ms=call.throttle_time_ms("out"),
+        session_id=session.id,
+        responses=[
+            kafka.FetchableTopicResponse(name, [answers[key] for key in keys])
+            for name, keys in groupby(answers, lambda key: key[0])
+        ],
+    )
+
+
+def _offsets_only(call: Call, topic: str, number: int) -> kafka.PartitionData:
+    try:
+        partition = call.gateway.core.partitions.find(topic, b"", number)
+    except BrokerError:
+        return _no_records(number, Code.NONE)  # the next response has the error
+    end, start = partition.high_watermark, partition.log.log_start
+    return kafka.PartitionData(number, Code.NONE, end, end, start, (), -1, b"")
+
+
+async def _fetch_all(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
     rows = [(topic.topic, row) for topic in request.topics for row in topic.partitions]
     refused = call.refused_topics(Operation.READ, (topic.topic for topic in request.topics))
     codes = [
@@ -72,14 +173,10 @@ async def fetch(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
         chosen = (chosen[start:] + chosen[:start])[:MAX_PARTITIONS]
     found: dict[int, kafka.PartitionData] = {}
     if chosen:
-        targets = [
-            native.FetchPartition(
-                name, b"", row.partition, row.fetch_offset, row.partition_max_bytes
-            )
-            for name, row in map(rows.__getitem__, chosen)
-        ]
+        targets = [_target(*rows[index]) for index in chosen]
         wait_ms = 0 if any(codes) else request.max_wait_ms
-        found = dict(zip(chosen, await _read(call, request, targets, wait_ms), strict=True))
+        read = await _read(call, request, targets, wait_ms)
+        found = dict(zip(chosen, await _past_gaps(call, request, targets, *read), strict=True))
     answers = (
         found.get(index) or _no_records(row.partition, codes[index])
         for index, (_, row) in enumerate(rows)
@@ -93,29 +190,47 @@ async def fetch(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
     )
 
 
+def _target(topic: str, row: kafka.FetchPartition) -> native.FetchPartition:
+    return native.FetchPartition(
+        topic, b"", row.partition, row.fetch_offset, row.partition_max_bytes
+    )
+
+
+def _native_request(
+    request: kafka.FetchRequest, targets: list[native.FetchPartition], wait_ms: int
+) -> native.FetchRequest:
+    return native.FetchRequest(
+        wait_ms, request.min_bytes, request.max_bytes, targets, reads_gaps=True
+    )
+
+
 async def _read(
     call: Call, request: kafka.FetchRequest, targets: list[native.FetchPartition], wait_ms: int
+) -> tuple[list[native.FetchResult], Sequence[Buffer]]:
+    reply = call.native(_native_request(request, targets, wait_ms), native.FetchResponse)
+    try:
+        return (await reply).results, reply.frames
+    except BrokerError as error:
+        return [native.FetchResult(-1, -1, -1, error.info())] * len(targets), ()
+
+
+async def _past_gaps(
+    call: Call,
+    request: kafka.FetchRequest,
+    targets: list[native.FetchPartition],
+    results: list[native.FetchResult],
+    frames: Sequence[Buffer],
 ) -> list[kafka.PartitionData]:
-    """Read the targets. If that gives nothing but empty batches, read again after them."""
+    """Convert what was read. If that is nothing but empty batches, read again after them."""
     while True:
-        reply = call.native(
-            native.FetchRequest(
-                wait_ms, request.min_bytes, request.max_bytes, targets, reads_gaps=True
-            ),
-            native.FetchResponse,
-        )
-        try:
-            results = (await reply).results
-        except BrokerError as error:
-            results = [native.FetchResult(-1, -1, -1, error.info())] * len(targets)
         pairs = list(zip(targets, results, strict=True))
-        if all(header.is_empty for frame in reply.frames for _, header in iter_batches(frame)):
-            later = [_after_gap(target, result, reply.frames) for target, result in pairs]
+        if all(header.is_empty for frame in frames for _, header in iter_batches(frame)):
+            later = [_after_gap(target, result, frames) for target, result in pairs]
             if later != targets:
-                targets, wait_ms = later, 0
                 await call.next_turn()
+                targets, (results, frames) = later, await _read(call, request, later, 0)
                 continue
-        return [_fetched(call, target, result, reply.frames) for target, result in pairs]
+        return [_fetched(call, target, result, frames) for target, result in pairs]
 
 
 def _after_gap(

@@ -13,7 +13,7 @@ import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.peers.raft_transport import RaftTransport
@@ -93,7 +93,10 @@ class PartitionManager:
         """Called when a partition's offsets or leader may have changed, or it is closed."""
         self.unserved: dict[Partition, BrokerError] = {}
         """Locally led `__groups` partitions that could not be replayed, with their errors."""
-        self.readers: ByteWaits[Partition, WaitingFetch] = ByteWaits()
+        self.readers: ByteWaits[Any, WaitingFetch] = ByteWaits()
+        """The waiting readers of each partition and of each fetch session."""
+        self.step_downs = 0
+        """How often a partition was left without a known leader, which wakes no reader."""
         self._leadership = leadership
         leadership.on_state_change = self._notify_state_change
         self.closing: BrokerError | None = None
@@ -318,6 +321,7 @@ class PartitionManager:
             self._wake_readers(partition)
         else:
             self.on_ends(partition)
+            self.step_downs += 1
         if partition.is_leader:
             self.metrics.elections_won += 1
         self._leadership.on_leader(partition)

@@ -54,9 +54,12 @@ class CommitWaits(Generic[W]):
 class ByteWait(Generic[K, W]):
     """A wait for bytes from several partitions, as returned by `ByteWaits.add`."""
 
-    __slots__ = ("keys", "missing_bytes", "wait")
+    __slots__ = ("is_request", "keys", "missing_bytes", "wait")
 
-    def __init__(self, wait: W, keys: tuple[K, ...], missing_bytes: int) -> None:
+    def __init__(
+        self, wait: W, keys: tuple[K, ...], missing_bytes: int, *, is_request: bool
+    ) -> None:
+        self.is_request = is_request
         self.wait = wait
         self.keys = keys
         self.missing_bytes = missing_bytes
@@ -75,17 +78,20 @@ class ByteWaits(Generic[K, W]):
     def __len__(self) -> int:
         return self._count
 
-    def add(self, keys: Iterable[K], missing_bytes: int, wait: W) -> ByteWait[K, W]:
+    def add(
+        self, keys: Iterable[K], missing_bytes: int, wait: W, *, is_request: bool = True
+    ) -> ByteWait[K, W]:
         """Add a wait that is released once `missing_bytes` more bytes arrive across `keys`.
 
-        `missing_bytes` must be positive, and `keys` must not be empty.
+        `missing_bytes` must be positive, and `keys` must not be empty. Only requests count
+        towards `len`.
         """
         assert missing_bytes > 0, "missing_bytes must be positive"
-        entry = ByteWait(wait, tuple(dict.fromkeys(keys)), missing_bytes)
+        entry = ByteWait(wait, tuple(dict.fromkeys(keys)), missing_bytes, is_request=is_request)
         assert entry.keys, "a wait needs at least one key"
         for key in entry.keys:
             self._by_key.setdefault(key, {})[entry] = None
-        self._count += 1
+        self._count += is_request
         return entry
 
     def arrived(self, key: K, size_bytes: int) -> list[W]:
@@ -107,7 +113,7 @@ class ByteWaits(Generic[K, W]):
             del waits[entry]
             if not waits:
                 del self._by_key[key]
-        self._count -= 1
+        self._count -= entry.is_request
 
     @staticmethod
     def _subtract(entry: ByteWait[K, W], size_bytes: int) -> bool:

@@ -5,6 +5,8 @@
   allowed. The others get an error each, whether or not they exist.
 - Listings leave out the topics and groups that the user may not describe.
 - A request that waits for records is checked again before its response is sent.
+- A fetch session ends if a request adds a refused topic. Each partition that its responses name is
+  checked again.
 - An administrative request is written to the audit log with its outcome, even if it is refused.
 """
 
@@ -266,6 +268,9 @@ def _serve(
             request = guard.allowed_metadata(request)
         elif permission.per_partition:
             request, frames = guard.allowed_partitions(frames)
+            if guard.refused and isinstance(request, m.FetchRequest) and request.session_id:
+                guard.send(m.FetchResponse([], 0))
+                return
             if guard.refused and not request.partitions:
                 guard.send(permission.per_partition.response([]))
                 return
@@ -342,7 +347,10 @@ class _Guard:
     def send(self, body: Any, frames: Sequence[Buffer] = ()) -> None:  # noqa: ANN401  any response
         permission, request = self._permission, self._request
         revoked: dict[str, ErrorInfo] = {}
-        if permission.waits and self._authorizer.state() is not self._state:
+        if isinstance(request, m.FetchRequest) and request.session_id:
+            request = self._request = replace(request, partitions=list(body.partitions))
+            self.refused, revoked = {}, self._refused_topics()
+        elif permission.waits and self._authorizer.state() is not self._state:
             try:
                 check(self._authorizer, self.user, request)
             except NotAuthorized as error:

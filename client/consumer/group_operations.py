@@ -309,6 +309,7 @@ class Group:
                     ):
                         if result.ledger.committed > one.committed:
                             self.core.pause.on_success()
+                        self.core.marks.touch(one.partition)
                         one.on_committed(row, result.ledger, monotonic_ms())
         if refusal is not None:
             raise refusal

@@ -293,7 +293,7 @@ class Poller:
                 return True
             if not has_freed_space and self._fetcher.has_records:
                 return False
-            states = [one for fetcher, _ in self._sources for one in fetcher.states.values()]
+            states = [one for fetcher, _ in self._sources for one in fetcher.marked.values()]
             return not self._fetcher.states or not all(map(_is_fetching, states))
 
     def _refuse_idle(self) -> None:

@@ -3,7 +3,10 @@
 `Fetcher` does no I/O. `build_requests` returns the requests that are due, and `on_response` takes
 their results. The caller guards it with one lock. As in Kafka, one request covers many partitions.
 Several requests for disjoint partitions can be in flight at once, so a long poll on an idle
-partition never delays a busy one.
+partition never delays a busy one. Caught-up partitions wait in a fetch session (see `sessions`).
+
+An event marks its partition, and only marked partitions are visited. A partition loses its mark
+when it has nothing to deliver and is paused or waits in a session.
 
 - Every offset from a partition's position on is fetched once, in order. A partition has at most one
   current request, and only the response to that request advances `fetch_from`.
@@ -22,9 +25,10 @@ partition never delays a busy one.
   with `LogDiverged` instead of returning different records.
 """
 
+import itertools
 import random
 from collections import Counter
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from ringlog.client.errors import (
@@ -50,16 +54,21 @@ from ringlog.client.fetch.requests import (
     FetchBudget,
     FetchLimits,
     LeaderRequest,
+    Unmarked,
     fetch_request,
+    fetch_rows,
     list_offsets_request,
     request_groups,
 )
+from ringlog.client.fetch.sessions import NEVER_MS, FetchSession, SentRequest
 from ringlog.client.network.metadata import NO_EPOCH, NO_LEADER, MetadataCache
 from ringlog.client.network.redirects import MAX_HOPS, apply_redirect
 from ringlog.client.network.requests import LEADER_CHECK_MS, AtLeader, Response
 from ringlog.client.protocol.messages import (
     EARLIEST,
     LATEST,
+    FetchPartition,
+    FetchRequest,
     FetchResponse,
     FetchResult,
     ListOffsetsResponse,
@@ -198,7 +207,7 @@ class FairScheduler:
     """
 
     def __init__(self, slots: Collection[FetchState]) -> None:
-        """Create a scheduler over a live view of the assigned partitions."""
+        """Create a scheduler over a live view of the partitions that may have records."""
         self._states = slots
         self._cursor = 0
         self._virtual_time = 0
@@ -252,6 +261,9 @@ The component that owns the fetcher handles the gap itself.
 
 SHORT_WAIT_MS = 100
 
+SESSION_RETRY_MS = 10_000
+"""How long ordinary fetches are sent to a broker that has refused a session."""
+
 
 class Lost(NamedTuple):
     """The offsets from `from_offset` up to `to_offset` (exclusive) that could not be read.
@@ -287,6 +299,15 @@ class Fetcher:
         self._backoff = backoff
         self._rng = rng
         self.states: dict[TopicPartition, FetchState] = {}
+        self.marked: dict[TopicPartition, FetchState] = {}
+        """The partitions that may need a request or have something to deliver."""
+        self.on_touch: Callable[[TopicPartition], None] | None = None
+        """Called with each partition that an event marks."""
+        self.sessions: dict[int, FetchSession] = {}
+        """The open fetch sessions, by broker ID."""
+        self._session_ids = itertools.count(1)
+        self._sessions_from_ms: dict[int, int] = {}
+        """For each broker that offers sessions, the time from which one may be opened."""
         self.pauses_all = False
         """True if newly assigned partitions start paused."""
         self.lost: list[Lost | BeyondEnd] = []
@@ -310,7 +331,7 @@ class Fetcher:
         """Time that the last non-empty response took beyond the fetch's maximum wait."""
         self._fetches: dict[int, LeaderRequest] = {}
         """In-flight fetch requests, by `id()`."""
-        self.scheduler = FairScheduler(self.states.values())
+        self.scheduler = FairScheduler(self.marked.values())
 
     @property
     def requested_bytes(self) -> int:
@@ -328,7 +349,7 @@ class Fetcher:
         """
         wanted = list(dict.fromkeys(partitions))
         for gone in self.states.keys() - set(wanted):
-            self._drop(self.states.pop(gone))
+            self.remove(gone)
         for partition in wanted:
             state = self.states.get(partition)
             if state is None:
@@ -348,15 +369,26 @@ class Fetcher:
 
     def add(self, partition: TopicPartition, topic_uuid: bytes) -> FetchState:
         """Add a partition. The caller must set its start position and, in a group, its gate."""
-        state = self.states[partition] = FetchState(partition)
+        for broker_id in list(self.sessions):
+            self._end_session(broker_id)  # the shares of the buffer shrink
+        state = self.states[partition] = self.marked[partition] = FetchState(partition, self._touch)
         state.topic_uuid = topic_uuid
         return state
+
+    def _touch(self, state: FetchState) -> None:
+        if self.states.get(state.partition) is state:
+            self.marked[state.partition] = state
+            if self.on_touch is not None:
+                self.on_touch(state.partition)
 
     def remove(self, partition: TopicPartition) -> None:
         """Remove a partition from the assignment and discard its buffered data."""
         state = self.states.pop(partition, None)
         if state is not None:
+            self.marked.pop(partition, None)
             self._drop(state)
+            if (session := self.sessions.get(state.request_broker)) is not None:
+                session.release(state)
 
     def offset_finder(self, targets: Mapping[TopicPartition, int]) -> "Fetcher":
         """Create a fetcher that only looks up each partition's target offset and never fetches.
@@ -365,7 +397,7 @@ class Fetcher:
         """
         other = Fetcher(self._limits, reset=self._reset, backoff=self._backoff, rng=self._rng)
         for partition, target_ms in targets.items():
-            state = other.states[partition] = FetchState(partition)
+            state = other.add(partition, b"")
             state.resolve(target_ms)
             state.paused = True
         return other
@@ -404,7 +436,7 @@ class Fetcher:
     @property
     def has_records(self) -> bool:
         """True if `next_chunk` would return a chunk."""
-        return any(state.chunks and not state.is_blocked for state in self.states.values())
+        return any(state.chunks and not state.is_blocked for state in self.marked.values())
 
     def finish(self, chunk: Chunk) -> None:
         """Release a partition's current chunk after it is consumed, and advance the position."""
@@ -425,11 +457,11 @@ class Fetcher:
     @property
     def has_error(self) -> bool:
         """True if a partition has an error to raise, now or after its buffered records."""
-        return any(state.error is not None for state in self.states.values())
+        return any(state.error is not None for state in self.marked.values())
 
     def take_error(self) -> RinglogError | None:
         """Remove and return the next error to raise, or None."""
-        for state in self.states.values():
+        for state in self.marked.values():
             # Records fetched before the error are delivered first.
             if state.error is not None and not state.chunks:
                 error, state.error = state.error, None
@@ -442,10 +474,30 @@ class Fetcher:
         """Return the requests that are due, and mark their partitions as in flight."""
         self._follow_site(metadata)
         self._leaders.update_metadata(metadata)
+        for session in self.sessions.values():
+            session.check_overdue(now_ms)
+        due = self._visit_marked(now_ms, metadata)
+        for request in due:
+            is_fetch = isinstance(request.body, FetchRequest)
+            times = self._times(now_ms, self._limits.max_wait_ms if is_fetch else 0)
+            for state in request.states:
+                state.request_ms, state.overdue_ms, state.stalled_ms = times
+        for broker_id in [at for at, session in self.sessions.items() if not session.sent]:
+            if self.sessions[broker_id].parked and self._free_bytes > 0:
+                due.append(self._session_request(broker_id, [], now_ms))
+            elif self._end_session(broker_id):
+                return due + self.build_requests(now_ms, metadata)  # they compete for space again
+        self.rewind_cache.fit(self._free_bytes)
+        return due
+
+    def _visit_marked(self, now_ms: int, metadata: MetadataCache) -> list[LeaderRequest]:
         lookups: dict[int, list[FetchState]] = {}
         fetches: dict[FetchState, int] = {}
         late_ms = now_ms - LEADER_CHECK_MS
         for state in self.scheduler.round_robin():
+            if not self._keeps_mark(state):
+                del self.marked[state.partition]
+                continue
             if state.fetching and state.request_ms > late_ms:
                 continue  # the common case, so keep it cheap for thousands of partitions
             if not self._due(state, now_ms, metadata):
@@ -462,16 +514,27 @@ class Fetcher:
             for at, states in lookups.items()
             for part in request_groups(states)
         ]
-        if fetches:
-            due += self._fetch(fetches)
-        for state in (state for request in due for state in request.states):
-            wait_ms = 0 if state.status is FetchStatus.RESOLVING else self._limits.max_wait_ms
-            state.request_ms, state.overdue_ms = now_ms, now_ms + wait_ms + LEADER_CHECK_MS
-            state.stalled_ms = state.overdue_ms + 2 * self._transit_ms
-        self.rewind_cache.fit(
-            self._limits.buffer_bytes - self.buffered_bytes - self.requested_bytes
-        )
-        return due
+        return due + self._fetch(fetches, now_ms) if fetches else due
+
+    @property
+    def _free_bytes(self) -> int:
+        return self._limits.buffer_bytes - self.buffered_bytes - self.requested_bytes
+
+    def _times(self, now_ms: int, wait_ms: int) -> tuple[int, int, int]:
+        """Return when a request is sent, becomes overdue and counts as stalled."""
+        overdue_ms = now_ms + wait_ms + LEADER_CHECK_MS
+        return now_ms, overdue_ms, overdue_ms + 2 * self._transit_ms
+
+    def _keeps_mark(self, state: FetchState) -> bool:
+        """Return False if nothing is to be done for a partition until an event marks it."""
+        session = self.sessions.get(state.request_broker)
+        if session is not None and (state.paused or not state.fetching):
+            session.release(state)  # after a pause or a seek
+        if state.chunks or state.error is not None or state.needs_leader:
+            return True
+        if state.fetching:
+            return session is None or session.is_overdue or not session.holds(state)
+        return not (state.paused and state.status is FetchStatus.READY)
 
     def _follow_site(self, metadata: MetadataCache) -> None:
         """After a failover, move each position back to where the two sites' logs part.
@@ -499,7 +562,7 @@ class Fetcher:
                 self.lost.append(BeyondEnd(state.partition, state.position, end))
                 self.seek(state, end)
 
-    def _fetch(self, leaders: Mapping[FetchState, int]) -> list[LeaderRequest]:
+    def _fetch(self, leaders: Mapping[FetchState, int], now_ms: int) -> list[LeaderRequest]:
         """Build fetch requests for the partitions that get buffer space.
 
         An abandoned fetch keeps its space reserved until it completes. While one is in flight, new
@@ -508,24 +571,60 @@ class Fetcher:
         limits = self._limits
         if any(request.is_abandoned for request in self._fetches.values()):
             limits = limits._replace(max_wait_ms=min(limits.max_wait_ms, SHORT_WAIT_MS))
-        due = [
-            fetch_request(leader, {state: sizes[state] for state in part}, limits)
-            for leader, sizes in self._budget_after_eviction(leaders).grant().items()
-            for part in request_groups(sizes)
-        ]
-        self._fetches.update((id(request), request) for request in due)
+        due = []
+        for leader, sizes in self._budget_after_eviction(leaders).grant().items():
+            may_park = self._may_park(leader, now_ms)
+            parked = dict.fromkeys(filter(_is_caught_up, sizes) if may_park else ())
+            for part in request_groups(state for state in sizes if state not in parked):
+                due.append(fetch_request(leader, {state: sizes[state] for state in part}, limits))
+                self._fetches[id(due[-1])] = due[-1]
+            for part in request_groups(parked):
+                if leader not in self.sessions:
+                    self.sessions[leader] = FetchSession(next(self._session_ids))
+                rows = fetch_rows(leader, {state: sizes[state] for state in part}, limits)
+                for state, row in zip(part, rows, strict=True):
+                    self.sessions[leader].park(state, row)
+                due.append(self._session_request(leader, rows, now_ms))
         return due
+
+    def _may_park(self, broker_id: int, now_ms: int) -> bool:
+        """Return True if caught-up partitions may wait in a session at this broker."""
+        if self._limits.min_bytes > 1 or self._reset == RESET_BY_OWNER:
+            return False
+        if (session := self.sessions.get(broker_id)) is not None:
+            return not session.is_overdue
+        return now_ms >= self._sessions_from_ms.get(broker_id, NEVER_MS)
+
+    def _session_request(
+        self, broker_id: int, rows: list[FetchPartition], now_ms: int
+    ) -> LeaderRequest:
+        """Build a session's next request, with the space that those in flight do not have."""
+        session, limits = self.sessions[broker_id], self._limits
+        own_bytes = session.reserved_bytes - sum(one.max_bytes for one in session.sent)
+        max_bytes = max(1, min(own_bytes, limits.max_bytes, self._free_bytes))
+        body = FetchRequest(limits.max_wait_ms, 1, max_bytes, rows, reads_gaps=True)
+        body.session_id, body.session_epoch = session.id, session.epoch
+        session.epoch += 1
+        session.sent.append(SentRequest(*self._times(now_ms, limits.max_wait_ms), max_bytes))
+        request = LeaderRequest(broker_id, body, [], [], session)
+        self._fetches[id(request)] = request
+        return request
+
+    def _end_session(self, broker_id: int) -> list[FetchState]:
+        """Give up a session, and return its partitions, which are due for a fetch again."""
+        return self.sessions.pop(broker_id).release_all()
 
     def on_metadata(self) -> None:
         """Request another metadata refresh if a partition still needs a leader."""
-        self._leaders.refresh_leaderless(self.states.values())
+        self._leaders.refresh_leaderless(self.marked.values())
 
     def next_deadline_ms(self, now_ms: int) -> int | None:
         """Return the next time at which a backoff ends or a response becomes overdue, or None."""
         halted = FetchStatus.HALTED
-        going = (state for state in self.states.values() if state.status is not halted)
+        going = (state for state in self.marked.values() if state.status is not halted)
         waits = {state.overdue_ms if state.fetching else state.not_before_ms for state in going}
-        return min((when for when in waits if when > now_ms), default=None)
+        waits.update(one.sent[0].overdue_ms for one in self.sessions.values() if one.sent)
+        return min((when for when in waits if now_ms < when < NEVER_MS), default=None)
 
     def _due(self, state: FetchState, now_ms: int, metadata: MetadataCache) -> bool:
         if state.status is FetchStatus.HALTED:
@@ -548,7 +647,7 @@ class Fetcher:
         if not budget.is_short:
             return budget
         before = self.buffered_bytes
-        for state in self.states.values():
+        for state in self.marked.values():
             # A halted partition keeps its data, which must be delivered before its error.
             if not state.chunks or state.status is not FetchStatus.READY:
                 continue
@@ -563,9 +662,18 @@ class Fetcher:
 
     def _budget(self, due: Mapping[FetchState, int]) -> FetchBudget:
         used_bytes = self.buffered_bytes + self.requested_bytes
-        states = self.states.values()
+        states = self.marked.values()
+        parked_bytes = sum(one.reserved_bytes for one in self.sessions.values())
+        for state in states if parked_bytes else ():
+            if (session := self.sessions.get(state.request_broker)) and session.holds(state):
+                parked_bytes -= state.requested_bytes
         return FetchBudget(
-            self._limits, states, due, used_bytes=used_bytes, batch_bytes=self._batch_bytes
+            self._limits,
+            states,
+            due,
+            used_bytes=used_bytes,
+            batch_bytes=self._batch_bytes,
+            unmarked=Unmarked(len(self.states) - len(states), parked_bytes, self.sessions),
         )
 
     # -- Responses --
@@ -573,7 +681,15 @@ class Fetcher:
     def on_response(self, request: LeaderRequest, response: Response, now_ms: int) -> None:
         """Handle the response to a request, or its failure."""
         self._fetches.pop(id(request), None)
+        if request.session is None:
+            self._on_rows(request, response, now_ms)
+        elif self.sessions.get(request.broker_id) is request.session:
+            self._on_session_response(request.broker_id, response, now_ms)
+
+    def _on_rows(self, request: LeaderRequest, response: Response, now_ms: int) -> None:
         body, error = response.body, response.error
+        if isinstance(body, FetchResponse) and body.session_id == 0:
+            self._sessions_from_ms.setdefault(request.broker_id, 0)
         rows: list[FetchResult] | list[ListOffsetsResult] = []
         if isinstance(body, FetchResponse | ListOffsetsResponse):
             rows = body.results
@@ -587,12 +703,35 @@ class Fetcher:
             if state.version != request.versions[index]:
                 continue
             state.fetching = False
+            state.touch()
             if error is not None:
                 self._on_error(state, error, now_ms)
             elif isinstance(body, ListOffsetsResponse):
                 self._on_offsets(state, body.results[2 * index : 2 * index + 2], now_ms)
             elif isinstance(body, FetchResponse):
                 self._on_fetched(state, body.results[index], response, now_ms)
+
+    def _on_session_response(self, broker_id: int, response: Response, now_ms: int) -> None:
+        session, body, error = self.sessions[broker_id], response.body, response.error
+        if error is not None and error.retriable:
+            for state in self._end_session(broker_id):
+                self._on_error(state, error, now_ms)
+            return
+        if (
+            not isinstance(body, FetchResponse)
+            or body.session_id != session.id
+            or len(body.partitions) != len(body.results)
+        ):
+            # Ordinary fetches will report the error, if there is one.
+            self._end_session(broker_id)
+            self._sessions_from_ms[broker_id] = now_ms + SESSION_RETRY_MS
+            return
+        for target, row in zip(body.partitions, body.results, strict=True):
+            if (named := session.take(target)) is not None:
+                self._on_fetched(named, row, response, now_ms)
+        session.last_success_ms = session.sent.popleft().request_ms
+        if session.is_overdue:
+            self._end_session(broker_id)
 
     def _on_fetched(
         self, state: FetchState, row: FetchResult, response: Response, now_ms: int
@@ -690,11 +829,17 @@ class Fetcher:
             self._leaders.invalidate(state.partition.topic)
 
     def _drop(self, state: FetchState) -> None:
+        state.touch()
         self.rewind_cache.forget(state)
         self.buffered_bytes -= sum(len(chunk.data) for chunk in state.chunks)
         state.chunks.clear()
         state.version += 1
         state.fetching = False
+
+
+def _is_caught_up(state: FetchState) -> bool:
+    """Return True if the last fetch succeeded and reached the end of the log."""
+    return not (state.has_backlog or state.wants_one) and state.current_error is None
 
 
 def _corrupt(state: FetchState, what: str) -> CorruptRecord:

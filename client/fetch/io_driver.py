@@ -66,7 +66,7 @@ class FetchAgent:
         """Send the requests that are due and return the next deadline."""
         session = self._client.network
         if session.has_completions:
-            return None  # handle queued responses first, to avoid scanning all partitions twice
+            return None  # handle queued responses first, because another iteration follows
         with self.changed:
             if session.metadata_responses != self._metadata_seen:
                 self._metadata_seen = session.metadata_responses

@@ -184,6 +184,7 @@ class FetchState:
     """The fetch state of one assigned partition. Guarded by the fetcher's lock."""
 
     __slots__ = (
+        "_paused",
         "attempts",
         "batch_bytes",
         "chunks",
@@ -208,9 +209,9 @@ class FetchState:
         "log_start",
         "needs_leader",
         "not_before_ms",
+        "on_touch",
         "overdue_ms",
         "partition",
-        "paused",
         "position",
         "prefetch_until",
         "read_to",
@@ -226,8 +227,11 @@ class FetchState:
         "version",
     )
 
-    def __init__(self, partition: TopicPartition) -> None:
+    def __init__(
+        self, partition: TopicPartition, on_touch: "Callable[[FetchState], None] | None" = None
+    ) -> None:
         self.partition = partition
+        self.on_touch = on_touch
         self.status = FetchStatus.HALTED
         self.position = self.fetch_from = NO_OFFSET
         self.target_ms = 0
@@ -243,8 +247,7 @@ class FetchState:
         """
         self.topic_uuid = b""
         self.leader_check = FreshnessCheck()
-        self.version = 0
-        self.paused = self.has_rewound = self.has_passed_gap = False
+        self._paused = self.has_rewound = self.has_passed_gap = False
         self.gate: Gate | None = None
         self.generation_of: Callable[[int, int], int] | None = None
         """In a group, maps a batch's leader epoch and base offset to `Record.generation`."""
@@ -261,7 +264,7 @@ class FetchState:
         """The error to raise to the application. Cleared when it is raised."""
         self.current_error: RinglogError | None = None
         """The error that currently prevents progress, or None."""
-        self.attempts = self.not_before_ms = 0
+        self.version = self.attempts = self.not_before_ms = 0
         self.request_broker = NO_LEADER
         """The broker that received the last request, or `NO_LEADER` if no leader was known."""
         # In order: when the last request and the last successful request were sent (0 if never),
@@ -278,10 +281,26 @@ class FetchState:
         self.redirects = 0  # consecutive backoffs that a leader change cut short
         self.high_watermark = self.log_start = NO_OFFSET
 
+    def touch(self) -> None:
+        """Mark the partition, so that the next steps of its fetcher and its group visit it."""
+        if self.on_touch is not None:
+            self.on_touch(self)
+
+    @property
+    def paused(self) -> bool:
+        """Whether the partition is neither fetched nor delivered from."""
+        return self._paused
+
+    @paused.setter
+    def paused(self, paused: bool) -> None:
+        if paused != self._paused:
+            self.touch()
+            self._paused = paused
+
     @property
     def is_blocked(self) -> bool:
         """True if delivery is blocked because the partition is paused or its gate is closed."""
-        return self.paused or self.is_gate_closed
+        return self._paused or self.is_gate_closed
 
     @property
     def has_non_retriable_error(self) -> bool:
@@ -385,6 +404,7 @@ class FetchState:
 
     def go_to(self, offset: int, run: list[FetchedData]) -> None:
         """Move to `offset` using `run`, consecutive responses of which the first contains it."""
+        self.touch()
         # Create new chunks, so that a thread that is decoding an old one sees that it is stale.
         chunks = deque(Chunk(self, one.read_from[0], one) for one in run)
         chunks[0].offset = offset
@@ -433,6 +453,7 @@ class FetchState:
         if isinstance(error, MISSING_PARTITION_ERRORS) and self.position != NO_OFFSET:
             # The broker's hint is about the old topic, and could harm a new one of the same name.
             error = type(error)(error.cause, hint=RECREATED_HINT)
+        self.touch()
         self.status = FetchStatus.HALTED
         self.error = self.current_error = error
 
@@ -467,6 +488,7 @@ class FetchState:
         self.leader_check.reset()
 
     def _restart(self, state: FetchStatus) -> None:
+        self.touch()
         self.status = state
         self.version += 1
         self.fetching = False

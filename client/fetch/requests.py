@@ -17,6 +17,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from ringlog.client.fetch.partition_state import FetchState
+from ringlog.client.fetch.sessions import FetchSession
 from ringlog.client.protocol.messages import (
     LATEST,
     FetchPartition,
@@ -41,6 +42,8 @@ class LeaderRequest(NamedTuple):
     body: FetchRequest | ListOffsetsRequest
     states: list[FetchState]
     versions: list[int]
+    session: FetchSession | None = None
+    """The session of a fetch, which then holds the fetch states instead."""
 
     @property
     def max_bytes(self) -> int:
@@ -50,6 +53,8 @@ class LeaderRequest(NamedTuple):
     @property
     def is_abandoned(self) -> bool:
         """True if the result for some partition will be ignored, for example after a seek."""
+        if self.session is not None:
+            return self.session.reserved_bytes < self.max_bytes
         return [state.version for state in self.states] != self.versions
 
     def set_arriving(self, *, is_arriving: bool) -> None:
@@ -57,6 +62,8 @@ class LeaderRequest(NamedTuple):
         for state, version in zip(self.states, self.versions, strict=True):
             if state.version == version:
                 state.is_arriving = is_arriving
+        for state in self.session.states if self.session is not None else ():
+            state.is_arriving = is_arriving
 
 
 class FetchLimits(NamedTuple):
@@ -84,7 +91,8 @@ def list_offsets_request(leader: int, states: list[FetchState]) -> LeaderRequest
         for topic, number in (state.partition,)
         for target_ms in (LATEST, state.target_ms)
     ]
-    return _outgoing(leader, ListOffsetsRequest(rows), states)
+    _set_in_flight(leader, states)
+    return LeaderRequest(leader, ListOffsetsRequest(rows), states, [one.version for one in states])
 
 
 def fetch_request(
@@ -95,37 +103,53 @@ def fetch_request(
     The request does not wait for `min_bytes` if a partition with a backlog was granted less than
     the per-partition limit, or if only one record is needed.
     """
-    states = list(sizes)
     min_bytes = limits.min_bytes
-    for state in states:
-        state.requested_bytes = sizes[state]
-        is_cut = state.high_watermark > state.fetch_from and sizes[state] < limits.partition_bytes
+    for state, size_bytes in sizes.items():
+        is_cut = state.high_watermark > state.fetch_from and size_bytes < limits.partition_bytes
         if is_cut or state.wants_one:
             min_bytes = min(min_bytes, 1)
-    rows = [
+    max_bytes = max(1, min(sum(sizes.values()), limits.max_bytes))
+    rows = fetch_rows(leader, sizes, limits)
+    body = FetchRequest(limits.max_wait_ms, min_bytes, max_bytes, rows, reads_gaps=True)
+    return LeaderRequest(leader, body, list(sizes), [state.version for state in sizes])
+
+
+def fetch_rows(
+    leader: int, sizes: Mapping[FetchState, int], limits: FetchLimits
+) -> list[FetchPartition]:
+    """Build the entries of a fetch request, and mark their partitions as in flight."""
+    _set_in_flight(leader, sizes)
+    for state, size_bytes in sizes.items():
+        state.requested_bytes = size_bytes
+    return [
         FetchPartition(
             state.partition.topic,
             state.topic_uuid,
             state.partition.partition,
             state.fetch_from,
-            1 if state.wants_one else min(state.requested_bytes, limits.partition_bytes) or 1,
+            1 if state.wants_one else min(size_bytes, limits.partition_bytes) or 1,
             state.previous_epoch,
         )
-        for state in states
+        for state, size_bytes in sizes.items()
     ]
-    max_bytes = min(sum(state.requested_bytes for state in states), limits.max_bytes)
-    body = FetchRequest(limits.max_wait_ms, min_bytes, max(1, max_bytes), rows, reads_gaps=True)
-    return _outgoing(leader, body, states)
 
 
-def _outgoing(
-    leader: int, body: FetchRequest | ListOffsetsRequest, states: list[FetchState]
-) -> LeaderRequest:
+def _set_in_flight(leader: int, states: Iterable[FetchState]) -> None:
     for state in states:
         state.fetching, state.is_arriving = True, False
         state.request_broker = leader
         state.request_epoch = state.leader_epoch
-    return LeaderRequest(leader, body, states, [state.version for state in states])
+
+
+class Unmarked(NamedTuple):
+    """The totals of the partitions that are paused or parked, and have nothing buffered."""
+
+    partitions: int = 0
+    parked_bytes: int = 0
+    brokers: Collection[int] = ()
+
+
+_NONE = Unmarked()
 
 
 class FetchBudget:
@@ -139,25 +163,28 @@ class FetchBudget:
         *,
         used_bytes: int,
         batch_bytes: int,
+        unmarked: Unmarked = _NONE,
     ) -> None:
         """Compute the shares from the current state of the buffer.
 
         Args:
             limits: The fetcher's settings.
-            slots: All assigned partitions.
+            slots: The marked partitions.
             due: The leader of each partition to fetch, in round-robin order to break ties.
             used_bytes: Bytes buffered or requested, including for partitions since removed.
             batch_bytes: Estimated batch size for a partition that has returned no batch yet.
+            unmarked: The other assigned partitions.
         """
         self._due = due
         self._batch_bytes = batch_bytes
         half = limits.buffer_bytes // 2
-        own = self._share_bytes = half // len(slots)
+        count = len(slots) + unmarked.partitions
+        own = self._share_bytes = half // count
         self._extra_by_broker: Counter[int] = Counter()
         """Bytes requested beyond the partitions' reserved shares, by broker ID."""
-        brokers = set(due.values())
-        busy = held_bytes = 0
-        self._reserved_bytes = own * len(slots)
+        brokers = {*due.values(), *unmarked.brokers}
+        busy, held_bytes = 0, unmarked.parked_bytes
+        self._reserved_bytes = max(0, own * unmarked.partitions - held_bytes) + own * len(slots)
         """Unused bytes of the reserved shares."""
         for state in slots:
             brokers.add(state.request_broker)

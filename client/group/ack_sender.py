@@ -87,7 +87,7 @@ class AckSender:
 
         Args:
             requests: The list to append the requests to.
-            partitions: All assigned partitions.
+            partitions: A live view of the marked partitions.
             alone: The isolation update to report for a partition (`SettlePartition.alone`).
             now_ms: The current time.
             send_all: True to send all pending acknowledgements, False to send only urgent ones.

@@ -5,7 +5,10 @@ partition. In `shared` mode records arrive only through leases. These rules alwa
 
 - A record is not delivered if it is finished, waiting for a retry, or being dead-lettered.
 - A record is delivered only after an end offset that covers it has been sent to the coordinator
-  (`reported_end`), so that the coordinator knows the suspects if this member crashes.
+  (`reported_end`), so that the coordinator knows the suspects if this member crashes. While
+  records keep arriving at the end of the log, that offset is `REPORT_AHEAD` further on, so that not
+  every fetch needs a request. After a crash the group then also suspects records that were written
+  just too late to be delivered, so the margin is withdrawn after `AHEAD_MS` without a record.
 - Suspect records are delivered only in an isolation batch that the coordinator knows about. Nothing
   else is delivered while such a batch is active.
 - An acknowledgement is kept until the coordinator has stored it or refused it permanently.
@@ -33,12 +36,6 @@ that queue until it is finished.
 - With `key`, a failure leaves prefetched records alone unless one of them has the same key.
 - When `retry_order` changes from `block` to `key`, `block` applies until nothing is in flight,
   because no keys were recorded. The keys of failed records are then read as by a new owner.
-
-`set_gate` stops delivery in two ways. A partition that waits for another partition, a timer or the
-application is *paused*: it gives up its buffer space and is not fetched until it can continue. A
-partition that only waits for the coordinator to be notified keeps its buffer. Nothing is read ahead
-among suspect records, because each isolation batch needs coordinator responses, which would queue
-behind the fetched data on a slow link.
 
 An isolation batch is a small set of suspected poison records that is delivered with nothing else in
 flight, so that a crash can be blamed on it (see "Poison records" in docs/guides/groups.md).
@@ -86,6 +83,9 @@ PROGRESS_CHECK_MS = 500
 dead-lettering and retention can advance without notice. It is polled more often while they do.
 """
 
+REPORT_AHEAD = 64
+AHEAD_MS = 1_000
+
 MAX_LOST_RANGES = 256
 """How many damaged ranges one settle request reports for the group's count of lost records."""
 
@@ -126,6 +126,10 @@ class AssignedPartition:
     """The error that the last settle response reported for this partition, if any."""
     next_check_ms: int | None = None
     """When to send a settle request, even an empty one, to refresh the committed offset."""
+    withdraw_ms: int | None = None
+    """When to lower `reported_end` to the fetched records, if it is ahead of them."""
+    _last_reach = (0, -AHEAD_MS)
+    """The end of the fetched records at the last request that found it changed, and the time."""
     _last_commit = NO_OFFSET, NO_OFFSET
     """The offset of the last explicit commit, and the committed offset that resulted from it."""
     _committed_before_seek = NO_OFFSET
@@ -235,6 +239,7 @@ class AssignedPartition:
     def close_gate(self) -> None:
         """Stop first deliveries until the next I/O loop iteration re-evaluates the partition."""
         if self.fetch_state is not None:
+            self.fetch_state.touch()
             self.fetch_state.is_gate_closed = True
 
     def _reschedule(self, fresh: list[int]) -> int | None:
@@ -273,6 +278,25 @@ class AssignedPartition:
         if self.suspect_end and self._is_before(self.suspect_end):
             return min(self.fetch_state.fetch_from, self.suspect_end)
         return self.fetch_state.fetch_from
+
+    @property
+    def needs_report(self) -> bool:
+        """Whether the coordinator has to be told what was fetched."""
+        is_behind = self._deliverable_end() > self.reported_end
+        return is_behind or self.deliveries.epochs.may_have_diverged
+
+    def _raise_reported_end(self, now_ms: int) -> None:
+        """Set `reported_end` for a request that is being built."""
+        reach, (before, before_ms) = self._deliverable_end(), self._last_reach
+        if reach != before:
+            self._last_reach = reach, now_ms
+            is_caught_up = self.fetch_state is not None and not self.fetch_state.has_backlog
+            is_steady = reach > before and now_ms < before_ms + AHEAD_MS
+            if is_caught_up and is_steady and not self.suspect_end:
+                reach, self.withdraw_ms = reach + REPORT_AHEAD, now_ms + AHEAD_MS
+        if self.withdraw_ms is not None and self.withdraw_ms <= now_ms:
+            self.reported_end, self.withdraw_ms = self.deliveries.end, None
+        self.reported_end = max(self.reported_end, reach)
 
     def _note_lost(self, committed: int) -> None:
         """Record as lost the fetched but undelivered offsets below the new committed offset.
@@ -907,19 +931,19 @@ class AssignedPartition:
     ) -> SettlePartition | None:
         """Build this partition's entry for a settle request, or return None if none is due."""
         deliveries = self.deliveries
-        reach = self._deliverable_end()
         if self.sending is None:
-            is_due = reach > self.reported_end or (
-                self.next_check_ms is not None and self.next_check_ms <= now_ms
+            is_due = (
+                self.needs_report
+                or (self.next_check_ms is not None and self.next_check_ms <= now_ms)
+                or (self.withdraw_ms is not None and self.withdraw_ms <= now_ms)
             )
-            is_due |= deliveries.epochs.may_have_diverged
             if not (is_due or alone != NO_OFFSET or (send_all and deliveries.has_pending_acks)):
                 return None
             self.sending = PendingAcks(merged(deliveries.acked), deliveries.failures)
             deliveries.acked, deliveries.failures = [], []
         elif self.sending.part is not None:
             return None
-        self.reported_end = max(self.reported_end, reach)
+        self._raise_reported_end(now_ms)
         end = max(self.reported_end, deliveries.end)
         deliveries.epochs.may_have_diverged = False
         part = self.sending.next_part(
@@ -951,6 +975,7 @@ class AssignedPartition:
         """Handle the response to a `report`. After a failure, the next `request` repeats it."""
         overtaken.may_report = is_stored
         if not is_stored:
+            self.close_gate()
             self.reported_end = min(self.reported_end, self.deliveries.end)
 
     def on_outcome_unknown(self) -> None:
@@ -1025,7 +1050,7 @@ class AssignedPartition:
 
     def on_refused(self) -> None:
         """Drop the outstanding acknowledgements, which the coordinator refused permanently."""
-        self.sending = self.next_check_ms = None
+        self.sending = self.next_check_ms = self.withdraw_ms = None
         self.ack_rounds += 1
 
 
@@ -1044,54 +1069,3 @@ def not_assigned_error(partition: TopicPartition, why: str | None, group_id: str
         f"{partition} is not assigned to this member",
         hint="commit only partitions in `assignment`; use `ringlog group reset` for the others",
     )
-
-
-def set_gate(
-    assigned: AssignedPartition, isolating: AssignedPartition | None, *, is_suspended: bool
-) -> bool:
-    """Enable or disable fetching and first deliveries for a partition.
-
-    Args:
-        assigned: The partition.
-        isolating: The partition that has the active isolation batch, if any.
-        is_suspended: Whether the partition is paused or the whole consumer is suspended.
-
-    Returns:
-        True if delivery was disabled and is now enabled.
-    """
-    fetch_state = assigned.fetch_state
-    if fetch_state is None:
-        return False
-    offset, was_shut = assigned.next_offset(fetch_state.position), fetch_state.is_gate_closed
-    fetch_state.prefetch_until = 0 if offset < assigned.suspect_end else sys.maxsize
-    fetch_state.paused = (
-        is_suspended
-        or assigned.is_revoked
-        or assigned.is_blocked
-        or not assigned.is_initialized  # a retention gap would shift the initial offset
-        or (assigned.is_at_limit(offset) if isolating is None else isolating is not assigned)
-    )
-    fetch_state.is_gate_closed = (
-        fetch_state.paused
-        or assigned.is_seeking
-        or fetch_state.position >= assigned.reported_end
-        or assigned.has_ack_backlog
-        or (
-            offset < assigned.suspect_end
-            if isolating is None
-            else offset not in assigned.isolation_batch
-        )
-    )
-    return was_shut and not fetch_state.is_gate_closed
-
-
-def blocks_redelivery(
-    assigned: AssignedPartition, isolating: AssignedPartition | None, *, is_suspended: bool
-) -> bool:
-    """Return True if redeliveries must not be read now. See `set_gate` for the arguments."""
-    if is_suspended or assigned.is_revoked or assigned.is_seeking:
-        return True
-    # Key lookups continue during another partition's isolation batch, because this partition cannot
-    # start its own batch until the keys are known.
-    only_looks = assigned.range_reader is not None and assigned.range_reader.has_only_key_lookups
-    return isolating is not None and isolating is not assigned and not only_looks

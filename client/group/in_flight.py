@@ -44,6 +44,8 @@ class InFlightRecords:
 
     def __init__(self) -> None:
         self.partitions: dict[TopicPartition, PartitionDeliveries] = {}
+        self._busy: dict[TopicPartition, PartitionDeliveries] = {}
+        """The partitions that may have blocks."""
         self.last = _NO_BLOCK
         """The first-delivery block that was last acknowledged, cached for the lock-free `ack`."""
         self.current: Record | None = None
@@ -94,6 +96,7 @@ class InFlightRecords:
             for block in deliveries.blocks:
                 if block.poll_batch is not None and OPEN in block.marks:
                     block.poll_batch.has_gaps = True
+        self._busy.pop(partition, None)
         self._with_suspects.discard(partition)
         if self.last.partition == partition:
             self.last = _NO_BLOCK
@@ -105,7 +108,7 @@ class InFlightRecords:
     @property
     def has_open_retry(self) -> bool:
         """Whether a redelivered record is awaiting acknowledgement."""
-        return any(one.has_open_retry for one in self.partitions.values() if one.blocks)
+        return any(one.has_open_retry for one in self._busy.values())
 
     def set_has_suspects(self, partition: TopicPartition, has_suspects: bool) -> None:  # noqa: FBT001 a value to store
         """Set whether a partition has suspects, which must be acknowledged before it continues."""
@@ -138,6 +141,7 @@ class InFlightRecords:
         """Mark `records` as in flight. The list must be non-empty and in offset order."""
         self.reached()
         self.is_requested = False
+        self._busy[deliveries.partition] = deliveries
         start, stop = 0, len(records)
         while start < stop:
             base = records[start].offset
@@ -303,7 +307,7 @@ class InFlightRecords:
     def ack_seen(self, overtaken: Iterable[Record] = ()) -> None:
         """Ack every unacknowledged record that the application received, except `overtaken`."""
         reached, spared = self.reached(), self.take_back(overtaken)
-        for deliveries in self.partitions.values():
+        for deliveries in self._busy.values():
             for block in deliveries.blocks:
                 seen = 0 if block.is_undecodable else block.count_seen(reached)
                 for run in list(OPEN_RUNS.finditer(bytes(block.marks), 0, seen)):
@@ -445,7 +449,8 @@ class InFlightRecords:
             True if there were new acks.
         """
         reached, has_acks = self.reached(), False
-        busy = [deliveries for deliveries in self.partitions.values() if deliveries.blocks]
+        self._busy = {name: one for name, one in self._busy.items() if one.blocks}
+        busy = list(self._busy.values())
         for deliveries in busy:
             for block in deliveries.blocks:
                 block.note_progress(reached, now_ms)

@@ -38,7 +38,7 @@ class GroupAgent:
     def tick(self, now_ms: int) -> int | None:
         """Submit the requests that are due, and return the next deadline."""
         if self._client.network.has_completions:
-            return None  # a step visits every partition, and another iteration follows at once
+            return None  # another iteration follows at once
         with self._agent.changed:
             requests = self.core.step(now_ms)
             deadline_ms = self._next_step_ms = self.core.next_deadline_ms(now_ms)

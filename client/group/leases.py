@@ -40,6 +40,7 @@ from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.assigned_partition import AssignedPartition
 from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
 from ringlog.client.group.in_flight import InFlightRecords
+from ringlog.client.group.marks import Marks
 from ringlog.client.group.membership import Key
 from ringlog.client.group.range_reader import ReadRange
 from ringlog.client.network.requests import Response
@@ -182,11 +183,16 @@ class LeaseAcquirer:
     """Sends acquire requests and passes the leased ranges to the range readers."""
 
     def __init__(
-        self, coordinator: CoordinatorClient, held: InFlightRecords, on_lost: Callable[[Lost], None]
+        self,
+        coordinator: CoordinatorClient,
+        held: InFlightRecords,
+        marks: Marks,
+        on_lost: Callable[[Lost], None],
     ) -> None:
         """`on_lost` receives the deleted ranges that the coordinator reports."""
         self.backlog = LeaseBacklog()
         self._in_flight = held
+        self._marks = marks
         self._on_lost = on_lost
         self._coordinator = coordinator
         self._generation = 0
@@ -210,9 +216,9 @@ class LeaseAcquirer:
         Returns:
             True if the threads waiting for records must be woken.
         """
-        backlog = self.backlog
-        readings = [one.range_reader for one in partitions.values() if one.range_reader is not None]
-        paused = {*paused, *_return_unreadable(partitions)}
+        backlog, marked = self.backlog, self._marks.partitions
+        readings = [one.range_reader for one in marked.values() if one.range_reader is not None]
+        paused = {*paused, *_return_unreadable(marked)}
         left = sum(one.count for one in readings)
         goes_back = backlog.update(left, now_ms)
         if goes_back:
@@ -242,7 +248,7 @@ class LeaseAcquirer:
         # Keep a partition excluded until its returned leases are stored, so that they come first.
         without |= {
             one.key
-            for one in partitions.values()
+            for one in self._marks.partitions.values()
             if one.key in self._excluded and _is_returning_leases(one)
         }
         if self._excluded != without:
@@ -269,7 +275,7 @@ class LeaseAcquirer:
         partitions: Mapping[TopicPartition, AssignedPartition],
         most: int,
     ) -> None:
-        hand = ((one.key, one.held_ranges) for one in partitions.values())
+        hand = ((one.key, one.held_ranges) for one in self._marks.partitions.values())
         held_ranges = [HeldRanges(*key, ranges) for key, ranges in hand if ranges]
         if sum(map(size_of, held_ranges)) > CHUNK_BYTES:
             return
@@ -303,7 +309,9 @@ class LeaseAcquirer:
             return
         self._in_flight.is_isolating = answer.body.is_isolating
         for one in answer.body.ranges:
-            assigned = partitions.get(TopicPartition(one.topic, one.partition))
+            partition = TopicPartition(one.topic, one.partition)
+            self._marks.touch(partition)
+            assigned = partitions.get(partition)
             range_reader = None if assigned is None else assigned.range_reader
             if range_reader is not None and range_reader.topic_uuid == one.topic_uuid:
                 range_reader.add(ReadRange(one.start, one.end, one.attempt))

@@ -11,6 +11,7 @@ fetchers, it is guarded by the consumer's lock.
   taken back at once.
 - While an isolation batch is active, nothing else is delivered from any partition.
 - Nothing is delivered while the session may have expired, or after `stop`.
+- A step visits only the marked partitions (see `marks`). A change that affects all, marks all.
 - A topic that is no longer subscribed to is treated as paused until it is revoked.
 
 An isolation batch is a small set of suspected poison records that is delivered with nothing else in
@@ -23,19 +24,16 @@ from ringlog.client.errors import CoordinatorNotReady, RinglogError, UnknownTopi
 from ringlog.client.fetch.fetcher import Fetcher
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.ack_sender import AckSender, start_flush, unflushed
-from ringlog.client.group.assigned_partition import (
-    AssignedPartition,
-    blocks_redelivery,
-    not_assigned_error,
-    set_gate,
-)
+from ringlog.client.group.assigned_partition import AssignedPartition, not_assigned_error
 from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
 from ringlog.client.group.failure_pause import FailurePause
+from ringlog.client.group.gates import blocks_redelivery, set_gate
 from ringlog.client.group.groups_topic import GroupsTopicCheck
 from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.in_flight_blocks import Block
 from ringlog.client.group.initial_offsets import InitialOffsets, resolve_start
 from ringlog.client.group.leases import LeaseAcquirer
+from ringlog.client.group.marks import Marks
 from ringlog.client.group.membership import AllLost, Granted, Key, Member, MemberState, Revoked
 from ringlog.client.group.poison_isolation import PoisonIsolation
 from ringlog.client.group.poll_timeout import PollBatch
@@ -66,6 +64,8 @@ class GroupCore:
 
     subscribers = 0
     """The number of `subscribe` calls waiting. If there is none, `poll` raises a refusal."""
+    _conditions: tuple[object, ...] = ()
+    """What applied to all partitions at the last step, and so decided which are `_inactive`."""
 
     def __init__(
         self,
@@ -88,6 +88,9 @@ class GroupCore:
         self.member = member
         self.in_flight = InFlightRecords()
         self.partitions: dict[TopicPartition, AssignedPartition] = {}
+        self.marks = Marks(self.partitions)
+        fetcher.on_touch = ranges.on_touch = self.marks.touch
+        self._inactive: set[TopicPartition] = set()
         self._lost_reasons: dict[TopicPartition, str] = {}
         """The reason why each previously assigned partition was lost."""
         self.uncommitted: set[TopicPartition] = set()
@@ -113,14 +116,16 @@ class GroupCore:
         self._ack_sender = AckSender(
             self.coordinator, self._on_settled, self._on_late, self._on_isolation_response
         )
-        self._leases = LeaseAcquirer(self.coordinator, self.in_flight, ranges.lost.append)
+        self._leases = LeaseAcquirer(
+            self.coordinator, self.in_flight, self.marks, ranges.lost.append
+        )
         self.backlog = self._leases.backlog
         self._groups_topic = GroupsTopicCheck(member, request_timeout_ms)
         self._isolation = PoisonIsolation(self.in_flight)
         self.notices, self._retry_priority = Notices(), RetryPriority()
         self._tick_ms = 0
         self._partitions_to_take_back: set[TopicPartition] = set()
-        self._stopped = self._was_in = self._was_lapsed = False
+        self._stopped = self._was_in = self._was_lapsed = self._was_touched = False
         self._failure: RinglogError | None = None
 
     # -- Commands ----------------------------------------------------------------------------
@@ -140,6 +145,7 @@ class GroupCore:
     def stop(self) -> None:
         """Stop delivering records."""
         self._stopped = True
+        self.marks.touch_all()
         self._update_gates(0, set())
 
     @property
@@ -217,7 +223,7 @@ class GroupCore:
         """Request that all acknowledgements be sent now. Pass the result to `is_flushed`."""
         self._collect(now_ms)
         self.in_flight.is_urgent = True
-        return start_flush(self.partitions.values())
+        return start_flush(self.marks.partitions.values())
 
     def is_flushed(self, wanted: dict[TopicPartition, int]) -> bool:
         """Return True if a flush has completed, ignoring partitions that were lost since."""
@@ -292,12 +298,15 @@ class GroupCore:
         requests = [CoordinatorRequest(*row) for row in self._groups_topic.take_requests()]
         self._heartbeat(requests, now_ms)
         self._follow_member(now_ms)
+        marked = self.marks.partitions
+        self.marks.touch_due(now_ms)
         is_due = now_ms >= self._tick_ms or self.in_flight.is_urgent
         if is_due:
+            self._was_touched, self.marks.is_touched = self.marks.is_touched, False
             self._tick_ms = now_ms + TICK_MS
             self.in_flight.is_urgent = False
             self._collect(now_ms)
-            for assigned in self.partitions.values():
+            for assigned in marked.values():
                 if assigned.deliveries.failures:
                     self._note_failures(assigned)
             waits = (
@@ -311,19 +320,34 @@ class GroupCore:
         self.member.set_paused(self.pause.why)
         if self.member.state is not MemberState.IN:
             return requests
-        self.needs_wakeup |= self._initial_offsets.step(requests, self.partitions, now_ms)
-        inactive = self.inactive_partitions
-        for assigned in self.partitions.values():
+        self._follow_conditions(now_ms)
+        self.needs_wakeup |= self._initial_offsets.step(requests, marked, now_ms)
+        inactive, isolating = self._inactive, self._isolation.active
+        for assigned in marked.values():
             self._read_ranges(assigned, now_ms, inactive)
         is_open = not self.is_suspended(now_ms)
-        alone = self._isolation.step(self.partitions, inactive, now_ms, is_open=is_open)
-        self._ack_sender.step(requests, self.partitions, alone, now_ms, send_all=is_due)
+        if self.in_flight.timeouts.starved is not None:
+            self.marks.touch(self.in_flight.timeouts.starved)
+        alone = self._isolation.step(marked, inactive, now_ms, is_open=is_open)
+        if self._isolation.active is not isolating:
+            self._follow_conditions(now_ms)
+        self._ack_sender.step(requests, marked, alone, now_ms, send_all=is_due)
         self._release(now_ms)
         if self.is_shared and is_open:
             self.needs_wakeup |= self._leases.step(requests, self.partitions, now_ms, inactive)
         self._update_gates(now_ms, inactive)
+        self.marks.clear_quiet(now_ms, self._isolation.active)
         self.coordinator.on_step_finished(now_ms, has_sent_all=is_due)
         return requests
+
+    def _follow_conditions(self, now_ms: int) -> None:
+        """Mark all partitions if something has changed that applies to all."""
+        member, is_suspended = self.member, self.is_suspended(now_ms)
+        shared = (member.topics, member.group_settings, self.pauses_all, self._isolation.active)
+        if (self.paused, is_suspended, shared) != self._conditions:
+            self._conditions = (set(self.paused), is_suspended, shared)
+            self._inactive = self.inactive_partitions
+            self.marks.touch_all()
 
     def _collect(self, now_ms: int) -> None:
         self.in_flight.timeouts.is_isolating = (
@@ -340,12 +364,14 @@ class GroupCore:
             self.backlog.due_ms,
             self.pause.due_ms,
             self._isolation.break_until_ms,
+            self.marks.next_due_ms,
         ]
-        for assigned in self.partitions.values():
+        if self.marks.partitions and (self._was_touched or self.marks.is_touched):
+            waits.append(self._tick_ms)  # a delivery is likely, and need not wake the I/O thread
+        for assigned in self.marks.partitions.values():
             if assigned.retries:
                 waits.append(assigned.next_due_ms(now_ms))
-            if assigned.next_check_ms is not None:
-                waits.append(assigned.next_check_ms)
+            waits += (assigned.next_check_ms, assigned.withdraw_ms)
             # While a request is outstanding too, so that a delivery need not wake the I/O thread.
             if assigned.sending is not None or not assigned.deliveries.is_settled:
                 waits.append(self._tick_ms)
@@ -425,6 +451,7 @@ class GroupCore:
             )
             if before.key.topic_uuid != grant.topic_uuid:
                 self.member.release([before.key])
+        self._conditions = ()
         self._lost_reasons.pop(partition, None)
         self._topic_of[grant.topic_uuid] = grant.topic
         assigned = self.partitions[partition] = AssignedPartition(
@@ -433,6 +460,7 @@ class GroupCore:
             self.in_flight,
             lambda: self.member.group_settings,
         )
+        self.marks.touch(partition)
         assigned.range_reader = RangeReader(assigned.deliveries, self.in_flight, grant.topic_uuid)
         assert grant.ledger is not None, "a new grant includes the group's progress"
         assigned.apply_ledger(grant.ledger, now_ms)
@@ -474,6 +502,7 @@ class GroupCore:
 
     def _on_isolation_response(self, *, is_kept: bool) -> None:
         """Handle the coordinator's response to a request to end isolation."""
+        self.marks.touch_all()
         self._isolation.on_isolation_response(self.partitions.values(), is_kept=is_kept)
         self.in_flight.is_isolating &= is_kept
 
@@ -496,6 +525,7 @@ class GroupCore:
             TopicPartition(self._topic_of[key.topic_uuid], key.partition)
         )
         if assigned is not None and assigned.key == key:
+            self.marks.touch(assigned.partition)
             assigned.is_revoked = True
             assigned.revoked_ms = assigned.busy_ms = now_ms
             assigned.stamp += 1
@@ -512,6 +542,7 @@ class GroupCore:
 
     def _drop(self, assigned: AssignedPartition, why: str) -> None:
         del self.partitions[assigned.partition]
+        self.marks.partitions.pop(assigned.partition, None)
         self._lost_reasons[assigned.partition] = why
         if assigned.is_in_use or assigned.has_unstored_acks:
             self.uncommitted.add(assigned.partition)
@@ -529,7 +560,7 @@ class GroupCore:
         )
 
     def _release(self, now_ms: int) -> None:
-        for assigned in [one for one in self.partitions.values() if one.is_revoked]:
+        for assigned in [one for one in self.marks.partitions.values() if one.is_revoked]:
             if assigned.is_in_use or assigned.has_unstored_acks:
                 assigned.busy_ms = now_ms
             is_finished = assigned.is_revocation_reported and assigned.is_settled
@@ -545,7 +576,7 @@ class GroupCore:
     ) -> None:
         range_reader = assigned.range_reader
         if range_reader is None or not (assigned.retries or range_reader.is_used):
-            return  # fast exit: there may be thousands of partitions, most without retries
+            return
         self._rewind(assigned, assigned.dissolve_ready_queues())
         if not (self.is_shared or (self._isolation.active is assigned and assigned.has_suspects)):
             range_reader.add_in_order([ReadRange(*due[:3]) for due in assigned.take_due(now_ms)])
@@ -565,7 +596,7 @@ class GroupCore:
     def _update_gates(self, now_ms: int, inactive: set[TopicPartition]) -> None:
         """Enable or disable delivery for each partition according to the current state."""
         is_still, isolating = self.is_suspended(now_ms), self._isolation.active
-        for partition, assigned in self.partitions.items():
+        for partition, assigned in self.marks.partitions.items():
             self.needs_wakeup |= set_gate(
                 assigned, isolating, is_suspended=is_still or partition in inactive
             )

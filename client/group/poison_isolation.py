@@ -72,7 +72,7 @@ class PoisonIsolation:
         The value is a batch's first offset, or the marker for ending the batch or all isolation.
 
         Args:
-            partitions: All assigned partitions.
+            partitions: The marked partitions. The others are settled and have no suspects.
             paused: The partitions from which the application wants no records now.
             now_ms: The current time.
             is_open: Whether the consumer may deliver records at all.

@@ -114,6 +114,13 @@ class RangeReader:
         return bool(self.pending or self.deleted or self._fetch_state)
 
     @property
+    def is_idle(self) -> bool:
+        """Whether `step` has nothing to do until a range is added."""
+        state = self._fetch_state
+        is_busy = state is not None and (state.fetching or state.current_error or not state.paused)
+        return not (self.pending or self.deleted or self.looked_up or self.is_unreadable or is_busy)
+
+    @property
     def fetch_states(self) -> list[FetchState]:
         """The active fetch state, if any. Empty while it is only skipping deleted records."""
         fetch_state = self._fetch_state if self.pending or self.is_unreadable else None

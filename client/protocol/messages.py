@@ -380,6 +380,13 @@ class FetchRequest(Message):
     """Whether the client can read batches in which some offsets have no record. If not, a read
     ends before such a batch, and one that starts at it gives UNSUPPORTED_VERSION.
     """
+    session_id: Int64 = 0
+    """If not 0, `partitions` are added to this session of the connection, and each stays there
+    until a response names it. The request ends the wait of the previous one, and does not wait for
+    more than one byte.
+    """
+    session_epoch: Int64 = 0
+    """The number of the request in its session. 0 opens the session and ends any other."""
 
 
 class FetchResult(Message):
@@ -392,9 +399,13 @@ class FetchResult(Message):
 
 
 class FetchResponse(Message):
-    """One result per requested partition, in order."""
+    """One result per requested partition, in order. In a session, one for each of `partitions`."""
 
     results: list[FetchResult]
+    session_id: Int64 = -1
+    """The request's session, or 0 if it has none any longer. -1 if the broker offers none."""
+    partitions: tuple[FetchPartition, ...] = ()
+    """The partitions that have changed and thereby left the session, as they were requested."""
 
 
 class ListOffsetsPartition(Message):

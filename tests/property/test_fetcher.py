@@ -26,6 +26,7 @@ from ringlog.client.protocol.messages import (
 from ringlog.client.record import Record
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.types import TopicPartition
+from ringlog.tools.simulator.cluster.full_scan import check_fetcher
 from tests.unit.client.fetch_world import UUID, Leader, metadata_of
 
 LARGEST_BATCH_BYTES = 200
@@ -144,6 +145,7 @@ def test_every_record_is_delivered_once_and_in_order(
         due = fetcher.build_requests(now_ms, metadata)
         under_way += due
         check_memory(fetcher, limits, due)
+        check_fetcher(fetcher)
         slot = fetcher.states[TopicPartition("t", draw.randrange(partitions))]
         number = slot.partition.partition
         match draw.randrange(11):

@@ -6,6 +6,7 @@ passes.
 """
 
 import asyncio
+import itertools
 import math
 import random
 from collections import deque
@@ -24,11 +25,14 @@ from ringlog.client.protocol import framing as wire
 from ringlog.client.protocol import messages as m
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.types import Buffer
+from ringlog.tools.simulator.cluster.full_scan import ScannedCore
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from tests.unit.broker.core_bench import Bench, FakeReply
 from tests.unit.broker.groups.group_broker import CallbackReply, LoopbackClient
 
 MAX_BUSY_ITERATIONS = 5_000
+
+_connection_ids = itertools.count()
 
 
 class VirtualLoop(asyncio.BaseEventLoop):
@@ -57,6 +61,7 @@ class VirtualLoop(asyncio.BaseEventLoop):
         )
         patch.setattr("ringlog.client.network.engine.time", clock)
         patch.setattr("ringlog.client.consumer.core.new_rng", seeded)
+        patch.setattr("ringlog.client.consumer.core.GroupCore", ScannedCore)
         patch.setattr("ringlog.client.aio.consumer.AsyncClient", partial(MemoryClient, self))
 
     def time(self) -> float:
@@ -100,6 +105,7 @@ class MemoryConnection:
         self._loop, self._wake = loop, wake
         self._up: deque[Sequence[Buffer]] = deque()
         self._down: deque[list[Buffer]] = deque()
+        self._sender = b"%d" % next(_connection_ids)
         self._arrived = 0
         self._is_cut = False
         loop.connections.append(self)
@@ -143,6 +149,7 @@ class MemoryConnection:
         key = m.ApiKey(header.api_key)
         body = msgspec.msgpack.decode(header.body, type=m.APIS[key].request)
         reply = CallbackReply(partial(self._answer, header.correlation_id))
+        reply.sender = self._sender
         if key is m.ApiKey.VERSIONS:
             apis = [
                 m.ApiVersions(at, api.min_version, api.max_version) for at, api in m.APIS.items()

@@ -209,6 +209,25 @@ def test_waiting_fetch_gets_no_records_once_the_right_is_removed(broker, admin):
     assert not any(frames)
 
 
+@pytest.mark.parametrize("value", [b"too late", None])
+def test_fetch_session_is_checked_again_once_a_right_is_removed(broker, admin, value):
+    with broker.client_as(broker.add_user("billing", "read", topic="orders")) as client:
+
+        def fetch(epoch, *rows, wait_ms=0):
+            body = m.FetchRequest(wait_ms, 1, 1000, list(rows), session_id=7, session_epoch=epoch)
+            return client.call(m.ApiKey.FETCH, body, m.FetchResponse)
+
+        row = m.FetchPartition("orders", b"", 0, 0, 1000)
+        assert fetch(0, row)[0] == m.FetchResponse([], 7)
+        admin.remove_acls(admin.list_acls("billing"))
+        if value:
+            produce(broker, "orders", value)
+        answer, frames = fetch(1, wait_ms=500)
+        assert [one.error.code for one in answer.results] == [ErrorCode.NOT_AUTHORIZED]
+        assert not any(frames)
+        assert fetch(2, row)[0] == m.FetchResponse([], 0)
+
+
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
 @pytest.mark.parametrize("lost", [{"topic": "orders"}, {"group": "billing"}])
 def test_member_that_loses_a_right_gives_up_its_partitions(broker, admin, mode, lost):

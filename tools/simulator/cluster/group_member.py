@@ -17,7 +17,6 @@ from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.fetch.fetcher import BeyondEnd, Fetcher
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.prefetch import PrefetchQueue
-from ringlog.client.group.member import GroupCore
 from ringlog.client.group.membership import Member, MemberState
 from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.protocol.groups import ACK_TIMEOUT, RELEASED
@@ -27,6 +26,7 @@ from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
 from ringlog.tools.simulator.cluster.events import Kind
+from ringlog.tools.simulator.cluster.full_scan import ScannedCore
 from ringlog.tools.simulator.cluster.group_invariants import GroupChecker
 from ringlog.tools.simulator.cluster.group_model import Key
 from ringlog.tools.simulator.violation import Violation
@@ -76,7 +76,7 @@ class _Consumer(ConsumerCore):
             backoff=Backoff(client.config.retry_backoff_ms, client.config.retry_backoff_max_ms),
             rng=rng,
         )
-        self.core = GroupCore(
+        self.core = ScannedCore(
             member,
             self._fetcher,
             ranges,

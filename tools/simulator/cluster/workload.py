@@ -33,6 +33,7 @@ from ringlog.storage.types import NO_TIMESTAMP, TopicPartition
 from ringlog.tools.history.checker import History
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
 from ringlog.tools.simulator.cluster.events import Kind
+from ringlog.tools.simulator.cluster.full_scan import check_fetcher
 
 ACKS: dict[int, Literal[0, 1, "all"]] = {0: 0, 1: 1, -1: "all"}
 DELIVERY_MS = 20_000
@@ -225,6 +226,7 @@ class Reader:
     def _take(self) -> bool:
         self._report()
         count = 0
+        check_fetcher(self.fetcher)
         if self.fetcher.has_records:
             count = self._decoder.take(POLL_RECORDS, self._read)
         error = self.fetcher.take_error()

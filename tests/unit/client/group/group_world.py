@@ -9,7 +9,6 @@ from ringlog.client.errors import RinglogError, UnknownTopic
 from ringlog.client.fetch.fetcher import RESET_BY_OWNER, Fetcher
 from ringlog.client.fetch.requests import LeaderRequest
 from ringlog.client.group.coordinator_client import CoordinatorRequest
-from ringlog.client.group.member import GroupCore
 from ringlog.client.group.membership import Member
 from ringlog.client.group.rebalance_listener import Notice
 from ringlog.client.network.metadata import MetadataCache
@@ -26,6 +25,7 @@ from ringlog.client.protocol.messages import (
 from ringlog.client.record import Record
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.types import TopicPartition
+from ringlog.tools.simulator.cluster.full_scan import ScannedCore
 from tests.unit.client.fetch_world import LIMITS, Leader, metadata_of
 from tests.unit.client.group.scripted_coordinator import UUID, Coordinator
 
@@ -49,7 +49,7 @@ class Client:
         )
         self.fetcher = Fetcher(LIMITS, reset="earliest", backoff=Backoff(), rng=rng)
         self.ranges = Fetcher(LIMITS, reset=RESET_BY_OWNER, backoff=Backoff(), rng=rng)
-        self.core = GroupCore(
+        self.core = ScannedCore(
             self.member, self.fetcher, self.ranges, reset_ms=reset_ms, request_timeout_ms=3_000
         )
         lock = contextlib.nullcontext()

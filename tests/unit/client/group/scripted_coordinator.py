@@ -96,7 +96,7 @@ class Ledger:
                     self.retries[offset] = attempt
                     wait_ms = BACKOFF_MS if failure.delay_ms < 0 else failure.delay_ms
                     retries.append(Retry(offset, offset + 1, attempt, wait_ms))
-        self.handed_end = max(self.handed_end, row.handed_end)
+        self.handed_end = row.handed_end
         alone_end = NO_OFFSET
         if row.alone >= 0:
             self.alone.append(row.alone)

@@ -13,7 +13,7 @@ from tests.unit.client.group.scripted_coordinator import UUID
 def asked_for(client: Client) -> LeaseAcquirer:
     """Return the acquire requests sent for an application that polls for many records."""
     leases = LeaseAcquirer(
-        client.core.coordinator, client.core.in_flight, client.ranges.lost.append
+        client.core.coordinator, client.core.in_flight, client.core.marks, client.ranges.lost.append
     )
     leases.backlog.poll_size = 4 * ACQUIRE_RECORDS
     leases.backlog.note_request()
@@ -66,6 +66,7 @@ def test_member_with_too_many_leases_to_list_must_ack_first() -> None:
     leases = asked_for(client)
     requests: list[CoordinatorRequest] = []
     deliveries = client.core.partitions[ZERO].deliveries
+    client.core.marks.touch(ZERO)
     deliveries.acked = [2**40 + edge for edge in range(CHUNK_BYTES // 4)]
     leases.step(requests, client.core.partitions, 0)
     assert requests == []

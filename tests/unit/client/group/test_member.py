@@ -10,6 +10,7 @@ from ringlog.client.errors import (
     InvalidGroup,
     UnknownTopic,
 )
+from ringlog.client.group.assigned_partition import AHEAD_MS, REPORT_AHEAD
 from ringlog.client.group.member import REVOKE_TIMEOUT_MS
 from ringlog.client.group.membership import MemberState
 from ringlog.client.network.requests import Response
@@ -60,8 +61,26 @@ def test_nothing_is_delivered_before_the_delivery_end_is_reported() -> None:
     client.lost = True
     world.append(5)
     # Sending the request is enough. Delivery does not wait for the response.
-    assert settles(client)[-1].partitions[0].handed_end == 15
+    assert settles(client)[-1].partitions[0].handed_end == 15 + REPORT_AHEAD
     assert len(client.take()) == 15
+
+
+def test_steady_records_are_reported_ahead_until_they_stop() -> None:
+    world, client = joined(10)
+    world.append(1)
+    records, before = client.take(), len(settles(client))
+    for _ in range(REPORT_AHEAD):
+        world.append(1)
+        records += client.take()
+    assert len(settles(client)) == before
+    assert len(records) == world.coordinator.ledger().handed_end == 11 + REPORT_AHEAD
+    client.ack(*records)
+    world.run(100)
+    assert world.coordinator.ledger().handed_end == len(records) + REPORT_AHEAD
+    world.run(AHEAD_MS)
+    assert world.coordinator.ledger().handed_end == len(records)
+    world.append(1)
+    assert world.coordinator.ledger().handed_end == len(records) + 1
 
 
 def test_new_records_do_not_wait_for_the_response_to_earlier_acks() -> None:
@@ -80,7 +99,7 @@ def test_new_records_do_not_wait_for_the_response_to_earlier_acks() -> None:
     client.lost = False
     world.run(50)
     assert client.offsets() == list(range(15, 20))
-    assert world.coordinator.ledger().handed_end == 20
+    assert world.coordinator.ledger().handed_end == 20 + REPORT_AHEAD
 
 
 def test_failed_report_stops_delivery_until_it_is_repeated() -> None:
@@ -97,7 +116,7 @@ def test_failed_report_stops_delivery_until_it_is_repeated() -> None:
     client.lost = False
     world.run(50)
     assert client.offsets() == list(range(10, 15))
-    assert world.coordinator.ledger().handed_end == 15
+    assert world.coordinator.ledger().handed_end == 15 + REPORT_AHEAD
 
 
 def test_acks_are_sent_together_within_the_tick() -> None:

@@ -1,0 +1,180 @@
+"""Fetch sessions, in which a request and its response name only the partitions that changed.
+
+A request adds partitions to its session, and each stays there until a response names it. In between
+it is *marked*, so that the next fetch reads it, or *parked* because it has no new records. A parked
+partition costs nothing until an event marks it.
+
+- A connection has at most one session. Its requests are numbered from 0, and a request that is out
+  of sequence ends the session. So do a closed connection and `IDLE_MS` without a request.
+- A request ends the wait of the one before it.
+- All sessions together hold at most `MAX_PARTITIONS`. A session that would exceed this is ended,
+  and its client sends ordinary fetches.
+
+Based on KIP-227.
+"""
+
+from itertools import islice
+
+from ringlog.broker.replicas.manager import PartitionManager
+from ringlog.broker.replicas.partition import Partition
+from ringlog.broker.runtime.interface import Reply, Runtime
+from ringlog.client.protocol.messages import FetchPartition, FetchRequest
+from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
+
+MAX_PARTITIONS = 100_000
+IDLE_MS = 60_000
+SWEEP_MS = 5_000
+_UUID_BYTES = 16
+
+_Key = tuple[str, int]
+
+
+class _Parked:
+    """A partition of a session that waits for an event. Implements `WaitingFetch`."""
+
+    __slots__ = ("entry", "partition", "session", "target")
+
+    def __init__(
+        self, session: "FetchSession", target: FetchPartition, partition: Partition
+    ) -> None:
+        self.session, self.target, self.partition = session, target, partition
+        self.entry = session.partitions.readers.add((partition,), 1, self, is_request=False)
+
+    def wake(self) -> None:
+        """Mark the partition, because it has new records or its state has changed."""
+        self.session.mark(self)
+        self.session.wake()
+
+
+class FetchSession:
+    """The partitions of one session. Its waiting fetch has it as a key in `readers`."""
+
+    def __init__(self, session_id: int, partitions: PartitionManager, reply: Reply) -> None:
+        self.id = session_id
+        self.partitions = partitions
+        self.reply = reply
+        """The reply to the latest request."""
+        self.epoch = -1
+        """The number of the latest request, or -1 once the session has ended."""
+        self.expires_ms = 0
+        self.marked: dict[_Key, tuple[FetchPartition, bool]] = {}
+        """The partitions to read, each with whether it is marked only because it was added."""
+        self._parked: dict[_Key, _Parked] = {}
+        self._step_downs = partitions.step_downs
+
+    def __len__(self) -> int:
+        return len(self.marked) + len(self._parked)
+
+    def add(self, target: FetchPartition) -> None:
+        """Add a partition, or replace its position."""
+        key = target.topic, target.partition
+        self._unpark(key)
+        self.marked[key] = target, True
+
+    def take(self, most: int) -> list[tuple[FetchPartition, bool]]:
+        """Remove and return up to `most` entries of `marked`, oldest first."""
+        if self._step_downs != self.partitions.step_downs:
+            # A leader that steps down wakes its readers only once it knows its successor.
+            self._step_downs = self.partitions.step_downs
+            for one in [one for one in self._parked.values() if not one.partition.is_leader]:
+                self.mark(one)
+        return [self.marked.pop(key) for key in list(islice(self.marked, most))]
+
+    def park(self, target: FetchPartition, partition: Partition) -> None:
+        """Put back a partition that was just taken and has no records to read."""
+        self._parked[target.topic, target.partition] = _Parked(self, target, partition)
+
+    def mark(self, parked: _Parked) -> None:
+        """Have the next response name a parked partition."""
+        key = parked.target.topic, parked.target.partition
+        if self._parked.get(key) is parked:
+            self._unpark(key)
+            self.marked[key] = parked.target, False
+
+    def mark_all(self) -> None:
+        """Have the next responses name every parked partition."""
+        for one in list(self._parked.values()):
+            self.mark(one)
+
+    def wake(self) -> None:
+        """Resume the waiting fetch, if there is one."""
+        for reader in self.partitions.readers.gone(self):
+            reader.wake()
+
+    def end(self) -> None:
+        """Release all partitions, and answer the waiting fetch."""
+        self.mark_all()
+        self.marked.clear()
+        self.epoch = -1
+        self.wake()
+
+    def _unpark(self, key: _Key) -> None:
+        if (parked := self._parked.pop(key, None)) is not None:
+            self.partitions.readers.remove(parked.entry)
+            del parked.entry  # it refers back to `parked`
+
+
+class FetchSessions:
+    """The sessions of all connections."""
+
+    def __init__(self, runtime: Runtime, partitions: PartitionManager) -> None:
+        self._runtime = runtime
+        self._partitions = partitions
+        self._sessions: dict[bytes, FetchSession] = {}
+        self._sizes: dict[bytes, int] = {}
+        """Each session's size at its latest request. It does not grow between requests."""
+        self._total = 0
+        self._is_sweeping = False
+
+    def update(self, request: FetchRequest, reply: Reply, deadline_ms: int) -> FetchSession | None:
+        """Apply a request to its session. Return None if that session does not exist any longer."""
+        sender = reply.sender
+        if request.session_epoch == 0:
+            self._end(sender)
+            self._sessions[sender] = FetchSession(request.session_id, self._partitions, reply)
+        session = self._sessions.get(sender)
+        size = 1 + len(session or ()) + len(request.partitions)
+        total = self._total - self._sizes.get(sender, 0) + size
+        if (
+            session is None
+            or (session.id, session.epoch + 1) != (request.session_id, request.session_epoch)
+            or total > MAX_PARTITIONS
+            or not all(map(_may_exist, request.partitions))
+        ):
+            self._end(sender)
+            return None
+        self._total, self._sizes[sender] = total, size
+        session.epoch, session.reply = request.session_epoch, reply
+        session.expires_ms = deadline_ms + IDLE_MS
+        session.wake()
+        for target in request.partitions:
+            session.add(target)
+        self._schedule_sweep()
+        return session
+
+    def on_access_changed(self) -> None:
+        """Have all partitions named again, so that they are checked against the new ACLs."""
+        for session in self._sessions.values():
+            session.mark_all()
+
+    def _end(self, sender: bytes) -> None:
+        self._total -= self._sizes.pop(sender, 0)
+        if (session := self._sessions.pop(sender, None)) is not None:
+            session.end()
+
+    def _schedule_sweep(self) -> None:
+        if self._sessions and not self._is_sweeping:
+            self._is_sweeping = True
+            self._runtime.call_at(self._runtime.monotonic_ms() + SWEEP_MS, self._sweep)
+
+    def _sweep(self) -> None:
+        now_ms, self._is_sweeping = self._runtime.monotonic_ms(), False
+        for sender, session in list(self._sessions.items()):
+            if now_ms >= session.expires_ms or not session.reply.is_connected:
+                self._end(sender)
+        self._schedule_sweep()
+
+
+def _may_exist(target: FetchPartition) -> bool:
+    """Return False for a name that no topic can have, which could take any amount of memory."""
+    return len(target.topic) <= MAX_TOPIC_NAME_LENGTH and len(target.topic_uuid) <= _UUID_BYTES

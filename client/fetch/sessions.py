@@ -1,0 +1,99 @@
+"""The client's side of a fetch session, which holds the caught-up partitions of one broker.
+
+A partition is *parked* by the request that adds it, and counts as being fetched until a response
+names it. It keeps its share of the buffer meanwhile. After any failure the session is given up as a
+whole, because the client cannot know which partitions a lost response named.
+"""
+
+from collections import deque
+from typing import NamedTuple
+
+from ringlog.client.fetch.partition_state import FetchState
+from ringlog.client.protocol.messages import FetchPartition
+
+NEVER_MS = 2**62
+
+
+class _Parked(NamedTuple):
+    state: FetchState
+    version: int
+    target: FetchPartition
+    size_bytes: int
+
+
+class SentRequest(NamedTuple):
+    """The times of a request in flight, as in `FetchState`, and the space for its response."""
+
+    request_ms: int
+    overdue_ms: int
+    stalled_ms: int
+    max_bytes: int
+
+
+class FetchSession:
+    """The partitions that are parked at one broker. Guarded by the fetcher's lock."""
+
+    def __init__(self, session_id: int) -> None:
+        self.id = session_id
+        self.epoch = 0
+        """The number of the next request."""
+        self.parked: dict[tuple[str, int], _Parked] = {}
+        self.reserved_bytes = 0
+        self.sent: deque[SentRequest] = deque()
+        """The requests in flight, oldest first. Each ends the wait of the one before it."""
+        self.is_overdue = False
+        self.last_success_ms = 0
+
+    def park(self, state: FetchState, target: FetchPartition) -> None:
+        """Note that a request adds this partition."""
+        self.release(state)
+        self.parked[state.partition] = _Parked(state, state.version, target, state.requested_bytes)
+        self.reserved_bytes += state.requested_bytes
+        state.request_ms = state.overdue_ms = state.stalled_ms = NEVER_MS
+
+    def holds(self, state: FetchState) -> bool:
+        """Return True if the partition is parked here, at its current position."""
+        parked = self.parked.get(state.partition)
+        return parked is not None and parked.state is state and parked.version == state.version
+
+    def release(self, state: FetchState) -> None:
+        """Stop waiting for a partition. The broker may still name it once, which is ignored."""
+        if (parked := self.parked.pop(state.partition, None)) is not None:
+            self.reserved_bytes -= parked.size_bytes
+            if parked.version == parked.state.version:
+                self._set_times(parked.state)
+                parked.state.fetching = False
+                parked.state.touch()
+
+    def take(self, target: FetchPartition) -> FetchState | None:
+        """Release the partition that a response names. Return None if the result is stale."""
+        parked = self.parked.get((target.topic, target.partition))
+        if parked is None or parked.target != target or not self.holds(parked.state):
+            return None
+        self.release(parked.state)
+        return parked.state
+
+    def release_all(self) -> list[FetchState]:
+        """Release all partitions, and return those that were still waiting."""
+        waiting = self.states
+        for parked in list(self.parked.values()):
+            self.release(parked.state)
+        return waiting
+
+    @property
+    def states(self) -> list[FetchState]:
+        """The partitions that are waiting here."""
+        return [one.state for one in self.parked.values() if one.version == one.state.version]
+
+    def check_overdue(self, now_ms: int) -> None:
+        """If a response is late, have each partition deal with that as after an ordinary fetch."""
+        if self.sent and now_ms >= self.sent[0].overdue_ms and not self.is_overdue:
+            self.is_overdue = True
+            for state in self.states:
+                self._set_times(state)
+                state.touch()
+
+    def _set_times(self, state: FetchState) -> None:
+        state.last_success_ms = max(state.last_success_ms, self.last_success_ms)
+        times = self.sent[0][:3] if self.sent else (state.last_success_ms,) * 3
+        state.request_ms, state.overdue_ms, state.stalled_ms = times

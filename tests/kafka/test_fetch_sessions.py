@@ -1,0 +1,89 @@
+"""Incremental fetch sessions (KIP-227), on bare connections."""
+
+import pytest
+
+from ringlog.broker.handlers import fetch_sessions
+from ringlog.broker.kafka.errors import Code
+from ringlog.broker.kafka.messages import core
+from tests.kafka.wire import batch
+
+
+class Reader:
+    def __init__(self, wire):
+        self.wire, self.id, self.epoch = wire, 0, 0
+
+    def ask(self, offsets, forget=(), topic="wide", **fields):
+        rows = [
+            core.FetchPartition(n, -1, at, partition_max_bytes=9999) for n, at in offsets.items()
+        ]
+        request = core.FetchRequest(
+            **{"min_bytes": 1, "session_id": self.id, "session_epoch": self.epoch} | fields,
+            topics=[core.FetchTopic(topic, rows)] if rows else [],
+            forgotten_topics_data=[core.ForgottenTopic(topic, list(forget))],
+        )
+        response = self.wire.ask(request, core.FetchResponse)
+        self.id, self.epoch = response.session_id, self.epoch + 1
+        return response
+
+    def fetch(self, offsets, **options):
+        """Return the high watermark, and whether there are records, of each partition named."""
+        response = self.ask(offsets, **options)
+        assert response.error_code == 0
+        rows = [row for one in response.responses for row in one.partitions]
+        return {row.partition_index: (row.high_watermark, bool(row.records)) for row in rows}
+
+    def produce(self, partition):
+        assert self.wire.produce(batch(), topic="wide", partition=partition).error_code == 0
+
+
+@pytest.fixture
+def reader(broker):
+    broker.create_topic("wide", 3)
+    with broker.wire() as wire:
+        yield Reader(wire)
+
+
+def test_only_new_and_changed_partitions_are_named(reader):
+    reader.produce(0)
+    assert reader.fetch({0: 1, 1: 0}) == {0: (1, False), 1: (0, False)}
+    assert reader.id > 0
+    assert reader.fetch({}) == {}
+    reader.produce(1)
+    assert reader.fetch({}) == {1: (1, True)}
+    assert reader.fetch({}) == {1: (1, True)}, "the client has not moved on"
+    assert reader.fetch({1: 1, 2: 0}, forget=[0]) == {2: (0, False)}
+    reader.produce(0)
+    assert reader.fetch({}) == {}
+    assert reader.fetch({0: 1}) == {0: (2, True)}
+
+
+def test_a_size_limit_starves_no_partition(reader):
+    for number in range(3):
+        reader.produce(number)
+    answers = [reader.fetch(rows, max_bytes=1) for rows in ({0: 0, 1: 0, 2: 0}, {}, {})]
+    assert [n for one in answers for n, (_, has_records) in one.items() if has_records] == [0, 1, 2]
+
+
+@pytest.mark.parametrize(
+    ("wrong", "code"),
+    [
+        ({"session_id": -5}, Code.FETCH_SESSION_ID_NOT_FOUND),
+        ({"session_epoch": 9}, Code.INVALID_FETCH_SESSION_EPOCH),
+    ],
+)
+def test_a_wrong_id_or_epoch_is_refused(reader, wrong, code):
+    reader.fetch({0: 0})
+    assert reader.ask({}, **wrong).error_code == code
+
+
+def test_an_unknown_topic_is_reported_and_ends_the_session(reader):
+    (topic,) = reader.ask({0: 0}, topic="missing").responses
+    assert topic.partitions[0].error_code == Code.UNKNOWN_TOPIC_OR_PARTITION
+    assert reader.ask({}).error_code == Code.FETCH_SESSION_ID_NOT_FOUND
+
+
+def test_a_client_that_gets_no_session_is_still_served(reader, monkeypatch):
+    monkeypatch.setattr(fetch_sessions, "MAX_PARTITIONS", 2)
+    reader.produce(1)
+    assert reader.fetch({0: 0, 1: 0}) == {0: (0, False), 1: (1, True)}
+    assert reader.id == 0

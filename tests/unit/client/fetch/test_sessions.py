@@ -1,0 +1,121 @@
+"""The fetcher's use of fetch sessions, against scripted responses."""
+
+import pytest
+
+from ringlog.client.errors import InvalidRequest, NoBrokerReachable
+from ringlog.client.fetch.fetcher import SESSION_RETRY_MS
+from ringlog.client.fetch.health import health_of
+from ringlog.client.network.requests import Response
+from ringlog.client.protocol import messages as m
+from ringlog.tools.simulator.cluster.full_scan import check_fetcher
+from tests.unit.client.fetch_world import LIMITS, UUID, FetchWorld
+
+
+def step(world, ms=0):
+    world.now_ms += ms
+    requests = world.fetcher.build_requests(world.now_ms, world.metadata)
+    check_fetcher(world.fetcher)
+    assert world.fetcher.buffered_bytes + world.fetcher.requested_bytes <= LIMITS.buffer_bytes
+    return requests
+
+
+def listed(request):
+    return [row.partition for row in request.body.partitions]
+
+
+def answer(world, request, *rows):
+    """Respond as a broker with sessions. In a session, the response names `rows`."""
+    frames = []
+    results = [
+        world.leader.fetch(row, frames, request.max_bytes)
+        for row in (rows if request.body.session_id else request.body.partitions)
+    ]
+    world.reply(request, Response(m.FetchResponse(results, request.body.session_id, rows), frames))
+
+
+@pytest.fixture
+def parked():
+    """A fetcher with partitions 0 and 2 in a session, and the request that opened it."""
+    world = FetchWorld(3)
+    world.assign(0, 2)
+    world.exchange(1)
+    answer(world, world.only_request())
+    (request,) = step(world)
+    assert (listed(request), request.body.session_epoch) == ([0, 2], 0)
+    assert step(world) == []
+    assert not world.fetcher.marked
+    return world, request
+
+
+def test_requests_list_only_the_partitions_that_were_named(parked):
+    world, opening = parked
+    answer(world, opening)
+    (request,) = step(world)
+    assert (listed(request), request.body.session_epoch) == ([], 1)
+    world.leader.append(2, 3)
+    answer(world, request, opening.body.partitions[1])
+    (request,) = step(world)
+    assert [(row.partition, row.offset) for row in request.body.partitions] == [(2, 3)]
+    assert world.offsets() == [0, 1, 2]
+
+
+def test_a_paused_partition_leaves_the_session_until_it_is_resumed(parked):
+    world, opening = parked
+    world.partition_state(0).paused = True
+    assert step(world) == []
+    world.leader.append(0, 3)
+    answer(world, opening, opening.body.partitions[0])
+    assert world.fetcher.buffered_bytes == 0
+    world.partition_state(0).paused = False
+    assert [listed(request) for request in step(world)] == [[0]]
+
+
+def test_a_result_from_before_a_seek_is_ignored(parked):
+    world, opening = parked
+    world.leader.append(0, 3)
+    world.fetcher.seek(world.partition_state(0), 2)
+    answer(world, opening, opening.body.partitions[0])
+    assert world.offsets() == []
+    for request in step(world):
+        answer(world, request)
+    assert world.offsets() == [2]
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        Response(m.FetchResponse([], 0)),
+        Response(m.FetchResponse([m.FetchResult(0, 0, -1)] * 2)),
+        Response(error=InvalidRequest("a fetch request must name at least one partition")),
+    ],
+    ids=["refused", "ignored by an older broker", "rejected by an older broker"],
+)
+def test_ordinary_fetches_replace_a_session_for_a_while(parked, response):
+    world, opening = parked
+    world.reply(opening, response)
+    (request,) = step(world)
+    assert (listed(request), request.body.session_id) == ([0, 2], 0)
+    assert not world.fetcher.has_error
+    answer(world, request)
+    (request,) = step(world, SESSION_RETRY_MS)
+    assert request.body.session_id not in {0, opening.body.session_id}
+
+
+def test_a_lost_connection_refreshes_the_metadata(parked):
+    world, opening = parked
+    world.refuse(opening, NoBrokerReachable("cut"))
+    assert world.fetcher.stale_topics == {"t"}
+    assert listed(world.only_request()) == [0, 2]
+
+
+def test_a_partition_leaves_a_silent_leader(parked):
+    world, _ = parked
+    world.now_ms = world.fetcher.next_deadline_ms(world.now_ms)
+    assert step(world) == []
+    assert world.fetcher.stale_topics == {"t"}
+    health = health_of(world.fetcher.states.values(), None, 0, world.now_ms)
+    assert "no response from broker 0" in health.why
+    rows = [m.PartitionMetadata(n, 1 if n else 0, 2, [0, 1]) for n in range(3)]
+    world.metadata.apply(m.MetadataResponse("c", 0, [], [m.TopicMetadata("t", UUID, rows)]))
+    (request,) = step(world)
+    assert (request.broker_id, listed(request)) == (1, [2])
