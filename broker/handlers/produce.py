@@ -53,7 +53,7 @@ from ringlog.registry.interface import Registry
 from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import DEFAULT_MAX_FUTURE_MS, BatchHeader, read_header
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH
-from ringlog.storage.records.validation import Verdict
+from ringlog.storage.records.validation import CheckResult
 
 MAX_COMMIT_WAITS = 10_000
 """Maximum number of batches per partition that may wait for a commit."""
@@ -192,7 +192,7 @@ class ProduceHandler:
                     raise refused[key]
                 reject_internal_name(target.topic)
                 partition = self._partitions.find(target.topic, target.topic_uuid, target.partition)
-                produced = self._append(partition, target.verdict, now_ms)
+                produced = self._append(partition, target.checked, now_ms)
             except (BrokerError, StorageError) as error:
                 failure = broker_error(error)
                 if failure.retriable:
@@ -240,14 +240,14 @@ class ProduceHandler:
         unwritten, self._unwritten = self._unwritten, {}
         self._write(unwritten, is_small=False)
 
-    def _append(self, partition: Partition, verdict: Verdict, now_ms: int) -> Produced:
+    def _append(self, partition: Partition, checked: CheckResult, now_ms: int) -> Produced:
         if self._partitions.closing is not None:
             raise self._partitions.closing
-        size_bytes = len(verdict.batch)
+        size_bytes = len(checked.batch)
         self._check_limits(partition, size_bytes)
         if partition.log.config.compaction is not None:
-            self._check_feature_level(verdict.batch)
-        produced = partition.produce(verdict.batch, now_ms, verdict)
+            self._check_feature_level(checked.batch)
+        produced = partition.produce(checked.batch, now_ms, checked)
         if produced.is_duplicate:
             self._metrics.duplicate_batches += 1
             return produced
@@ -341,7 +341,7 @@ def _repeats_first_sequence(
     return (
         isinstance(failure, OutOfOrderSequence)
         and request.acks == ACKS_ALL
-        and read_header(target.verdict.batch).base_sequence == 0
+        and read_header(target.checked.batch).base_sequence == 0
     )
 
 

@@ -2,7 +2,7 @@
 
 - Cheap checks run at once. The others run on at most two workers, on which connections take turns.
 - A connection's requests are passed on in the order of their arrival, even if it has been closed.
-- Nothing is refused here. The partition enforces each verdict, after it has recognized duplicates.
+- Nothing is refused here. The partition enforces each result, after it has recognized duplicates.
 """
 
 import logging
@@ -21,7 +21,7 @@ from ringlog.broker.runtime.observed_reply import ObservedReply
 from ringlog.broker.runtime.workers import WorkersClosed
 from ringlog.client.errors import BrokerError, BrokerStopping, InvalidRequest
 from ringlog.client.protocol.messages import ACKS_ALL, ProducePartition, ProduceRequest
-from ringlog.storage.records.validation import Verdict, check_quickly, check_some
+from ringlog.storage.records.validation import CheckResult, check_quickly, check_some
 
 BATCHES_PER_JOB = 256
 
@@ -29,9 +29,9 @@ _log = logging.getLogger(__name__)
 
 
 class CheckedPartition(ProducePartition):
-    """A request's entry with the verdict on its batch. No client can send one."""
+    """A request's entry with the result of checking its batch. No client can send one."""
 
-    verdict: Verdict
+    checked: CheckResult
 
 
 class _Persistent(ObservedReply):
@@ -45,9 +45,9 @@ class _Persistent(ObservedReply):
 class _Check(NamedTuple):
     reply: Reply
     batches: Sequence[memoryview]
-    verdicts: list[Verdict]
+    results: list[CheckResult]
     """Those of the first batches."""
-    then: Callable[[list[Verdict]], None]
+    then: Callable[[list[CheckResult]], None]
 
 
 class RecordChecker:
@@ -66,51 +66,54 @@ class RecordChecker:
         def produce(
             request: ProduceRequest, frames: list[memoryview], reply: Reply, _now_ms: int
         ) -> None:
-            def then(verdicts: list[Verdict]) -> None:
+            def then(results: list[CheckResult]) -> None:
                 rows: list[ProducePartition] = [
-                    CheckedPartition(row.topic, row.topic_uuid, row.partition, verdict)
-                    for row, verdict in zip(request.partitions, verdicts, strict=True)
+                    CheckedPartition(row.topic, row.topic_uuid, row.partition, checked)
+                    for row, checked in zip(request.partitions, results, strict=True)
                 ]
-                checked = structs.replace(request, partitions=rows)
-                append(checked, frames, reply, self._runtime.now_ms())
+                append(
+                    structs.replace(request, partitions=rows), frames, reply, self._runtime.now_ms()
+                )
 
             _check_request(request, frames)
-            known = [row.verdict for row in request.partitions if isinstance(row, CheckedPartition)]
-            verdicts = known if len(known) == len(frames) else check_quickly(frames)
-            self._begin(_Check(reply, frames, verdicts, then))
+            known = [row.checked for row in request.partitions if isinstance(row, CheckedPartition)]
+            results = known if len(known) == len(frames) else check_quickly(frames)
+            self._begin(_Check(reply, frames, results, then))
 
         return produce
 
     def check(
-        self, reply: Reply, batches: Sequence[memoryview], then: Callable[[list[Verdict]], None]
+        self, reply: Reply, batches: Sequence[memoryview], then: Callable[[list[CheckResult]], None]
     ) -> None:
-        """Call `then` with a verdict for each batch, at once or later, or else fail `reply`."""
+        """Call `then` with a result for each batch, at once or later, or else fail `reply`."""
         self._begin(_Check(reply, batches, check_quickly(batches), then))
 
     def _begin(self, check: _Check) -> None:
         if queue := self._waiting.get(check.reply.sender):
             queue.append(check)
-        elif len(check.verdicts) == len(check.batches):
-            check.then(check.verdicts)
+        elif len(check.results) == len(check.batches):
+            check.then(check.results)
         else:
             self._waiting[check.reply.sender] = deque([check])
             self._submit(check)
 
     def _submit(self, check: _Check) -> None:
-        done = len(check.verdicts)
+        done = len(check.results)
         job = partial(check_some, check.batches[done : done + BATCHES_PER_JOB])
         self._workers.run(_Persistent(check.reply), lambda: job, partial(self._on_done, check))
 
-    def _on_done(self, first: _Check, found: list[Verdict] | None, error: Exception | None) -> None:
+    def _on_done(
+        self, first: _Check, found: list[CheckResult] | None, error: Exception | None
+    ) -> None:
         queue = self._waiting[first.reply.sender]
-        first.verdicts.extend(found or ())
+        first.results.extend(found or ())
         if error is not None:
             first.reply.fail(self._reported(error))
             queue.popleft()
-        while queue and len(queue[0].verdicts) == len(queue[0].batches):
+        while queue and len(queue[0].results) == len(queue[0].batches):
             check = queue[0]
             try:
-                check.then(check.verdicts)
+                check.then(check.results)
             except Exception as failure:  # noqa: BLE001 no request may stop the broker
                 refusal = self._reported(failure)
                 if not check.reply.done:

@@ -22,7 +22,7 @@ from ringlog.client.protocol import messages as native
 from ringlog.registry.access import Operation, Resource
 from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import BatchHeader, read_header
-from ringlog.storage.records.validation import Verdict
+from ringlog.storage.records.validation import CheckResult
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH, NO_PRODUCER_ID
 
 FIRST_VERSION = 3
@@ -130,11 +130,11 @@ async def _check_records(batches: list[_Batch], call: Call) -> None:
     reply: NativeReply[Any] = NativeReply(call.client)
     call.gateway.core.checker.check(reply, [batch.data for batch in allowed], reply.complete)
     try:
-        verdicts: list[Verdict] = await reply
+        results: list[CheckResult] = await reply
     except BrokerError:
         return  # the native handler tries again, and reports the error
-    for batch, verdict in zip(allowed, verdicts, strict=True):
-        batch.target = CheckedPartition(batch.topic, b"", batch.partition, verdict)
+    for batch, checked in zip(allowed, results, strict=True):
+        batch.target = CheckedPartition(batch.topic, b"", batch.partition, checked)
 
 
 async def _wait_for_room(size_bytes: int, timeout_ms: int, call: Call) -> None:

@@ -41,7 +41,7 @@ from ringlog.storage.errors import (
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.log.write_job import LogJob
 from ringlog.storage.records.batch import BatchHeader, check_for_append
-from ringlog.storage.records.validation import Verdict
+from ringlog.storage.records.validation import CheckResult
 from ringlog.storage.types import Buffer, Offset, Position, TopicPartition
 
 MAX_TIME_MS = 1 << 62
@@ -187,13 +187,13 @@ class Partition:
 
     # -- produce
 
-    def produce(self, batch: Buffer, now_ms: int, verdict: Verdict | None = None) -> Produced:
+    def produce(self, batch: Buffer, now_ms: int, checked: CheckResult | None = None) -> Produced:
         """Validate one batch and append it in memory. Call `pump` to store it.
 
         Args:
             batch: Exactly one record batch.
             now_ms: Wall-clock time in milliseconds since the Unix epoch.
-            verdict: The result of checking the records, unless this broker has encoded them.
+            checked: The result of checking the records, unless this broker has encoded them.
 
         Raises:
             CorruptBatch, TooLarge, BadTimestamp: The batch is invalid.
@@ -214,8 +214,8 @@ class Partition:
         if original is not None:
             end = Offset(original + header.last_offset_delta + 1)
             return Produced(original, Position(end, 0), is_duplicate=True)
-        if verdict is not None:
-            verdict.enforce(self.key, needs_keys=log.config.compaction is not None)
+        if checked is not None:
+            checked.enforce(self.key, needs_keys=log.config.compaction is not None)
         base_offset = self._driver.append(batch, header, now_ms)
         end = Offset(base_offset + header.last_offset_delta + 1)
         self._unreadable.append((end, header.size_bytes))

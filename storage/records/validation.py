@@ -43,7 +43,7 @@ _Survey = tuple[int, int, bool]
 """The oldest and the newest timestamp, and whether every record has a key."""
 
 
-class Verdict(msgspec.Struct, frozen=True):
+class CheckResult(msgspec.Struct, frozen=True):
     """The result of checking a batch's records."""
 
     batch: memoryview
@@ -67,34 +67,34 @@ class Verdict(msgspec.Struct, frozen=True):
             )
 
 
-def check_quickly(batches: Sequence[memoryview]) -> list[Verdict]:
+def check_quickly(batches: Sequence[memoryview]) -> list[CheckResult]:
     """Check the first batches, up to one that would take too long for the reactor thread."""
-    verdicts = []
+    results = []
     for batch in batches:
         try:
-            verdict = _quick_verdict(batch, len(batches))
+            checked = _check_one_quickly(batch, len(batches))
         except CorruptBatch as error:
-            verdict = _refusal(batch, error)
-        if verdict is None:
+            checked = _refusal(batch, error)
+        if checked is None:
             break
-        verdicts.append(verdict)
-    return verdicts
+        results.append(checked)
+    return results
 
 
-def check_some(batches: Sequence[memoryview]) -> list[Verdict]:
+def check_some(batches: Sequence[memoryview]) -> list[CheckResult]:
     """Check the first batches, and at least one. Call this on a worker thread."""
-    verdicts, left_bytes = [], TURN_BYTES
+    results, left_bytes = [], TURN_BYTES
     for batch in batches:
         try:
             header = check_batch(batch, max_bytes=len(batch))
             data = _records(batch, header, MAX_DECOMPRESSED_BYTES)
             survey = speedups.survey(data, header, 0, MAX_HEADER_COUNT, True)  # noqa: FBT003 in C
-            verdicts.append(_verdict(batch, header, survey or survey_records(data, header)))
+            results.append(_accepted(batch, header, survey or survey_records(data, header)))
         except CorruptBatch as error:
-            return [*verdicts, _refusal(batch, error)]
+            return [*results, _refusal(batch, error)]
         if (left_bytes := left_bytes - max(len(data), len(batch))) <= 0:
             break
-    return verdicts
+    return results
 
 
 def survey_records(data: bytes | memoryview, header: BatchHeader) -> _Survey:
@@ -115,7 +115,7 @@ def survey_records(data: bytes | memoryview, header: BatchHeader) -> _Survey:
     return oldest, newest, has_keys
 
 
-def _quick_verdict(batch: memoryview, sharers: int) -> Verdict | None:
+def _check_one_quickly(batch: memoryview, sharers: int) -> CheckResult | None:
     header = read_header(batch)
     max_bytes = QUICK_DECOMPRESSED_BYTES // sharers
     if (
@@ -131,7 +131,7 @@ def _quick_verdict(batch: memoryview, sharers: int) -> Verdict | None:
     survey = speedups.survey(data, header, 0, QUICK_HEADERS // sharers, False)  # noqa: FBT003 in C
     if survey is None and len(data) > QUICK_PYTHON_BYTES // sharers:
         return None
-    return _verdict(batch, header, survey or survey_records(data, header))
+    return _accepted(batch, header, survey or survey_records(data, header))
 
 
 def _records(batch: memoryview, header: BatchHeader, max_bytes: int) -> bytes | memoryview:
@@ -143,7 +143,7 @@ def _records(batch: memoryview, header: BatchHeader, max_bytes: int) -> bytes | 
     return data
 
 
-def _verdict(batch: memoryview, header: BatchHeader, survey: _Survey) -> Verdict:
+def _accepted(batch: memoryview, header: BatchHeader, survey: _Survey) -> CheckResult:
     oldest, newest, has_keys = survey
     if oldest < NO_TIMESTAMP:
         raise BadTimestamp(
@@ -154,8 +154,8 @@ def _verdict(batch: memoryview, header: BatchHeader, survey: _Survey) -> Verdict
         records = batch[HEADER_SIZE:]
         head = pack_header(msgspec.structs.replace(header, max_timestamp=newest), records)
         batch = memoryview(head + records)
-    return Verdict(batch, has_keys)
+    return CheckResult(batch, has_keys)
 
 
-def _refusal(batch: memoryview, error: CorruptBatch) -> Verdict:
-    return Verdict(batch, problem=(type(error), str(error), error.hint))
+def _refusal(batch: memoryview, error: CorruptBatch) -> CheckResult:
+    return CheckResult(batch, problem=(type(error), str(error), error.hint))
