@@ -49,7 +49,7 @@ from ringlog.broker.network.reactor import Reactor
 from ringlog.broker.peers.transport import PeerTransport
 from ringlog.broker.runtime import stdio
 from ringlog.broker.runtime.error_codes import is_known
-from ringlog.broker.runtime.flusher import Flusher
+from ringlog.broker.runtime.flusher import MARKS_INTERVAL_S, Flusher
 from ringlog.broker.runtime.interface import Core
 from ringlog.broker.runtime.links import NoPeers
 from ringlog.broker.runtime.log_format import TEXT, JsonFormatter
@@ -266,6 +266,7 @@ class Server:
             flush_marks=self._marks.flush,
             on_failure=self.fatal,
             sync_threads=config.sync_threads,
+            marks_interval_s=MARKS_INTERVAL_S,
         )
         self._flusher.start()
         runtime.attach(self._flusher)

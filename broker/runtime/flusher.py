@@ -7,8 +7,9 @@ disk's speed and not on the request rate. A round has these steps:
 2. Call `write()` on each, in submission order. Only this thread writes, so the jobs of a partition
    never overlap.
 3. Flush each dirty file once, in parallel.
-4. Wait until the previous round's durable marks are flushed, then call `mark()` on each job.
-5. Post the completions, then flush the marks.
+4. Wait for a flush of the durable marks that is in progress, then call `mark()` on each job.
+5. Post the completions, then flush the marks. If they were flushed less than `marks_interval_s`
+   ago, that happens when the interval ends, so that a run of rounds shares one flush.
 
 After a failed write or flush, nothing more is written or reported as successful: the kernel may
 have dropped the dirty pages, and a second fsync would wrongly succeed (Rebello et al., "Can
@@ -20,6 +21,7 @@ again.
 import logging
 import queue
 import threading
+import time
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Generic
@@ -43,6 +45,10 @@ from ringlog.storage.types import TopicPartition
 _JOB_ERRORS = (DiskFull, DamagedLog, DamagedState, ReadFailed)
 """Errors that fail only the job that raised them, because other jobs' data is unaffected."""
 
+MARKS_INTERVAL_S = 0.01
+"""The shortest time between two flushes of the durable marks in a broker."""
+
+_clock_s = time.monotonic  # noqa: TID251  queue timeouts use this clock
 _log = logging.getLogger(__name__)
 
 
@@ -60,7 +66,7 @@ class _SyncThreads:
     """Threads that run flushes in parallel. They cost less CPU than a `ThreadPoolExecutor`."""
 
     def __init__(self, count: int) -> None:
-        self._count = count
+        self.count = count
         self._threads: list[threading.Thread] = []
         # A None task tells one thread to exit.
         self._tasks: queue.SimpleQueue[tuple[Callable[[], None], _Outcomes] | None]
@@ -68,7 +74,7 @@ class _SyncThreads:
 
     def start(self, flush: Callable[[], None], outcomes: _Outcomes) -> None:
         """Call `flush` on a thread, and put its error, or None, into `outcomes`."""
-        if len(self._threads) < self._count:
+        if len(self._threads) < self.count:
             name = f"ringlog-sync_{len(self._threads)}"
             thread = threading.Thread(target=self._serve, name=name, daemon=True)
             thread.start()
@@ -105,6 +111,7 @@ class Flusher:
         flush_marks: Callable[[], None],
         on_failure: Callable[[Exception], None],
         sync_threads: int,
+        marks_interval_s: float = 0.0,
     ) -> None:
         """`on_failure` is called with the first fatal error, before any job fails with it."""
         self._post = post
@@ -116,6 +123,8 @@ class Flusher:
         self.failure: Exception | None = None
         """The first fatal error. Nothing is written once it is set."""
         self._marks_dirty = False
+        self._marks_interval_s = marks_interval_s
+        self._marks_due_s = 0.0
         self._marks: _Outcomes | None = None
         """Receives the outcome of the background flush of the marks, if one was started."""
         self._pool = _SyncThreads(sync_threads)
@@ -183,21 +192,30 @@ class Flusher:
         """Dequeue all jobs in order, stopping at the None that `close` queues."""
         entries: list[_Entry[FlushJob]] = []
         while (wait and not entries) or not self._entries.empty():
-            if (entry := self._entries.get()) is None:
+            left_s = max(0, self._marks_due_s - _clock_s()) if self._marks_dirty else None
+            try:
+                entry = self._entries.get(timeout=left_s)
+            except queue.Empty:
+                self._flush_dirty_marks()
+                continue
+            if entry is None:
                 self._entries.put(None)  # put the sentinel back for the next round
                 break
             entries.append(entry)
         return entries
 
     def _flush_dirty_marks(self) -> None:
-        """Flush this round's marks, in the background if more jobs are already queued.
+        """Flush the marks if they are due, in the background if more jobs are already queued.
 
         Otherwise flush them on this thread. Waking another thread would compete for the GIL just as
         the reactor sends the responses, which adds 50 us to a single send.
         """
-        if not self._marks_dirty or self.failure is not None:
+        if not self._marks_dirty or _clock_s() < self._marks_due_s:
             return
         self._marks_dirty = False
+        if self.failure is not None:
+            return
+        self._marks_due_s = _clock_s() + self._marks_interval_s
         if not self._entries.empty():
             self._marks = queue.SimpleQueue()
             self._pool.start(self._flush_marks, self._marks)
@@ -216,6 +234,8 @@ class Flusher:
     def _loop(self) -> None:
         while self.run_round(wait=True):
             pass
+        self._marks_due_s = 0.0
+        self._flush_dirty_marks()
         try:
             self.finish_marks()
         except Exception as error:  # noqa: BLE001  (as in a round)
@@ -249,13 +269,20 @@ class Flusher:
 
     def _sync_all(self, files: Sequence[File]) -> None:
         """Flush the files in parallel, and raise an error only after all flushes have ended."""
-        # Flush the first file on this thread, so that a single file needs no thread switch.
-        first, *others = files
+        # This thread takes part, so that a single file needs no thread switch. Each thread reports
+        # only once, because every report has to take the GIL from the reactor.
+        left = iter(files)
+
+        def sync() -> None:
+            for file in left:
+                file.sync()
+
+        helpers = min(len(files) - 1, self._pool.count)
         outcomes: _Outcomes = queue.SimpleQueue()
-        for file in others:
-            self._pool.start(file.sync, outcomes)
-        errors = [_error_of(first.sync)]
-        errors += [outcomes.get() for _ in others]
+        for _ in range(helpers):
+            self._pool.start(sync, outcomes)
+        errors = [_error_of(sync)]
+        errors += [outcomes.get() for _ in range(helpers)]
         for error in errors:
             if error is not None:
                 raise error

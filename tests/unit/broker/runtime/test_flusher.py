@@ -10,6 +10,7 @@ from ringlog.storage.errors import DamagedState, DiskFull, LogDirFailed, Storage
 from ringlog.storage.fs.interface import File
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
+from tests.fixtures.waiting import until
 
 
 class WatchedFile:
@@ -318,3 +319,24 @@ def test_close_during_the_last_round_reports_a_failed_marks_flush(bench: Bench) 
     bench.flusher.start()
     bench.flusher.close()
     assert bench.failures == [bench.marks_error]
+
+
+def test_rounds_within_the_interval_share_a_flush_of_the_marks(bench: Bench) -> None:
+    bench.flusher._marks_interval_s = 3600
+    for _ in range(5):
+        bench.submit(WriteJob(bench, "a", b"x"))
+        bench.flusher.run_round()
+    assert (bench.events.count("mark a"), bench.events.count("marks flushed")) == (5, 1)
+    bench.flusher.start()
+    bench.flusher.close()
+    assert bench.events[-1] == "marks flushed"
+
+
+def test_postponed_marks_are_flushed_without_another_job(bench: Bench) -> None:
+    bench.flusher._marks_interval_s = 0.05
+    for _ in range(2):
+        bench.submit(WriteJob(bench, "a", b"x"))
+        bench.flusher.run_round()
+    bench.flusher.start()
+    until(lambda: bench.events[-1] == "marks flushed")
+    bench.flusher.close()
