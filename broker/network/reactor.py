@@ -23,6 +23,10 @@ The socket options work around some behaviours of ZeroMQ:
   connections over the limit are closed. New connections are refused while closed ones have left
   more than `max_request_bytes` unread.
 - ROUTER_MANDATORY is set, because a ROUTER otherwise drops responses to slow clients silently.
+- The loop polls the descriptors of the listener and its monitor, because polling a ZeroMQ socket
+  takes several system calls even if it is idle. A descriptor only signals a change, and any use of
+  its socket can consume the signal. So the monitor is always read until it is empty, and the
+  listener is checked before the poll if it has been used since it was last found empty.
 - The socket stays bound until it is closed, because unbinding also closes established connections.
 """
 
@@ -125,6 +129,8 @@ class Reactor:
         self._completions = Completions()
         self._wakeup_descriptor = self._completions.fileno()
         self._is_retrying = False
+        self._is_drained = False
+        """Whether the listener's descriptor will signal the next request."""
         self._timers = TimerHeap()
         self._skipping: _Skipped | None = None
         self._sweep_timer: HeapTimer | None = None
@@ -153,7 +159,9 @@ class Reactor:
         self._backlog_timer: HeapTimer | None = None
         self._poller = zmq.Poller()
         self._poller.register(self._wakeup_descriptor, zmq.POLLIN)
-        self._poller.register(self._monitor, zmq.POLLIN)
+        self._monitor_descriptor = self._monitor.getsockopt(zmq.FD)
+        self._poller.register(self._monitor_descriptor, zmq.POLLIN)
+        self.process_connection_events()
 
     # -- Clock, timers, completions ------------------------------------------------------
 
@@ -233,15 +241,17 @@ class Reactor:
         """Start reading requests and passing them to these callbacks."""
         self._on_message = on_message
         self._on_oversized = on_oversized
-        if not self._receiving:
-            self._receiving = True
-            self._poller.register(self._socket, zmq.POLLIN)
+        self._receiving, self._is_drained = True, False
+        self._watch_listener()
 
     def stop_receiving(self) -> None:
         """Stop reading requests. Idempotent."""
-        if self._receiving:
-            self._receiving = False
-            self._poller.unregister(self._socket)
+        self._receiving = False
+        self._watch_listener()
+
+    def _watch_listener(self) -> None:
+        events = zmq.POLLIN if self._receiving or self._is_retrying else 0
+        self._poller.register(self._descriptor, events)
 
     def make_socket(self, kind: int) -> "zmq.Socket[bytes]":
         """Create a socket on the I/O thread for broker traffic. Close it before the reactor."""
@@ -294,15 +304,15 @@ class Reactor:
         ready = self._wait()
         if self._wakeup_descriptor in ready:
             self._completions.drain()
-        if self._monitor in ready:
+        if self._monitor_descriptor in ready:
             self.process_connection_events()
-        if self._socket in ready:
+        if self._receiving and self._descriptor in ready:
             self._receive_some()
         else:
             self._backlog_since_ms = None
         # A closed connection's backlog is an estimate and may already have been read. Without this,
         # an idle broker would keep refusing new connections because of it.
-        if self._read_ahead.orphaned_bytes and not is_readable(self._socket):
+        if self._read_ahead.orphaned_bytes and not self._has_request():
             self._read_ahead.record_drained()
         if self._watched:
             self._call_watchers(ready)
@@ -317,15 +327,21 @@ class Reactor:
         when one can. That descriptor is polled too while there are responses to retry.
         """
         if self._is_retrying or self.sessions.should_retry:
-            is_readable(self._socket)  # makes ZeroMQ process its pending signals
+            self._has_request()  # makes ZeroMQ process its pending signals
             self.sessions.retry()
             self._is_retrying = self.sessions.should_retry
-            self._poller.register(self._descriptor, zmq.POLLIN if self._is_retrying else 0)
+            self._watch_listener()
+        if self._receiving and not self._is_drained and self._has_request():
+            return dict([*self._poller.poll(0), (self._descriptor, zmq.POLLIN)])
         # The timeout fits poll's C int, because the check for silent connections is always due
         # soon.
         deadline_ms = self._timers.next_deadline_ms()
         timeout_ms = -1 if deadline_ms is None else max(0, deadline_ms - self.monotonic_ms())
         return dict(self._poller.poll(timeout_ms))
+
+    def _has_request(self) -> bool:
+        self._is_drained = not is_readable(self._socket)
+        return not self._is_drained
 
     def _call_watchers(self, ready: Mapping[object, int]) -> None:
         for socket in ready:
@@ -348,8 +364,8 @@ class Reactor:
             if self._skipping is not None and not self._skip():
                 break
             # A failed read costs as much as ten checks. A request usually comes alone or with many
-            # others, so check only after the first.
-            if not self._receiving or not self._receive(checks_first=count == 1):
+            # others, so check only for the first two.
+            if not self._receiving or not self._receive(checks_first=count < 2):
                 if self._skipping is not None:
                     break
                 self._backlog_since_ms = None
@@ -363,7 +379,7 @@ class Reactor:
         """Read and dispatch one message. Return False if no whole message could be read."""
         recv = self._socket.recv
         try:
-            peer = None if checks_first and not is_readable(self._socket) else recv(NOBLOCK)
+            peer = None if checks_first and not self._has_request() else recv(NOBLOCK)
         except zmq.Again:
             peer = None
         if peer is None:
@@ -445,6 +461,7 @@ class Reactor:
             if not self.connections.is_connected(peer):
                 raise PeerGone
             peer = peer[:-KEY_CHARACTERS]
+        self._is_drained = False
         try:
             send_copy(self._socket, peer, NOBLOCK_SNDMORE)
         except zmq.Again:

@@ -69,7 +69,7 @@ def loop() -> Iterator[Loop]:
 
 
 def test_client_is_connected_even_if_its_message_precedes_the_accept_event(loop: Loop) -> None:
-    loop.reactor._poller.unregister(loop.reactor._monitor)
+    loop.reactor._poller.unregister(loop.reactor._monitor_descriptor)
     loop.bench.dealer(loop.endpoint).send(b"hello")
     loop.hear(1)
     assert loop.connections.is_connected(loop.peer)
