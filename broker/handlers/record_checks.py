@@ -63,22 +63,27 @@ class RecordChecker:
     def before(self, append: Handler) -> Handler:
         """Return a Produce handler that gives `append` requests with `CheckedPartition` entries."""
 
-        def produce(
-            request: ProduceRequest, frames: list[memoryview], reply: Reply, _now_ms: int
+        def pass_on(
+            request: ProduceRequest,
+            frames: list[memoryview],
+            reply: Reply,
+            results: list[CheckResult],
         ) -> None:
-            def then(results: list[CheckResult]) -> None:
-                rows: list[ProducePartition] = [
-                    CheckedPartition(row.topic, row.topic_uuid, row.partition, checked)
-                    for row, checked in zip(request.partitions, results, strict=True)
-                ]
-                append(
-                    structs.replace(request, partitions=rows), frames, reply, self._runtime.now_ms()
-                )
+            rows: list[ProducePartition] = [
+                CheckedPartition(row.topic, row.topic_uuid, row.partition, checked)
+                for row, checked in zip(request.partitions, results, strict=True)
+            ]
+            append(structs.replace(request, partitions=rows), frames, reply, self._runtime.now_ms())
 
+        def produce(
+            request: ProduceRequest, frames: list[memoryview], reply: Reply, now_ms: int
+        ) -> None:
             _check_request(request, frames)
-            known = [row.checked for row in request.partitions if isinstance(row, CheckedPartition)]
-            results = known if len(known) == len(frames) else check_quickly(frames)
-            self._begin(_Check(reply, frames, results, then))
+            is_checked = set(map(type, request.partitions)) == {CheckedPartition}
+            if is_checked and reply.sender not in self._waiting:
+                append(request, frames, reply, now_ms)
+            else:
+                self.check(reply, frames, partial(pass_on, request, frames, reply))
 
         return produce
 
@@ -86,15 +91,14 @@ class RecordChecker:
         self, reply: Reply, batches: Sequence[memoryview], then: Callable[[list[CheckResult]], None]
     ) -> None:
         """Call `then` with a result for each batch, at once or later, or else fail `reply`."""
-        self._begin(_Check(reply, batches, check_quickly(batches), then))
-
-    def _begin(self, check: _Check) -> None:
-        if queue := self._waiting.get(check.reply.sender):
-            queue.append(check)
-        elif len(check.results) == len(check.batches):
-            check.then(check.results)
+        results = check_quickly(batches)
+        if queue := self._waiting.get(reply.sender):
+            queue.append(_Check(reply, batches, results, then))
+        elif len(results) == len(batches):
+            then(results)
         else:
-            self._waiting[check.reply.sender] = deque([check])
+            check = _Check(reply, batches, results, then)
+            self._waiting[reply.sender] = deque([check])
             self._submit(check)
 
     def _submit(self, check: _Check) -> None:

@@ -1,4 +1,4 @@
-"""Readers and writers of Kafka messages, built on first use from the message classes.
+"""Reads and writes Kafka messages, following tables built on first use from the message classes.
 
 - Decoding untrusted bytes raises only `Malformed`. Each length is checked against the bytes that
   are left before anything is allocated, and a message has at most `MAX_ITEMS` array items.
@@ -13,8 +13,10 @@ import operator
 import struct
 import types
 import typing
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable
 from typing import Annotated, Any, NamedTuple, TypeVar
+
+import msgspec
 
 from ringlog.broker.kafka.schema import Fixed, Message, Records, Row
 from ringlog.storage.types import Buffer
@@ -28,10 +30,10 @@ MAX_STRING_BYTES = 2**15 - 1
 SEPARATE_BYTES = 4096
 """Record batches of at least this size become a buffer of their own in an encoded message."""
 
-_INT16 = struct.Struct(">h")
-_INT32 = struct.Struct(">i")
-_INT8 = struct.Struct(">b")
-_REQUEST_HEADER = struct.Struct(">hhi")
+_REQUEST_HEADER = struct.Struct(">hhih")
+_RESPONSE_HEADER = struct.Struct(">ii")
+_INT8, _INT16, _INT32 = (struct.Struct(f">{code}") for code in "bhi")
+_CUT_SHORT = "the message ends in the middle of a field"
 
 
 class Malformed(Exception):
@@ -47,135 +49,47 @@ class RequestHeader(NamedTuple):
     client_id: str
 
 
-class _Input:
-    """A position in the bytes being decoded."""
-
-    __slots__ = ("data", "items_left", "position")
-
-    def __init__(self, data: Buffer) -> None:
-        self.data = memoryview(data)
-        self.position = 0
-        self.items_left = MAX_ITEMS
-
-    def take(self, size: int) -> memoryview:
-        start = self.position
-        if not 0 <= size <= len(self.data) - start:
-            raise Malformed(f"a field has {size} bytes, but {len(self.data) - start} are left")
-        self.position = start + size
-        return self.data[start : start + size]
-
-    def unpack(self, layout: struct.Struct) -> tuple[Any, ...]:
-        try:
-            values = layout.unpack_from(self.data, self.position)
-        except struct.error:
-            raise Malformed("the message ends in the middle of a field") from None
-        self.position += layout.size
-        return values
-
-    def varint(self) -> int:
-        value = 0
-        for shift in (0, 7, 14, 21, 28):
-            if self.position >= len(self.data):
-                raise Malformed("the message ends in the middle of a field")
-            byte = self.data[self.position]
-            self.position += 1
-            value |= (byte & 0x7F) << shift
-            if byte < 0x80:
-                return value
-        raise Malformed("a varint has more than 5 bytes")
-
-    def items(self, count: int) -> range:
-        left = len(self.data) - self.position
-        if count > left:
-            raise Malformed(f"an array has {count} items, but {left} bytes are left")
-        self.items_left -= count
-        if self.items_left < 0:
-            raise Malformed(f"the message has more than {MAX_ITEMS} array items")
-        return range(count)
-
-    def skip_tags(self) -> None:
-        if count := self.varint():
-            for _ in self.items(count):
-                self.varint()
-                self.take(self.varint())
-
-
-class _Output:
-    """The buffers of an encoded message. New bytes go to `tail`, the last of them."""
-
-    __slots__ = ("buffers", "tail")
-
-    def __init__(self, head: bytearray) -> None:
-        self.tail = head
-        self.buffers: list[Buffer] = [head]
-
-    def varint(self, value: int) -> None:
-        while value >= 0x80:
-            self.tail.append(value & 0x7F | 0x80)
-            value >>= 7
-        self.tail.append(value)
-
-    def put(self, data: Buffer) -> None:
-        if len(data) < SEPARATE_BYTES:
-            self.tail += data
-        else:
-            self.tail = bytearray()
-            self.buffers += (data, self.tail)
-
-
-class _Codec(NamedTuple):
-    """Reads and writes one type in one version."""
-
-    read: Callable[[_Input], Any]
-    write: Callable[[_Output, Any], None]
-
-
 def decode(kind: type[M], version: int, data: Buffer) -> M:
     """Decode a message without a header. Raises Malformed."""
-    message: M = _message_codec(kind, version).read(_Input(data))
-    return message
+    return _decode(kind, version, memoryview(data), has_header=False)
 
 
 def encode(message: Message, version: int) -> bytes:
     """Encode a message without a header."""
-    output = _Output(bytearray())
-    _message_codec(type(message), version).write(output, message)
-    return b"".join(output.buffers)
+    buffers: list[Buffer] = [bytearray()]
+    _write(_message_layout(type(message), version), message, buffers)
+    return b"".join(buffers)
 
 
 def decode_header(data: Buffer) -> tuple[RequestHeader, memoryview]:
     """Return a request's header and the bytes for `decode_request`. Raises Malformed."""
-    source = _Input(data)
-    key, version, correlation_id = source.unpack(_REQUEST_HEADER)
-    (size,) = source.unpack(_INT16)
-    client_id = "" if size == -1 else str(source.take(size), "utf-8", "replace")
-    return RequestHeader(key, version, correlation_id, client_id), source.data[source.position :]
+    try:
+        key, version, correlation_id, size = _REQUEST_HEADER.unpack_from(data)
+    except struct.error:
+        raise Malformed(_CUT_SHORT) from None
+    rest, client_id = memoryview(data)[_REQUEST_HEADER.size :], ""
+    if size != -1:
+        if not 0 <= size <= len(rest):
+            raise _bad_length(size, len(rest))
+        rest, client_id = rest[size:], str(rest[:size], "utf-8", "replace")
+    return RequestHeader(key, version, correlation_id, client_id), rest
 
 
 def decode_request(kind: type[M], version: int, rest: memoryview) -> M:
     """Decode the bytes that `decode_header` left. Raises Malformed."""
-    source = _Input(rest)
-    if kind.api.is_flexible(version):
-        source.skip_tags()  # those of the header
-    message: M = _message_codec(kind, version).read(source)
-    return message
+    return _decode(kind, version, rest, has_header=True)
 
 
 def encode_response(message: Message, version: int, correlation_id: int) -> list[Buffer]:
     """Return the buffers of a response, including its size prefix and header."""
-    head = bytearray(8)
+    layout = _message_layout(type(message), version)
     # The header of ApiVersions never has tags, because clients read it before they know versions.
-    if message.api.is_flexible(version) and message.api.key != 18:
-        head.append(0)
-    output = _Output(head)
-    _message_codec(type(message), version).write(output, message)
-    struct.pack_into(">ii", head, 0, sum(map(len, output.buffers)) - 4, correlation_id)
-    return output.buffers
-
-
-@functools.cache
-def _message_codec(kind: type[Message], version: int) -> _Codec:
-    return _row(kind, version, flexible=kind.api.is_flexible(version))
+    has_tags = layout.has_tags and message.api.key != 18
+    head = bytearray(_RESPONSE_HEADER.size + has_tags)
+    buffers: list[Buffer] = [head]
+    _write(layout, message, buffers)
+    _RESPONSE_HEADER.pack_into(head, 0, sum(map(len, buffers)) - 4, correlation_id)
+    return buffers
 
 
 class Field(NamedTuple):
@@ -219,146 +133,197 @@ def _fixed_code(kind: object) -> str:
     return marks[0].code if isinstance(marks[0], Fixed) else ""
 
 
-def _steps(
-    fields: list[Field], version: int, *, flexible: bool
-) -> Iterator[tuple[list[str], _Codec]]:
-    """Yield field names with their codec. Adjacent fixed-size fields share one, as a tuple."""
-    for is_fixed, group in itertools.groupby(fields, lambda field: bool(_fixed_code(field.kind))):
-        run = list(group)
-        if is_fixed and len(run) > 1:
-            codes = "".join(_fixed_code(field.kind) for field in run)
-            yield [field.name for field in run], _packed(codes)
-        else:
-            for name, kind, nullable in run:
-                yield [name], _value(kind, version, flexible=flexible, nullable=nullable)
+# A call for each field would cost more than the field, so one loop handles a whole structure.
+
+_FIXED, _ABSENT, _ROW, _TEXT, _BYTES, _RECORDS, _ARRAY = range(7)
+
+_Step = tuple[int, Callable[[Any], Any], Any, struct.Struct | None, bool]
+"""A type of field, its getter, its detail, its length's format, and whether it may be null.
+
+The detail is the format of a run of fixed-size fields, the default of an absent field, or the
+layout of a structure or an array item. A length without a format is a varint.
+"""
 
 
-def _row(kind: type[Row], version: int, *, flexible: bool) -> _Codec:
-    """Return the codec of a structure."""
-    fields = fields_of(kind, version)
-    names = [field.name for field in fields]
-    steps = list(_steps(fields, version, flexible=flexible))
-    readers = [(codec.read, len(run) > 1) for run, codec in steps]
-    writers = [(operator.attrgetter(*run), codec.write) for run, codec in steps]
+class _Layout(NamedTuple):
+    """A structure or an array item in one version."""
 
-    def read(source: _Input) -> Row:
-        values: list[object] = []
-        for read_step, is_run in readers:
-            if is_run:
-                values += read_step(source)
+    make: Callable[..., Any]
+    steps: list[_Step]
+    has_tags: bool
+
+
+@functools.cache
+def _message_layout(kind: type[Message], version: int) -> _Layout:
+    return _row_layout(kind, version, flexible=kind.api.is_flexible(version))
+
+
+def _row_layout(kind: type[Row], version: int, *, flexible: bool) -> _Layout:
+    present = {field.name: field for field in fields_of(kind, version)}
+    codes = {name: _fixed_code(field.kind) for name, field in present.items()}
+    defaults = {field.name: field.default for field in msgspec.structs.fields(kind)}
+    steps: list[_Step] = []
+    for is_fixed, group in itertools.groupby(defaults, lambda name: bool(codes.get(name))):
+        names = list(group)
+        if is_fixed and len(names) > 1:
+            packed = struct.Struct(">" + "".join(map(codes.__getitem__, names)))
+            steps.append((_FIXED, operator.attrgetter(*names), packed, None, False))
+            continue
+        for name in names:
+            get = operator.attrgetter(name)
+            if (field := present.get(name)) is None:
+                steps.append((_ABSENT, get, defaults[name], None, False))
             else:
-                values.append(read_step(source))
-        if flexible:
-            source.skip_tags()
-        return kind(**dict(zip(names, values, strict=True)))
-
-    def write(output: _Output, row: Row) -> None:
-        for get, write_step in writers:
-            write_step(output, get(row))
-        if flexible:
-            output.tail.append(0)
-
-    return _Codec(read, write)
+                steps.append(_step(field, get, version, flexible=flexible))
+    return _Layout(kind, steps, flexible)
 
 
-def _packed(codes: str) -> _Codec:
-    layout = struct.Struct(f">{codes}")
-    return _Codec(
-        lambda source: source.unpack(layout),
-        lambda output, values: output.tail.extend(layout.pack(*values)),
-    )
-
-
-def _scalar(layout: struct.Struct) -> _Codec:
-    return _Codec(
-        lambda source: source.unpack(layout)[0],
-        lambda output, value: output.tail.extend(layout.pack(value)),
-    )
-
-
-_COMPACT_LENGTH = _Codec(
-    lambda source: source.varint() - 1, lambda output, length: output.varint(length + 1)
-)
-
-
-def _value(kind: Any, version: int, *, flexible: bool, nullable: bool) -> _Codec:  # noqa: ANN401  an annotation
-    """Return the codec of a field or an array item."""
+def _step(field: Field, get: Callable[[Any], Any], version: int, *, flexible: bool) -> _Step:
+    _, kind, nullable = field
     if code := _fixed_code(kind):
-        return _scalar(struct.Struct(f">{code}"))
+        return _FIXED, get, struct.Struct(f">{code}"), None, False
     if isinstance(kind, type) and issubclass(kind, Row):
-        row = _row(kind, version, flexible=flexible)
-        return _optional(row) if nullable else row
-    length = _COMPACT_LENGTH if flexible else _scalar(_INT16 if kind is str else _INT32)
-    if kind is str:
-        return _sized(length, _read_text, _Output.put, str.encode, nullable=nullable)
-    if kind is bytes:
-        return _sized(length, _read_bytes, _Output.put, nullable=nullable)
-    if kind == Records:
-        return _sized(length, _Input.take, _Output.put, nullable=nullable)
-    read_item, write_item = _value(
-        typing.get_args(kind)[0], version, flexible=flexible, nullable=False
+        return _ROW, get, _row_layout(kind, version, flexible=flexible), None, nullable
+    length = None if flexible else _INT16 if kind is str else _INT32
+    if sort := {str: _TEXT, bytes: _BYTES, Records: _RECORDS}.get(kind):
+        return sort, get, None, length, nullable
+    item = _step(
+        Field("", typing.get_args(kind)[0], nullable=False), _same, version, flexible=flexible
     )
-
-    def read_items(source: _Input, count: int) -> list[object]:
-        return [read_item(source) for _ in source.items(count)]
-
-    def write_items(output: _Output, items: Sequence[object]) -> None:
-        for item in items:
-            write_item(output, item)
-
-    return _sized(length, read_items, write_items, nullable=nullable)
+    layout = item[2] if item[0] == _ROW else _Layout(_same, [item], has_tags=False)
+    return _ARRAY, get, layout, length, nullable
 
 
-def _sized(
-    length: _Codec,
-    read_body: Callable[[_Input, int], object],
-    write_body: Callable[[_Output, Any], None],
-    convert: Callable[[Any], bytes] | None = None,
-    *,
-    nullable: bool,
-) -> _Codec:
-    """Return the codec of a value with a length prefix, in which -1 means null."""
-    read_length, write_length = length
-
-    def read(source: _Input) -> object:
-        size = read_length(source)
-        if size >= 0:
-            return read_body(source, size)
-        if size == -1 and nullable:
-            return None
-        raise Malformed(f"a field has the length {size}")
-
-    def write(output: _Output, value: Any) -> None:  # noqa: ANN401  any field
-        if value is None:
-            write_length(output, -1 if nullable else 0)
-            return
-        if convert is not None:
-            value = convert(value)
-        write_length(output, len(value))
-        write_body(output, value)
-
-    return _Codec(read, write)
+def _same(value: object) -> object:
+    return value
 
 
-def _optional(row: _Codec) -> _Codec:
-    """Return the codec of a nullable structure, which starts with -1 for null or else 1."""
-
-    def write(output: _Output, value: Row | None) -> None:
-        output.tail += _INT8.pack(-1 if value is None else 1)
-        if value is not None:
-            row.write(output, value)
-
-    return _Codec(lambda source: None if source.unpack(_INT8)[0] < 0 else row.read(source), write)
-
-
-def _read_bytes(source: _Input, size: int) -> bytes:
-    return bytes(source.take(size))
-
-
-def _read_text(source: _Input, size: int) -> str:
-    if size > MAX_STRING_BYTES:
-        raise Malformed(f"a string has {size} bytes; the limit is {MAX_STRING_BYTES}")
+def _decode(kind: type[M], version: int, data: memoryview, *, has_header: bool) -> M:
+    layout, items_left = _message_layout(kind, version), [MAX_ITEMS]
     try:
-        return str(source.take(size), "utf-8")
+        at = _skip_tags(data, 0, items_left) if has_header and layout.has_tags else 0
+        message: M = _read(layout, data, at, items_left)[0]
+    except (struct.error, IndexError):
+        raise Malformed(_CUT_SHORT) from None
     except UnicodeDecodeError:
         raise Malformed("a string is not UTF-8") from None
+    return message
+
+
+def _read(layout: _Layout, data: memoryview, at: int, items_left: list[int]) -> tuple[Any, int]:  # noqa: C901, PLR0912  one case per type
+    """Return the value at position `at`, and the position after it."""
+    make, steps, has_tags = layout
+    values: list[object] = []
+    for sort, _, detail, length, nullable in steps:
+        if sort == _FIXED:
+            values += detail.unpack_from(data, at)
+            at += detail.size
+            continue
+        if sort == _ABSENT:
+            value = detail
+        elif sort == _ROW:
+            is_null = nullable and _INT8.unpack_from(data, at)[0] < 0
+            value, at = (
+                (None, at + 1) if is_null else _read(detail, data, at + nullable, items_left)
+            )
+        else:
+            if length is None:
+                size, at = (data[at], at + 1) if data[at] < 0x80 else _read_varint(data, at)
+                size -= 1
+            else:
+                (size,) = length.unpack_from(data, at)
+                at += length.size
+            if size == -1 and nullable:
+                value = None
+            elif sort == _ARRAY:
+                value = []
+                for _ in _items(size, len(data) - at, items_left):
+                    item, at = _read(detail, data, at, items_left)
+                    value.append(item)
+            elif not 0 <= size <= len(data) - at:
+                raise _bad_length(size, len(data) - at)
+            else:
+                value = data[at : (at := at + size)]
+                if sort == _BYTES:
+                    value = bytes(value)
+                elif sort == _TEXT and size > MAX_STRING_BYTES:
+                    raise Malformed(f"a string has {size} bytes; the limit is {MAX_STRING_BYTES}")
+                elif sort == _TEXT:
+                    value = str(value, "utf-8")
+        values.append(value)
+    if has_tags:
+        at = _skip_tags(data, at, items_left) if data[at] else at + 1
+    return make(*values), at
+
+
+def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
+    """Return an unsigned varint and the position after it. Raises IndexError if it is cut short."""
+    value = 0
+    for index in range(5):
+        byte = data[at + index]
+        value |= (byte & 0x7F) << 7 * index
+        if byte < 0x80:
+            return value, at + index + 1
+    raise Malformed("a varint has more than 5 bytes")
+
+
+def _items(count: int, left_bytes: int, items_left: list[int]) -> range:
+    if count < 0:
+        raise _bad_length(count, left_bytes)
+    if count > left_bytes:
+        raise Malformed(f"an array has {count} items, but {left_bytes} bytes are left")
+    items_left[0] -= count
+    if items_left[0] < 0:
+        raise Malformed(f"the message has more than {MAX_ITEMS} array items")
+    return range(count)
+
+
+def _skip_tags(data: memoryview, at: int, items_left: list[int]) -> int:
+    count, at = _read_varint(data, at)
+    for _ in _items(count, len(data) - at, items_left):
+        size, at = _read_varint(data, _read_varint(data, at)[1])
+        if size > len(data) - at:
+            raise _bad_length(size, len(data) - at)
+        at += size
+    return at
+
+
+def _bad_length(size: int, left_bytes: int) -> Malformed:
+    if size < 0:
+        return Malformed(f"a field has the length {size}")
+    return Malformed(f"a field has {size} bytes, but {left_bytes} are left")
+
+
+def _write(layout: _Layout, row: object, buffers: list[Any]) -> None:  # noqa: C901, PLR0912  one case per type
+    """Append a value to `buffers`, the last of which is always a bytearray."""
+    for sort, get, detail, length, nullable in layout.steps:
+        if sort == _ABSENT:
+            continue
+        value = get(row)
+        if sort == _FIXED:
+            buffers[-1] += detail.pack(*value) if type(value) is tuple else detail.pack(value)
+        elif sort == _ROW:
+            if nullable:
+                buffers[-1] += _INT8.pack(-1 if value is None else 1)
+            if value is not None:
+                _write(detail, value, buffers)
+        else:
+            if sort == _TEXT and value is not None:
+                value = value.encode()
+            size = -nullable if value is None else len(value)
+            buffers[-1] += _varint(size + 1) if length is None else length.pack(size)
+            if size <= 0:
+                continue
+            if sort == _ARRAY:
+                for item in value:
+                    _write(detail, item, buffers)
+            elif size < SEPARATE_BYTES:
+                buffers[-1] += value
+            else:
+                buffers += (value, bytearray())
+    if layout.has_tags:
+        buffers[-1].append(0)
+
+
+def _varint(value: int) -> bytes:
+    return b"%c" % value if value < 0x80 else b"%c%b" % (value & 0x7F | 0x80, _varint(value >> 7))

@@ -4,8 +4,9 @@
   written. Only Produce requests overlap, so that they can share a flush.
 - A request's size is checked and counted against the limits before its buffer is allocated. At a
   limit the connection is not read, and TCP slows the client down.
-- A request is read straight into its own buffer, and its record batches stay there until they are
-  stored. Fetched batches go to `sendmsg` as the log returned them.
+- A small request takes one read. The rest of a larger one is read straight into its own buffer,
+  and its record batches stay there until they are stored.
+  Fetched batches go to `sendmsg` as the log returned them.
 - A malformed, oversized or unknown request closes the connection. Requests that have begun still
   run to their end, and count against the limits until then.
 - Until it has logged in, a client may send only a few small requests of the APIs in `LOGIN_KEYS`.
@@ -125,7 +126,8 @@ class Connection:
         self._apis = apis
         self._budget = budget
         self._wake = wake
-        self._prefix = b""
+        self._ahead = b""
+        """Bytes that were read and belong to later requests, at most `SMALL_REQUEST_BYTES`."""
         self._body: memoryview | None = None
         """The buffer of the next request. It has room for the size prefix that follows it."""
         self._filled = 0
@@ -157,7 +159,10 @@ class Connection:
     @property
     def has_input(self) -> bool:
         """True if the connection needs a turn for bytes that it has already read."""
-        return self._wants_input and self.is_encrypted and bool(self._tls and self._tls.has_input)
+        return self._wants_input and (
+            len(self._ahead) > PREFIX_BYTES
+            or (self.is_encrypted and bool(self._tls and self._tls.has_input))
+        )
 
     @property
     def is_receiving(self) -> bool:
@@ -193,7 +198,7 @@ class Connection:
             self._wants_input = True
             if self.is_ending:
                 self._wake(self)
-            if not self._prefix:
+            if not self._ahead:
                 return  # the last read emptied the socket
 
     def close(self) -> None:
@@ -238,25 +243,26 @@ class Connection:
             if self._body is None and not self._allocate():
                 return False
             assert self._body is not None
-            if self.is_receiving:
-                self._wants_input = True
-                count = self._stream.recv_into(self._body[self._filled :])
-                if not count:
-                    raise EOFError
-                self._filled += count
+            if not self.is_receiving:
+                return True
+            self._wants_input = True
+            count = self._stream.recv_into(self._body[self._filled :])
+            if not count:
+                raise EOFError
+            self._filled += count
         except BlockingIOError:
             return False
         return not self.is_receiving
 
     def _allocate(self) -> bool:
         """Read the size prefix and allocate `_body`. Return False if that is not possible yet."""
-        if len(self._prefix) < PREFIX_BYTES:
-            if not (data := self._stream.recv(PREFIX_BYTES - len(self._prefix))):
+        if len(self._ahead) < PREFIX_BYTES:
+            if not (data := self._stream.recv(SMALL_REQUEST_BYTES - PREFIX_BYTES)):
                 raise EOFError
-            self._prefix += data
-            if len(self._prefix) < PREFIX_BYTES:
+            self._ahead += data
+            if len(self._ahead) < PREFIX_BYTES:
                 return False
-        size_bytes = int.from_bytes(self._prefix, "big", signed=True)
+        size_bytes = int.from_bytes(self._ahead[:PREFIX_BYTES], "big", signed=True)
         limit = self._budget.config.max_session_bytes
         if size_bytes > SMALL_REQUEST_BYTES and not self.is_established:
             raise LoginFailed(
@@ -275,7 +281,10 @@ class Connection:
         if self.is_starved:
             return False
         self._count_request(size_bytes)
-        self._body, self._filled = memoryview(bytearray(size_bytes + PREFIX_BYTES)), 0
+        end = PREFIX_BYTES + size_bytes
+        start, self._ahead = self._ahead[PREFIX_BYTES:end], self._ahead[end:]
+        self._body, self._filled = memoryview(bytearray(end)), len(start)
+        self._body[: self._filled] = start
         self.read_ms = self._now_ms()
         return True
 
@@ -304,7 +313,8 @@ class Connection:
                 f"{kind.__name__} version {version} is not supported, only "
                 f"{kind.api.min_version} to {kind.api.max_version}"
             )
-        self._prefix, self._body = bytes(self._body[size_bytes : self._filled]), None
+        self._ahead += self._body[size_bytes : self._filled]
+        self._body = None
         self._tasks.append(task := _Task(call, coroutine, size_bytes))
         self._step(task)
         return True

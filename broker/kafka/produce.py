@@ -7,9 +7,10 @@ before the next one begins, and after a refusal its later batches are refused un
 back.
 """
 
-from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
+
+import msgspec
 
 from ringlog.broker.handlers.record_checks import CheckedPartition
 from ringlog.broker.kafka.calls import Call, Disconnect, Handlers, NativeReply, timeout_of
@@ -22,7 +23,7 @@ from ringlog.client.protocol import messages as native
 from ringlog.registry.access import Operation, Resource
 from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import BatchHeader, read_header
-from ringlog.storage.records.validation import CheckResult
+from ringlog.storage.records.validation import CheckResult, check_quickly
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH, NO_PRODUCER_ID
 
 FIRST_VERSION = 3
@@ -58,20 +59,14 @@ _RETRIED = frozenset(
 _Result = kafka.PartitionProduceResponse
 
 
-class _Batch:
+class _Batch(msgspec.Struct):
     """One partition's part of a request."""
 
-    __slots__ = ("data", "header", "partition", "result", "target", "topic")
-
-    def __init__(self, topic: str, row: kafka.PartitionProduceData) -> None:
-        self.topic = topic
-        self.partition = row.index
-        self.target = native.ProducePartition(topic, b"", row.index)
-        self.data = memoryview(row.records or b"")
-        self.result: _Result | None = None
-        self.header: BatchHeader | None = None
-        with suppress(StorageError):  # the partition reports an invalid batch
-            self.header = read_header(self.data)
+    topic: str
+    partition: int
+    data: memoryview
+    checked: CheckResult | None = None
+    result: _Result | None = None
 
     def refuse(self, code: int, message: str | None) -> None:
         self.result = _Result(self.partition, code, -1, error_message=message)
@@ -88,11 +83,11 @@ _Producer = tuple[str, int, int, int]
 
 async def produce(request: kafka.ProduceRequest, call: Call) -> kafka.ProduceResponse | None:
     """Append the batches, and respond when `acks` is satisfied. With 0, there is no response."""
-    topics = [
-        (topic.name, [_Batch(topic.name, row) for row in topic.partition_data])
+    batches = [
+        _Batch(topic.name, row.index, memoryview(row.records or b""))
         for topic in request.topic_data
+        for row in topic.partition_data
     ]
-    batches = [batch for _, rows in topics for batch in rows]
     if call.header.version < FIRST_VERSION:
         for batch in batches:
             batch.refuse(Code.UNSUPPORTED_VERSION, None)
@@ -100,18 +95,16 @@ async def produce(request: kafka.ProduceRequest, call: Call) -> kafka.ProduceRes
         for batch in batches:
             batch.refuse(Code.INVALID_REQUIRED_ACKS, f"acks is {request.acks}; use -1, 0 or 1")
     else:
-        await _check_records(batches, call)
-        size_bytes = sum(len(batch.data) for batch in batches)
-        await _wait_for_room(size_bytes, timeout_of(request.timeout_ms), call)
-        await _append(batches, request, call)
+        gateway, timeout_ms = call.gateway, timeout_of(request.timeout_ms)
+        frames = [batch.data for batch in batches]
+        if gateway.requires_login or not _check_at_once(batches, frames):
+            await _check_records(batches, call)
+        allowed_bytes = gateway.context.config.max_unflushed_bytes - sum(map(len, frames))
+        if gateway.core.metrics.unstored_bytes_now > allowed_bytes:
+            await _wait_for_room(max(0, allowed_bytes), timeout_ms, call)
+        await _append(batches, request.acks, timeout_ms, call)
     if request.acks != 0:
-        return kafka.ProduceResponse(
-            [
-                kafka.TopicProduceResponse(name, [row.result for row in rows if row.result])
-                for name, rows in topics
-            ],
-            call.throttle_time_ms("in"),
-        )
+        return _response(request, batches, call)
     for batch in batches:
         if batch.result is not None and batch.result.error_code:
             # As in Kafka, this is the only way to make the client refresh its metadata.
@@ -119,6 +112,26 @@ async def produce(request: kafka.ProduceRequest, call: Call) -> kafka.ProduceRes
                 f"a batch with acks=0 was refused: {escaped(batch.result.error_message)}"
             )
     return None
+
+
+def _response(
+    request: kafka.ProduceRequest, batches: list[_Batch], call: Call
+) -> kafka.ProduceResponse:
+    results = [batch.result for batch in batches if batch.result]
+    topics, start = [], 0
+    for topic in request.topic_data:
+        end = start + len(topic.partition_data)
+        topics.append(kafka.TopicProduceResponse(topic.name, results[start:end]))
+        start = end
+    return kafka.ProduceResponse(topics, call.throttle_time_ms("in") if call.user else 0)
+
+
+def _check_at_once(batches: list[_Batch], frames: list[memoryview]) -> bool:
+    """Check the records if that is cheap, and return True if it was."""
+    results = check_quickly(frames)
+    for index, checked in enumerate(results):
+        batches[index].checked = checked
+    return len(results) == len(batches)
 
 
 async def _check_records(batches: list[_Batch], call: Call) -> None:
@@ -129,37 +142,30 @@ async def _check_records(batches: list[_Batch], call: Call) -> None:
     allowed = [one for one in batches if call.allows(Operation.WRITE, Resource.TOPIC, one.topic)]
     reply: NativeReply[Any] = NativeReply(call.client)
     call.gateway.core.checker.check(reply, [batch.data for batch in allowed], reply.complete)
-    try:
-        results: list[CheckResult] = await reply
-    except BrokerError:
-        return  # the native handler tries again, and reports the error
-    for batch, checked in zip(allowed, results, strict=True):
-        batch.target = CheckedPartition(batch.topic, b"", batch.partition, checked)
+    with suppress(BrokerError):  # the native handler tries again, and reports the error
+        for batch, checked in zip(allowed, await reply, strict=True):
+            batch.checked = checked
 
 
-async def _wait_for_room(size_bytes: int, timeout_ms: int, call: Call) -> None:
+async def _wait_for_room(allowed_bytes: int, timeout_ms: int, call: Call) -> None:
     """Hold the connection's requests while the disk is behind, for at most `timeout_ms`.
 
     A refusal would lose the batches of acks=0, and reorder those of producers without idempotence.
     """
     gateway = call.gateway
     now_ms, metrics = gateway.context.runtime.monotonic_ms, gateway.core.metrics
-    allowed_bytes = max(0, gateway.context.config.max_unflushed_bytes - size_bytes)
     end_ms = now_ms() + timeout_ms
     while metrics.unstored_bytes_now > allowed_bytes and now_ms() < end_ms and not gateway.stopping:
         await call.sleep_until(now_ms() + FLUSH_POLL_MS)
 
 
-async def _append(batches: list[_Batch], request: kafka.ProduceRequest, call: Call) -> None:
+async def _append(batches: list[_Batch], acks: int, timeout_ms: int, call: Call) -> None:
     """Pass the batches to the native handler, and set their results."""
     refusals: dict[_Producer, _Refusal] = call.client.state.setdefault("refused batches", {})
-    firsts = list(_first_batches(batches, refusals, call))
+    firsts = _first_batches(batches, refusals, call)
     batches = [batch for batch in batches if batch.result is None]
-    targets = [batch.target for batch in batches]
-    body = native.ProduceRequest(request.acks, timeout_of(request.timeout_ms), targets)
     try:
-        frames = [batch.data for batch in batches]
-        results = await _within_quota(body, frames, call, may_overlap=not firsts)
+        results = await _within_quota(batches, acks, timeout_ms, call, may_overlap=not firsts)
     except BrokerError as error:
         results = [native.ProduceResult(-1, -1, error.info())] * len(batches)
     for batch, result in zip(batches, results, strict=True):
@@ -177,16 +183,25 @@ async def _append(batches: list[_Batch], request: kafka.ProduceRequest, call: Ca
 
 
 async def _within_quota(
-    request: native.ProduceRequest, frames: list[memoryview], call: Call, *, may_overlap: bool
+    batches: list[_Batch], acks: int, timeout_ms: int, call: Call, *, may_overlap: bool
 ) -> list[native.ProduceResult]:
     """Run the native request, and hold the connection's requests while the user is over quota.
 
     As in Kafka, a quota never refuses a batch, for the reasons given in `_wait_for_room`.
     """
     context, client = call.gateway.context, call.client
+    targets: list[native.ProducePartition] = []
+    frames = []
+    for batch in batches:
+        frames.append(batch.data)
+        if batch.checked is None:
+            targets.append(native.ProducePartition(batch.topic, b"", batch.partition))
+        else:
+            targets.append(CheckedPartition(batch.topic, b"", batch.partition, batch.checked))
+    request = native.ProduceRequest(acks, timeout_ms, targets)
     while True:
         reply = call.native(request, native.ProduceResponse, frames)
-        throttle = context.quotas.throttle(call.user, "in")
+        throttle = context.quotas.throttle(call.user, "in") if call.user else None
         call.overlaps = may_overlap and not (throttle and throttle.is_waiting(client.sender))
         try:
             return (await reply).results
@@ -199,11 +214,15 @@ async def _within_quota(
 
 def _first_batches(
     batches: list[_Batch], refusals: dict[_Producer, _Refusal], call: Call
-) -> Iterator[tuple[_Batch, _Producer, int]]:
-    """Yield the batches that may be their producer's first, and refuse those that overtook one."""
+) -> list[tuple[_Batch, _Producer, int]]:
+    """Return the batches that may be their producer's first, and refuse those that overtook one."""
+    firsts: list[tuple[_Batch, _Producer, int]] = []
     for batch in batches:
-        header = batch.header
-        if header is None or header.producer_id == NO_PRODUCER_ID:
+        try:
+            header = (batch.checked and batch.checked.header) or read_header(batch.data)
+        except StorageError:
+            continue  # the partition reports an invalid batch
+        if header.producer_id == NO_PRODUCER_ID:
             continue
         producer = (batch.topic, batch.partition, header.producer_id, header.producer_epoch)
         refusal = refusals.pop(producer, None)
@@ -215,7 +234,8 @@ def _first_batches(
                 refusal.code, f"the batch with sequence {refusal.sequence} must come first"
             )
         else:
-            yield batch, producer, header.base_sequence
+            firsts.append((batch, producer, header.base_sequence))
+    return firsts
 
 
 def _knows_producer(batch: _Batch, header: BatchHeader, call: Call) -> bool:

@@ -48,6 +48,8 @@ class CheckResult(msgspec.Struct, frozen=True):
 
     batch: memoryview
     """The batch to store. If its max timestamp was too low, this is a corrected copy."""
+    header: BatchHeader | None = None
+    """The header as it was received, unless the batch has a problem."""
     has_keys: bool = False
     problem: tuple[type[CorruptBatch], str, str] | None = None
     """An error's class, text and hint. The error itself would keep the records in memory."""
@@ -154,7 +156,7 @@ def _accepted(batch: memoryview, header: BatchHeader, survey: _Survey) -> CheckR
         records = batch[HEADER_SIZE:]
         head = pack_header(msgspec.structs.replace(header, max_timestamp=newest), records)
         batch = memoryview(head + records)
-    return CheckResult(batch, has_keys)
+    return CheckResult(batch, header, has_keys)
 
 
 def _refusal(batch: memoryview, error: CorruptBatch) -> CheckResult:
