@@ -234,6 +234,7 @@ class NetworkClient:
             on_slow=self._on_slow,
         )
         self.on_probing = self._pool.on_probing
+        self.ready_broker = self._pool.ready_broker
         self._refresher = MetadataRefresher(backoff, rng, self._timers, self._send_metadata_request)
         self._requests = RequestTracker(
             self._timers,

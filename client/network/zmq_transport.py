@@ -76,11 +76,16 @@ _open_contexts: "set[zmq.Context[zmq.Socket[bytes]]]" = set()
 class Transport:
     """One open connection: a DEALER socket and the monitor socket that reports its events."""
 
-    __slots__ = ("_descriptor", "_traffic", "dealer", "monitor", "outstanding")
+    __slots__ = ("_descriptor", "_traffic", "dealer", "endpoint", "monitor", "outstanding")
 
     def __init__(
-        self, dealer: "zmq.Socket[bytes]", monitor: "zmq.Socket[bytes]", extra_bytes: int = 0
+        self,
+        dealer: "zmq.Socket[bytes]",
+        monitor: "zmq.Socket[bytes]",
+        extra_bytes: int = 0,
+        endpoint: str = "",
     ) -> None:
+        self.endpoint = endpoint
         self.dealer = dealer
         self.monitor = monitor
         self.outstanding = 0
@@ -232,7 +237,7 @@ class TransportFactory:
             mask |= event
         monitor = half_made.enter_context(dealer.get_monitor_socket(mask))
         dealer.connect(endpoint)
-        return Transport(dealer, monitor, extra_bytes)
+        return Transport(dealer, monitor, extra_bytes, endpoint)
 
     @property
     def is_open(self) -> bool:

@@ -113,6 +113,9 @@ class Owner(Protocol):
     def expedite(self, batch: "Batch") -> None:
         """Send `batch` without lingering, because a caller is waiting for it."""
 
+    def send_now(self, batch: "Batch", timeout: float | None) -> None:
+        """Send `batch` on the waiting thread if that is possible, within `timeout` seconds."""
+
 
 class Batch(Completion):
     """Records for one partition that are sent together. Completes on success or failure."""

@@ -17,7 +17,7 @@ from collections.abc import Callable
 import msgspec
 
 from ringlog.client.errors import DeadlineExceeded, RinglogError, own_copy
-from ringlog.client.network.engine import forked_error
+from ringlog.client.network.engine import forked_error, monotonic_ms
 from ringlog.client.producer.batch import NO_OFFSET, Batch
 from ringlog.client.producer.callback_watch import callback_timeout_error
 from ringlog.client.runtime.arguments import optional_timeout
@@ -87,7 +87,13 @@ def _wait(batch: Batch, timeout: float | None) -> None:
     if (owner := batch.owner) is None:
         if not batch.wait(timeout):
             raise not_ended(timeout)
-    elif not owner.watch.wait(batch, batch.opened_ms, timeout, told=False):
+        return
+    began_ms = monotonic_ms()
+    owner.send_now(batch, timeout)
+    if batch.done:
+        return
+    left_s = timeout and max(0, timeout - (monotonic_ms() - began_ms) / 1000)
+    if not owner.watch.wait(batch, batch.opened_ms, left_s, told=False):
         raise callback_timeout_error(1) if timeout is None else not_ended(timeout)
 
 

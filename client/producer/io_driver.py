@@ -16,6 +16,7 @@ import random
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
+from typing import TYPE_CHECKING
 
 from ringlog.client.errors import ClientClosed, DeadlineExceeded, RinglogError
 from ringlog.client.health import Health
@@ -50,6 +51,9 @@ from ringlog.client.protocol.messages import (
 )
 from ringlog.client.runtime.backoff import Backoff
 
+if TYPE_CHECKING:
+    from ringlog.client.producer.lone_sender import LoneSender
+
 
 class ProducerAgent:
     """Connects the sender to the network client and the accumulator."""
@@ -76,6 +80,7 @@ class ProducerAgent:
         self.is_connected = False
         """True if `max_message_bytes` is current. A broker may restart with a different limit."""
         self.accumulator: Accumulator | None = None
+        self.lone: LoneSender | None = None
         self.failure: RinglogError | None = None
         """The error with which the client stopped."""
         self.forked = False
@@ -88,7 +93,7 @@ class ProducerAgent:
         self.changed_topics = client.network.metadata.watch()
         """Topics to update after the next metadata response. Used only on the I/O thread."""
         self._client = client
-        self._config = config
+        self.config = config
         self._topics = topics
         self._wall_ms = wall_ms
         self._metadata_seen = 0
@@ -121,7 +126,21 @@ class ProducerAgent:
 
     def on_opened(self, batch: Batch) -> None:
         """Notify the sender of a new batch."""
-        self._client.post(lambda now_ms: self._sender.on_opened(batch, now_ms))
+        if self.lone is None or not self.lone.hold(batch):
+            self._client.post(lambda now_ms: self._reclaimed(now_ms).on_opened(batch, now_ms))
+
+    def send_now(self, batch: Batch, timeout: float | None) -> None:
+        """Send `batch` on this thread if it can take the short path."""
+        if self.lone is not None:
+            self.lone.send(batch, timeout)
+
+    def count_lone_send(self, size_bytes: int, took_ms: int) -> None:
+        """Count a record that was delivered on the short path."""
+        counts = self._counts
+        for name in ("requests", "batches_sent", "records_sent"):
+            counts[name] += 1
+        counts["request_time_ms"] += took_ms
+        counts["bytes_sent"] += size_bytes
 
     def expedite(self, batch: Batch) -> None:
         """Send `batch` without lingering, because a thread is about to wait for it."""
@@ -131,11 +150,11 @@ class ProducerAgent:
         # A closing client still completes the batch, after the callbacks of earlier batches.
         # Raising here would report a failure for a record that may be stored.
         with contextlib.suppress(ClientClosed):
-            self._client.post(lambda now_ms: self._sender.on_expedite(batch, now_ms))
+            self._client.post(lambda now_ms: self._reclaimed(now_ms).on_expedite(batch, now_ms))
 
     def expedite_all(self) -> None:
         """Send all open batches without lingering."""
-        self._client.post(lambda _: self._sender.on_expedite_all())
+        self._client.post(lambda now_ms: self._reclaimed(now_ms).on_expedite_all())
 
     def on_buffer_full(self) -> None:
         """Send all open batches, because a thread is about to wait for buffer space."""
@@ -162,9 +181,21 @@ class ProducerAgent:
 
     # -- Called from the I/O thread --
 
+    def adopt(self, batch: Batch, now_ms: int) -> None:
+        """Give the sender a batch that was held for the short path."""
+        self._sender.adopt(batch, now_ms)
+
+    def _reclaimed(self, now_ms: int) -> Sender:
+        """Return the sender once it has the held batch, which is older than any other."""
+        if self.lone is not None:
+            self.lone.reclaim(now_ms)
+        return self._sender
+
     def tick(self, now_ms: int) -> int | None:
         """Run the sender for one event-loop iteration and return its next deadline."""
         self._now_ms = now_ms
+        if self.lone is not None:
+            self.lone.check(now_ms)
         sender, session = self._sender, self._client.network
         if (limit_bytes := session.max_message_bytes) is not None:
             self.max_message_bytes = sender.max_message_bytes = limit_bytes
@@ -172,6 +203,8 @@ class ProducerAgent:
         has_lost_topics = False
         if has_new_metadata := session.metadata_responses != self._metadata_seen:
             self._metadata_seen = session.metadata_responses
+            if self.lone is not None:
+                self.lone.reset(now_ms)
             for name in self.changed_topics:
                 view = session.metadata.topic(name)
                 has_lost_topics |= view is None
@@ -190,12 +223,9 @@ class ProducerAgent:
             self._execute(effect, now_ms)
         if has_new_metadata:
             sender.forget_deleted(include_idle=has_lost_topics)
-        due_ms = sender.next_deadline_ms()
-        return (
-            due_ms
-            if log_due_ms is None or (due_ms is not None and due_ms < log_due_ms)
-            else log_due_ms
-        )
+        lone_due_ms = None if self.lone is None else self.lone.due_ms(now_ms)
+        deadlines = (sender.next_deadline_ms(), log_due_ms, lone_due_ms)
+        return min([when for when in deadlines if when is not None], default=None)
 
     def _execute(self, effect: Effect, now_ms: int) -> None:
         session = self._client.network
@@ -219,6 +249,8 @@ class ProducerAgent:
     def _record_result(self, batch: Batch, error: RinglogError | None, now_ms: int) -> None:
         """Record the result of a batch for health reporting."""
         queue = self._sender.queues[batch.topic, batch.partition]
+        if self.lone is not None:
+            self.lone.on_completed(batch, queue, now_ms, ok=error is None)
         if error is None:
             self.last_success_ms = now_ms
             queue.outage.end()
@@ -234,6 +266,8 @@ class ProducerAgent:
     def on_client_ended(self, error: RinglogError) -> None:
         """Fail all pending batches, because the I/O thread is stopping."""
         self.failure = error
+        if self.lone is not None:
+            self.lone.reset(self._now_ms)
         self._sender.abandon(error)
         effects = self._sender.take_effects()
         self._count_failed(effects)
@@ -258,7 +292,7 @@ class ProducerAgent:
     def _produce(self, produce: Produce, now_ms: int) -> None:
         left_ms = min(
             (batch.deadline_ms - now_ms for batch in produce.batches),
-            default=self._config.delivery_timeout_ms,
+            default=self.config.delivery_timeout_ms,
         )
 
         sent_ms = now_ms
@@ -297,14 +331,14 @@ class ProducerAgent:
 
     def _shed(self, broker_id: int, error: RinglogError, now_ms: int) -> None:
         """Fail the batches for a congested broker that have used half their delivery timeout."""
-        soon_ms = now_ms + self._config.delivery_timeout_ms // 2
+        soon_ms = now_ms + self.config.delivery_timeout_ms // 2
         for queue in self._sender.queues.values():
             batches = queue.unfinished
             is_for_it = broker_id in {queue.sent_to, queue.blocked_on}
             if is_for_it and batches and batches[0].deadline_ms <= soon_ms:
                 # Also fail later batches that already have sequence numbers. The broker would
                 # reject them because of the gap.
-                numbered = len(queue.in_flight) if self._config.enable_idempotence else 0
+                numbered = len(queue.in_flight) if self.config.enable_idempotence else 0
                 for index, batch in enumerate(batches):
                     if index < numbered or batch.deadline_ms <= soon_ms:
                         self._sender.shed(queue, batch, error)

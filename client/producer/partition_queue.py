@@ -35,7 +35,7 @@ A broker forgets a producer only after thousands of others have written to the p
 """
 
 MAX_EPOCH = 2**15 - 1
-_SEQUENCES = 2**31
+SEQUENCES = 2**31
 
 
 class PartitionQueue:
@@ -213,7 +213,7 @@ class PartitionQueue:
         self.next_send_index += 1
         if self.producer_id != NO_PRODUCER_ID:
             batch.base_sequence = self.next_sequence
-            self.next_sequence = (self.next_sequence + body.record_count) % _SEQUENCES
+            self.next_sequence = (self.next_sequence + body.record_count) % SEQUENCES
         self._seal(batch, body)
 
     def on_acknowledged(self, batch: Batch, now_ms: int) -> None:
@@ -259,7 +259,7 @@ class PartitionQueue:
             part.base_sequence = sequence
             self._seal(part, body)
             if self.producer_id != NO_PRODUCER_ID:
-                sequence = (sequence + body.record_count) % _SEQUENCES
+                sequence = (sequence + body.record_count) % SEQUENCES
 
     def _seal(self, batch: Batch, body: EncodedRecords) -> None:
         if self.producer_id == NO_PRODUCER_ID:

@@ -159,6 +159,16 @@ class Sender:
             self._timers.at(max(linger_ms, now_ms), lambda _: self._mark_for_check(queue))
         self._to_check[queue] = None
 
+    def adopt(self, batch: Batch, now_ms: int) -> None:
+        """Register a batch. If it is encoded, it may have been sent with the next sequence."""
+        self.on_opened(batch, now_ms)
+        if batch.body is not None:
+            queue = self._queue(batch.topic, batch.partition)
+            assert queue.idle, "only an idle partition's batch can be sent by another thread"
+            queue.open = None
+            queue.in_flight.append(batch)
+            queue.assign_sequence(batch)
+
     def on_expedite(self, batch: Batch, now_ms: int) -> None:
         """Skip the linger time of a batch, which may not have been registered yet."""
         self.on_opened(batch, now_ms)

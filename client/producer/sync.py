@@ -30,9 +30,11 @@ from ringlog.client.producer.batch import NO_BATCH, Batch
 from ringlog.client.producer.callback_watch import POLL_INTERVAL_MS, callback_timeout_error
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
 from ringlog.client.producer.delivery import Delivery
+from ringlog.client.producer.lone_sender import LoneSender
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer.send_path import SendPath, closed_error, flush_timeout_error
 from ringlog.client.producer.serializers import HeadersLike, Serializer
+from ringlog.client.protocol.messages import ACKS_ALL
 from ringlog.client.runtime.arguments import existing_topic, optional_timeout
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.runtime.no_copy import NotCopyable
@@ -105,6 +107,9 @@ class BatchProducer(NotCopyable):
             value_serializer=value_serializer,
         )
         self._assemble(send_path)
+        is_plain = connections.credentials is None and not connections.standby_servers
+        if is_plain and config.enable_idempotence and config.wire_acks == ACKS_ALL:
+            self._agent.lone = LoneSender(self._client, self._agent)
 
     def _assemble(self, send_path: SendPath) -> None:
         self._send_path = send_path

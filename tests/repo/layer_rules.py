@@ -151,6 +151,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/runtime/future.py": ("threading", "callers block until a result is set"),
     "client/network/io_thread.py": ("*", "the thread that polls the sockets"),
     "client/network/engine.py": ("time", "the clock of the blocking and asyncio runtimes"),
+    "client/network/direct_connection.py": ("socket", "a request on the caller's own thread"),
     "client/network/probe.py": ("select socket time", "diagnoses failed connects, which zmq hides"),
     "client/aio/shutdown.py": (
         "asyncio threading",
