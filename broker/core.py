@@ -70,8 +70,10 @@ class BrokerCore:
         self.site = SiteGuard(context)
         self._space = DiskSpace(config.disk_reserve_bytes)
         links = RaftTransport(
-            context.broker_id, context.directory_id, links=context.links, shell=runtime
-        )
+            context.broker_id, context.directory_id,
+            links=context.links, shell=runtime, boot_id=context.boot_id,
+        )  # fmt: skip
+        self._heartbeats = links.heartbeats
         self._leadership = LeadershipManager(
             runtime,
             links,
@@ -269,17 +271,21 @@ class BrokerCore:
             )
         )
         self._groups.stop(stopping)
+
+        def close_logs() -> None:
+            self._heartbeats.stop()
+            self.partitions.close_all(stopping, on_done)
+
         # Let running topic operations finish before closing the partitions, or a topic could be
         # left half closed. The dispatcher already rejects new operations.
-        self.partitions.transfer_leaderships(
-            lambda: self.cluster.stop(lambda: self.partitions.close_all(stopping, on_done))
-        )
+        self.partitions.transfer_leaderships(lambda: self.cluster.stop(close_logs))
 
     def abandon(self, error: BrokerError) -> None:
         """Fail every pending request with `error` immediately, without flushing."""
         self._stop_periodic_work()
         self._groups.stop(error)
         self._topic_handlers.abandon(error)
+        self._heartbeats.stop()
         self.partitions.abandon(error)
 
     def _stop_periodic_work(self) -> None:

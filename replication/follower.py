@@ -27,6 +27,8 @@ match up to it.
 - In a compacted log, the local log may end inside one of the leader's empty batches, of which only
   the rest is appended. Batches below a tombstone horizon are accepted only if both logs have the
   same horizon. Otherwise the log could keep a value and miss its tombstone, so it is discarded.
+- A follower sleeps only if it has committed the leader's whole log. If anything but a message from
+  the leader wakes it, it tells the leader, whose heartbeats it needs again.
 
 See the Raft paper, section 5.3 and figure 2.
 """
@@ -174,7 +176,7 @@ class Follower(Role):
         """Highest position acknowledged in this term. None after a reset, to force an ack."""
         # The last heartbeat response and its inputs, cached because they rarely change.
         self._reply: Send | None = None
-        self._reply_to: tuple[Position, int, bool, Offset] | None = None
+        self._reply_to: tuple[Position, int, bool, Offset, bool] | None = None
         # The commit position from `LifeKnown`, which a restricted replica has to reach.
         self._catch_up_target: Position | None = None
         # Whether batches have been dropped since disk space ran low.
@@ -249,6 +251,15 @@ class Follower(Role):
         rank = others.index(replica.me) if replica.me in others else len(others)
         replica.restart_election_timer(rank * replica.settings.rank_step_ms)
 
+    def wake(self) -> None:
+        """Resume the election timer, and wake the leader."""
+        replica = self._replica
+        if replica.is_asleep:
+            assert replica.liveness is not None
+            assert replica.leader is not None
+            replica.resume_election_timer(replica.liveness.heard_ms(replica.leader))
+            self._respond_to_heartbeat(replica.leader, 0)
+
     # -- messages from the leader
 
     def _accept_leader(self, sender: str) -> None:
@@ -266,7 +277,18 @@ class Follower(Role):
             has_target = message.target <= min(replica.commit, replica.verified).offset
             target, horizon = Offset(message.target if has_target else 0), Offset(message.horizon)
             replica.view.set_compaction(replica.view.compaction.advanced(target, horizon))
+        if message.sleep and self._may_sleep(sender, message):
+            replica.sleep()
         self._respond_to_heartbeat(sender, message.round)
+
+    def _may_sleep(self, leader: str, message: Heartbeat) -> bool:
+        replica = self._replica
+        return (
+            replica.liveness is not None
+            and replica.liveness.generation_of(leader) == message.sleep
+            and replica.may_vote
+            and message.commit == replica.commit == replica.view.end == self._ackable()
+        )
 
     def _on_append(
         self, sender: str, message: Append, entries: list[Entry], *, has_space: bool
@@ -422,11 +444,11 @@ class Follower(Role):
 
     def _respond_to_heartbeat(self, leader: str, heartbeat_round: int) -> None:
         replica = self._replica
-        reply_to = self._ackable(), heartbeat_round, replica.may_vote, replica.view.compaction.clean
+        clean = replica.view.compaction.clean
+        reply_to = self._ackable(), heartbeat_round, replica.may_vote, clean, replica.is_asleep
         if self._reply is None or reply_to != self._reply_to:
-            stored, _, may_vote, clean = self._reply_to = reply_to
-            life = replica.state.life
-            answer = HeartbeatAnswer(replica.term, stored, life, heartbeat_round, may_vote, clean)
+            self._reply_to = reply_to
+            answer = HeartbeatAnswer(replica.term, reply_to[0], replica.state.life, *reply_to[1:])
             self._reply = Send(leader, answer)
         replica.perform(self._reply)
 

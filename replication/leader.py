@@ -19,6 +19,8 @@
   checked as if the first log were already gone.
 - Disk reads for a replica that is copying the whole log have low priority, unless commits depend on
   that replica.
+- An idle leader tells its followers to sleep, and sleeps once all have confirmed that in the same
+  heartbeat round. When it wakes, broker heartbeats count as the responses that it has skipped.
 
 See the Raft paper, sections 5.3, 5.4.2 and 8, and the Raft thesis, sections 6.2 (a leader without a
 quorum), 6.4 (read-only queries) and 10.2 (pipelining and parallel disk writes).
@@ -146,9 +148,12 @@ class Leader(Role):
                 self._on_ack(sender, progress, message.stored, accepted=True)
             case Refused():
                 self._on_refused(sender, progress, message)
+        if self._heartbeat is not None and self._heartbeat.sleep and self._replica.role is self:
+            self._on_response_to_sleep(progress, message)
 
     def on_stored(self) -> None:
         """Try to advance the commit position after a local flush."""
+        self._resume()  # the job may have changed the compaction target
         self.advance_commit()
 
     def on_deadline(self) -> None:
@@ -218,6 +223,7 @@ class Leader(Role):
 
     def replicate_all(self) -> None:
         """Send new entries to every follower."""
+        self._resume()
         for peer, progress in self.progress.items():
             self.replicate(peer, progress)
 
@@ -322,18 +328,27 @@ class Leader(Role):
             or beat.target != compaction.target
             or beat.horizon != compaction.horizon
         ):
-            self._heartbeat = beat = Heartbeat(
-                replica.term, replica.commit, self._round, compaction.target, compaction.horizon
-            )
-            self._heartbeat_sends = [Send(peer, beat) for peer in self.progress]
+            self._build_heartbeat(sleep=0)
             self._schedule_heartbeat(settings.heartbeat_ms)
         else:
             quiet = self._is_idle()
+            sleep = self._sleep_generation() if quiet else 0
+            if sleep != beat.sleep:
+                self._round += 1
+                self._build_heartbeat(sleep)
             self._schedule_heartbeat(
                 settings.quiet_heartbeat_ms if quiet else settings.heartbeat_ms
             )
         for send in self._heartbeat_sends:
             replica.perform(send)
+
+    def _build_heartbeat(self, sleep: int) -> None:
+        replica, compaction = self._replica, self._replica.view.compaction
+        replica.has_slept |= bool(sleep)
+        self._heartbeat = beat = Heartbeat(
+            replica.term, replica.commit, self._round, compaction.target, compaction.horizon, sleep
+        )
+        self._heartbeat_sends = [Send(peer, beat) for peer in self.progress]
 
     def _is_idle(self) -> bool:
         """Return True if all followers are up to date and no transfer is in progress."""
@@ -347,6 +362,61 @@ class Leader(Role):
         """
         replica = self._replica
         replica.deadline_ms = (replica.now_ms // interval_ms + 1) * interval_ms
+
+    # -- sleep
+
+    def wake(self) -> None:
+        """Stop sleeping or falling asleep. If asleep, send heartbeats at once."""
+        replica, was_asleep = self._replica, self._replica.is_asleep
+        self._resume()
+        if was_asleep:
+            assert replica.deadline_ms is not None
+            replica.deadline_ms = min(replica.deadline_ms, replica.now_ms)
+
+    def count_broker_heartbeats(self) -> None:
+        """While asleep, treat the last heartbeat of each follower's broker as its response."""
+        replica = self._replica
+        if replica.is_asleep:
+            assert replica.liveness is not None
+            for peer, progress in self.progress.items():
+                progress.heard_ms = max(progress.heard_ms, replica.liveness.heard_ms(peer))
+
+    def _resume(self) -> None:
+        """Continue as if heartbeats had never stopped. This does not need the current time."""
+        replica = self._replica
+        if self._heartbeat is None or not self._heartbeat.sleep:
+            return
+        self._heartbeat = None
+        if replica.is_asleep:
+            assert replica.liveness is not None
+            self.count_broker_heartbeats()
+            replica.is_asleep = False
+            # After a stall this is long past, so that `on_deadline` notices the stall.
+            replica.deadline_ms = replica.liveness.sent_ms + replica.settings.quiet_heartbeat_ms
+
+    def _sleep_generation(self) -> int:
+        """Return the value of `Heartbeat.sleep` for a group whose followers are up to date."""
+        replica, liveness = self._replica, self._replica.liveness
+        if liveness is None or replica.history.current.learners or replica.history.is_pending:
+            return 0
+        if self._confirmations or self.is_isolated or not self.knows_commit:
+            return 0
+        # Only responses tell the leader how far a follower has compacted.
+        target = replica.view.compaction.target
+        may_sleep = replica.commit == replica.view.end and all(
+            progress.may_vote and progress.clean >= target and liveness.generation_of(peer)
+            for peer, progress in self.progress.items()
+        )
+        return liveness.generation if may_sleep else 0
+
+    def _on_response_to_sleep(self, progress: Progress, answer: FollowerResponse) -> None:
+        progress.asleep_in = None
+        if isinstance(answer, HeartbeatAnswer) and answer.is_asleep:
+            progress.asleep_in = answer.round
+        if all(one.asleep_in == self._round for one in self.progress.values()):
+            self._replica.sleep()
+        elif self._replica.is_asleep:
+            self.wake()
 
     # -- confirmations
 

@@ -131,6 +131,8 @@ class Heartbeat(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=3):
     """The offset up to which replicas should compact their logs."""
     horizon: LogOffset = 0
     """The offset below which replicas should remove tombstones."""
+    sleep: Annotated[int, Meta(ge=0, le=MAX_NUMBER)] = 0
+    """The generation of the leader's broker if the followers should sleep, otherwise 0."""
 
 
 class HeartbeatAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=4):
@@ -144,6 +146,7 @@ class HeartbeatAnswer(msgspec.Struct, array_like=True, frozen=True, gc=False, ta
     may_vote: bool = True
     clean: LogOffset = 0
     """The offset up to which the follower has compacted its log."""
+    is_asleep: bool = False
 
 
 class Vote(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=5):

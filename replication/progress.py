@@ -43,11 +43,13 @@ class Progress:
         reading: The start position of the disk read in progress for the follower, or None.
         is_low_priority: Whether that read has low priority.
         clean: The offset up to which the follower has compacted its log, as last reported.
+        asleep_in: The heartbeat round in which the follower fell asleep, or None if it is awake.
     """
 
     __slots__ = (
         "_in_flight",
         "_match_at_heartbeat",
+        "asleep_in",
         "clean",
         "heard_ms",
         "in_flight_bytes",
@@ -77,6 +79,7 @@ class Progress:
         self.is_low_priority = False
         self.round = 0
         self.clean = 0
+        self.asleep_in: int | None = None
         self.in_flight_bytes = 0
         self._in_flight: deque[tuple[Position, int]] = deque()
         self._match_at_heartbeat: Position | None = None

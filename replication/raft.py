@@ -39,7 +39,7 @@ from ringlog.replication.messages import (
 )
 from ringlog.replication.progress import Sending
 from ringlog.replication.quorum import is_majority
-from ringlog.replication.state import RaftSettings, Replica, Role, RoleName
+from ringlog.replication.state import Liveness, RaftSettings, Replica, Role, RoleName
 from ringlog.replication.unsafe_recovery import force
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.state.raft_log import EntryKind
@@ -79,6 +79,7 @@ class Raft:
         budget: CacheBudget | None = None,
         is_new: bool = False,
         has_space: Callable[[], bool] | None = None,
+        liveness: Liveness | None = None,
     ) -> None:
         """Create the state machine from a recovered log and its saved Raft state.
 
@@ -93,11 +94,13 @@ class Raft:
                 vote has not been used in a campaign yet.
             has_space: Returns whether there is enough disk space to accept the leader's batches. By
                 default batches are always accepted.
+            liveness: The broker heartbeats. Without them the replica never sleeps.
         """
         self.view = RaftView(log, budget or CacheBudget())
         self._replica = Replica(me, self.view, state, rng, settings or RaftSettings(), ROLES)
         if has_space is not None:
             self._replica.has_space = has_space
+        self._replica.liveness = liveness
         self._has_unused_first_vote = is_new
 
     # -- state
@@ -164,6 +167,11 @@ class Raft:
         return isinstance(role, Leader) and role.is_isolated
 
     @property
+    def is_asleep(self) -> bool:
+        """Whether the group is idle and this replica relies on broker heartbeats."""
+        return self._replica.is_asleep
+
+    @property
     def is_changing(self) -> bool:
         """Whether the current configuration is not yet known to be committed."""
         return self._replica.history.is_pending
@@ -223,6 +231,7 @@ class Raft:
             return replica.take_effects()
         match message:
             case Vote():
+                replica.role.wake()
                 on_vote(replica, sender, message)
             case VoteAnswer() if message.is_trial and message.granted:
                 self._count_vote(sender, message)
@@ -263,9 +272,22 @@ class Raft:
 
     def on_peer(self, peer: str, now_ms: int, *, is_up: bool) -> list[Effect]:
         """Handle the broker of replica `peer` becoming reachable or going down."""
+        effects = self.wake_for(peer, now_ms)
+        self._replica.role.on_peer(peer, is_up=is_up)
+        return effects + self._replica.take_effects()
+
+    def wake_for(self, peer: str, now_ms: int) -> list[Effect]:
+        """Wake this replica if it relies on the broker heartbeats of `peer`."""
         replica = self._at(now_ms)
-        replica.role.on_peer(peer, is_up=is_up)
+        role = replica.role
+        if peer in role.progress if isinstance(role, Leader) else peer == replica.leader:
+            role.wake()
         return replica.take_effects()
+
+    def close(self) -> None:
+        """Make sure that no other replica sleeps on in the belief that this one is open."""
+        if self._replica.has_slept and self._replica.liveness is not None:
+            self._replica.liveness.invalidate()
 
     def on_read(self, request: Read, data: bytes | None, next_offset: Offset) -> list[Effect]:
         """Pass the result of a `Read` effect to the leader role, if the term is unchanged."""
@@ -336,6 +358,7 @@ class Raft:
         role = self._replica.role
         if not isinstance(role, Leader):
             return False
+        role.count_broker_heartbeats()
         since_ms = now_ms - self._replica.settings.election_min_ms
         voting = [
             member
@@ -369,6 +392,7 @@ class Raft:
         """
         replica = self._at(now_ms)
         if isinstance(replica.role, Leader):
+            replica.role.wake()
             replica.role.confirm(ticket)
         else:
             replica.perform(Confirmed(ticket, ok=False))
@@ -491,9 +515,11 @@ class Raft:
         return self._replica
 
     def _leader(self) -> Leader:
+        """Return the leader role, woken for an operation."""
         role = self._replica.role
         if not isinstance(role, Leader):
             raise ChangeRefused("this replica is not the leader", hint="retry on the leader")
+        role.wake()
         return role
 
     def _count_vote(self, voter: str, answer: VoteAnswer) -> None:

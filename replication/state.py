@@ -24,6 +24,7 @@ servers) and 9.6 (pre-vote).
 import enum
 import random
 from collections.abc import Callable, Mapping
+from typing import Protocol
 
 import msgspec
 
@@ -60,6 +61,24 @@ class RaftSettings(msgspec.Struct, frozen=True, kw_only=True):
     """Maximum size of one append. A single larger batch is still sent."""
     in_flight_bytes: int = 8 << 20
     """Maximum number of unacknowledged bytes per follower."""
+
+
+class Liveness(Protocol):
+    """The broker heartbeats on which sleeping groups rely (`broker.peers.heartbeats`)."""
+
+    generation: int
+    """A positive number that changes when this broker restarts or `invalidate` is called."""
+    sent_ms: int
+    """The time of this broker's last heartbeat."""
+
+    def generation_of(self, peer: str) -> int:
+        """Return the generation of a peer's broker, or 0 if it sends no heartbeats."""
+
+    def heard_ms(self, peer: str) -> int:
+        """Return the time of the last heartbeat from a peer's broker, which must have sent one."""
+
+    def invalidate(self) -> None:
+        """Make the other brokers wake all groups that include this broker."""
 
 
 class RoleName(enum.Enum):
@@ -99,6 +118,9 @@ class Role:
     def on_peer(self, peer: str, *, is_up: bool) -> None:
         """Handle the broker of replica `peer` becoming reachable or going down."""
 
+    def wake(self) -> None:
+        """Restart the role's timer if the replica is asleep, and wake the rest of the group."""
+
 
 class Replica:
     """The state of one replica, owned by `Raft` and shared by its roles.
@@ -112,6 +134,9 @@ class Replica:
             treated as committed and must be verified against the new leader. Otherwise LOG_BEGIN.
         leader_seen_ms: The time of the leader's last message, or None if it is known to be down.
         now_ms: The monotonic time of the current event.
+        liveness: The broker heartbeats, or None if the replica never sleeps.
+        is_asleep: Whether broker heartbeats have replaced the replica's timer.
+        has_slept: Whether the replica has ever slept or told others to.
     """
 
     __slots__ = (
@@ -123,10 +148,13 @@ class Replica:
         "_timeout_ms",
         "commit",
         "deadline_ms",
+        "has_slept",
         "has_space",
         "history",
+        "is_asleep",
         "leader",
         "leader_seen_ms",
+        "liveness",
         "me",
         "must_verify",
         "now_ms",
@@ -170,6 +198,8 @@ class Replica:
         self.role: Role = Role()
         self.now_ms = 0
         self.deadline_ms: int | None = None
+        self.liveness: Liveness | None = None
+        self.is_asleep = self.has_slept = False
         self._contact_ms = self._timeout_ms = 0
         self._is_saved = True
         self._disk_wait_ms = 0
@@ -309,13 +339,25 @@ class Replica:
         self._timeout_ms = timeout_ms
         self._contact_ms = self.now_ms
         self.deadline_ms = self.now_ms + timeout_ms
+        self.is_asleep = False
+
+    def sleep(self) -> None:
+        """Stop the timer."""
+        self.is_asleep = self.has_slept = True
+        self.deadline_ms = None
+
+    def resume_election_timer(self, heard_ms: int) -> None:
+        """Wake as a follower, counting a broker heartbeat at `heard_ms` as the leader's."""
+        self.is_asleep = False
+        self.leader_seen_ms = self._contact_ms = max(self._contact_ms, heard_ms)
+        self.deadline_ms = self._contact_ms + self._timeout_ms
 
     def record_leader_contact(self, leader: str) -> None:
         """Record contact with the leader, which postpones the next election.
 
         The deadline is usually left unchanged here and moved later by `election_is_due`.
         """
-        if leader != self.leader or self.leader_seen_ms is None:
+        if leader != self.leader or self.leader_seen_ms is None or self.is_asleep:
             self._set_leader(leader)
             self.restart_election_timer()
         self.leader_seen_ms = self._contact_ms = self.now_ms

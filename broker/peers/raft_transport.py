@@ -8,6 +8,7 @@ A replica is addressed by its partition and the UUID of its broker's data direct
   sent on the bulk link.
 - An incoming message goes to the replica that is registered for its partition, provided that the
   registry lists the sender's data directory.
+- Broker heartbeats (`broker.peers.heartbeats`) travel with the messages on the control link.
 
 Messages on one link arrive in order, but any message can be dropped without notice, since Raft
 retries. Queued messages are dropped when their link goes down. Drops are counted, and invalid input
@@ -17,16 +18,27 @@ never raises.
 import collections
 import enum
 import logging
+import zlib
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
 from typing import Final, Protocol
 
+from ringlog.broker.peers.heartbeats import HEARTBEAT_KEY, BrokerHeartbeats
 from ringlog.broker.runtime.interface import Timer
 from ringlog.broker.runtime.links import Clock, PeerLinks
 from ringlog.broker.runtime.log_throttle import LimitedLog
 from ringlog.registry.model import BrokerInfo
-from ringlog.replication.messages import BadMessage, Message, Payload, Row, decode, encode_rows
+from ringlog.replication.messages import (
+    BadMessage,
+    Heartbeat,
+    Message,
+    Payload,
+    Row,
+    decode,
+    encode_rows,
+)
+from ringlog.replication.state import RaftSettings
 from ringlog.storage.types import Buffer
 
 _log = logging.getLogger(__name__)
@@ -153,6 +165,9 @@ class Replica(Protocol):
     def on_peer(self, peer: str, *, is_up: bool) -> None:
         """Handle a change in whether the broker with data directory `peer` is reachable."""
 
+    def wake_for(self, peer: str) -> None:
+        """Stop relying on the heartbeats of the broker with data directory `peer`."""
+
 
 class _Peer:
     """The link status and outgoing queues for one other broker."""
@@ -177,9 +192,21 @@ class RaftTransport:
     """Routes the Raft messages of all replicas on this broker. Reactor thread only."""
 
     def __init__(
-        self, broker_id: int, directory_id: str, *, links: PeerLinks, shell: Clock
+        self,
+        broker_id: int,
+        directory_id: str,
+        *,
+        links: PeerLinks,
+        shell: Clock,
+        boot_id: str = "",
     ) -> None:
-        """`broker_id` and `directory_id` are those of this broker."""
+        """The IDs are those of this broker. Without a `boot_id`, it sends no broker heartbeats."""
+        self.heartbeats = BrokerHeartbeats(
+            shell, RaftSettings(), (zlib.crc32(boot_id.encode()) << 24) + 1,
+            broadcast=self._broadcast, wake=self._wake_for,
+        )  # fmt: skip
+        if not boot_id:
+            self.heartbeats.stop()
         self._me = broker_id
         self._directory_id = directory_id
         self._links = links
@@ -290,6 +317,7 @@ class RaftTransport:
     def on_up(self, broker_id: int) -> None:
         """Mark a broker as reachable now that its control link is up."""
         self._peer(broker_id).up = True
+        self.heartbeats.start()
         self._notify_soon()
 
     def on_down(self, broker_id: int) -> None:
@@ -325,9 +353,13 @@ class RaftTransport:
         self.received += len(messages)
         replicas = self._replicas
         for addressed in messages:
-            replica = replicas.get((addressed.topic_uuid, addressed.partition))
+            key = (addressed.topic_uuid, addressed.partition)
+            replica = replicas.get(key)
             if replica is None:
-                self.dropped[DropReason.NO_REPLICA] += 1
+                if key == HEARTBEAT_KEY and isinstance(addressed.message, Heartbeat):
+                    self.heartbeats.on_heartbeat(directory_id, addressed.message)
+                else:
+                    self.dropped[DropReason.NO_REPLICA] += 1
                 continue
             try:
                 replica.on_message(directory_id, addressed.message, addressed.payload)
@@ -335,6 +367,12 @@ class RaftTransport:
                 self._on_bad_message(broker_id, bad)
 
     # -- sending -----------------------------------------------------------------------------
+
+    def _broadcast(self, heartbeat: Heartbeat) -> None:
+        for peer in self._by_directory.values():
+            if peer.up:
+                peer.rows.append((*HEARTBEAT_KEY, 0, heartbeat))
+                self._flush_rows(peer)
 
     def _flush(self) -> None:
         """Send the messages that were queued during this event-loop iteration."""
@@ -409,6 +447,10 @@ class RaftTransport:
                 # An earlier callback may have closed this replica.
                 if self._replicas.get(key) is replica:
                     replica.on_peer(peer, is_up=is_up)
+
+    def _wake_for(self, directory: str) -> None:
+        for replica in list(self._replicas.values()):
+            replica.wake_for(directory)
 
     def _on_bad_message(self, broker_id: int, bad: BadMessage) -> None:
         self.dropped[DropReason.BAD] += 1

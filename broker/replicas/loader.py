@@ -408,6 +408,7 @@ class PartitionLoader:
         raft = Raft(
             opened.log, opened.state, me=self._voter, rng=self._rng, budget=self._cache_budget,
             is_new=opened.is_new, has_space=None if topic.settings.in_memory else has_room,
+            liveness=self._links.heartbeats,
         )  # fmt: skip
         group = RaftGroup(slot.identity, raft, links=self._links, shell=self._runtime)
 

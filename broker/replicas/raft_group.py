@@ -126,6 +126,7 @@ class RaftGroup:
         self._left = True
         if self._joined:
             self._joined = False
+            self._raft.close()
             self._links.unregister(self._topic_uuid, self._key.partition)
         if self._timer is not None:
             self._timer.cancel()
@@ -182,6 +183,11 @@ class RaftGroup:
     def is_transferring(self) -> bool:
         """Whether this replica is the leader and is transferring leadership."""
         return self._raft.is_transferring
+
+    @property
+    def is_asleep(self) -> bool:
+        """Whether the group is idle and this replica relies on broker heartbeats."""
+        return self._raft.is_asleep
 
     @property
     def is_changing(self) -> bool:
@@ -355,6 +361,10 @@ class RaftGroup:
         if is_up and self.on_peer_up is not None and not self._left:
             self.on_peer_up(peer)
 
+    def wake_for(self, peer: str) -> None:
+        """Wake the replica if it relies on the broker heartbeats of `peer`."""
+        self._perform(lambda now_ms: self._raft.wake_for(peer, now_ms))
+
     # -- driver events
 
     def send(self, to: str, message: Message, payload: Payload) -> None:
@@ -415,6 +425,9 @@ class RaftGroup:
         assert self._driver is not None
         try:
             self._driver.perform(event(self._runtime.monotonic_ms()))
+        except ChangeRefused:
+            self._driver.pump()  # the attempt may have woken the group
+            raise
         except DAMAGE as error:
             self._require_listener().on_storage_failed(error)
 

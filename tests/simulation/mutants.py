@@ -291,6 +291,25 @@ MUTANTS = (
         "        if target is None or replica.may_vote or replica.stored is None or "
         "replica.term <= replica.state.no_vote_up_to:\n",
     ),
+    # -- sleep
+    Mutant(
+        "a silent broker wakes no groups",
+        "broker/peers/heartbeats.py",
+        "            del self._generations[peer]\n            self._wake(peer)\n",
+        "            del self._generations[peer]\n",
+    ),
+    Mutant(
+        "closing a sleeping replica wakes nobody",
+        RAFT,
+        "            self._replica.liveness.invalidate()\n",
+        "            pass\n",
+    ),
+    Mutant(
+        "a woken follower does not restart its election timer",
+        STATE,
+        "        self.deadline_ms = self._contact_ms + self._timeout_ms\n",
+        "",
+    ),
     # -- the log and its write order
     Mutant(
         "a flush that started before a truncation counts",

@@ -40,7 +40,7 @@ def test_invariants_hold_under_every_kind_of_fault() -> None:
     kinds = {kind.value for kind in Fault}
     for what in kinds | {"election", "cut", "quarantine", "asked", "kill", "power cut", "lose all"}:
         assert counts[what], f"no {what} in seeds {SEEDS}"
-    for what in ("acked", "unknown", "read", "sure", "deleted", "stopped by its disk"):
+    for what in ("acked", "unknown", "read", "sure", "deleted", "stopped by its disk", "asleep"):
         assert counts[what], f"no {what} in seeds {SEEDS}"
     assert counts["messages"] * 3 >= counts["events"]
 

@@ -343,4 +343,7 @@ def may_vote(replica: Replica) -> bool:
 def _begin_transfer(target: str, leader: Replica) -> None:
     # Bypass `RaftGroup.transfer`, which rejects a target that is known to be down.
     now_ms = leader.node.clock.monotonic_ms()
-    leader.driver.perform(leader.raft.transfer(target, now_ms))
+    try:
+        leader.driver.perform(leader.raft.transfer(target, now_ms))
+    finally:
+        leader.driver.pump()

@@ -11,6 +11,9 @@
 - CA8: All members have the same producer state.
 - CA9: The leader of two voters keeps and confirms its leadership while the other is unreachable,
   but accepts no batches. The group continues when the other voter returns.
+- CA10: With broker heartbeats, an idle group falls asleep. The checks of CA5, CA6 and CA9 then
+  start from sleep.
+- CA11: A sleeping leader is replaced if its replica is closed while its node runs on.
 
 The checker also corrupts up to two followers in turn, and may then restart the leaders. The groups
 must become quiescent after each step, which requires the logs to be rebuilt.
@@ -21,6 +24,7 @@ Sources: section 5.2 of the Raft paper, and sections 4.2.3, 6.2 and 9.6 of Ongar
 import random
 from typing import TYPE_CHECKING
 
+from ringlog.client.errors import BrokerStopping
 from ringlog.replication.state import RoleName
 from ringlog.storage.records.batch import assign
 from ringlog.storage.records.codec import decode_records
@@ -67,6 +71,8 @@ class LivenessChecker:
             self._isolate_and_reconnect()
             self._isolate_leader()
             self._await_quiescence()
+            if world.plan.sleeps:
+                self._close_leader()
         for group in world.groups:
             self._check_history(group)
 
@@ -80,6 +86,18 @@ class LivenessChecker:
         while not all(self._is_quiescent(group) for group in self._world.groups):
             if self._world.scheduler.now_ms >= end_ms:
                 raise Violation("CA1", f"not quiescent: {self._summary()}")
+            self._advance(100)
+
+    def _await_sleep(self, group: "Group") -> None:
+        """Wait until all members of a quiescent group sleep, if they can (CA10)."""
+        leader, plan = self._leader(group), self._world.plan
+        members = self._members(leader)
+        if not (plan.sleeps and plan.has_equal_clocks) or leader.raft.configuration.learners:
+            return
+        end_ms = self._world.scheduler.now_ms + ISOLATION_MS
+        while len(members) > 1 and not all(member.raft.is_asleep for member in members):
+            if self._world.scheduler.now_ms >= end_ms:
+                raise Violation("CA10", f"group {group.number} is idle but does not sleep")
             self._advance(100)
 
     def _is_quiescent(self, group: "Group") -> bool:
@@ -153,6 +171,7 @@ class LivenessChecker:
         leader = self._leader(group)
         if len(leader.raft.configuration.voters) != 2:
             return
+        self._await_sleep(group)
         term = leader.raft.term
         self._world.network.split({leader.name}, self._world.nodes)
         self._advance(ISOLATION_MS)
@@ -198,6 +217,7 @@ class LivenessChecker:
         away = self._rng.choice([name for name in world.nodes if name not in led] or [""])
         judged = [group for group in world.groups if self._can_spare(group, away)]
         terms = [(leader.name, leader.raft.term) for leader in map(self._leader, judged)]
+        self._await_sleep(world.groups[0])
         world.network.split({away}, world.nodes)
         self._advance(ISOLATION_MS)
         world.network.cuts = set()
@@ -217,6 +237,7 @@ class LivenessChecker:
         voters = [r for r in self._members(old) if r.name in old.raft.configuration.voters]
         if len(voters) <= 2:
             return
+        self._await_sleep(world.groups[0])
         term = old.raft.term
         world.network.split({old.name}, world.nodes)
         self._advance(2 * SETTINGS.election_max_ms)
@@ -227,6 +248,21 @@ class LivenessChecker:
         if new is old or new.raft.term <= term or not new.raft.knows_commit:
             raise Violation("CA6", f"no new leader replaced {old.name}: {self._summary()}")
         world.network.cuts = set()
+
+    def _close_leader(self) -> None:
+        """Close a sleeping leader's replica, and check that it is replaced (CA11)."""
+        group = self._world.groups[0]
+        self._await_sleep(group)
+        old = self._leader(group)
+        if len(old.raft.configuration.voters) <= 2:
+            return
+        old.is_open = False
+        old.partition.close(BrokerStopping("the replica is closed"))
+        self._advance(ISOLATION_MS)
+        if self._world.leader_of(group.number) is None:
+            raise Violation("CA11", f"no new leader replaced the closed replica on {old.name}")
+        old.node.crash(CrashMode.KILL)
+        self._await_quiescence()
 
 
 def _batches(checker: RaftChecker) -> list[Batch]:

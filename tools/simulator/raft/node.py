@@ -14,9 +14,10 @@ from typing import Protocol
 
 import msgspec
 
+from ringlog.broker.peers.heartbeats import HEARTBEAT_KEY, BrokerHeartbeats
 from ringlog.broker.peers.raft_transport import Replica as Hearer
 from ringlog.broker.runtime.error_codes import DAMAGE
-from ringlog.replication.messages import Message, Payload, decode
+from ringlog.replication.messages import Heartbeat, Message, Payload, decode
 from ringlog.storage.errors import DiskFull, LogDirFailed, StorageError
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import Buffer, Position
@@ -24,7 +25,8 @@ from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedCrash, SimulatedDisk
 from ringlog.tools.simulator.raft.flusher import SimulatedFlusher
-from ringlog.tools.simulator.raft.replica import Replica
+from ringlog.tools.simulator.raft.options import SETTINGS
+from ringlog.tools.simulator.raft.replica import Replica, ReplicaRuntime
 from ringlog.tools.simulator.raft.trace import MESSAGE, Trace
 from ringlog.tools.simulator.scheduler import Scheduler
 
@@ -34,6 +36,9 @@ class NodeObserver(Protocol):
 
     def on_sent(self, replica: Replica, to: str, message: Message, payload: Payload) -> None:
         """Check and transmit a message that a replica sends."""
+
+    def on_broker_heartbeat(self, node: "Node", message: Heartbeat) -> None:
+        """Transmit a node's broker heartbeat to the other nodes."""
 
     def on_event(self, replica: Replica) -> None:
         """Check a replica after it has processed an event."""
@@ -84,6 +89,8 @@ class Node:
         self.is_stopping = False
         self.may_fail = False
         self.has_space = True
+        self.sleeps = False
+        self.heartbeats: BrokerHeartbeats | None = None
         self.replicas: dict[int, Replica] = {}
         self.scheduler = scheduler
         self.observer = observer
@@ -102,6 +109,12 @@ class Node:
         """Recover and start all replicas. A disk failure or crash leaves the node down."""
         self._reset()
         self.is_up = True
+        if self.sleeps:
+            self.heartbeats = BrokerHeartbeats(
+                ReplicaRuntime(self.replicas[0]), SETTINGS, self.generation << 24,
+                broadcast=partial(self.observer.on_broker_heartbeat, self), wake=self._wake_for,
+            )  # fmt: skip
+            self.heartbeats.start()
         try:
             self.marks = DurableMarks.open(self.disk.directory())
             found = [(replica, replica.open()) for replica in self.replicas.values()]
@@ -219,6 +232,9 @@ class Node:
     def receive(self, sender: str, frames: Sequence[Buffer]) -> None:
         """Decode a message from the network and deliver it to its replica."""
         (addressed,) = decode(frames)
+        if addressed.partition == HEARTBEAT_KEY[1]:
+            self.run(MESSAGE, partial(self._on_broker_heartbeat, sender, addressed.message))
+            return
         replica = self.replicas[addressed.partition]
 
         def heard() -> None:
@@ -228,6 +244,15 @@ class Node:
                 receiver.on_message(sender, addressed.message, addressed.payload)
 
         self.run(MESSAGE, heard, b"".join(frames), replica)
+
+    def _on_broker_heartbeat(self, sender: str, message: Message) -> None:
+        assert self.heartbeats is not None
+        assert isinstance(message, Heartbeat)
+        self.heartbeats.on_heartbeat(sender, message)
+
+    def _wake_for(self, peer: str) -> None:
+        for receiver in list(self.links.joined.values()):
+            receiver.wake_for(peer)
 
     def note_peer(self, peer: str, *, is_up: bool) -> None:
         """Notify the replicas that `peer` has become reachable or has died."""

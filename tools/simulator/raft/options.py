@@ -84,6 +84,8 @@ class Plan:
     retention_bytes: int
     network: NetworkFaults
     slow_disk: float
+    sleeps: bool = False
+    """Whether the nodes exchange broker heartbeats, so that idle groups sleep."""
 
     @property
     def has_equal_clocks(self) -> bool:
@@ -110,7 +112,7 @@ def draw(rng: random.Random, profile: str | None = None) -> Plan:
         if not (flips and kind == "change")
     }
     even = rng.random() < (0.2 if profile == "clocks" else 0.6)
-    return Plan(
+    plan = Plan(
         profile=profile,
         names=names,
         groups=groups,
@@ -134,3 +136,7 @@ def draw(rng: random.Random, profile: str | None = None) -> Plan:
         ),
         slow_disk=rng.choice((0.2, 0.5) if damage else (0.02, 0.2)),
     )
+    plan.sleeps = rng.random() < 0.2
+    if plan.sleeps and not damage:
+        plan.load_ms = plan.query_ms = rng.choice((700, 2_000))
+    return plan

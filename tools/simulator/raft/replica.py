@@ -146,7 +146,7 @@ class Replica:
         is_new, self._is_new = self._is_new, False
         self.raft = Raft(
             self.log, state, me=self.name, rng=node.rng, settings=self._settings, is_new=is_new,
-            has_space=lambda: node.has_space,
+            has_space=lambda: node.has_space, liveness=node.heartbeats,
         )  # fmt: skip
         self.group = RaftGroup(self.identity, self.raft, links=node.links, shell=runtime)
         disk = RuntimeDisk(runtime, self.identity, directory)

@@ -19,7 +19,8 @@ from dataclasses import dataclass
 import msgspec
 
 from ringlog.broker.config.topic import TopicSettings
-from ringlog.replication.messages import Message, Payload
+from ringlog.broker.peers.heartbeats import HEARTBEAT_KEY
+from ringlog.replication.messages import Heartbeat, Message, Payload
 from ringlog.replication.state import RoleName
 from ringlog.storage.errors import StorageError
 from ringlog.storage.log.config import LogConfig
@@ -149,7 +150,7 @@ class World:
             clock=Clock(self.scheduler, rate * 1000, rng.randint(0, 100_000)),
             observer=self,
         )
-        node.times.slow = self.plan.slow_disk
+        node.times.slow, node.sleeps = self.plan.slow_disk, self.plan.sleeps
         return node
 
     def _group(self, number: int, voters: list[str]) -> Group:
@@ -267,6 +268,13 @@ class World:
         if to in self.nodes:
             self.network.send(replica.name, to, replica.number, message, payload)
 
+    def on_broker_heartbeat(self, node: Node, message: Heartbeat) -> None:
+        """Send a broker heartbeat to the nodes that share a group with `node`."""
+        replicas = [replica for replica in node.replicas.values() if replica.is_open]
+        peers = {name for replica in replicas for name in replica.raft.configuration.members}
+        for name in sorted(peers - {node.name}):
+            self.network.send(node.name, name, HEARTBEAT_KEY[1], message, ())
+
     def on_received(self, replica: Replica, sender: str, message: Message) -> None:
         """Show the checkers a message that is about to be delivered."""
         checker = self.groups[replica.number].checker
@@ -277,6 +285,8 @@ class World:
         """Check a replica, and target it with faults if it was just elected or rebuilt."""
         group = self.groups[replica.number]
         group.checker.on_event(replica)
+        if not self.faults_ended and replica.raft.is_asleep:
+            self.counts["asleep"] += 1
         if group.checker.elections > group.elections:
             group.elections = group.checker.elections
             self.faults.on_elected(replica)

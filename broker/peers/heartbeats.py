@@ -1,0 +1,106 @@
+"""Broker heartbeats, which stand in for the Raft heartbeats of sleeping groups.
+
+The reactor sends one to each peer, so they stop when it hangs. ZeroMQ's pings would continue.
+
+A heartbeat carries the broker's *generation*, which changes when the broker restarts or closes a
+replica that may be believed to sleep. The groups shared with a peer are woken when its generation
+changes, and when it has been silent for the minimum election timeout. No election could have
+started before then, so sleep does not delay a failover.
+
+On the wire, it is a Raft heartbeat for a partition that cannot exist. An older broker drops it and
+sends none itself, so its groups never sleep.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from ringlog.broker.runtime.interface import Timer
+from ringlog.broker.runtime.links import Clock
+from ringlog.replication.messages import Heartbeat
+from ringlog.replication.state import RaftSettings
+from ringlog.storage.types import LOG_BEGIN
+
+HEARTBEAT_KEY: Final = (bytes(16), 2**31 - 1)
+"""The topic UUID and partition to which broker heartbeats are addressed."""
+
+
+class BrokerHeartbeats:
+    """Sends and tracks broker heartbeats. Implements `replication.state.Liveness`.
+
+    Peers are identified by directory UUID.
+    """
+
+    def __init__(
+        self,
+        clock: Clock,
+        settings: RaftSettings,
+        generation: int,
+        *,
+        broadcast: Callable[[Heartbeat], None],
+        wake: Callable[[str], None],
+    ) -> None:
+        """`generation` must be positive and far from those of earlier processes.
+
+        `wake` must wake the groups that include the given peer.
+        """
+        self.generation = generation
+        self.sent_ms = 0
+        self._clock = clock
+        self._settings = settings
+        self._broadcast = broadcast
+        self._wake = wake
+        self._generations: dict[str, int] = {}
+        self._heard_ms: dict[str, int] = {}
+        self._timer: Timer | None = None
+        self._next_ms = 0
+        self._stopped = False
+
+    def start(self) -> None:
+        """Begin to send heartbeats. Idempotent."""
+        if self._timer is None and not self._stopped:
+            self._tick()
+
+    def stop(self) -> None:
+        """Send no more heartbeats."""
+        self._stopped = True
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def generation_of(self, peer: str) -> int:
+        """Return a peer's generation, or 0 if it is silent."""
+        return self._generations.get(peer, 0)
+
+    def heard_ms(self, peer: str) -> int:
+        """Return the time of the last heartbeat from a peer that has sent one."""
+        return self._heard_ms[peer]
+
+    def invalidate(self) -> None:
+        """Make the peers wake all groups that include this broker."""
+        self.generation += 1
+
+    def on_heartbeat(self, peer: str, message: Heartbeat) -> None:
+        """Handle a peer's heartbeat."""
+        if self._timer is None:
+            return  # its silence would go unnoticed
+        now_ms = self._clock.monotonic_ms()
+        # After a stall of this broker, a queued heartbeat must not hide the silence.
+        self._wake_for_silent(now_ms)
+        if self._generations.pop(peer, message.sleep) != message.sleep:
+            self._wake(peer)
+        self._generations[peer], self._heard_ms[peer] = message.sleep, now_ms
+
+    def _wake_for_silent(self, now_ms: int) -> None:
+        since_ms = now_ms - self._settings.election_min_ms
+        for peer in [peer for peer in self._generations if self._heard_ms[peer] <= since_ms]:
+            del self._generations[peer]
+            self._wake(peer)
+
+    def _tick(self) -> None:
+        now_ms, settings = self._clock.monotonic_ms(), self._settings
+        self._wake_for_silent(now_ms)
+        if now_ms >= self._next_ms:
+            interval_ms = settings.quiet_heartbeat_ms
+            self.sent_ms, self._next_ms = now_ms, (now_ms // interval_ms + 1) * interval_ms
+            self._broadcast(Heartbeat(0, LOG_BEGIN, sleep=self.generation))
+        silent_ms = (self._heard_ms[peer] + settings.election_min_ms for peer in self._generations)
+        self._timer = self._clock.call_at(min([self._next_ms, *silent_ms]), self._tick)
