@@ -247,6 +247,8 @@ class Driver:
         roll segments by age.
         """
         assert self._replicator.leads, "only a leader may append batches"
+        if effects := self._replicator.before_append():
+            self._perform(effects)
         offset = self._log.append(batch, header, leader_epoch=self.term, now_ms=now_ms)
         self._queued_bytes += len(batch)
         self._replicator.on_appended(batch, offset)
@@ -258,6 +260,7 @@ class Driver:
         assert offset <= self.committed.offset, (
             "the log start offset must not exceed the high watermark"
         )
+        self._perform(self._replicator.before_append())
         return self._log.append_own(EntryKind.LOG_START, self.term, encode_log_start(offset))
 
     def perform(self, effects: list[Effect]) -> None:

@@ -72,7 +72,7 @@ class AdvanceLogStart(msgspec.Struct, frozen=True):
 
 
 class LeaderChanged(msgspec.Struct, frozen=True):
-    """The known leader of `term` has changed."""
+    """The known leader of `term` has changed, or a sole voter leads on in a new term."""
 
     leader: str | None
     """Directory UUID of the leader, or None if no leader is known."""
@@ -123,6 +123,9 @@ class Replicator(Protocol):
 
     def on_state_saved(self, state: RaftState) -> list[Effect]:
         """Handle the completion of a `SaveState` effect."""
+
+    def before_append(self) -> list[Effect]:
+        """Prepare for an entry that the driver is about to append on the leader."""
 
     def on_appended(self, batch: Buffer, begin: Offset) -> None:
         """Record a batch that the driver appended at offset `begin` on the leader."""

@@ -113,6 +113,9 @@ class Leader(Role):
         """Append the term-start entry and send it to all followers."""
         replica = self._replica
         self.sync_members(replica.view.end)
+        if replica.has_resumed_term:
+            replica.commit_to(replica.view.end)
+            return
         # After an offline repair or an unsafe recovery, the log may end before its log start
         # offset. Records appended there would be unreadable.
         replica.view.cap_log_start()

@@ -9,6 +9,8 @@ here does I/O: each event returns an ordered list of effects for `replication.dr
 - A leader from an earlier term is sent a rejection with the current term. Other messages from
   earlier terms change nothing.
 - A `Send` effect depends only on the `SaveState` effects that precede it.
+- After a clean shutdown, a replica that is alone in its group leads on in its old term, and begins
+  a new one with its next entry. Records of different runs thus never share a leader epoch.
 
 See the Raft paper, section 5.1 and figure 2.
 """
@@ -19,9 +21,11 @@ from functools import partial
 from types import MappingProxyType
 from typing import Final
 
+import msgspec
+
 from ringlog.replication.candidate import Candidate, campaign, on_vote
 from ringlog.replication.configuration import ChangeRefused, Configuration, MayNotVote
-from ringlog.replication.effects import Confirmed, Effect, Read
+from ringlog.replication.effects import Confirmed, Effect, LeaderChanged, Read
 from ringlog.replication.entry_cache import CacheBudget
 from ringlog.replication.follower import Follower
 from ringlog.replication.leader import Leader, Transfer
@@ -42,6 +46,7 @@ from ringlog.replication.quorum import is_majority
 from ringlog.replication.state import Liveness, RaftSettings, Replica, Role, RoleName
 from ringlog.replication.unsafe_recovery import force
 from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.state.last_run import LastRun
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.state.raft_state import FIRST_TERM, RaftState
 from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Position
@@ -66,9 +71,9 @@ class Raft:
         view: The replica's log.
     """
 
-    __slots__ = ("_has_unused_first_vote", "_replica", "view")
+    __slots__ = ("_has_unused_first_vote", "_last_run", "_replica", "view")
 
-    def __init__(
+    def __init__(  # noqa: PLR0913  all but four are optional
         self,
         log: PartitionLog,
         state: RaftState,
@@ -80,6 +85,7 @@ class Raft:
         is_new: bool = False,
         has_space: Callable[[], bool] | None = None,
         liveness: Liveness | None = None,
+        last_run: LastRun = LastRun.UNKNOWN,
     ) -> None:
         """Create the state machine from a recovered log and its saved Raft state.
 
@@ -95,6 +101,7 @@ class Raft:
             has_space: Returns whether there is enough disk space to accept the leader's batches. By
                 default batches are always accepted.
             liveness: The broker heartbeats. Without them the replica never sleeps.
+            last_run: How the replica was last closed.
         """
         self.view = RaftView(log, budget or CacheBudget())
         self._replica = Replica(me, self.view, state, rng, settings or RaftSettings(), ROLES)
@@ -102,6 +109,7 @@ class Raft:
             self._replica.has_space = has_space
         self._replica.liveness = liveness
         self._has_unused_first_vote = is_new
+        self._last_run = last_run
 
     # -- state
 
@@ -200,15 +208,34 @@ class Raft:
     # -- events
 
     def start(self, now_ms: int) -> list[Effect]:
-        """Start as a follower. A sole voter campaigns immediately."""
+        """Start as a follower. A sole voter resumes its term or campaigns immediately."""
         replica = self._at(now_ms)
         if self.view.last_term > replica.term:
             # A crash left entries of a term on disk before the term itself was saved.
             replica.enter(self.view.last_term)
         replica.follow(None)
-        if replica.history.current.voters == (replica.me,):
-            self._campaign()
+        if replica.history.current.voters != (replica.me,) or not replica.may_campaign:
+            return replica.take_effects()
+        if self._may_resume_term():
+            replica.has_resumed_term = True
+            replica.become(RoleName.LEADER, replica.me)
+            return replica.take_effects()
+        if self._last_run is LastRun.UNCLEAN:
+            # If these files are a backup of a running broker, that broker may have begun the next
+            # term later. Consumers would miss the loss of its records if the epoch were reused.
+            replica.state = msgspec.structs.replace(replica.state, term=replica.term + 1)
+        self._campaign()
         return replica.take_effects()
+
+    def _may_resume_term(self) -> bool:
+        replica, view = self._replica, self.view
+        return (
+            self._last_run is LastRun.CLEAN
+            and not replica.history.current.learners
+            and replica.state.voted_for == replica.me
+            and view.last_term == replica.term
+            and view.log_start <= view.end.offset
+        )
 
     def on_message(
         self, sender: str, message: Message, payload: Payload, now_ms: int, *, wall_ms: int = 0
@@ -400,6 +427,19 @@ class Raft:
 
     # -- leader operations
 
+    def before_append(self) -> list[Effect]:
+        """Begin a new term if this leader has resumed its old one.
+
+        No other replica votes, and `start` recovers the term from the log, so nothing has to wait.
+        """
+        replica = self._replica
+        if not replica.has_resumed_term:
+            return []
+        replica.enter(replica.term + 1, voted_for=replica.me)
+        self.view.append_control(EntryKind.TERM_OPENING, replica.term, b"")
+        replica.perform(LeaderChanged(replica.me, replica.term))
+        return replica.take_effects()
+
     def on_appended(self, batch: Buffer, begin: Offset) -> None:
         """Cache a batch that the driver appended at offset `begin` on the leader."""
         self.view.cache_batch(batch, begin)
@@ -441,11 +481,12 @@ class Raft:
         for promoted in set(new.voters) - set(old.voters):
             if not self.may_promote(promoted, now_ms):
                 raise ChangeRefused(f"{promoted} has not caught up", hint="try again when it has")
+        effects = self.before_append()
         begin = self.view.end
         self.view.append_control(EntryKind.CONFIGURATION, self.term, new.encode())
         replica.history.append(begin.own, new)
         leader.sync_members(begin)
-        return self.replicate()
+        return effects + self.replicate()
 
     def transfer(self, target: str, now_ms: int) -> list[Effect]:
         """Start a leadership transfer to `target`, which is aborted after an election timeout.

@@ -134,6 +134,7 @@ class Replica:
             treated as committed and must be verified against the new leader. Otherwise LOG_BEGIN.
         leader_seen_ms: The time of the leader's last message, or None if it is known to be down.
         now_ms: The monotonic time of the current event.
+        has_resumed_term: Whether this sole voter leads on in the term from before a clean restart.
         liveness: The broker heartbeats, or None if the replica never sleeps.
         is_asleep: Whether broker heartbeats have replaced the replica's timer.
         has_slept: Whether the replica has ever slept or told others to.
@@ -148,6 +149,7 @@ class Replica:
         "_timeout_ms",
         "commit",
         "deadline_ms",
+        "has_resumed_term",
         "has_slept",
         "has_space",
         "history",
@@ -199,7 +201,7 @@ class Replica:
         self.now_ms = 0
         self.deadline_ms: int | None = None
         self.liveness: Liveness | None = None
-        self.is_asleep = self.has_slept = False
+        self.is_asleep = self.has_slept = self.has_resumed_term = False
         self._contact_ms = self._timeout_ms = 0
         self._is_saved = True
         self._disk_wait_ms = 0
@@ -289,7 +291,7 @@ class Replica:
     def enter(self, term: int, voted_for: str | None = None) -> None:
         """Advance to a higher term, and save it together with `voted_for`."""
         assert term > self.term, f"the term must increase: {term} is not above {self.term}"
-        term = LeaderEpoch(term)
+        term, self.has_resumed_term = LeaderEpoch(term), False
         self.save(msgspec.structs.replace(self.state, term=term, voted_for=voted_for))
         self.verified = LOG_BEGIN
         self.must_verify = self._compute_must_verify()

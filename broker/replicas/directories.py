@@ -36,6 +36,7 @@ from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.log.recovery import create_partition, open_partition_log
 from ringlog.storage.log.segment_recovery import RecoveryReport
 from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.state.last_run import LastRun, begin_run, end_run
 from ringlog.storage.state.offset_ceiling import OffsetCeiling
 from ringlog.storage.state.partition_identity import (
     PARTITION_IDENTITY_NAME,
@@ -60,6 +61,8 @@ class Opened(msgspec.Struct, frozen=True):
     report: RecoveryReport
     is_new: bool = False
     """Whether this process has just created the partition."""
+    last_run: LastRun = LastRun.UNKNOWN
+    """How the partition was last closed. `CLEAN` only if its log needed no recovery."""
 
 
 class PartitionDirectories:
@@ -75,6 +78,16 @@ class PartitionDirectories:
         self._memory_root = MemoryDirectory(MemoryTree(memory_bytes))
         self._memory_root.create()
         self._memory_marks = DurableMarks.open(self._memory_root)
+        self._last_run = begin_run(root, marks)
+        self._unopened = set(marks.keys())
+
+    def was_closed_cleanly(self, identity: PartitionIdentity) -> bool:
+        """Return True if the last broker stopped cleanly and this one has not opened the log."""
+        return self._last_run is LastRun.CLEAN and identity.mark_key in self._unopened
+
+    def end_run(self) -> None:
+        """Record a clean shutdown, after every log has been closed cleanly."""
+        end_run(self.root, self._marks)
 
     @property
     def path(self) -> str:
@@ -156,12 +169,21 @@ class PartitionDirectories:
         """
         root, marks = self._root_and_marks(in_memory=in_memory)
         directory = root.subdirectory(str(identity.topic_partition))
+        last_run = self._last_run
+        if last_run is LastRun.CLEAN and not self.was_closed_cleanly(identity):
+            last_run = LastRun.UNCLEAN
+        self._unopened.discard(identity.mark_key)
         opened = open_partition_log(
             directory, marks, identity, config,
             now_ms=now_ms, is_new=is_new, others_have=others_have,
+            is_flushed=last_run is LastRun.CLEAN,
             ceiling=self._ceiling(identity, in_memory=in_memory),
         )  # fmt: skip
-        return Opened(opened.log, opened.raft_state, directory, opened.report, is_new)
+        if is_new:
+            last_run = LastRun.UNKNOWN
+        elif last_run is LastRun.CLEAN and not opened.report.clean:
+            last_run = LastRun.UNCLEAN
+        return Opened(opened.log, opened.raft_state, directory, opened.report, is_new, last_run)
 
     def discard_log(
         self,

@@ -2,8 +2,8 @@
 
 A new partition is created durably with its initial voters, or empty if the replica joins an
 existing group. An existing partition is recovered, and damage is passed to
-`broker.replicas.damage`. A sole voter is ready once its term-start entry is committed. Other
-replicas are ready as soon as they start.
+`broker.replicas.damage`. A sole voter is ready once its term-start entry is committed, which after
+a clean shutdown it already is. Other replicas are ready as soon as they start.
 
 - A log is discarded only if other replicas exist and its Raft state is intact. A replica that does
   not know how it voted stays out of the group.
@@ -32,7 +32,7 @@ from ringlog.broker.replicas.slots import HostedTopic, ReplicaSlot
 from ringlog.broker.runtime.error_codes import DAMAGE, broker_error
 from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.log_throttle import LimitedLog
-from ringlog.broker.runtime.topic_tasks import TopicQueues
+from ringlog.broker.runtime.topic_tasks import SerialQueue, TopicQueues
 from ringlog.client.errors import BrokerStopping
 from ringlog.registry.model import is_internal_name
 from ringlog.replication.driver import Driver
@@ -48,6 +48,7 @@ from ringlog.storage.errors import (
 )
 from ringlog.storage.errors import DiskFull as StorageFull
 from ringlog.storage.log.segment_recovery import RecoveryReport
+from ringlog.storage.state.last_run import LastRun
 from ringlog.storage.types import Offset, TopicPartition
 
 LONG_PAUSE_MS = 600_000
@@ -192,6 +193,7 @@ class PartitionLoader:
         self._rng = rng
         self._throttle = throttle
         self._topic_queues = TopicQueues(shell, threads=threads)
+        self._clean_opens = SerialQueue(shell)
         self._cache_budget = CacheBudget()
         self._when_ready: dict[Partition, OnDone] = {}
         self._working: dict[ReplicaSlot, list[Callable[[], None]]] = {}
@@ -268,8 +270,12 @@ class PartitionLoader:
             for callback in waiting:
                 callback()
 
-        if not slot.is_dropped:
-            self._working[slot] = []
+        if slot.is_dropped:
+            return
+        self._working[slot] = []
+        if self._files.was_closed_cleanly(slot.identity):
+            self._clean_opens.run(work, done)
+        else:
             self._topic_queues.run(slot.identity.topic, work, done)
 
     def when_idle(self, slot: ReplicaSlot, callback: Callable[[], None]) -> None:
@@ -408,6 +414,8 @@ class PartitionLoader:
         raft = Raft(
             opened.log, opened.state, me=self._voter, rng=self._rng, budget=self._cache_budget,
             is_new=opened.is_new, has_space=None if topic.settings.in_memory else has_room,
+            # A coordinator is bound to one term, so the term of its log must not change later.
+            last_run=LastRun.UNKNOWN if is_internal else opened.last_run,
             liveness=self._links.heartbeats,
         )  # fmt: skip
         group = RaftGroup(slot.identity, raft, links=self._links, shell=self._runtime)

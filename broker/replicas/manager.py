@@ -101,6 +101,8 @@ class PartitionManager:
         leadership.on_state_change = self._notify_state_change
         self.closing: BrokerError | None = None
         """The error for new batches once the broker has begun to close its logs, else None."""
+        self.has_started = False
+        """Whether startup has opened all partitions. Set by `broker.core`."""
         self._flush_timers: set[Partition] = set()
         self.event_logger = PartitionEventLogger(shell.monotonic_ms)
         self.damage_history = DamageHistory(shell, files.root)
@@ -200,6 +202,7 @@ class PartitionManager:
         self._leadership.register(slot, partition)
         self.damage_handler.register(topic, slot, partition)
         self.on_opened(partition)
+        partition.group.on_new_term = partial(self._notify_state_change, partition)
         partition.group.on_restriction_change = partial(self._on_restriction_change, partition)
 
     def _on_restriction_change(self, partition: Partition) -> None:
@@ -255,11 +258,21 @@ class PartitionManager:
             on_done()
             return
 
-        def one_closed() -> None:
-            nonlocal left
-            left -= 1
-            if left == 0:
+        is_clean = self.has_started and left == self.count()
+
+        def one_closed(*, cleanly: bool) -> None:
+            nonlocal left, is_clean
+            left, is_clean = left - 1, is_clean and cleanly
+            if left == 0 and is_clean:
+                self.runtime.run(self.files.end_run, recorded)
+            elif left == 0:
                 on_done()
+
+        def recorded(_none: None, failure: Exception | None) -> None:
+            if failure is None or isinstance(failure, StorageFull):
+                on_done()
+            else:
+                self.runtime.fatal(failure)
 
         for partition in parts:
             if partition.waits_for_space:
@@ -267,7 +280,7 @@ class PartitionManager:
             partition.when_idle(partial(self._close_cleanly, partition, error, one_closed))
 
     def _close_cleanly(
-        self, partition: Partition, error: BrokerError, on_done: Callable[[], None]
+        self, partition: Partition, error: BrokerError, on_done: Callable[..., None]
     ) -> None:
         def closed(_job: LogJob, failure: Exception | None) -> None:
             if isinstance(failure, StorageFull):
@@ -275,12 +288,12 @@ class PartitionManager:
             elif failure is not None:
                 self.runtime.fatal(failure)
                 return
-            on_done()
+            on_done(cleanly=failure is None)
 
         is_damaged = partition.closed_by is not None or self.damage_handler.first_damage(partition)
         if is_damaged or partition.is_abandoned:
             self._close_now(partition, partition.closed_by or error)
-            on_done()
+            on_done(cleanly=False)
             return
         self._close_now(partition, error)
         self.runtime.flush(partition.key, partition.close_job(), closed)

@@ -69,6 +69,7 @@ class RaftGroup:
         "_driver",
         "_joined",
         "_key",
+        "_leader",
         "_left",
         "_links",
         "_listener",
@@ -79,6 +80,7 @@ class RaftGroup:
         "_topic_uuid",
         "is_restricted",
         "majority_space_problem",
+        "on_new_term",
         "on_peer_up",
         "on_repair_message",
         "on_restriction_change",
@@ -97,6 +99,9 @@ class RaftGroup:
         self._timer: Timer | None = None
         self._timer_ms = 0
         self._joined = self._left = False
+        self._leader: str | None = None
+        self.on_new_term: Callable[[], None] = lambda: None
+        """Called when a sole voter begins a term without interrupting its leadership."""
         self.is_restricted = raft.is_restricted
         """Whether the log is being re-replicated, as of the last message or leader change."""
         self.on_restriction_change: Callable[[], None] | None = None
@@ -374,7 +379,11 @@ class RaftGroup:
 
     def on_leader(self, leader: str | None, term: LeaderEpoch) -> None:
         """Notify the partition of a leader change."""
-        del leader, term
+        del term
+        if leader is not None and leader == self._leader:
+            self.on_new_term()
+            return
+        self._leader = leader
         self._require_listener().on_leader()
         self._update_restriction()
 

@@ -54,6 +54,47 @@ class TopicQueues:
         on_done(result, error)
 
 
+class SerialQueue:
+    """Runs jobs that need CPU rather than the disk, `SLICE` of them in one worker job at a time.
+
+    Several threads would only compete for the GIL, which doubles the CPU time. For the same reason,
+    a slice starts only after the callbacks of the previous one. Reactor thread only.
+    """
+
+    def __init__(self, shell: Runtime) -> None:
+        self._runtime = shell
+        self._jobs: deque[tuple[Callable[[], Any], _OnDone]] = deque()
+        self._is_running = False
+
+    def run(
+        self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
+    ) -> None:
+        """Like `Runtime.run`, but wait for the earlier jobs first."""
+        self._jobs.append((fn, on_done))
+        if not self._is_running:
+            self._begin()
+
+    def _begin(self) -> None:
+        jobs = [self._jobs.popleft() for _ in range(min(SLICE, len(self._jobs)))]
+        outcomes: list[tuple[object, Exception | None]] = []
+
+        def work() -> None:
+            for fn, _ in jobs:
+                outcomes.append((fn(), None))
+
+        def done(_none: None, error: Exception | None) -> None:
+            if error is not None:
+                outcomes.append((None, error))
+                self._jobs.extendleft(reversed(jobs[len(outcomes) :]))
+            for (_, on_done), outcome in zip(jobs, outcomes, strict=False):
+                on_done(*outcome)
+            self._begin()
+
+        self._is_running = bool(jobs)
+        if jobs:
+            self._runtime.run(work, done)
+
+
 def run_in_slices(
     shell: Runtime,
     items: Sequence[T],

@@ -96,6 +96,7 @@ class PartitionLog:
         "durable",
         "end",
         "has_gaps",
+        "is_closed_on_disk",
         "log_start",
         "on_compaction_stored",
         "raft_log",
@@ -131,6 +132,8 @@ class PartitionLog:
         stored = disk.start.compaction if disk.start is not None else None
         self.compaction, self.has_gaps = stored or _UNCOMPACTED, bool(stored)
         self.on_compaction_stored: Callable[[], None] | None = None
+        self.is_closed_on_disk = False
+        """Whether the files are still as a clean shutdown left them."""
         self._replacing = 0
         self._history = ProducerHistory(producers, self.end.offset)
         self._pending: list[Step] = []
@@ -326,6 +329,9 @@ class PartitionLog:
         No job may be in flight. Once this job is done, only `close` may be called.
         """
         assert self._in_flight is None, "a job is still in flight"
+        if self.is_closed_on_disk and not self._pending:
+            self._in_flight = LogJob(self._disk, [], None, truncations=0, closing=True)
+            return self._in_flight
         if not self.is_blank:
             self._pending.append(
                 SaveCaches(self._segments.active, self.end, self._history.snapshot())
@@ -334,7 +340,7 @@ class PartitionLog:
 
     def _take(self, *, closing: bool) -> LogJob:
         steps, self._pending = self._pending, []
-        mark = None
+        mark, self.is_closed_on_disk = None, False
         if not self.is_blank:
             mark = mark_at(self.end, self._segments.active, clean=closing)
         self._in_flight = LogJob(

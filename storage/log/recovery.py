@@ -5,7 +5,8 @@
   returned.
 - Valid data above the mark is rewritten and flushed. After a failed flush it can be readable from
   the page cache without being on disk (Rebello et al., ATC 2020).
-- After a clean shutdown, segments are not scanned unless the files are inconsistent.
+- After a clean shutdown, segments are not scanned unless the files are inconsistent. If the whole
+  broker stopped cleanly, nothing is written or flushed either.
 - Recovery can be interrupted at any point and repeated with the same result.
 
 See "Recovery" in docs/internals/storage.md.
@@ -122,6 +123,7 @@ def open_partition_log(
     *,
     now_ms: int,
     is_new: bool = False,
+    is_flushed: bool = False,
     others_have: bool = False,
     ceiling: OffsetCeiling | None = None,
 ) -> OpenedLog:
@@ -135,6 +137,7 @@ def open_partition_log(
         now_ms: The wall-clock time, used for segments that have no stored time.
         is_new: True if this process just created the partition, so its files are known to be
             durable.
+        is_flushed: True if the last process is known to have flushed the files.
         others_have: True if other replicas can restore damaged closed segments. The log then opens
             despite such damage, which is listed in the report.
         ceiling: The offset ceiling of an in-memory partition. Write jobs keep it above all assigned
@@ -151,7 +154,8 @@ def open_partition_log(
     disk = PartitionDisk(files, marks, identity.mark_key)
     mark = _load_mark(directory, marks, identity)
     disk.marked, disk.ceiling = mark.position, ceiling
-    if not is_new:
+    is_flushed |= is_new
+    if not is_flushed:
         # Directory changes made by a killed process are visible but may not be durable yet.
         directory.sync()
     raft_state = load_raft_state(directory, seed=files.seed, repair=True)
@@ -168,10 +172,11 @@ def open_partition_log(
         finish_rewrites(files)
     position = mark.position
     report = RecoveryReport(clean=True, end=position, mark=position, others_have=others_have)
-    opened = _open_clean(disk, mark, config, report, now_ms, is_new=is_new)
+    opened = _open_clean(disk, mark, config, report, now_ms, is_flushed=is_flushed)
     if opened is None:
         report = RecoveryReport(clean=False, end=position, mark=position, others_have=others_have)
         opened = _recover(disk, mark, config, report, now_ms)
+    opened[0].is_closed_on_disk = is_flushed and not is_new and report.clean and not report.rebuilt
     report.retention_pause_ms = 0 if is_new else opened[0].resume_retention(now_ms)
     return OpenedLog(*opened, raft_state)
 
@@ -244,7 +249,7 @@ def _open_clean(
     report: RecoveryReport,
     now_ms: int,
     *,
-    is_new: bool,
+    is_flushed: bool,
 ) -> RecoveredLog | None:
     """Open a cleanly closed log without scanning it, or return None if it needs recovery."""
     start = disk.start
@@ -258,7 +263,7 @@ def _open_clean(
     if found is None:
         return None
     raft_file = disk.open_raft_log(len(control.raft_log.encode(seed=disk.files.seed)))
-    if not is_new:
+    if not is_flushed:
         # A truncation by a killed process may be visible but not yet durable.
         raft_file.sync()
         found.segments[-1].file(disk.files).sync()

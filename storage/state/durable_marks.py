@@ -21,6 +21,7 @@ slot is free.
   free slot was thus never in use, whereas two corrupt slots indicate damage.
 """
 
+import hashlib
 import itertools
 import struct
 import threading
@@ -175,6 +176,12 @@ class DurableMarks:
         """Return the keys of all partitions that have a mark."""
         with self._lock:
             return list(self._pairs)
+
+    def digest(self) -> bytes:
+        """Return a hash that changes whenever a mark is written."""
+        with self._lock:
+            slots = [_encode(key, one.sequence, one.mark, 0) for key, one in self._pairs.items()]
+        return hashlib.sha256(b"".join(sorted(slots))).digest()
 
     def put(self, key: MarkKey, mark: Mark) -> None:
         """Advance a partition's mark. The change is durable after the next `flush`.

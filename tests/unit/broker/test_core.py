@@ -42,13 +42,13 @@ def test_restart_preserves_all_state() -> None:
     uuid = bench.create(partitions=2, retention_ms="5000")
     bench.produce(batch(b"a"), batch(b"b"))
     bench.produce(batch(), partition=1)
-    for epoch in (2, 3):
+    for _ in range(2):
         bench = bench.restarted()
         assert bench.describe().topic_uuid == uuid
         assert bench.describe().config["retention.ms"] == "5000"
         assert bench.fetch() == [0, 1]
         assert bench.fetch(partition=1) == [0]
-        assert bench.describe().partitions[0].leader_epoch == epoch
+        assert bench.describe().partitions[0].leader_epoch == 1
 
 
 def test_clean_stop_flushes_and_responds_to_pending_requests() -> None:
@@ -235,8 +235,7 @@ def test_inodes_are_measured_reserved_and_reported() -> None:
 def test_failed_start_reports_its_error() -> None:
     bench = Bench()
     bench.create()
-    bench.stop()
-    disk = bench.disk
+    disk = bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL)
     disk.fail(Call.RENAME, name="raft-state", code=errno.EIO)
     after = bench.restart_on(disk)
     assert after.failure is not None

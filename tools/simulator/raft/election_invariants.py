@@ -10,7 +10,7 @@
   grants no pre-vote or vote, except in a leadership transfer.
 - JV5: A leader changes the membership one step at a time, and only after the opening entry of its
   term has committed. As an exception, one of two voters may remove the other while a change to the
-  learners is pending.
+  learners is pending, and a sole voter may add a learner together with the opening entry.
 - JV7: A leader steps down once it knows that its removal has committed.
 
 Sources: sections 5.2 and 6 of the Raft paper, sections 4.1 to 4.2.3 and 9.6 of Ongaro's thesis, and
@@ -100,7 +100,8 @@ class ElectionChecker:
         if not pending:
             return
         openings = [e for e in entries if e.kind is EntryKind.TERM_OPENING]
-        if openings and openings[0].n >= raft.committed.own:
+        was_alone = raft.configuration.voters == (replica.name,) and replica.has_resumed_term
+        if openings and openings[0].n >= raft.committed.own and not was_alone:
             raise Violation(
                 "JV5", f"{replica.name} changed the membership before committing in its term"
             )

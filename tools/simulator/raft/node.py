@@ -9,6 +9,7 @@ new incarnation. A failed write or flush ends the process.
 
 import random
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
@@ -20,6 +21,7 @@ from ringlog.broker.runtime.error_codes import DAMAGE
 from ringlog.replication.messages import Heartbeat, Message, Payload, decode
 from ringlog.storage.errors import DiskFull, LogDirFailed, StorageError
 from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.state.last_run import LastRun, begin_run, end_run
 from ringlog.storage.types import Buffer, Position
 from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.disk.crash_images import CrashMode
@@ -90,6 +92,7 @@ class Node:
         self.may_fail = False
         self.has_space = True
         self.sleeps = False
+        self.last_run = LastRun.UNKNOWN
         self.heartbeats: BrokerHeartbeats | None = None
         self.replicas: dict[int, Replica] = {}
         self.scheduler = scheduler
@@ -114,9 +117,9 @@ class Node:
                 ReplicaRuntime(self.replicas[0]), SETTINGS, self.generation << 24,
                 broadcast=partial(self.observer.on_broker_heartbeat, self), wake=self._wake_for,
             )  # fmt: skip
-            self.heartbeats.start()
         try:
             self.marks = DurableMarks.open(self.disk.directory())
+            self.last_run = begin_run(self.disk.directory(), self.marks)
             found = [(replica, replica.open()) for replica in self.replicas.values()]
         except SimulatedCrash:
             self.crash(CrashMode.POWER_CUT)
@@ -124,6 +127,8 @@ class Node:
         except (DiskFull, LogDirFailed) as error:
             self.crash(CrashMode.KILL, error)
             return
+        if self.heartbeats is not None:
+            self.heartbeats.start()
         for replica, damage in found:
             self.observer.on_opened(replica, damage)
         for replica, _damage in found:
@@ -144,6 +149,9 @@ class Node:
             left.discard(number)
             if not left and self.is_stopping:
                 self.flusher.flush_marks()
+                if all(replica.is_closed_cleanly for replica in self.replicas.values()):
+                    with suppress(DiskFull, LogDirFailed):
+                        end_run(self.disk.directory(), self.marks)
                 self.crash(CrashMode.KILL)
 
         for number, replica in list(self.replicas.items()):

@@ -26,6 +26,7 @@ from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.log.recovery import create_partition, open_partition_log
 from ringlog.storage.log.write_job import LogJob
 from ringlog.storage.state.durable_marks import Mark
+from ringlog.storage.state.last_run import LastRun
 from ringlog.storage.state.partition_identity import PartitionIdentity
 from ringlog.storage.state.raft_state import RaftState, load_raft_state
 from ringlog.storage.types import Offset, Position, TopicPartition
@@ -71,7 +72,8 @@ class Replica:
         self.node = node
         self.number = number
         self.name = node.name
-        self.is_open = False
+        self.is_open = self.is_closed_cleanly = self.has_resumed_term = False
+        self._last_run = LastRun.UNKNOWN
         self.unstored_bytes = 0
         self.identity = PartitionIdentity(
             topic="t", topic_uuid=TOPIC_UUID, partition=number, created_ms=0
@@ -128,13 +130,15 @@ class Replica:
         # time. Here, every second restart knows it too, so that voting is tested in both cases.
         knows_end = damage is not None or (self.generation % 4 == 3 and not self._is_new)
         end = self.log.end if knows_end else None
+        self.is_closed_cleanly = False
+        self._last_run = node.last_run if damage is None else LastRun.UNKNOWN
         try:
             if damage is None:
                 self.log = self._open_log()
         except (DamagedLog, DamagedState) as error:
             damage = error
         if damage is not None:
-            log = None
+            log, self._last_run = None, LastRun.UNKNOWN
             if end is None:
                 log = open_without_tail(directory, node.marks, self.identity, self._open_log)
             if log is None:
@@ -146,7 +150,7 @@ class Replica:
         is_new, self._is_new = self._is_new, False
         self.raft = Raft(
             self.log, state, me=self.name, rng=node.rng, settings=self._settings, is_new=is_new,
-            has_space=lambda: node.has_space, liveness=node.heartbeats,
+            has_space=lambda: node.has_space, liveness=node.heartbeats, last_run=self._last_run,
         )  # fmt: skip
         self.group = RaftGroup(self.identity, self.raft, links=node.links, shell=runtime)
         disk = RuntimeDisk(runtime, self.identity, directory)
@@ -165,12 +169,14 @@ class Replica:
         directory = node.disk.directory().subdirectory(self.directory_name)
         now_ms = node.clock.wall_ms()
         return open_partition_log(
-            directory, node.marks, self.identity, self.topic.log, now_ms=now_ms
-        ).log
+            directory, node.marks, self.identity, self.topic.log,
+            now_ms=now_ms, is_flushed=self._last_run is LastRun.CLEAN,
+        ).log  # fmt: skip
 
     def begin(self) -> None:
         """Start the partition and its elections, as `broker.cluster.topic_lifecycle` does."""
         self.partition.start()
+        self.has_resumed_term = self.partition.is_leader
         self.group.begin_elections(is_first=self._is_preferred)
 
     def stop(self, on_done: Callable[[], None]) -> None:
@@ -186,6 +192,7 @@ class Replica:
         def closed(_job: LogJob, failure: Exception | None) -> None:
             if failure is not None and not isinstance(failure, StorageError):
                 raise failure
+            self.is_closed_cleanly = failure is None
             on_done()
 
         def idle() -> None:

@@ -270,7 +270,7 @@ class World:
 
     def on_broker_heartbeat(self, node: Node, message: Heartbeat) -> None:
         """Send a broker heartbeat to the nodes that share a group with `node`."""
-        replicas = [replica for replica in node.replicas.values() if replica.is_open]
+        replicas = node.replicas.values()
         peers = {name for replica in replicas for name in replica.raft.configuration.members}
         for name in sorted(peers - {node.name}):
             self.network.send(node.name, name, HEARTBEAT_KEY[1], message, ())

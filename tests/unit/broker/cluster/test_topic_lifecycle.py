@@ -322,12 +322,14 @@ def test_partitions_opened_by_an_interrupted_startup_are_closed_cleanly() -> Non
     bench.create("t", partitions)
     bench.stop()
     disk = bench.disk.crash(random.Random(0), CrashMode.SURVIVE_ALL)
+    disk.directory().unlink("last-run")  # so that each partition holds an election
     bench = Bench(disk, life=2, start=False)
     bench.begin()
     while len(unclean(bench, partitions)) < 4:
         bench.step()
     bench.stop()
     assert unclean(bench, partitions) == []
+    assert not disk.directory().exists("last-run"), "the other logs may not be flushed"
 
 
 def unclean(bench: Bench, partitions: int) -> list[int]:

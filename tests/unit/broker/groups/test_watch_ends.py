@@ -85,7 +85,7 @@ def test_new_epoch_is_reported_with_epoch_starts_even_if_offsets_are_equal() -> 
     bench = Bench()
     bench.create("a")
     bench.produce(encode_batch([b"1", b"2"]), topic="a")
-    bench = bench.restarted().restarted()
+    bench = bench.crashed().crashed()
 
     def ask(end: int, epoch: int | None) -> FakeReply:
         request = WatchEndsRequest([WatchedPartition("a", b"", 0, 0, end, epoch)], 5_000)
