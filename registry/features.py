@@ -45,6 +45,7 @@ DEAD_LETTER_BATCHES: Final = Feature(3, "copy dead letters in batches")
 OLD_PASSWORDS: Final = Feature(3, "keep a user's old password")
 UNDERSCORE_NAMES: Final = Feature(3, "create a topic whose name begins with two underscores")
 CHOSEN_REPLICAS: Final = Feature(3, "choose the brokers of a partition")
+MIXED_GROUPS: Final = Feature(3, "mix classic and KIP-848 members in a group")
 USER_PATCHES: Final = Feature(3, "change users through Kafka's protocol")
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
     "cleanup.policy=*compact*": Feature(2, "use cleanup.policy=compact"),

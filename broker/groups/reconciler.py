@@ -136,6 +136,7 @@ class Reconciler:
         """
         if self._membership.protocol == CLASSIC:
             self._target = self._due_ms = self._overdue_ms = None
+            self._revocations = {}
             return
         if self._overdue_ms is not None and now_ms >= self._overdue_ms:
             self._set_revocations(

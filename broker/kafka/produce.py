@@ -15,6 +15,7 @@ import msgspec
 from ringlog.broker.handlers.record_checks import CheckedPartition
 from ringlog.broker.kafka.calls import Call, Disconnect, Handlers, NativeReply, timeout_of
 from ringlog.broker.kafka.errors import PARTITION_CODES, Code, Codes, code_of, message_of
+from ringlog.broker.kafka.invalid_batches import with_details
 from ringlog.broker.kafka.messages import core as kafka
 from ringlog.broker.runtime.log_throttle import escaped
 from ringlog.broker.runtime.quotas import RECHECK_MS
@@ -47,6 +48,7 @@ _MIRRORED_CODES: Codes = {**_CODES, ErrorCode.READ_ONLY: Code.NOT_ENOUGH_REPLICA
 
 _RETRIED = frozenset(
     {
+        Code.CORRUPT_MESSAGE,
         Code.UNKNOWN_TOPIC_OR_PARTITION,
         Code.NOT_LEADER_OR_FOLLOWER,
         Code.REQUEST_TIMED_OUT,
@@ -175,6 +177,7 @@ async def _append(batches: list[_Batch], acks: int, timeout_ms: int, call: Call)
             lineage = call.gateway.core.site.lineage(batch.topic)
             codes = _CODES if lineage is None or lineage.state == "saved" else _MIRRORED_CODES
             batch.refuse(code_of(result.error, codes), message_of(result.error))
+            batch.result = await with_details(call, batch.result, batch.data, result.error)
     for batch, producer, sequence in firsts:
         if batch.result is not None and batch.result.error_code in _RETRIED:
             refusals.setdefault(producer, _Refusal(sequence, batch.result.error_code))

@@ -228,6 +228,13 @@ def check_batch(buffer: Buffer, position: int = 0, *, max_bytes: int) -> BatchHe
     return header
 
 
+def fails_crc(batch: Buffer) -> bool:
+    """Return True if a batch is complete but fails its CRC. Raises as `read_header`."""
+    header = read_header(batch)
+    covered = memoryview(batch)[_CRC_START : header.size_bytes]
+    return header.size_bytes <= len(batch) and crc32c(covered) != header.crc
+
+
 def _check_fields(header: BatchHeader, position: int) -> None:
     """Reject invalid or inconsistent header fields, which a valid CRC does not rule out."""
     count = header.record_count

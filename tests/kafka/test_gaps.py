@@ -10,6 +10,7 @@ from confluent_kafka import admin as cka
 
 from ringlog.client import Admin
 from ringlog.storage.records.batch import check_batch, iter_batches
+from ringlog.storage.records.codec import encode_batch
 from tests.fixtures import gaps
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.kafka.clients import consumer_of, error_of, kafka, result
@@ -182,3 +183,11 @@ def test_record_without_a_key_is_invalid_and_the_producer_continues(broker, is_i
         producer.produce("t", value, key, partition=0, on_delivery=delivered)
         assert producer.flush(WAIT_TIMEOUT_S) == 0
     assert results == [ck.KafkaError.INVALID_RECORD, 0, ck.KafkaError.INVALID_RECORD, 1]
+
+
+def test_the_records_without_a_key_are_named(broker):
+    broker.create_topic("keys", config=gaps.COMPACT)
+    data = encode_batch([b"v"] * 3, keys=[None, b"k", None], timestamps=1)
+    with broker.wire() as wire:
+        result = wire.produce(data, topic="keys")
+    assert [row.batch_index for row in result.record_errors] == [0, 2]

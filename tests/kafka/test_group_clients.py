@@ -40,6 +40,27 @@ def test_two_members_share_the_partitions_and_read_each_record_once(broker, sett
         assert offsets(wire) == {0: 6, 1: 6}
 
 
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [(CLASSIC, KIP_848), (COOPERATIVE, KIP_848), (KIP_848, CLASSIC)],
+    ids=["eager", "cooperative", "back"],
+)
+def test_a_running_group_changes_its_protocol(broker, old, new):
+    send(broker, 0, 4)
+    with contextlib.ExitStack() as stack:
+        with Member(broker.kafka, old) as first:
+            poll_until([first], lambda: len(first.values) == 4)
+            second = stack.enter_context(Member(broker.kafka, new))
+            poll_until([first, second], lambda: len(first.owned) == len(second.owned) == 1)
+            send(broker, 4, 8)
+            poll_until([first, second], lambda: (len(first.values), len(second.values)) == (6, 2))
+        poll_until([second], lambda: len(second.owned) == 2)
+        send(broker, 8, 12)
+        poll_until([second], lambda: len(second.values) >= 6)
+    assert sorted(first.values + second.values) == VALUES[:12]
+
+
 @BOTH_PROTOCOLS
 def test_a_static_member_returns_to_its_partition(broker, settings):
     def member(name):

@@ -311,3 +311,15 @@ def test_the_session_timeout_can_be_set_before_the_group_exists(broker):
         assert (alter("50000"), described()) == (0, "50000")
         assert native.describe_group("g").settings["session_timeout_ms"] == 50_000
         assert (alter(None, 1), described()) == (0, "45000")
+
+
+def test_a_partition_that_its_owner_never_saw_is_not_waited_for(connect):
+    first, second, third = (ConsumerMember(connect(), name) for name in "abc")
+    first.join()
+    first.await_partitions(2)
+    second.join()
+    first.await_partitions(1)
+    first.acknowledge()  # grants the other partition to the second, which does not ask
+    third.join()
+    assert second.heartbeat(subscribed_topic_names=["other"], member_epoch=1).error_code == 0
+    until(lambda: second.heartbeat(member_epoch=1) and third.heartbeat() and third.partitions)

@@ -95,7 +95,7 @@ def test_a_missing_max_timestamp_is_filled_in(broker):
         (_, header), _ = iter_batches(wire.fetch().records)
         assert header.max_timestamp == header.base_timestamp > 0
         damaged = batch(max_timestamp=-1)[:-2] + b"y\0"
-        assert wire.produce(damaged).error_code == Code.INVALID_RECORD
+        assert wire.produce(damaged).error_code == Code.CORRUPT_MESSAGE
 
 
 @pytest.mark.parametrize(

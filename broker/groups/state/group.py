@@ -20,6 +20,7 @@ from ringlog.broker.groups.state.commands import (
     GroupMade,
     LedgerCommand,
     MemberJoined,
+    MemberLeft,
     MembershipCommand,
     OffsetCommitted,
     PartitionsGranted,
@@ -68,7 +69,7 @@ class Group:
         """Whether the progress comes from another site, and so is read-only on a standby."""
         self.membership = Membership()
         self.last_protocol: tuple[str, str] | None = None
-        """The protocol and the classic protocol type of the last member that joined."""
+        """The protocol and the classic protocol type of the last member that left."""
         self.ledgers: dict[PartitionKey, Ledger] = {}
         self.active: dict[PartitionKey, Ledger] = {}
         """The ledgers that may have leases, retries, suspects or records to lease. Not persisted.
@@ -170,7 +171,9 @@ class Group:
 
     def _apply_to_members(self, command: MembershipCommand) -> None:
         if isinstance(command, MemberJoined):
-            self.empty_since_ms, kafka = None, command.kafka
+            self.empty_since_ms = None
+        elif isinstance(command, MemberLeft):
+            kafka = self.membership.members[command.member_id].kafka
             self.last_protocol = (kafka.protocol, kafka.protocol_type) if kafka else (NATIVE, "")
         self.membership.apply(command)
 

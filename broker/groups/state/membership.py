@@ -8,7 +8,8 @@ raises the member's epoch and is labelled with the new epoch. A member that send
 all grants up to it. A partition that is missing from a heartbeat therefore counts as released only
 if it was granted in that epoch or earlier.
 
-Kafka clients are members too, with a `KafkaMember` each. All members of a group speak one protocol.
+Kafka clients are members too, with a `KafkaMember` each. They cannot share a group with native
+members. A group with members of both Kafka protocols counts as classic.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -17,6 +18,7 @@ import msgspec
 
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import (
+    CLASSIC,
     LEFT,
     NATIVE,
     KafkaMember,
@@ -47,10 +49,11 @@ class Member(msgspec.Struct):
 class Membership:
     """The members of a group and the partitions that they own. Changed only by `apply`."""
 
-    __slots__ = ("_free", "_members", "_owners")
+    __slots__ = ("_classic", "_free", "_members", "_owners")
 
     def __init__(self) -> None:
         self._members: dict[str, Member] = {}
+        self._classic: dict[str, Member] = {}
         self._owners: dict[PartitionKey, str] = {}
         self._free: set[PartitionKey] = set()
 
@@ -74,18 +77,18 @@ class Membership:
     @property
     def protocol(self) -> str:
         """The protocol that the members speak. `NATIVE` if there are none."""
-        first = next(iter(self._members.values()), None)
+        first = next(iter((self._classic or self._members).values()), None)
         return NATIVE if first is None or first.kafka is None else first.kafka.protocol
 
     @property
     def is_one_generation(self) -> bool:
-        """Whether the members are exactly those of one completed generation of a classic group."""
+        """Whether the classic members are exactly those of one completed generation."""
         found = {
             (one.kafka.generation, one.kafka.generation_size)
-            for one in self._members.values()
+            for one in self._classic.values()
             if one.kafka is not None
         }
-        return [size for _, size in found] == [len(self._members)]
+        return [size for _, size in found] == [len(self._classic)]
 
     def with_instance_id(self, instance_id: str | None) -> str:
         """Return the id of the static Kafka member with this instance id, or "" if none has it."""
@@ -220,10 +223,13 @@ class Membership:
             case MemberJoined(member_id, client_id, topics):
                 assert member_id not in self._members
                 self._members[member_id] = Member(client_id, topics, kafka=command.kafka)
+                if command.kafka is not None and command.kafka.protocol == CLASSIC:
+                    self._classic[member_id] = self._members[member_id]
             case MemberSubscribed(member_id, topics):
                 member = self._members[member_id]
                 member.topics, member.kafka = topics, command.kafka or member.kafka
             case MemberLeft(member_id):
+                self._classic.pop(member_id, None)
                 for key in self._members.pop(member_id).owned:
                     self._release(key, member_id)
             case PartitionsGranted(member_id, epoch, topics=granted):

@@ -47,9 +47,13 @@ def _classic_state(context: CoordinatorContext, heartbeats: HeartbeatHandler) ->
 
 def _types_of(group: Group) -> tuple[str, str]:
     """Return Kafka's group type and protocol type. The latter is empty if it never had a member."""
-    if group.last_protocol is None:
+    if group.membership:
+        first = next(iter(group.membership.members.values())).kafka or _NO_DETAILS
+        protocol, kind = group.membership.protocol, first.protocol_type
+    elif group.last_protocol is not None:
+        protocol, kind = group.last_protocol
+    else:
         return CLASSIC, ""
-    protocol, kind = group.last_protocol
     return CONSUMER if protocol == CONSUMER else CLASSIC, kind or consumer_protocol.PROTOCOL_TYPE
 
 
@@ -125,7 +129,8 @@ def _described(
         stored = member.kafka or _NO_DETAILS
         metadata = assignment = b""
         if stored.protocol != CLASSIC:
-            assignor = stored.assignor or heartbeats.group.settings.assignor
+            if membership.protocol != CLASSIC:
+                assignor = stored.assignor or heartbeats.group.settings.assignor
             owned = by_topic(key for key in member.owned if key[0] in names)
             metadata = consumer_protocol.encode_subscription(_visible(call, member.topics))
             assignment = consumer_protocol.encode_assignment(

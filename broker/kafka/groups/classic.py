@@ -10,6 +10,7 @@ from ringlog.broker.kafka.groups.consumer_protocol import subscribed_topics
 from ringlog.broker.kafka.groups.coordinators import (
     GROUP_CODES,
     after_commit,
+    allow_mixing,
     check_protocol,
     checked_id,
     client_id_of,
@@ -25,7 +26,7 @@ from ringlog.broker.kafka.groups.rebalance import ClassicGroup, Phase, classic_g
 from ringlog.broker.kafka.messages import groups as kafka
 from ringlog.client.errors import BrokerError, ErrorCode
 from ringlog.client.protocol.groups import LIMITS
-from ringlog.registry.access import Operation
+from ringlog.registry.access import Operation, Resource
 
 MAX_PROTOCOLS = 32
 MAX_OPAQUE_BYTES = 256 << 10
@@ -43,8 +44,9 @@ async def join_group(request: kafka.JoinGroupRequest, call: Call) -> kafka.JoinG
     """Join a group, creating it if necessary, and wait for the other members."""
     member_id, version = request.member_id, call.header.version
     try:
+        call.require(Operation.READ, Resource.GROUP, request.group_id)
+        await allow_mixing(call, request.group_id, stored := _member_of(request, call))
         coordinator = coordinator_of(call, request.group_id)
-        stored = _member_of(request, call)
         topics = subscription_of(subscribed_topics(stored.protocol_type, stored.protocols[0][1]))
         require_active_site(coordinator, request.group_id, member_id, topics)
         if member_id:
@@ -52,7 +54,7 @@ async def join_group(request: kafka.JoinGroupRequest, call: Call) -> kafka.JoinG
         else:
             _require_readable(call, topics)  # before the group is created
             heartbeats = coordinator.for_kafka(request.group_id, create=True).heartbeats
-        check_protocol(heartbeats.group, CLASSIC)
+        check_protocol(heartbeats.group, stored)
         group = classic_group(coordinator.context, heartbeats)
         if member_id in heartbeats.group.membership:
             expel_unless_readable(call, heartbeats, member_id, topics)

@@ -11,12 +11,13 @@ from msgspec.structs import replace
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
-from ringlog.broker.groups.state.commands import CONSUMER, KafkaMember, MemberJoined
+from ringlog.broker.groups.state.commands import CLASSIC, CONSUMER, KafkaMember, MemberJoined
 from ringlog.broker.groups.state.membership import by_topic
 from ringlog.broker.kafka.calls import Call, Handlers, NativeReply
 from ringlog.broker.kafka.errors import Code, Refused, message_of
 from ringlog.broker.kafka.groups.coordinators import (
     after_commit,
+    allow_mixing,
     check_protocol,
     checked_id,
     client_id_of,
@@ -28,6 +29,7 @@ from ringlog.broker.kafka.groups.coordinators import (
     require_active_site,
     subscription_of,
 )
+from ringlog.broker.kafka.groups.rebalance import ClassicGroup, Phase, classic_group
 from ringlog.broker.kafka.messages import groups as kafka
 from ringlog.client.errors import BrokerError
 from ringlog.client.protocol.groups import (
@@ -56,6 +58,8 @@ Response = kafka.ConsumerGroupHeartbeatResponse
 async def consumer_group_heartbeat(request: Request, call: Call) -> Response:
     """Join, stay in or leave a group."""
     try:
+        if request.member_epoch == JOINING:
+            await allow_mixing(call, request.group_id, KafkaMember(CONSUMER))
         coordinator = coordinator_of(call, request.group_id)
         context, member_id = coordinator.context, request.member_id
         if request.member_epoch == JOINING:
@@ -64,11 +68,11 @@ async def consumer_group_heartbeat(request: Request, call: Call) -> Response:
             require_active_site(coordinator, request.group_id, member_id, joined.topics)
             heartbeats = coordinator.for_kafka(request.group_id, create=True).heartbeats
             _join(heartbeats, joined)
-            return await _exchange(heartbeats, call, member_id, JOINING, set())
+            return await _exchange(context, heartbeats, call, member_id, JOINING, set())
         heartbeats = handlers_for_member(coordinator, request.group_id).heartbeats
         _, stored = find_member(heartbeats.group, CONSUMER, member_id, request.instance_id)
         if request.member_epoch in {LEAVING, STATIC_LEAVING}:
-            await _leave(heartbeats, call, request, stored)
+            await _leave(context, heartbeats, call, request, stored)
             left = Response(member_id=member_id, member_epoch=request.member_epoch)
             return await after_commit(context, left)
         if stored.is_away:
@@ -81,7 +85,7 @@ async def consumer_group_heartbeat(request: Request, call: Call) -> Response:
         heartbeats.put_kafka_member(_updated(context, call, request, member_id, stored))
         rows = request.topic_partitions
         owned = None if rows is None else {(r.topic_id, n) for r in rows for n in r.partitions}
-        return await _exchange(heartbeats, call, member_id, request.member_epoch, owned)
+        return await _exchange(context, heartbeats, call, member_id, request.member_epoch, owned)
     except Refused as error:
         return Response(error_code=error.code, error_message=error.message)
     except BrokerError as error:
@@ -146,10 +150,15 @@ def _matching(pattern: str, names: tuple[str, ...]) -> list[str]:
 
 def _join(heartbeats: HeartbeatHandler, joined: MemberJoined) -> None:
     group = heartbeats.group
-    check_protocol(group, CONSUMER)
     assert joined.kafka is not None
+    check_protocol(group, joined.kafka)
+    if joined.member_id in group.membership:
+        find_member(group, CONSUMER, joined.member_id, None)  # it must not be a classic one
     replaces = group.membership.with_instance_id(joined.kafka.instance_id)
     if replaces == joined.member_id:
+        replaces = ""
+    elif replaces and (old := group.membership.members[replaces].kafka) and old.protocol == CLASSIC:
+        heartbeats.remove_member(replaces)  # the instance was restarted with the new protocol
         replaces = ""
     elif replaces and (
         joined.member_id in group.membership
@@ -163,7 +172,11 @@ def _join(heartbeats: HeartbeatHandler, joined: MemberJoined) -> None:
 
 
 async def _leave(
-    heartbeats: HeartbeatHandler, call: Call, request: Request, stored: KafkaMember
+    context: CoordinatorContext,
+    heartbeats: HeartbeatHandler,
+    call: Call,
+    request: Request,
+    stored: KafkaMember,
 ) -> None:
     member_id = request.member_id
     if request.member_epoch == LEAVING or stored.instance_id is None:
@@ -172,10 +185,13 @@ async def _leave(
     member = heartbeats.group.membership.members[member_id]
     away = replace(stored, is_away=True)
     heartbeats.put_kafka_member(MemberJoined(member_id, member.client_id, member.topics, away))
-    await _exchange(heartbeats, call, member_id, member.epoch, set())  # ends its revocations
+    await _exchange(
+        context, heartbeats, call, member_id, member.epoch, set()
+    )  # ends its revocations
 
 
 async def _exchange(
+    context: CoordinatorContext,
     heartbeats: HeartbeatHandler,
     call: Call,
     member_id: str,
@@ -183,18 +199,20 @@ async def _exchange(
     owned: set[PartitionKey] | None,
 ) -> Response:
     """Release the revoked partitions that are not in `owned`, and respond with the assignment."""
-    member = heartbeats.group.membership.members[member_id]
-    sets = None
-    if owned is not None:
-        # A Kafka client adopts a new epoch before it reports the partitions granted in it.
-        held = (owned & member.owned.keys()) | assigned_to(heartbeats, member_id)
-        sets = [PartitionSet("", row.topic_uuid, list(row.numbers)) for row in by_topic(held)]
-    request = GroupHeartbeatRequest(heartbeats.group_id, member_id, member.epoch, "", 0, owned=sets)
-    reply: NativeReply[GroupHeartbeatResponse] = NativeReply(call.client)
-    heartbeats.heartbeat(request, reply)
+    membership = heartbeats.group.membership
+    member = membership.members[member_id]
+    host = classic_group(context, heartbeats) if membership.protocol == CLASSIC else None
+    if host is not None:
+        host.on_guest(member_id)
+    reply = _heartbeat(heartbeats, call, member_id, epoch, owned)
+    while _unseen(heartbeats, member_id, epoch):  # the heartbeat itself has brought a new target
+        reply = _heartbeat(heartbeats, call, member_id, epoch, owned)
+    if host is not None:
+        host.on_guest(member_id)
     assigned = assigned_to(heartbeats, member_id)
+    is_news = host is not None or assigned != member.owned.keys()
     body = await reply
-    is_news = body.assignment is not None or epoch != body.member_epoch
+    is_news = is_news or body.assignment is not None or epoch != body.member_epoch
     assignment = None
     if is_news or (owned is not None and owned != assigned):
         assignment = kafka.ConsumerGroupHeartbeatResponseAssignment(
@@ -211,10 +229,42 @@ async def _exchange(
     )
 
 
+def _heartbeat(
+    heartbeats: HeartbeatHandler,
+    call: Call,
+    member_id: str,
+    epoch: int,
+    owned: set[PartitionKey] | None,
+) -> NativeReply[GroupHeartbeatResponse]:
+    member, sets = heartbeats.group.membership.members[member_id], None
+    if (unseen := _unseen(heartbeats, member_id, epoch)) or owned is not None:
+        held = member.owned.keys() if owned is None else owned & member.owned.keys()
+        # A Kafka client adopts a new epoch before it reports the partitions granted in it.
+        kept = (held - unseen) | assigned_to(heartbeats, member_id)
+        sets = [PartitionSet("", row.topic_uuid, list(row.numbers)) for row in by_topic(kept)]
+    request = GroupHeartbeatRequest(heartbeats.group_id, member_id, member.epoch, "", 0, owned=sets)
+    reply: NativeReply[GroupHeartbeatResponse] = NativeReply(call.client)
+    heartbeats.heartbeat(request, reply)
+    return reply
+
+
+def _unseen(heartbeats: HeartbeatHandler, member_id: str, epoch: int) -> set[PartitionKey]:
+    """Return the partitions that were both granted and revoked after the client's epoch.
+
+    The client never learns of them, so it would never report that it has released them.
+    """
+    owned = heartbeats.group.membership.members[member_id].owned
+    new = {key for key, granted in owned.items() if granted > epoch}
+    return new and new - assigned_to(heartbeats, member_id)
+
+
 def assigned_to(heartbeats: HeartbeatHandler, member_id: str) -> set[PartitionKey]:
     """Return the partitions that a member owns and may keep."""
+    classic = heartbeats.classic
+    if isinstance(classic, ClassicGroup) and classic.phase is Phase.PREPARING:
+        return set()
     grants = heartbeats.reconciler.assignment(member_id)
-    if grants is None:  # a new coordinator has no target yet
+    if grants is None:  # a classic member assigns, or a new coordinator has no target yet
         return set(heartbeats.group.membership.members[member_id].owned)
     return {(grant.topic_uuid, grant.partition) for grant in grants}
 

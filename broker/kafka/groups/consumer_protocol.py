@@ -47,9 +47,9 @@ def assigned_partitions(protocol_type: str, data: bytes, topics: Topics) -> set[
     }
 
 
-def encode_subscription(topics: Sequence[str]) -> bytes:
+def encode_subscription(topics: Sequence[str], version: int = 0) -> bytes:
     """Return the metadata that a classic consumer of these topics would send."""
-    return _VERSION_0 + codec.encode(kafka.ConsumerProtocolSubscription(topics), 0)
+    return version.to_bytes(2) + codec.encode(kafka.ConsumerProtocolSubscription(topics), version)
 
 
 def encode_assignment(partitions: Mapping[str, Sequence[int]]) -> bytes:

@@ -2,19 +2,21 @@
 
 from collections.abc import Iterable
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator, GroupHandlers
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.shards import MAX_KAFKA_ID_BYTES, is_kafka_group_id
-from ringlog.broker.groups.state.commands import KafkaMember
+from ringlog.broker.groups.state.commands import CLASSIC, NATIVE, KafkaMember
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.membership import Member
 from ringlog.broker.groups.state.settings import OFF
 from ringlog.broker.kafka.calls import Call, Gateway, Handlers
 from ringlog.broker.kafka.controller import at_controller
 from ringlog.broker.kafka.errors import Code, Codes, Refused, code_of, message_of
+from ringlog.broker.kafka.groups.consumer_protocol import PROTOCOL_TYPE
 from ringlog.broker.kafka.messages import groups as kafka
 from ringlog.broker.kafka.metadata import Node, nodes_of
 from ringlog.broker.runtime.coroutines import Pending
@@ -34,13 +36,19 @@ from ringlog.client.protocol.groups import (
     coordinator_partition,
 )
 from ringlog.registry.access import Operation, Resource
+from ringlog.registry.errors import FeatureRefused, RegistryError
+from ringlog.registry.features import MIXED_GROUPS
 from ringlog.registry.model import TopicState
+from ringlog.storage.errors import StorageError
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 T = TypeVar("T")
 
 GROUP_KEY, TRANSACTION_KEY = 0, 1
 PREPARE_TIMEOUT_MS = 5_000
+
+STANDARD_ASSIGNORS = ("range", "roundrobin", "sticky", "cooperative-sticky")
+"""The classic assignors that need to know nothing about a member but its topics."""
 
 MAX_TOPICS, MAX_TOPIC_BYTES = 10_000, 250_000
 """Limits for a member's subscription, which is stored in one record."""
@@ -110,20 +118,50 @@ def handlers_for_member(coordinator: GroupCoordinator, group_id: str) -> GroupHa
         raise Refused(Code.UNKNOWN_MEMBER_ID, "the group does not exist; join again") from None
 
 
-def check_protocol(group: Group, protocol: str) -> None:
-    """Raise Refused unless a member that speaks `protocol` may join the group."""
-    if group.membership and group.membership.protocol != protocol:
+async def allow_mixing(call: Call, group_id: str, joining: KafkaMember) -> None:
+    """Raise the feature level if a member is to join others of the other Kafka protocol."""
+    registry = call.gateway.context.registry
+    group = coordinator_of(call, group_id).context.groups.get(group_id)
+    is_mixed = group and group.membership and group.membership.protocol != joining.protocol
+    if group and is_mixed and registry.membership().feature_level < MIXED_GROUPS.level:
+        check_protocol(group, joining)
+        try:
+            await call.on_worker(partial(registry.require_feature_level, MIXED_GROUPS))
+        except FeatureRefused as error:
+            raise Refused(Code.INCONSISTENT_GROUP_PROTOCOL, f"{error}; {error.hint}") from None
+        except (RegistryError, StorageError) as error:
+            raise Refused(Code.COORDINATOR_NOT_AVAILABLE, str(error)) from None
+
+
+def check_protocol(group: Group, joining: KafkaMember) -> None:
+    """Raise Refused unless a member of this kind may join the group."""
+    membership = group.membership
+    if membership and membership.protocol == NATIVE:
         raise Refused(
             Code.INCONSISTENT_GROUP_PROTOCOL,
-            f"the group's members use the {group.membership.protocol} protocol; stop them "
-            f"before you start members that use the {protocol} protocol",
+            f"the group's members use the {NATIVE} protocol; stop them before you start members "
+            f"that use the {joining.protocol} protocol",
         )
+    if CLASSIC in {joining.protocol, membership.protocol}:
+        members = [joining, *(one.kafka for one in membership.members.values() if one.kafka)]
+        classic = [one for one in members if one.protocol == CLASSIC]
+        if len(classic) < len(members) and not all(map(_can_mix, classic)):
+            raise Refused(
+                Code.INCONSISTENT_GROUP_PROTOCOL,
+                "members of the classic protocol can share a group with KIP-848 members only if "
+                f"they are consumers with the assignors {', '.join(STANDARD_ASSIGNORS)}",
+            )
     if group.settings.group_mode != "ordered":
         raise Refused(
             Code.INCONSISTENT_GROUP_PROTOCOL,
             f"Kafka clients cannot join a group in {group.settings.group_mode} mode; change it "
             "with ringlog group alter GROUP --config group_mode=ordered",
         )
+
+
+def _can_mix(member: KafkaMember) -> bool:
+    is_standard = all(name in STANDARD_ASSIGNORS for name, _ in member.protocols)
+    return is_standard and member.protocol_type == PROTOCOL_TYPE
 
 
 def find_member(

@@ -147,7 +147,8 @@ def _check_committer(
     member_id, instance_id = request.member_id, request.group_instance_id
     if epoch < 0 and not group.membership:
         return
-    if group.membership.protocol == CLASSIC:
+    known = group.membership.members.get(member_id)
+    if (known.kafka if known and known.kafka else group.membership).protocol == CLASSIC:
         classic = classic_group(context, handlers.heartbeats)
         classic.check(member_id, instance_id, epoch)
         if classic.phase is Phase.COMPLETING:

@@ -13,6 +13,9 @@ A member that joins, leaves or changes its metadata takes the group back to Prep
 - A static member that returns gets a new member id and its old assignment, without a rebalance.
 - The leader's assignment is copied to the group's partition owners for display only. If it gives a
   partition to several members, the first is shown.
+- KIP-848 members take part as guests, which the leader sees as eager classic members. They are told
+  to give up all partitions while the group prepares, and the join completes once they have. They
+  then get what the leader assigns. When no classic member is left, the coordinator assigns again.
 """
 
 import enum
@@ -31,9 +34,13 @@ from ringlog.broker.groups.state.commands import (
     PartitionsGranted,
     PartitionsReleased,
 )
-from ringlog.broker.groups.state.membership import FIRST_EPOCH, by_topic
+from ringlog.broker.groups.state.membership import FIRST_EPOCH, Member, by_topic
 from ringlog.broker.kafka.errors import Code, Refused
-from ringlog.broker.kafka.groups.consumer_protocol import assigned_partitions
+from ringlog.broker.kafka.groups.consumer_protocol import (
+    PROTOCOL_TYPE,
+    assigned_partitions,
+    encode_subscription,
+)
 from ringlog.broker.kafka.groups.coordinators import after_commit, find_member
 from ringlog.broker.kafka.messages import groups as kafka
 from ringlog.broker.runtime.coroutines import Pending
@@ -42,6 +49,9 @@ from ringlog.client.errors import BrokerError, own_copy
 
 SKIP_ASSIGNMENT_VERSION = 9
 """The first JoinGroup version that can tell a leader not to assign (KIP-814)."""
+
+GUEST_VERSION = 3
+"""The version of a guest's subscription. Version 0 crashes librdkafka's sticky assignor."""
 
 
 class Phase(enum.StrEnum):
@@ -77,7 +87,9 @@ class ClassicGroup:
         self.protocol = newest.assignor
         self._leader = next((one for one, stored in members.items() if stored.is_leader), "")
         self.phase = Phase.STABLE if members else Phase.EMPTY
-        if members and not self._membership.is_one_generation:
+        self._guest_topics: dict[str, tuple[str, ...]] = {}
+        """The subscription of each guest of this generation."""
+        if members and (self._guests() or not self._membership.is_one_generation):
             self._enter(Phase.PREPARING)
 
     # -- requests --------------------------------------------------------------------------
@@ -158,7 +170,13 @@ class ClassicGroup:
     def on_removed(self, member_id: str) -> None:
         """Rebalance after a member left or was expelled."""
         self._refuse_waiting(member_id, Code.UNKNOWN_MEMBER_ID)
-        self._enter(Phase.PREPARING if self._membership else Phase.EMPTY)
+        self._enter(Phase.PREPARING if self._membership.protocol == CLASSIC else Phase.EMPTY)
+        self._complete_join_if_all_wait()
+
+    def on_guest(self, member_id: str) -> None:
+        """Rebalance if a guest is new or has other topics, and go on if it has released all."""
+        if self._guest_topics.get(member_id) != self._membership.members[member_id].topics:
+            self._enter(Phase.PREPARING)
         self._complete_join_if_all_wait()
 
     def drop(self, error: BrokerError) -> None:
@@ -176,6 +194,7 @@ class ClassicGroup:
             for member_id, stored in self._members().items()
             if member_id not in self._waiting and not (is_joining and stored.instance_id)
         ]
+        late += [one for one, guest in self._guests().items() if is_joining and guest.owned]
         self._set_timer(self._rebalance_timeout_ms())
         try:
             for member_id in late:
@@ -213,8 +232,10 @@ class ClassicGroup:
         return is_same and (is_follower or self.phase is Phase.COMPLETING)
 
     def _complete_join_if_all_wait(self) -> None:
-        if self.phase is Phase.PREPARING and len(self._waiting) == len(self._membership):
-            self._complete_join()
+        if self.phase is Phase.PREPARING:
+            released = sum(not guest.owned for guest in self._guests().values())
+            if len(self._waiting) + released == len(self._membership):
+                self._complete_join()
 
     def _complete_join(self) -> None:
         members = list(self._members().values())
@@ -224,6 +245,7 @@ class ClassicGroup:
         )
         self.protocol = votes.most_common(1)[0][0]
         self.generation += 1
+        self._guest_topics = {one: guest.topics for one, guest in self._guests().items()}
         if self._leader not in self._waiting:
             self._leader = next(iter(self._waiting))
         self._answer_waiting({one: self._joined(one) for one in self._waiting})
@@ -235,22 +257,28 @@ class ClassicGroup:
         for member_id, member in membership.members.items():
             if member.owned:
                 context.change(group_id, [PartitionsReleased(member_id, by_topic(member.owned))])
-        for member_id, before in self._members().items():
+        members = self._members()
+        for member_id, before in members.items():
             member, assignment = membership.members[member_id], assignments.get(member_id, b"")
             stored = replace(
                 before,
                 assignor=self.protocol,
                 generation=self.generation,
-                generation_size=len(membership),
+                generation_size=len(members),
                 is_leader=member_id == self._leader,
                 assignment=assignment,
             )
-            keys = assigned_partitions(stored.protocol_type, assignment, context.topics())
-            free = by_topic(key for key in keys if key not in membership.owners)
             updated = MemberSubscribed(member_id, member.topics, stored)
-            context.change(
-                group_id, [updated, PartitionsGranted(member_id, member.epoch + 1, free)]
-            )
+            granted = self._grant(member_id, stored.protocol_type, assignment)
+            context.change(group_id, [updated, granted])
+        for member_id in self._guest_topics:
+            granted = self._grant(member_id, PROTOCOL_TYPE, assignments.get(member_id, b""))
+            context.change(group_id, [granted])
+
+    def _grant(self, member_id: str, protocol_type: str, assignment: bytes) -> PartitionsGranted:
+        keys = assigned_partitions(protocol_type, assignment, self._context.topics())
+        free = by_topic(key for key in keys if key not in self._membership.owners)
+        return PartitionsGranted(member_id, self._membership.members[member_id].epoch + 1, free)
 
     # -- responses -------------------------------------------------------------------------
 
@@ -258,6 +286,10 @@ class ClassicGroup:
         rows = [
             kafka.JoinGroupResponseMember(one, row.instance_id, dict(row.protocols)[self.protocol])
             for one, row in (self._members() if member_id == self._leader else {}).items()
+        ]
+        rows += [
+            kafka.JoinGroupResponseMember(one, None, encode_subscription(topics, GUEST_VERSION))
+            for one, topics in (self._guest_topics if member_id == self._leader else {}).items()
         ]
         return kafka.JoinGroupResponse(
             generation_id=self.generation,
@@ -311,8 +343,16 @@ class ClassicGroup:
             if member.kafka is not None and member.kafka.protocol == CLASSIC
         }
 
+    def _guests(self) -> dict[str, Member]:
+        return {
+            member_id: member
+            for member_id, member in self._membership.members.items()
+            if member.kafka is not None and member.kafka.protocol != CLASSIC
+        }
+
     def _rebalance_timeout_ms(self) -> int:
-        return max(stored.rebalance_timeout_ms for stored in self._members().values())
+        members = self._membership.members.values()
+        return max(one.kafka.rebalance_timeout_ms for one in members if one.kafka)
 
     def _set_timer(self, delay_ms: int | None) -> None:
         runtime = self._context.runtime
