@@ -299,10 +299,10 @@ def behind_end(
     """Return (reason, hint) for a partition that ends below a group's committed offset."""
     why = (
         f"{topic}-{partition} ends at offset {end}, below the committed offset {committed}: its "
-        f"log has lost records"
+        "log has lost records, or a Kafka client has committed beyond its end"
     )
     hint = (
-        "the group rewinds automatically once it has a member; if this message "
+        "after a loss, the group rewinds automatically once it has a member; if this message "
         f"persists, it is skipping new records: run ringlog group reset {group_id} "
         f"{topic} --offset {partition}={end} --force, or use the offset of the first "
         "record produced after the loss"
