@@ -170,7 +170,15 @@ def admin_cases(name):
 
 
 each_case = pytest.mark.parametrize(
-    "index", range(len(cases("t"))), ids=[type(case.request).__name__ for case in cases("t")]
+    "index",
+    [
+        pytest.param(
+            index,
+            id=type(case.request).__name__,
+            marks=[pytest.mark.full] if case in admin_cases("t") else [],
+        )
+        for index, case in enumerate(cases("t"))
+    ],
 )
 
 
