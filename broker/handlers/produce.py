@@ -60,11 +60,12 @@ MAX_COMMIT_WAITS = 10_000
 
 MAX_TIMEOUT_MS = 600_000
 
-SMALL_REQUEST_BYTES = 16 << 10
+SMALL_REQUEST_BYTES = 128 << 10
 """Smaller requests are written only after the reactor has read the others that are waiting.
 
 They then share write jobs and flushes, which cost more than the requests themselves. A larger one
-is written at once, while the reactor reads the next.
+is written at once, while the reactor reads the next. Kafka's Java producer sends 16 KiB for each
+partition by default.
 """
 
 MEMORY_SLACK_BYTES = 64 << 10

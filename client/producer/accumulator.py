@@ -164,6 +164,8 @@ class Accumulator:
         self.pool = BufferPool(config.buffer_memory, config.batch_bytes)
         self.closed_error: RinglogError | None = None
         """The error that `add` raises once the accumulator has stopped accepting records."""
+        self.is_lone = False
+        """True while `lone_sender` expects batches of one record, which need no spare slots."""
         self._filling: dict[Batch, None] = {}
         """Live batches that still accept records and are charged for their unused slots."""
         self._unencoded: dict[Batch, None] = {}
@@ -378,7 +380,7 @@ class Accumulator:
         # each can have at least an equal share of `batch_bytes`.
         even_bytes = self._config.batch_bytes // self._config.batch_size - SLOT_OVERHEAD_BYTES
         slot_bytes = max(2 * record.size_bytes, even_bytes)
-        spare = self._spare_slots(slot_bytes, record, expected=len(topic.open))
+        spare = 0 if self.is_lone else self._spare_slots(slot_bytes, record, 0, len(topic.open))
         batch = self._new_batch(topic, partition, record, spare)
         batch.slot_bytes = slot_bytes
         before = topic.open.get(partition)

@@ -78,17 +78,15 @@ class LoneSender:
         self._connections: dict[str, DirectConnection] = {}
         """The unused connections, by endpoint. A caller removes the one that it uses."""
         self._held: Batch | None = None
-        self._is_on = False
         self._streak = self._paused_until_ms = self._last_ms = self._last_id = 0
 
     # -- Called from any thread --
 
     def hold(self, batch: Batch) -> bool:
         """Keep a new batch for `send`. Return False if it must go to the I/O thread."""
-        is_alone = len(self._accumulator.live) == 1
-        has_route = (batch.topic, batch.partition) in self._routes
+        fits = len(self._accumulator.live) == 1 and (batch.topic, batch.partition) in self._routes
         # Atomic section.
-        if self._is_on and is_alone and has_route and self._held is None and not batch.registered:
+        if self._accumulator.is_lone and fits and self._held is None and not batch.registered:
             self._held = batch
             return True
         return False
@@ -191,7 +189,7 @@ class LoneSender:
     def reclaim(self, now_ms: int) -> None:
         """Stop holding batches until the next success, and give a held one to the sender."""
         # Atomic section.
-        batch, self._held, self._is_on = self._held, None, False
+        batch, self._held, self._accumulator.is_lone = self._held, None, False
         if batch is not None:
             if batch.body is not None:
                 self._paused_until_ms = now_ms + PAUSE_MS
@@ -221,21 +219,21 @@ class LoneSender:
                 target = ProducePartition(batch.topic, queue.topic_uuid, batch.partition)
                 request = ProduceRequest(ACKS_ALL, TIMEOUT_MS, [target])
                 self._routes[key] = _Route(queue, *found, request)
-                self._is_on = True
+                self._accumulator.is_lone = True
 
     def check(self, now_ms: int) -> None:
         """Reclaim a batch that nobody is sending, and end the short path once it is unused."""
         if (batch := self._held) is not None:
             if now_ms - batch.opened_ms >= (1 if batch.body is None else TIMEOUT_MS):
                 self.reclaim(now_ms)
-        elif self._is_on and now_ms - self._last_ms > GAP_MS:
+        elif self._accumulator.is_lone and now_ms - self._last_ms > GAP_MS:
             self.reclaim(now_ms)
         if now_ms - self._last_ms >= IDLE_MS:
             self._close_connections()
 
     def due_ms(self, now_ms: int) -> int | None:
         """Return when `check` must be called next."""
-        if self._is_on:
+        if self._accumulator.is_lone:
             return now_ms + CHECK_MS
         return self._last_ms + IDLE_MS if self._connections else None
 

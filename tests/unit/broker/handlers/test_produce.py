@@ -62,7 +62,7 @@ def test_small_requests_of_one_iteration_share_a_flush(bench: Bench) -> None:
 
 @needs(*COMPILER)  # without the C extension, a worker checks the batch first
 def test_large_request_is_written_before_the_iteration_ends(bench: Bench) -> None:
-    (reply,) = send_in_one_iteration(bench, batch(bytes(100_000)))
+    (reply,) = send_in_one_iteration(bench, batch(bytes(200_000)))
     bench.flush_one()
     assert reply.done
 
