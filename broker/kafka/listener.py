@@ -162,7 +162,7 @@ class KafkaListener:
 
     def _advance(self, connection: Connection, *, readable: bool) -> None:
         try:
-            if is_revoked(connection, self._gateway):
+            if connection.user and is_revoked(connection, self._gateway):
                 self._close(connection, "its user was removed or has a new password")
             connection.advance(readable=readable)
         except (EOFError, OSError):
@@ -183,7 +183,8 @@ class KafkaListener:
         self._wake(connection)  # its other handlers may be ready to finish
 
     def _plan_next_turn(self, connection: Connection) -> None:
-        self._register(connection, connection.events)
+        if (events := connection.events) != self._connections[connection]:
+            self._register(connection, events)
         if connection.is_starved:
             self._retry_later(connection)
         if connection.has_input:

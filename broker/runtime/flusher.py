@@ -192,7 +192,8 @@ class Flusher:
         """Dequeue all jobs in order, stopping at the None that `close` queues."""
         entries: list[_Entry[FlushJob]] = []
         while (wait and not entries) or not self._entries.empty():
-            left_s = max(0, self._marks_due_s - _clock_s()) if self._marks_dirty else None
+            is_timed = self._marks_dirty and not entries
+            left_s = max(0, self._marks_due_s - _clock_s()) if is_timed else None
             try:
                 entry = self._entries.get(timeout=left_s)
             except queue.Empty:
