@@ -209,7 +209,7 @@ class Partition:
                 f"this broker is still loading the producer state of partition {self.key}",
                 hint="try again in a moment",
             )
-        header = self._checked(batch, now_ms)
+        header = self._checked(batch, now_ms, None if checked is None else checked.header)
         original = log.producers.check(header)
         if original is not None:
             end = Offset(original + header.last_offset_delta + 1)
@@ -227,7 +227,7 @@ class Partition:
         self._driver.append(batch, header, now_ms)
         self._unreadable.append((self.log.end.offset, header.size_bytes))
 
-    def _checked(self, batch: Buffer, now_ms: int) -> BatchHeader:
+    def _checked(self, batch: Buffer, now_ms: int, header: BatchHeader | None) -> BatchHeader:
         """Validate a batch and return its header.
 
         A duplicate passes even if it now violates the size or timestamp limit, because a rejection
@@ -235,7 +235,7 @@ class Partition:
         """
         max_bytes = self.settings.log.max_batch_bytes
         try:
-            return check_for_append(batch, max_bytes=max_bytes, now_ms=now_ms)
+            return check_for_append(batch, max_bytes=max_bytes, now_ms=now_ms, header=header)
         except (TooLarge, BadTimestamp):
             with suppress(StorageError):
                 header = check_for_append(batch, max_bytes=len(batch), now_ms=MAX_TIME_MS)

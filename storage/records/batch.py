@@ -191,7 +191,9 @@ def read_header(buffer: Buffer, position: int = 0) -> BatchHeader:
     )  # fmt: skip
 
 
-def check_batch(buffer: Buffer, position: int = 0, *, max_bytes: int) -> BatchHeader:
+def check_batch(
+    buffer: Buffer, position: int = 0, *, max_bytes: int, header: BatchHeader | None = None
+) -> BatchHeader:
     """Validate the batch at `position` without decoding its records, and return its header.
 
     Bytes after the batch are ignored. The base offset and leader epoch are outside the CRC, so the
@@ -201,12 +203,13 @@ def check_batch(buffer: Buffer, position: int = 0, *, max_bytes: int) -> BatchHe
         buffer: A buffer that contains the whole batch.
         position: The position of the batch's first byte.
         max_bytes: The maximum allowed batch size.
+        header: The result of `read_header` for this batch, if the caller has it.
 
     Raises:
         TooLarge: The batch size or record count exceeds its limit.
         CorruptBatch: The batch is truncated, fails its CRC, or has invalid attributes or counts.
     """
-    header = read_header(buffer, position)
+    header = header or read_header(buffer, position)
     if header.size_bytes > max_bytes:
         raise TooLarge(
             f"the batch has {header.size_bytes} bytes, but the limit is {max_bytes}",
@@ -263,7 +266,12 @@ def _check_fields(header: BatchHeader, position: int) -> None:
 
 
 def check_for_append(
-    buffer: Buffer, *, max_bytes: int, now_ms: int, max_future_ms: int = DEFAULT_MAX_FUTURE_MS
+    buffer: Buffer,
+    *,
+    max_bytes: int,
+    now_ms: int,
+    max_future_ms: int = DEFAULT_MAX_FUTURE_MS,
+    header: BatchHeader | None = None,
 ) -> BatchHeader:
     """Validate a produce payload, which must be exactly one batch, and return its header.
 
@@ -274,6 +282,7 @@ def check_for_append(
         max_bytes: The topic's `max.message.bytes`.
         now_ms: The broker's time, in milliseconds since the epoch.
         max_future_ms: The maximum amount by which a timestamp may exceed `now_ms`.
+        header: As for `check_batch`.
 
     Raises:
         TooLarge: The batch size or record count exceeds its limit.
@@ -281,7 +290,7 @@ def check_for_append(
         CorruptBatch: The batch is invalid, is followed by extra bytes, or uses a feature that
             producers may not use.
     """
-    header = check_batch(buffer, max_bytes=max_bytes)
+    header = check_batch(buffer, max_bytes=max_bytes, header=header)
     if header.size_bytes != len(buffer):
         raise CorruptBatch(
             f"{len(buffer) - header.size_bytes} bytes follow the batch",

@@ -49,7 +49,7 @@ class CheckResult(msgspec.Struct, frozen=True):
     batch: memoryview
     """The batch to store. If its max timestamp was too low, this is a corrected copy."""
     header: BatchHeader | None = None
-    """The header as it was received, unless the batch has a problem."""
+    """The header of `batch`, unless it has a problem. Its CRC may not have been verified yet."""
     has_keys: bool = False
     problem: tuple[type[CorruptBatch], str, str] | None = None
     """An error's class, text and hint. The error itself would keep the records in memory."""
@@ -119,11 +119,11 @@ def survey_records(data: bytes | memoryview, header: BatchHeader) -> _Survey:
 
 def _check_one_quickly(batch: memoryview, sharers: int) -> CheckResult | None:
     header = read_header(batch)
-    max_bytes = QUICK_DECOMPRESSED_BYTES // sharers
+    codec, max_bytes = header.codec, QUICK_DECOMPRESSED_BYTES // sharers
     if (
-        len(batch) > (max_bytes // 4 if header.codec else QUICK_BYTES // sharers)
+        len(batch) > (max_bytes // 4 if codec else QUICK_BYTES // sharers)
         or header.record_count > QUICK_RECORDS // sharers
-        or header.codec >= len(CODEC_NAMES)
+        or codec >= len(CODEC_NAMES)
     ):
         return None
     try:
@@ -156,6 +156,7 @@ def _accepted(batch: memoryview, header: BatchHeader, survey: _Survey) -> CheckR
         records = batch[HEADER_SIZE:]
         head = pack_header(msgspec.structs.replace(header, max_timestamp=newest), records)
         batch = memoryview(head + records)
+        header = read_header(batch)
     return CheckResult(batch, header, has_keys)
 
 
