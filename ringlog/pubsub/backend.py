@@ -24,6 +24,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar, Literal
 
+from ringlog.pubsub.avro import Avro
 from ringlog.pubsub.config import Config
 from ringlog.pubsub.names import Topic, dead_letter_topic, flatten_subscription
 from ringlog.pubsub.workers import Workers
@@ -209,6 +210,7 @@ class Backend(ABC):
 
     def __init__(self, config: Config) -> None:
         self.config = config
+        self.avro = Avro(config)
         self.workers = Workers()
 
     def map_topic(self, topic: Topic) -> object:

@@ -6,7 +6,7 @@ import logging
 from typing import Any, Generic, Literal, Self, TypeVar, get_args
 
 from ringlog.pubsub.aio import AsyncConsumer, AsyncProducer, AsyncPubSub
-from ringlog.pubsub.codec import Codec
+from ringlog.pubsub.codec import Codec, Encoded
 from ringlog.pubsub.errors import Closed
 from ringlog.pubsub.sync import PubSub
 
@@ -75,7 +75,8 @@ class Publisher(_Pump[T]):
     async def start(self) -> None:
         """Connect and start sending."""
         if self._task is None:
-            producer = await self._backend.create_producer(self._topic, bytes, **self._options)
+            codec: Any = Encoded(self._codec.schema)
+            producer = await self._backend.create_producer(self._topic, codec, **self._options)
             self._stopping = False
             self._producer: AsyncProducer[bytes] = producer
             self._task = asyncio.create_task(self._send_buffered())

@@ -21,9 +21,12 @@ _BINARY = (bytes, bytearray)
 class Codec(Generic[T]):
     """Encodes and decodes the messages of one schema. The schema `bytes` passes them unchanged."""
 
+    keeps_none = False
+    """Whether any field may be None, whatever its type."""
+
     def __init__(self, schema: type[T], *, convert_text: bool = False) -> None:
         self._convert_text = convert_text
-        self._schema = schema
+        self.schema = schema
         self._name = getattr(schema, "__name__", repr(schema))
         try:
             self._decoder = msgspec.json.Decoder(schema)
@@ -34,24 +37,32 @@ class Codec(Generic[T]):
         """Check a message against the schema and encode it, omitting fields that are None."""
         try:
             data = _to_builtins(message, "$", convert_text=self._convert_text)
-            checked = _restore_none(data, self._schema)
-            msgspec.convert(checked, self._schema, builtin_types=_BINARY, str_keys=True)
-            return bytes(data) if self._schema is bytes else msgspec.json.encode(data)
+            checked = _restore_none(data, self.schema)
+            msgspec.convert(checked, self.schema, builtin_types=_BINARY, str_keys=True)
+            return bytes(data) if self.schema is bytes else msgspec.json.encode(data)
         except (msgspec.MsgspecError, TypeError, NameError, UnicodeError, RecursionError) as error:
             raise SchemaError(f"Cannot send the message as {self._name}: {error}") from error
 
     def decode(self, body: bytes) -> T:
         """Decode a message. Unknown fields are ignored, and missing ones get their defaults."""
-        if self._schema is bytes:
+        if self.schema is bytes:
             return typing.cast("T", body)
         try:
             try:
                 return self._decoder.decode(body)
             except msgspec.ValidationError:
-                data = _restore_none(msgspec.json.decode(body), self._schema)
-                return msgspec.convert(data, self._schema, str_keys=True)
+                data = _restore_none(msgspec.json.decode(body), self.schema)
+                return msgspec.convert(data, self.schema, str_keys=True)
         except Exception as error:  # a schema's __post_init__ can raise anything
             raise SchemaError(f"Cannot read the message as {self._name}: {error}") from error
+
+
+class Encoded(Codec[Any]):
+    """The codec of a producer whose messages are already encoded with the schema's own codec."""
+
+    def encode(self, message: bytes) -> bytes:
+        """Return the message."""
+        return message
 
 
 def codec_for(schema: type[T] | Codec[T], *, convert_text: bool = False) -> Codec[T]:

@@ -51,6 +51,9 @@ class Config:
     rabbitmq_password: str = _setting("guest", "RabbitMQ password", secret=True)
     rabbitmq_vhost: str = _setting("/", "RabbitMQ virtual host")
     redis_url: str = _setting("redis://localhost:6379", "Redis URL", secret=True)
+    schema_registry_url: str | None = _setting(
+        None, "Schema registry URL, to send Avro on ringlog and Kafka", secret=True
+    )
 
     def __post_init__(self) -> None:
         if (names := self.pubsub_topic_names) not in ("unique", "plain"):

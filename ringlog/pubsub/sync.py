@@ -16,6 +16,7 @@ from typing import Any, Generic, Self, TypeVar, get_args
 from ringlog.client.runtime.signal_safe import RLock
 from ringlog.pubsub import chunks
 from ringlog.pubsub.attempts import AttemptLog
+from ringlog.pubsub.avro import SchemaUnavailable
 from ringlog.pubsub.backend import (
     Backend,
     ConsumerType,
@@ -45,6 +46,7 @@ POLL_S = 0.25
 
 _SEND_ATTEMPT_S = 60.0
 _Q0_ATTEMPT_S = 10.0
+_SCHEMA_RETRY_S = 2.0
 _MAX_WAITING_BYTES = 64 << 20
 """A consumer takes no new messages while it holds this much for retries."""
 
@@ -92,7 +94,7 @@ class Producer(_Closing, Generic[T]):
         self._backend = backend
         self._topic = topic
         self._chunking = bool((options or {}).get("chunking_enabled"))
-        self._codec = codec
+        self._encode = backend.avro.encoder(topic, codec)
         self._transient = backend.transient_errors
         self._timeout = math.inf if send_timeout is None else send_timeout
         self.backend, self.topic, self.send_timeout = backend, topic, send_timeout
@@ -155,7 +157,7 @@ class Producer(_Closing, Generic[T]):
         self, message: T, properties: Mapping[str, str] | None, message_id: str | None
     ) -> tuple[bytes, dict[str, str]]:
         """Return the body and the properties to send. This is the first half of `send`."""
-        body = self._codec.encode(message)
+        body = self._encode(message)
         headers = dict(properties or {})
         if message_id is not None:
             headers[ID_PROPERTY] = message_id
@@ -412,7 +414,15 @@ class Consumer(_Closing, Generic[T]):
             return None
         try:
             entry.delivery = chunks.load(self._backend, self._subscription.topic, entry.delivery)
-            return Message(self._codec.decode(entry.delivery.body), entry.delivery)
+            value = self._backend.avro.decode(self._codec, entry.delivery.body)
+            return Message(value, entry.delivery)
+        except SchemaUnavailable as error:
+            log.warning("The %s is waiting for a schema: %s", self._link.name, error)
+            entry.delivery = dataclasses.replace(entry.delivery, attempt=failures)
+            self._local_retries.appendleft(entry)
+            self._reconnect_at = monotonic() + _SCHEMA_RETRY_S
+            self._backend.workers.call_later(_SCHEMA_RETRY_S + 0.1, self._subscription.notify)
+            return None
         except SchemaError as error:
             self._dead_letter(entry, str(error))
             return None
@@ -683,7 +693,7 @@ class PubSub(_Closing):
             raise Closed("The pub/sub connection is closed. Create a new one.")
         try:
             yield self._backend
-        except LoginRefused:
+        except (LoginRefused, SchemaUnavailable):
             raise
         except self._backend.transient_errors as error:
             name = self._backend.config.pubsub_backend

@@ -25,28 +25,30 @@ _WITHOUT_BYTES = frozenset({str, int, float, bool, types.NoneType})
 class TrustGraphCodec(Codec[T]):
     """Keeps None, and checks no types. `serializer` is TrustGraph's module for the conversion."""
 
+    keeps_none = True
+
     def __init__(self, schema: type[T], serializer: types.ModuleType) -> None:
-        self._schema = schema
+        self.schema = schema
         self._serializer = serializer
 
     @functools.cached_property
     def _plain(self) -> Codec[T]:
-        return Codec(self._schema, convert_text=True)
+        return Codec(self.schema, convert_text=True)
 
     def encode(self, message: T) -> bytes:
         """Encode a message."""
-        if self._schema is not bytes:
+        if self.schema is not bytes:
             with contextlib.suppress(TypeError, ValueError, RecursionError):
                 data = self._serializer.dataclass_to_dict(message)
-                return json.dumps(_map_bytes(data, self._schema, _to_base64)).encode()
+                return json.dumps(_map_bytes(data, self.schema, _to_base64)).encode()
         return self._plain.encode(message)
 
     def decode(self, body: bytes) -> T:
         """Decode a message."""
-        if self._schema is not bytes:
+        if self.schema is not bytes:
             with contextlib.suppress(Exception):  # a schema's __post_init__ can raise anything
-                data = _map_bytes(json.loads(body), self._schema, _from_base64)
-                message: T = self._serializer.dict_to_dataclass(data, self._schema)
+                data = _map_bytes(json.loads(body), self.schema, _from_base64)
+                message: T = self._serializer.dict_to_dataclass(data, self.schema)
                 return message
         return self._plain.decode(body)
 

@@ -5,8 +5,10 @@ import shutil
 import pytest
 
 from ringlog.client import Admin, BatchProducer
+from ringlog.schemas import AvroSerializer
 from tests.fixtures.console import MARKUP, console_for, fail_records
 from tests.fixtures.replicated_cluster import make_topic, replicated_world, wait_until_in_sync
+from tests.fixtures.schema_registry import registry_for
 from tests.fixtures.secured import SecuredBroker
 
 pytestmark = [pytest.mark.peers, pytest.mark.cluster]
@@ -88,6 +90,39 @@ def test_tail_filters_theme_and_a_stopped_console(broker, page):
         see(page, "Throughput")
         assert page.evaluate("getComputedStyle(document.body).colorScheme") == "dark"
     see(page, "The console is not responding")
+
+
+def test_user_reads_a_schema_and_searches_avro_records(broker, page):
+    with (
+        Admin(broker.address) as admin,
+        registry_for(broker.address) as registry,
+        console_for(broker.address, registry=registry) as url,
+    ):
+        admin.create_topic("orders")
+        encode = AvroSerializer(registry, "orders-value", dict[str, str])
+        with BatchProducer(broker.address) as producer:
+            producer.send("orders", encode({"item": MARKUP}))
+            other = encode({"item": "tea"})
+            for _ in range(300_000):
+                producer.send("orders", other)
+            producer.send("orders", encode({"item": "one script"}))
+        page.goto(url)
+        page.get_by_role("link", name="Schemas").click()
+        page.get_by_role("link", name="orders-value").click()
+        see(page, '"map"')
+
+        page.goto(f"{url}/topics/orders")
+        page.get_by_role("link", name="Search").click()
+        page.get_by_label("Key or value contains").fill("SCRIPT")
+        page.get_by_role("button", name="Search").click()
+        see(page, "one script")
+        page.get_by_role("button", name="Cancel").click()
+        see(page, "Cancelled.")
+        assert 0 < page.get_by_role("progressbar").evaluate("bar => bar.value") < 1
+        page.get_by_role("link", name="Continue the search").click()
+        see(page, "Done.")
+        see(page, MARKUP)
+        assert page.locator("details.record").count() == 1
 
 
 def test_user_logs_in_and_out_and_is_logged_out_when_removed(tmp_path, page):

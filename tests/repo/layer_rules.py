@@ -36,7 +36,7 @@ PACKAGE_ORDER = {
     ),
     "tools": (
         *("launch", "history", "simulator", "soak", "mirror"),
-        *("bench", "console", "cli", "pages"),
+        *("schema_registry", "bench", "console", "cli", "pages"),
     ),
 }
 """The packages of each layer, lowest first. A package may import only those before it."""
@@ -66,8 +66,8 @@ LIBRARY_HOMES = {
     "re2": ("broker/kafka/groups/", "tools/stubs/"),
     "prometheus_client": ("broker/metrics/", "tests/"),
     "opentelemetry": ("client/tracing.py", "tests/"),
-    "starlette": ("tools/console/",),
-    "uvicorn": ("tools/console/",),
+    "starlette": ("tools/console/", "tools/schema_registry/app.py", "tools/http_server.py"),
+    "uvicorn": ("tools/http_server.py",),
     "jinja2": ("tools/console/",),
     "rich": ("tools/", "tests/"),
     "click": ("tools/", "tests/"),

@@ -37,6 +37,7 @@ COMMANDS = {
     "quota": "security.quota",
     "mirror": "mirror",
     "console": "console",
+    "schema-registry": "schema_registry",
     "top": "top",
     "log": "log",
     "doctor": "doctor",

@@ -1,5 +1,6 @@
 """Options and argument parsers shared by several commands."""
 
+import importlib.util
 import math
 import os
 import re
@@ -109,6 +110,26 @@ def _use_credentials(context: click.Context, _option: click.Parameter, path: str
 def json_option(command: Callable[P, R]) -> Callable[P, R]:
     """Add the `--json` flag."""
     return click.option("--json", "as_json", is_flag=True, help="Print JSON.")(command)
+
+
+def schema_registry_option(command: Callable[P, R]) -> Callable[P, R]:
+    """Add the `--schema-registry` option."""
+
+    def check(_context: click.Context, _option: click.Parameter, url: str | None) -> str | None:
+        if url is not None:
+            require_extra("--schema-registry", "schemas", "fastavro")
+        return url
+
+    text = "Show Avro and JSON Schema records as JSON, with the schemas of this registry."
+    return click.option("--schema-registry", metavar="URL", callback=check, help=text)(command)
+
+
+def require_extra(what: str, extra: str, *libraries: str) -> None:
+    """Raise InvalidArgument, with the command that installs it, if a library is missing."""
+    for library in libraries:
+        if importlib.util.find_spec(library) is None:
+            hint = f"run pip install 'ringlog[{extra}]'"
+            raise InvalidArgument(f"{what} needs {library}", hint=hint)
 
 
 def open_admin(bootstrap_servers: str | None) -> "Admin":

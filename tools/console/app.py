@@ -8,29 +8,25 @@ route needs a session (see `logins`), and uses only the clients of that session.
 
 import logging
 import secrets
-import socket
 import ssl
 import threading
 from collections.abc import Callable, Collection, Iterator
 from contextlib import closing, contextmanager
 from http import HTTPStatus
-from urllib.parse import unquote, urlsplit
+from urllib.parse import unquote
 
-import uvicorn
 from starlette.applications import Starlette
 from starlette.concurrency import run_in_threadpool
-from starlette.datastructures import Headers
 from starlette.exceptions import HTTPException
 from starlette.requests import Request
-from starlette.responses import PlainTextResponse, RedirectResponse, Response
+from starlette.responses import RedirectResponse, Response
 from starlette.routing import Mount, Route
 from starlette.staticfiles import StaticFiles
-from starlette.types import ASGIApp, Receive, Scope, Send
 
-from ringlog.broker.config.endpoint import Endpoint, listen_failed
+from ringlog.broker.config.endpoint import Endpoint
 from ringlog.client import DeadlineExceeded, RinglogError, UnknownGroup, UnknownTopic
 from ringlog.client.errors import NotAuthorized, UnknownPartition
-from ringlog.tools.console import charts, dead_letters, groups, records, topics
+from ringlog.tools.console import charts, dead_letters, groups, records, schemas, search, topics
 from ringlog.tools.console.clients import Clients
 from ringlog.tools.console.forms import checked_form
 from ringlog.tools.console.login_pages import LoginPages, address_of
@@ -38,13 +34,13 @@ from ringlog.tools.console.logins import Logins
 from ringlog.tools.console.overview import REFRESH_S
 from ringlog.tools.console.payloads import visible
 from ringlog.tools.console.visit import Outcome, Session, Visit
+from ringlog.tools.http_server import checking_host, listening, running
 
 log = logging.getLogger("ringlog.console")
 
 View = Callable[[Visit], Response]
 Action = Callable[[Visit], Outcome]
 
-_LOOPBACK_HOSTS = ("localhost", "127.0.0.1", "::1")
 _RESPONSE_HEADERS = [
     (
         "Content-Security-Policy",
@@ -75,6 +71,8 @@ _ROUTES: tuple[tuple[str, View, Action | None], ...] = (
     ("/topics/{topic}/records/{partition}/{offset}", records.detail, None),
     ("/topics/{topic}/tail", records.tail, None),
     ("/topics/{topic}/tail/events", records.tail_events, None),
+    ("/topics/{topic}/search", search.form, None),
+    ("/topics/{topic}/search/events", search.events, None),
     ("/topics/{topic}/send", records.send_form, records.send),
     ("/topics/{topic}/partitions", topics.partitions, topics.add_partitions),
     ("/topics/{topic}/settings", topics.settings, topics.alter),
@@ -87,6 +85,8 @@ _ROUTES: tuple[tuple[str, View, Action | None], ...] = (
     ("/dead-letters/{topic}/{group}", dead_letters.detail, None),
     ("/dead-letters/{topic}/{group}/redrive", dead_letters.redrive_form, dead_letters.redrive),
     ("/dead-letters/{topic}/{group}/purge", dead_letters.purge_form, dead_letters.purge),
+    ("/schemas", schemas.listing, None),
+    ("/schemas/{subject}", schemas.detail, None),
 )
 
 
@@ -109,42 +109,25 @@ def serving(
     Raises:
         ListenFailed: The address cannot be bound.
     """
-    family = socket.AF_INET6 if ":" in listen.address else socket.AF_INET
-    try:
-        listener = socket.create_server((listen.address, listen.port), family=family)
-    except OSError as error:
-        raise listen_failed(listen, error.errno, error.strerror or str(error)) from error
-    bound, stopped = Endpoint(listen.host, listener.getsockname()[1]), threading.Event()
-    logins = Logins(clients, read_only=read_only, refresh_s=refresh_s, is_required=requires_login)
-    hosts = {host.lower() for host in (*_LOOPBACK_HOSTS, listen.host, *allowed_hosts)}
-    config = uvicorn.Config(
-        _checking_host(_application(LoginPages(logins, bound.port)), hosts),
-        headers=_RESPONSE_HEADERS,
-        lifespan="off",
-        ws="none",
-        log_config=None,
-        access_log=False,
-        server_header=False,
-    )
-    config.load()
-    config.ssl = tls
-    server = uvicorn.Server(config)
+    stopped, hosts = threading.Event(), (listen.host, *allowed_hosts)
 
     def expire_sessions() -> None:
         while not stopped.wait(refresh_s):
             logins.expire()
 
-    thread = threading.Thread(target=server.run, args=([listener],), name="http", daemon=True)
-    with closing(listener), closing(logins):
-        thread.start()
-        threading.Thread(target=expire_sessions, name="sessions", daemon=True).start()
-        try:
-            yield bound
-        finally:
-            stopped.set()
-            logins.end_streams()
-            server.should_exit = True
-            thread.join()  # requests in progress finish, so that a redrive is not cut off
+    with listening(listen) as (listener, bound):
+        logins = Logins(
+            clients, read_only=read_only, refresh_s=refresh_s, is_required=requires_login
+        )
+        app = checking_host(_application(LoginPages(logins, bound.port)), hosts, "console")
+        # Requests in progress finish, so that a redrive is not cut off.
+        with closing(logins), running(app, listener, tls, _RESPONSE_HEADERS):
+            threading.Thread(target=expire_sessions, name="sessions", daemon=True).start()
+            try:
+                yield bound
+            finally:
+                stopped.set()
+                logins.end_streams()
 
 
 def _application(pages: LoginPages) -> Starlette:
@@ -187,20 +170,6 @@ def _application(pages: LoginPages) -> Starlette:
     )
 
 
-def _checking_host(app: ASGIApp, hosts: Collection[str]) -> ASGIApp:
-    """Refuse unknown host names, so that a web page cannot reach the console by DNS rebinding."""
-
-    async def checked(scope: Scope, receive: Receive, send: Send) -> None:
-        try:
-            host = urlsplit("//" + Headers(scope=scope).get("host", "")).hostname
-        except ValueError:
-            host = None
-        text = "Unknown host name. To use it, start ringlog console with --allow-host NAME.\n"
-        await (app if host in hosts else PlainTextResponse(text, 400))(scope, receive, send)
-
-    return checked
-
-
 def _act(action: Action, view: View, visit: Visit, client: str) -> Response:
     try:
         outcome = action(visit)
@@ -224,6 +193,8 @@ def _show(view: View, visit: Visit) -> Response:
         status = _status_of(error)
         titles = {503: "The cluster is not responding", 404: "Not found", 403: "Not allowed"}
         title = titles.get(status, "This page cannot be shown")
+        if error.code == "SchemaRegistryUnavailable":
+            title = "The schema registry is not responding"
         return _error_page(visit, status, title, error.cause, error.hint)
     if visit.error is not None:
         response.status_code = _status_of(visit.error)

@@ -6,7 +6,7 @@ which holds the offset at which each partition continues.
 
 import heapq
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ringlog.client import Consumer, DeadlineExceeded, Record, TopicPartition
@@ -67,26 +67,42 @@ def read_page(
     *,
     key: bytes | None,
     backwards: bool,
+    readable: Callable[[Record], Record],
 ) -> RecordPage:
     """Read the records after `cursor`, or before it if `backwards`, that have `key` if given."""
     positions = dict(cursor)
-    first_chunk = _MAX_CHUNK_RECORDS if key else PAGE_RECORDS * 2
-    first_chunk = first_chunk // max(1, len(partitions)) + 1
-    streams = [
-        _scan(consumer, topic, row, cursor[row.partition], first_chunk, backwards=backwards)
-        for row in partitions
-    ]
     found: list[Preview] = []
     examined, until_s = 0, time.monotonic() + SEARCH_S
-    for record in heapq.merge(*streams, key=lambda one: one.timestamp, reverse=backwards):
+    records = merged(consumer, topic, partitions, cursor, is_search=bool(key), backwards=backwards)
+    for record in records:
         is_late = key is not None and examined and time.monotonic() > until_s
         if len(found) == PAGE_RECORDS or is_late:
             return RecordPage(found, examined, positions)
         examined += 1
         positions[record.partition] = record.offset + (not backwards)
-        if key is None or record.key == key:
-            found.append(preview(record))
+        shown = readable(record)
+        if key is None or key in {record.key, shown.key}:
+            found.append(preview(shown))
     return RecordPage(found, examined, None)
+
+
+def merged(
+    consumer: Consumer,
+    topic: str,
+    partitions: Sequence[PartitionInfo],
+    cursor: Mapping[int, int],
+    *,
+    is_search: bool,
+    backwards: bool = True,
+) -> Iterator[Record]:
+    """Return the records before or after `cursor`, ordered by their timestamps."""
+    first_chunk = _MAX_CHUNK_RECORDS if is_search else PAGE_RECORDS * 2
+    first_chunk = first_chunk // max(1, len(partitions)) + 1
+    streams = [
+        _scan(consumer, topic, row, cursor[row.partition], first_chunk, backwards=backwards)
+        for row in partitions
+    ]
+    return iter(heapq.merge(*streams, key=lambda one: one.timestamp, reverse=backwards))
 
 
 def read_range(

@@ -1,8 +1,9 @@
 """The one place where the console and `ringlog top` create their clients."""
 
+import time
 from typing import Any
 
-from ringlog.client import Admin, BatchProducer, Consumer, Credentials
+from ringlog.client import Admin, BatchProducer, Consumer, Credentials, InvalidArgument, Record
 from ringlog.client.runtime.credentials import CredentialsSource
 
 TIMEOUT_MS = 10_000
@@ -17,8 +18,15 @@ class Clients:
         bootstrap_servers: str | None,
         timeout_ms: int = TIMEOUT_MS,
         credentials: CredentialsSource = None,
+        registry: str | None = None,
     ) -> None:
-        self.timeout_ms = timeout_ms
+        self.timeout_ms, self.registry, self._schemas = timeout_ms, registry, None
+        self._problem = ("", 0.0)
+        if registry is not None:
+            from ringlog.schemas import SchemaRegistry, readable  # needs the extra `schemas`
+
+            client = SchemaRegistry(registry, credentials=credentials, timeout=timeout_ms / 2000)
+            self._schemas = readable.Readable(client)
         self._settings: dict[str, Any] = {
             "bootstrap_servers": bootstrap_servers,
             "credentials": credentials,
@@ -30,7 +38,29 @@ class Clients:
 
     def with_key(self, credentials: Credentials) -> "Clients":
         """Return new clients of the same cluster that act as a user. The caller closes them."""
-        return Clients(self._settings["bootstrap_servers"], self.timeout_ms, credentials)
+        servers = self._settings["bootstrap_servers"]
+        return Clients(servers, self.timeout_ms, credentials, self.registry)
+
+    def ask_registry(self, *path: object, query: str = "") -> Any:  # noqa: ANN401 it is JSON
+        """Get a resource of the schema registry."""
+        if self._schemas is None:
+            hint = "start the console with --schema-registry URL"
+            raise InvalidArgument("the console knows no schema registry", hint=hint)
+        return self._schemas.registry.call("GET", *path, query=query)
+
+    def readable(self, record: Record) -> Record:
+        """Return a record with its Avro or JSON Schema key and value as JSON, if possible."""
+        if self._schemas is not None:
+            record, error = self._schemas(record)
+            if error is not None:
+                self._problem = (f"Some records are not decoded: {error}", time.monotonic())
+        return record
+
+    @property
+    def schema_problem(self) -> str:
+        """Why `readable` has failed within the last second, or an empty string."""
+        text, at_s = self._problem
+        return text if time.monotonic() < at_s + 1 else ""
 
     def consumer(self, *, wait_ms: int) -> Consumer:
         """Create a consumer that has no group and prefetches little. The caller closes it."""

@@ -52,7 +52,7 @@ def detail(visit: Visit) -> Response:
         page=visit.page(list(filter(_selection(visit), letters)), size=_PAGE_LETTERS),
         reason_id=_reason_id,
         letter_id=_letter_id,
-        original=_original,
+        original=lambda letter: _original(visit, letter),
     )
 
 
@@ -155,6 +155,6 @@ def _letter_id(letter: DeadLetter) -> str:
     return f"{_stored_at(letter)}:{letter.record.offset}"
 
 
-def _original(letter: DeadLetter) -> Preview:
+def _original(visit: Visit, letter: DeadLetter) -> Preview:
     """Return the record without the headers that the broker added."""
-    return preview(structs.replace(letter.record, headers=letter.headers))
+    return preview(visit.clients.readable(structs.replace(letter.record, headers=letter.headers)))

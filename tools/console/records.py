@@ -34,7 +34,7 @@ def listing(visit: Visit) -> Response:
     topic = described(visit)
     page, chosen = browse.RecordPage([], 0, None), topic.info.partitions[:0]
     try:
-        chosen = _chosen_partitions(visit.text("partitions"), topic.info)
+        chosen = chosen_partitions(visit.text("partitions"), topic.info)
         readable = [row for row in chosen if row.high_watermark >= 0]
         with visit.clients.consumer(wait_ms=_READ_WAIT_MS) as consumer:
             page = browse.read_page(
@@ -44,6 +44,7 @@ def listing(visit: Visit) -> Response:
                 _starts(visit, consumer, readable) | parse_offsets(visit.text("cursor")),
                 key=visit.fields.get("key", "").encode() or None,
                 backwards=visit.text("start") in {"", "newest"},
+                readable=visit.clients.readable,
             )
     except RinglogError as error:
         visit.error = error
@@ -53,7 +54,7 @@ def listing(visit: Visit) -> Response:
     )
 
 
-def _chosen_partitions(text: str, topic: TopicInfo) -> tuple[PartitionInfo, ...]:
+def chosen_partitions(text: str, topic: TopicInfo) -> tuple[PartitionInfo, ...]:
     """Return the partitions named by a number, by a range such as `0-9`, or by nothing."""
     if not text:
         return topic.partitions[:MAX_PARTITIONS]
@@ -88,7 +89,7 @@ def _starts(visit: Visit, consumer: Consumer, rows: Sequence[PartitionInfo]) -> 
 def detail(visit: Visit) -> Response:
     """Show one record, or download its value."""
     topic, offset = described(visit), visit.required_number("offset")
-    (row,) = _chosen_partitions(str(visit.required_number("partition")), topic.info)
+    (row,) = chosen_partitions(str(visit.required_number("partition")), topic.info)
     if row.error is not None:
         raise row.error
     where, found = TopicPartition(topic.info.name, row.partition), []
@@ -105,12 +106,13 @@ def detail(visit: Visit) -> Response:
     if visit.text("download"):
         headers = {"Content-Disposition": f'attachment; filename="{where}-{offset}.bin"'}
         return Response(record.value, headers=headers, media_type="application/octet-stream")
+    shown = visit.clients.readable(record)
     return visit.render(
         "topic_record",
         topic=topic,
         record=record,
-        key=payload(record.key, visit.number("key_part") or 1),
-        value=payload(record.value, visit.number("part") or 1),
+        key=payload(shown.key, visit.number("key_part") or 1),
+        value=payload(shown.value, visit.number("part") or 1),
         headers=visit.page(record.headers),
         header_text=lambda data: payload(data, length=browse.PREVIEW_LENGTH),
         letter=DeadLetter.of(record) if topic.is_dead_letter_topic else None,
@@ -138,26 +140,29 @@ def tail_events(visit: Visit) -> Response:
             records += more
         if skipped := len(records) == browse.PAGE_RECORDS:
             consumer.seek_to_end()
-        html = template.render(records=[browse.preview(one) for one in reversed(records)])
+        shown = map(visit.clients.readable, reversed(records))
+        html = template.render(records=[browse.preview(one) for one in shown])
         if records:
             visit.session.closed.wait(_TAIL_WAIT_S)
         return {"html": html, "skipped": skipped, "problem": consumer.health().why}
 
-    async def events() -> AsyncIterator[bytes]:
+    async def events() -> AsyncIterator[dict[str, object]]:
         with visit.clients.consumer(wait_ms=500) as consumer:
             step = start
             try:
                 while not visit.session.closed.is_set():
-                    yield _event(await run_in_threadpool(step, consumer))
+                    yield await run_in_threadpool(step, consumer)
                     step = poll
             except RinglogError as error:
-                yield _event({"problem": str(error)})
+                yield {"problem": str(error)}
 
-    return StreamingResponse(events(), media_type="text/event-stream")
+    return event_stream(events())
 
 
-def _event(data: dict[str, object]) -> bytes:
-    return b"data: " + msgspec.json.encode(data) + b"\n\n"
+def event_stream(events: AsyncIterator[dict[str, object]]) -> Response:
+    """Send each object as a server-sent event."""
+    lines = (b"data: " + msgspec.json.encode(one) + b"\n\n" async for one in events)
+    return StreamingResponse(lines, media_type="text/event-stream")
 
 
 def send_form(visit: Visit) -> Response:

@@ -37,6 +37,7 @@ from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
     bootstrap_option,
     parse_separator,
+    schema_registry_option,
     time_ms,
 )
 from ringlog.tools.cli.output import bar, check_stdout_reader, say
@@ -47,6 +48,7 @@ from ringlog.tools.cli.records.output_formats import (
     template_writer,
     value_writer,
     with_null_marker,
+    with_schemas,
     write_json,
 )
 from ringlog.tools.cli.waiting import report_stalls
@@ -160,6 +162,7 @@ class _Range:
     help="Print this text for each record, filling in {topic}, {partition}, {offset}, {time}, "
     "{timestamp}, {key}, {value}, {headers} and {header.NAME}.",
 )
+@schema_registry_option
 @bootstrap_option
 def command(  # noqa: PLR0913  one parameter per option
     *,
@@ -173,6 +176,7 @@ def command(  # noqa: PLR0913  one parameter per option
     template: str | None,
     print_key: bool,
     null_marker: str | None,
+    schema_registry: str | None,
     bootstrap_servers: str | None,
     **bounds: Any,  # noqa: ANN401  the fields of `_Range`
 ) -> int:
@@ -197,6 +201,8 @@ def command(  # noqa: PLR0913  one parameter per option
     if null_marker is not None:
         _reject_together(null_marker=null_marker, format=form == "json")
         write = with_null_marker(write, null_marker)
+    if schema_registry is not None:
+        write = with_schemas(write, schema_registry)
     if group_id is not None:
         read_as_member(
             topics,

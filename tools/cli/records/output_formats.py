@@ -2,6 +2,7 @@
 
 import os
 import sys
+import time
 from collections.abc import Callable
 from string import Formatter
 
@@ -11,10 +12,11 @@ from ringlog.client import Record
 from ringlog.client.errors import InvalidArgument
 from ringlog.tools.cli.json_records import json_record
 from ringlog.tools.cli.options import parse_separator
-from ringlog.tools.cli.output import escape_bytes, json_line, timestamp_text
+from ringlog.tools.cli.output import escape_bytes, json_line, say, timestamp_text
 
 FormatRecord = Callable[[Record], bytes]
 
+_MAX_WARNINGS = 20
 _FIELDS: dict[str, FormatRecord] = {
     "topic": lambda record: record.topic.encode(),
     "partition": lambda record: b"%d" % record.partition,
@@ -50,6 +52,31 @@ def with_null_marker(write: FormatRecord, marker: str) -> FormatRecord:
     """Return a formatter like `write` that shows a null value as `marker`."""
     value = os.fsencode(marker)
     return lambda record: write(replace(record, value=value) if record.value is None else record)
+
+
+def with_schemas(write: FormatRecord, url: str) -> FormatRecord:
+    """Return a formatter like `write` that shows Avro and JSON Schema as JSON.
+
+    It waits while the registry is unavailable. What cannot be decoded is written unchanged.
+    """
+    from ringlog.schemas import SchemaRegistry, readable
+
+    convert, reported = readable.Readable(SchemaRegistry(url)), set[str]()
+    convert.registry.call("GET", "schemas", "types")  # fail at once if the URL or login is wrong
+
+    def formatted(record: Record) -> bytes:
+        while True:
+            shown, error = convert(record)
+            is_outage = isinstance(error, ConnectionError)
+            if error and str(error) not in reported and len(reported) < _MAX_WARNINGS:
+                reported.add(str(error))
+                how = "waits for its schema" if is_outage else "is written unchanged"
+                say(f"{record.topic}-{record.partition}, offset {record.offset} {how}: {error}")
+            if not is_outage:
+                return write(shown)
+            time.sleep(1)
+
+    return formatted
 
 
 def write_json(record: Record) -> bytes:

@@ -1,4 +1,4 @@
-// Live updates, the live tail and the theme switch. The server renders and escapes all markup.
+// Live updates, the live tail, the search and the theme switch. The server renders and escapes all markup.
 "use strict";
 
 const REFRESH_MS = 2000;
@@ -80,6 +80,32 @@ function followTail(list) {
   toggle();
 }
 
+function followSearch(list) {
+  const source = new EventSource(list.dataset.source);
+  const next = new URL(location);
+  let summary = "";
+  let hasMore = true;
+  function stop(why) {
+    source.close(); // this ends the search in the console too
+    byId("search-state").textContent = `${summary} ${why}`;
+    byId("search-cancel").hidden = true;
+    Object.assign(byId("search-continue"), { href: next, hidden: !hasMore });
+  }
+  source.onmessage = (event) => {
+    const { html, counts, done, cursor, end } = JSON.parse(event.data);
+    if (counts) {
+      list.insertAdjacentHTML("beforeend", html.trim());
+      byId("search-state").textContent = summary = `${counts}.`;
+      byId("search-progress").value = done;
+      next.searchParams.set("cursor", cursor);
+      hasMore = cursor !== "";
+    }
+    if (end) stop(end);
+  };
+  source.onerror = () => stop("The connection was interrupted.");
+  byId("search-cancel").onclick = () => stop("Cancelled.");
+}
+
 // Show a field marked `data-when="name=value"` only while that choice is selected.
 function showChosenFields() {
   for (const label of document.querySelectorAll("[data-when]")) {
@@ -109,5 +135,6 @@ addEventListener("DOMContentLoaded", () => {
   byId("theme")?.addEventListener("click", switchTheme);
   showChosenFields();
   if (byId("tail")) followTail(byId("tail"));
+  if (byId("search")) followSearch(byId("search"));
   if (document.querySelector("main [data-live], [data-retry]")) setTimeout(keepFresh, REFRESH_MS);
 });

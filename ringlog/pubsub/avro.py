@@ -1,0 +1,71 @@
+"""Converts the JSON of a codec to Avro and back, if `schema_registry_url` is set."""
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from ringlog.client.errors import RinglogError
+from ringlog.pubsub.codec import Codec
+from ringlog.pubsub.config import Config
+from ringlog.pubsub.errors import LoginRefused, MissingExtra, SchemaError
+from ringlog.pubsub.names import Topic
+
+BACKENDS = ("ringlog", "kafka")
+
+
+class SchemaUnavailable(ConnectionError):
+    """The registry cannot be used now, which is no fault of a message."""
+
+
+class Avro:
+    """The schemas of one connection. Without a registry, messages stay JSON."""
+
+    def __init__(self, config: Config) -> None:
+        self._reader = None
+        if config.schema_registry_url and config.pubsub_backend in BACKENDS:
+            try:
+                from ringlog.schemas import SchemaRegistry, wire
+            except ModuleNotFoundError as error:
+                raise MissingExtra(str(error), name=error.name) from error
+            url, key = config.schema_registry_url, config.ringlog_credentials
+            self._registry = SchemaRegistry(url, credentials=key)
+            self._reader = wire.Reader(self._registry)
+
+    def encoder(self, topic: Topic, codec: Codec[Any]) -> Callable[[Any], bytes]:
+        """Register the schema of a producer, and return the function that encodes its messages."""
+        if self._reader is None or codec.schema is bytes:
+            return codec.encode
+        from ringlog.schemas import SchemaRefused, derivation, wire
+
+        derived = derivation.Derivation(codec.schema, all_nullable=codec.keeps_none)
+        try:
+            writer = wire.Writer(self._registry, f"{topic.flat}-value", derived)
+        except SchemaRefused as error:
+            kind = LoginRefused if error.is_denied else SchemaError
+            raise kind(f"Cannot register {codec.schema.__name__}: {error}") from error
+        except ConnectionError as error:
+            raise SchemaUnavailable(f"Cannot register {codec.schema.__name__}: {error}") from error
+
+        def encode(message: object) -> bytes:
+            data = msgspec.json.decode(codec.encode(message))
+            try:
+                return writer.write(data)
+            except (ValueError, RecursionError) as error:
+                raise SchemaError(f"Cannot send the message as Avro: {error}") from error
+
+        return encode
+
+    def decode(self, codec: Codec[Any], body: bytes) -> Any:
+        """Decode a message in either format. Raises SchemaError or SchemaUnavailable."""
+        if codec.schema is bytes or not body.startswith(b"\0"):
+            return codec.decode(body)
+        if self._reader is None:
+            raise SchemaError("The message is not JSON. To read Avro, set schema_registry_url.")
+        try:
+            text = self._reader.read_json(body)
+        except ValueError as error:
+            raise SchemaError(f"Cannot read the message: {error}") from error
+        except RinglogError as error:
+            raise SchemaUnavailable(str(error)) from error
+        return codec.decode(text)

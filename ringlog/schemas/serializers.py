@@ -1,0 +1,94 @@
+"""Serializers and deserializers for the native producers and consumers."""
+
+import logging
+import math
+import time
+from typing import Any, Generic, TypeVar
+
+import msgspec
+
+from ringlog.schemas.derivation import Derivation
+from ringlog.schemas.registry import SchemaRefused, SchemaRegistry, SchemaRegistryUnavailable
+from ringlog.schemas.wire import Reader, Writer, schema_id
+
+T = TypeVar("T")
+
+RETRY_S = 1.0
+_WARN_EVERY = 30
+
+log = logging.getLogger("ringlog.schemas")
+
+
+class AvroSerializer(Generic[T]):
+    """A `value_serializer` or `key_serializer` that writes Avro. None stays a tombstone.
+
+    The constructor registers the schema of `value_type`, so sending never waits for the registry.
+
+    Args:
+        registry: The registry, or its URL.
+        subject: Usually `<topic>-value` or `<topic>-key`.
+        value_type: A dataclass, a msgspec struct or another type.
+
+    Raises:
+        SchemaRefused: The schema is incompatible with the subject's, or a right is missing.
+        SchemaRegistryUnavailable.
+    """
+
+    def __init__(self, registry: SchemaRegistry | str, subject: str, value_type: type[T]) -> None:
+        self._writer = Writer(_registry(registry), subject, Derivation(value_type))
+
+    def __call__(self, value: object) -> bytes | None:
+        """Encode a value. Raises ValueError, which names the field that has the wrong type."""
+        if value is None:
+            return None
+        return self._writer.write(msgspec.to_builtins(value, str_keys=True))
+
+
+class AvroDeserializer(Generic[T]):
+    """A `value_deserializer` or `key_deserializer` that reads Avro, JSON Schema and plain JSON.
+
+    It fetches each schema once. While it cannot, it waits, so that an outage of the registry does
+    not make records fail.
+
+    Args:
+        registry: The registry, or its URL.
+        value_type: The type to return. Unknown fields are ignored, and missing ones get their
+            defaults. Without it, values are dicts, lists and JSON's other types.
+        timeout: The seconds to wait for a schema. The default is no limit.
+    """
+
+    def __init__(
+        self,
+        registry: SchemaRegistry | str,
+        value_type: type[T] | None = None,
+        *,
+        timeout: float | None = None,
+    ) -> None:
+        self._reader = Reader(_registry(registry))
+        self._type: Any = value_type or Any
+        self._timeout = math.inf if timeout is None else timeout
+
+    def __call__(self, data: bytes | None) -> T | None:
+        """Decode a value. Raises ValueError if it is malformed or does not have the type."""
+        if data is None:
+            return None
+        value = msgspec.json.decode(data) if schema_id(data) is None else self._read(data)
+        converted: T = msgspec.convert(value, self._type, str_keys=True)
+        return converted
+
+    def _read(self, data: bytes) -> object:
+        until_s, failures = time.monotonic() + self._timeout, 0
+        while True:
+            try:
+                return self._reader.read(data)
+            except (SchemaRefused, SchemaRegistryUnavailable) as error:
+                if time.monotonic() + RETRY_S > until_s:
+                    raise
+                if failures % _WARN_EVERY == 0:
+                    log.warning("waiting for schema %s: %s", schema_id(data), error)
+            failures += 1
+            time.sleep(RETRY_S)
+
+
+def _registry(given: SchemaRegistry | str) -> SchemaRegistry:
+    return SchemaRegistry(given) if isinstance(given, str) else given

@@ -1,0 +1,214 @@
+"""Avro in the native clients, pub/sub, the command line and the console."""
+
+import asyncio
+import enum
+import json
+import math
+import re
+import struct
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Any, Literal
+from uuid import UUID, uuid4
+
+import pytest
+
+from ringlog.client import BatchProducer
+from ringlog.pubsub import Publisher, SchemaError, dead_letter_topic, get_async_pubsub, get_pubsub
+from ringlog.schemas import AvroDeserializer, AvroSerializer, SchemaRefused, avro_schema
+from ringlog.schemas import SchemaRegistryUnavailable as Unavailable
+from ringlog.tools.cli import main
+from ringlog.tools.launch.ports import free_port
+from tests.console.conftest import Browser
+from tests.fixtures.clients import make_topic
+from tests.fixtures.console import MARKUP, console_for
+from tests.fixtures.schema_registry import Rest, record, registry_for
+
+pytestmark = pytest.mark.full
+
+FLOW = "flow:tg:orders"
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+@dataclass
+class Node:
+    name: str
+    children: "list[Node]" = field(default_factory=list)
+
+
+@dataclass
+class Everything:
+    at: datetime
+    day: date | None
+    price: Decimal
+    tree: Node
+    other: Node | None = None
+    id: UUID = field(default_factory=uuid4)
+    blob: bytes = b"\xff"
+    ratio: float | int | None = 0.5
+    colour: Colour = Colour.RED
+    size: Literal[1, 2] = 1
+    extra: dict[str, Any] = field(default_factory=dict)
+    counts: dict[int, set[str]] = field(default_factory=dict)
+    pair: tuple[int, str] = (1, "a")
+
+
+@dataclass
+class Order:
+    item: str
+    count: int = 1
+
+
+def framed(schema_id, payload):
+    return struct.pack(">bi", 0, schema_id) + payload
+
+
+def test_values_of_every_type_return_unchanged(url):
+    encode, decode = AvroSerializer(url, "s", Everything), AvroDeserializer(url, Everything)
+    at, tree = datetime(1969, 1, 2, 3, 4, 5, 6, UTC), Node("é", [Node("b")])
+    for value in (
+        Everything(at, None, Decimal("1.10"), tree),
+        Everything(at, date(2026, 1, 1), Decimal(0), tree, tree, ratio=2**62 + 1, blob=b"\0\x80"),
+        Everything(at, None, Decimal(1), tree, ratio=None, extra={"a": [1, None], "b": "x"}),
+        Everything(at, None, Decimal(1), tree, ratio=math.inf, counts={3: {"x"}}),
+        None,
+    ):
+        assert decode(encode(value)) == value
+    assert avro_schema(Everything) == avro_schema(Everything)  # no default comes from uuid4
+    with pytest.raises(ValueError, match=r"time zone - at `\$\.at`"):
+        encode(Everything(at.replace(tzinfo=None), None, Decimal(1), tree))
+    with pytest.raises(ValueError, match=r"got int - at `\$\.tree\.children\[0\]\.name`"):
+        encode(Everything(at, None, Decimal(1), Node("a", [Node(7)])))
+
+
+def test_older_data_references_and_json_are_read(url, rest):
+    rest.register("item", {"type": "enum", "name": "a.Item", "symbols": ["tea"]})
+    references = [{"name": "a.Item", "subject": "item", "version": 1}]
+    old = rest.register("s", record(item="a.Item", gone="a.Item"), references=references)["id"]
+    as_json = rest.register("j", {"type": "object"}, schemaType="JSON")["id"]
+    decode = AvroDeserializer(url, Order)
+    for data in (framed(old, b"\0\0"), framed(as_json, b'{"item":"tea"}'), b'{"item":"tea"}'):
+        assert decode(data) == Order("tea")
+    with pytest.raises(SchemaRefused, match="'item' of Order has changed"):
+        AvroSerializer(url, "s", Order)
+
+
+def test_hostile_records_fail_quickly(url, rest):
+    deep = rest.register("deep", record("Link", next=["null", "Link"]))["id"]
+    empty = rest.register("empty", {"type": "array", "items": "null"})["id"]
+    text = rest.register("text", '"string"')["id"]
+    for data in (
+        framed(deep, b"\2" * 500_000 + b"\0"),
+        framed(empty, b"\xfe" + b"\xff" * 7 + b"\0\0"),
+        framed(text, b"\xfe\xff\xff\xff\x0f"),
+        framed(text, b"\2ab"),
+        framed(99, b""),
+    ):
+        with pytest.raises(ValueError, match="schema"):
+            AvroDeserializer(url)(data)
+
+
+def test_a_client_tries_each_instance(url):
+    down = f"http://127.0.0.1:{free_port()}"
+    data = AvroSerializer(f"{down},{url}", "s", Order)(Order("tea"))
+    with pytest.raises(Unavailable):
+        AvroDeserializer(down, timeout=0)(data)
+
+
+def test_pubsub_reads_both_formats_and_waits_for_the_registry(broker, tmp_path):
+    settings = {"ringlog_bootstrap_servers": broker.address, "pubsub_state_dir": str(tmp_path)}
+
+    async def publish(url):
+        async with get_async_pubsub(schema_registry_url=url, **settings) as pubsub:
+            publisher = Publisher(pubsub, FLOW, Order)
+            await publisher.start()
+            await publisher.send(None, Order("buffered"))
+            await publisher.stop()
+
+    with get_pubsub(**settings) as plain:
+        plain.create_producer(FLOW, Order).send(Order("json"))
+        with (
+            registry_for(broker.address) as url,
+            get_pubsub(schema_registry_url=url, **settings) as pubsub,
+        ):
+            pubsub.create_producer(FLOW, Order).send(Order("avro"))
+            asyncio.run(publish(url))
+            with pytest.raises(SchemaError, match="incompatible"):
+                pubsub.create_producer(FLOW, Node)
+        raw = plain.create_consumer(FLOW, "raw", bytes, "earliest")
+        assert [raw.receive(30_000).value()[0] for _ in range(3)] == [ord("{"), 0, 0]
+
+        with get_pubsub(schema_registry_url=url, **settings) as pubsub:
+            consumer = pubsub.create_consumer(FLOW, "both", Order, "earliest", max_attempts=1)
+            assert consumer.receive(30_000).value() == Order("json")
+            with pytest.raises(TimeoutError):
+                consumer.receive(300)
+            with registry_for(broker.address, port=int(url.rpartition(":")[2])):
+                found = [consumer.receive(30_000) for _ in range(2)]
+            assert [(one.value().item, one.attempt) for one in found] == [
+                *(("avro", 1), ("buffered", 1))
+            ]
+
+        old = plain.create_consumer(FLOW, "old", Order, "earliest")
+        old.receive(30_000)
+        with pytest.raises(TimeoutError):
+            old.receive(300)
+        letters = plain.create_consumer(dead_letter_topic(FLOW, "old"), "x", bytes, "earliest")
+        assert "schema_registry_url" in letters.receive(30_000).properties()["ringlog.dlq.reason"]
+
+
+@pytest.fixture
+def orders(broker, url):
+    make_topic(broker.address, "orders", partitions=2)
+    encode, key = AvroSerializer(url, "orders-value", Order), AvroSerializer(url, "orders-key", int)
+    with BatchProducer(broker.address) as producer:
+        producer.send("orders", encode(Order(MARKUP)), key=key(7), partition=0)
+        producer.send("orders", framed(99, b"?"), key=bytes(8), partition=0)
+        for number in range(150):
+            producer.send("orders", encode(Order("Thé", number)), partition=1)
+
+
+@pytest.mark.usefixtures("orders")
+def test_consume_prints_json_and_the_rest_unchanged(broker, url, capfdbinary):
+    words = ["consume", "orders", "--partition", "0", "--from-beginning", "--until-end"]
+    assert main([*words, "--print-key", "--schema-registry", url, "-b", broker.address]) == 0
+    out, err = capfdbinary.readouterr()
+    first = f'7:{{"item":"{MARKUP}","count":1}}\n'.encode()
+    assert out == first + bytes(8) + b":" + framed(99, b"?") + b"\n"
+    assert b"offset 1 is written unchanged" in err
+
+
+@pytest.mark.usefixtures("orders")
+def test_the_console_shows_schemas_and_searches_decoded_records(broker, url):
+    def search(**query):
+        lines = browser.get("/topics/orders/search/events", params=query).text.split("\n\n")
+        events = [json.loads(line.removeprefix("data: ")) for line in lines if line]
+        return "".join(one["html"] for one in events), events[-1]
+
+    with console_for(broker.address, registry=url) as address, Browser(address) as browser:
+        page = browser.open("/topics/orders", partitions=0)
+        assert MARKUP in page.text
+        assert MARKUP not in page.html
+        assert "Schema 99 not found" in page.text
+        assert '"Order"' in browser.open("/schemas").follow("orders-value").text
+
+        html, last = search(text="THÉ")
+        assert (html.count("<details"), last["done"] < 1) == (100, True)
+        html, last = search(text="THÉ", cursor=last["cursor"])
+        assert (html.count("<details"), last["done"], last["cursor"]) == (50, 1, "")
+
+
+def test_the_guide_runs(broker, url, capsys):
+    guide = (Path(__file__).parents[2] / "docs/guides/schemas.md").read_text()
+    (code,) = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
+    make_topic(broker.address, "orders")
+    code = code.replace("127.0.0.1:5555", broker.address).replace("http://127.0.0.1:8081", url)
+    exec(code, {"__name__": __name__})
+    assert capsys.readouterr().out == "Order(item='tea', count=2)\n"
+    with Rest(url) as rest:
+        assert rest.get("/subjects").json() == ["orders-value"]
