@@ -161,7 +161,7 @@ MUTANTS = (
         RAFT,
         "        if replica.history.is_pending and not is_left_alone:\n",
         "        if False:\n",
-        seed=5,
+        seed=7,
     ),
     Mutant(
         "a removed leader does not step down",
@@ -245,7 +245,7 @@ MUTANTS = (
         FOLLOWER,
         "            base <= replica.commit or view.matches(base, start.term_before)\n",
         "            base <= LOG_BEGIN\n",
-        seed=38,
+        seed=147,
     ),
     Mutant(
         "a reset is acked before it is durable",
@@ -297,18 +297,21 @@ MUTANTS = (
         "broker/peers/heartbeats.py",
         "            del self._generations[peer]\n            self._wake(peer)\n",
         "            del self._generations[peer]\n",
+        seed=5,
     ),
     Mutant(
         "closing a sleeping replica wakes nobody",
         RAFT,
         "            self._replica.liveness.invalidate()\n",
         "            pass\n",
+        seed=5,
     ),
     Mutant(
         "a woken follower does not restart its election timer",
         STATE,
         "        self.deadline_ms = self._contact_ms + self._timeout_ms\n",
         "",
+        seed=5,
     ),
     # -- the log and its write order
     Mutant(
@@ -389,7 +392,7 @@ MUTANTS = (
         "storage/log/segment_recovery.py",
         "            report.rewritten_bytes += _rewrite(disk, segment, begin)\n",
         "            report.rewritten_bytes += begin\n",
-        seed=54,
+        seed=63,
     ),
     Mutant(
         "corruption below the durable mark is taken for a torn tail",

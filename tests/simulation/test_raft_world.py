@@ -9,7 +9,7 @@ from ringlog.broker.replicas.partition import Partition
 from ringlog.replication.driver import Driver
 from ringlog.replication.raft import Raft
 from ringlog.storage.log.partition_log import PartitionLog
-from ringlog.tools.simulator.raft.options import WEIGHTS, Fault
+from ringlog.tools.simulator.raft.options import WEIGHTS, Fault, draw
 from ringlog.tools.simulator.raft.world import Options, Report, World, run
 from ringlog.tools.simulator.violation import Violation
 
@@ -56,6 +56,25 @@ def test_invariants_hold_under_every_kind_of_fault() -> None:
 )
 def test_invariants_hold_when_followers_run_out_of_space(seeds: range) -> None:
     assert sum(run_or_fail(seed, full_disks=True).counts["no room"] for seed in seeds)
+
+
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(15), marks=pytest.mark.full),
+        pytest.param(range(15, 500), marks=pytest.mark.long),
+    ],
+    ids=["few", "many"],
+)
+def test_invariants_hold_when_sole_replicas_resume_their_terms(seeds: range) -> None:
+    resumed = 0
+    for seed in seeds:
+        plan = draw(random.Random(seed), "members")
+        plan.groups, plan.records_shutdown = [[name] for name in plan.names[:2]], True
+        plan.weights = {Fault.STOP: 8, Fault.CRASH: 2, Fault.CHANGE: 1}
+        plan.targeted_fault_chance = 0.1
+        resumed += run(seed, options=Options(plan=plan)).counts["resumed term"]
+    assert resumed
 
 
 @pytest.mark.parametrize("profile", sorted(WEIGHTS))

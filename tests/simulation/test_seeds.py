@@ -42,6 +42,7 @@ def test_invariants_hold_under_every_kind_of_fault() -> None:
         counts.update(result.counts, events=result.events)
     assert counts["message"] * 3 >= counts["events"]
     outcomes = ("election", "entry", "write stored", "reads", "admin answered", "fatal")
+    outcomes += ("sleep", "wake")
     compaction = ("segment rewrite", "tombstone purge")
     assert [what for what in (*FAULT_KINDS, *outcomes, *compaction) if not counts[what]] == []
 

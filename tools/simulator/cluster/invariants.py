@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from ringlog.broker.peers.gossip import RAFT_FIRST_BYTE
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.raft_group import RaftGroup
-from ringlog.replication.messages import Addressed, Vote, VoteAnswer, decode
+from ringlog.replication.messages import Addressed, HeartbeatAnswer, Vote, VoteAnswer, decode
 from ringlog.replication.raft import Raft
 from ringlog.replication.state import RoleName
 from ringlog.storage.errors import StorageError
@@ -104,6 +104,7 @@ class ClusterChecker:
         self.view = DurableView()
         self.committed_logs: dict[Key, CommittedPartition] = {}
         self.counts: Counter[str] = Counter()
+        self._asleep: set[tuple[str, Key]] = set()
 
     # -- broker events -----------------------------------------------------------------------
 
@@ -256,6 +257,9 @@ class ClusterChecker:
         message = addressed.message
         key = (addressed.topic_uuid, addressed.partition)
         place = (broker.directory_id, key)
+        if isinstance(message, HeartbeatAnswer) and message.is_asleep != (place in self._asleep):
+            self._asleep ^= {place}
+            self.counts["sleep" if message.is_asleep else "wake"] += 1
         if isinstance(message, Vote | VoteAnswer):
             if message.is_trial:
                 return

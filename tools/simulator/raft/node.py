@@ -91,7 +91,7 @@ class Node:
         self.is_stopping = False
         self.may_fail = False
         self.has_space = True
-        self.sleeps = False
+        self.sleeps = self.records_shutdown = False
         self.last_run = LastRun.UNKNOWN
         self.heartbeats: BrokerHeartbeats | None = None
         self.replicas: dict[int, Replica] = {}
@@ -149,7 +149,8 @@ class Node:
             left.discard(number)
             if not left and self.is_stopping:
                 self.flusher.flush_marks()
-                if all(replica.is_closed_cleanly for replica in self.replicas.values()):
+                is_clean = all(replica.is_closed_cleanly for replica in self.replicas.values())
+                if is_clean and self.records_shutdown:
                     with suppress(DiskFull, LogDirFailed):
                         end_run(self.disk.directory(), self.marks)
                 self.crash(CrashMode.KILL)

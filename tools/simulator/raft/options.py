@@ -86,6 +86,8 @@ class Plan:
     slow_disk: float
     sleeps: bool = False
     """Whether the nodes exchange broker heartbeats, so that idle groups sleep."""
+    records_shutdown: bool = False
+    """Whether a node records a clean shutdown, so that sole replicas resume their terms."""
 
     @property
     def has_equal_clocks(self) -> bool:
@@ -136,7 +138,8 @@ def draw(rng: random.Random, profile: str | None = None) -> Plan:
         ),
         slow_disk=rng.choice((0.2, 0.5) if damage else (0.02, 0.2)),
     )
-    plan.sleeps = rng.random() < 0.2
+    plan.sleeps = rng.random() > 0.8
+    plan.records_shutdown = rng.random() < 0.5
     if plan.sleeps and not damage:
         plan.load_ms = plan.query_ms = rng.choice((700, 2_000))
     return plan

@@ -176,7 +176,7 @@ class Replica:
     def begin(self) -> None:
         """Start the partition and its elections, as `broker.cluster.topic_lifecycle` does."""
         self.partition.start()
-        self.has_resumed_term = self.partition.is_leader
+        self.has_resumed_term = self._last_run is LastRun.CLEAN and self.partition.is_leader
         self.group.begin_elections(is_first=self._is_preferred)
 
     def stop(self, on_done: Callable[[], None]) -> None:

@@ -150,7 +150,8 @@ class World:
             clock=Clock(self.scheduler, rate * 1000, rng.randint(0, 100_000)),
             observer=self,
         )
-        node.times.slow, node.sleeps = self.plan.slow_disk, self.plan.sleeps
+        node.times.slow = self.plan.slow_disk
+        node.sleeps, node.records_shutdown = self.plan.sleeps, self.plan.records_shutdown
         return node
 
     def _group(self, number: int, voters: list[str]) -> Group:
@@ -285,6 +286,7 @@ class World:
         """Check a replica, and target it with faults if it was just elected or rebuilt."""
         group = self.groups[replica.number]
         group.checker.on_event(replica)
+        self.counts["resumed term"] += replica.has_resumed_term
         if not self.faults_ended and replica.raft.is_asleep:
             self.counts["asleep"] += 1
         if group.checker.elections > group.elections:
