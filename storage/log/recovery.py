@@ -135,8 +135,7 @@ def open_partition_log(
         identity: The partition that the directory must contain.
         config: The log's settings.
         now_ms: The wall-clock time, used for segments that have no stored time.
-        is_new: True if this process just created the partition, so its files are known to be
-            durable.
+        is_new: True if this process just created the partition, so its files are durable.
         is_flushed: True if the last process is known to have flushed the files.
         others_have: True if other replicas can restore damaged closed segments. The log then opens
             despite such damage, which is listed in the report.
@@ -164,10 +163,7 @@ def open_partition_log(
         return OpenedLog(*_open_blank(disk, mark, config), raft_state)
     disk.start = start
     if start.reset_under_way:
-        fresh = Segment(start.base_offset, created_ms=now_ms, index=None)
-        finish_reset(disk, fresh)
-        fresh.close()
-        mark = Mark(start.base, start.base_offset, 0, clean=False)
+        mark = _finish_reset(disk, start, now_ms)
     if not is_new:
         finish_rewrites(files)
     position = mark.position
@@ -179,6 +175,13 @@ def open_partition_log(
     opened[0].is_closed_on_disk = is_flushed and not is_new and report.clean and not report.rebuilt
     report.retention_pause_ms = 0 if is_new else opened[0].resume_retention(now_ms)
     return OpenedLog(*opened, raft_state)
+
+
+def _finish_reset(disk: PartitionDisk, start: StartState, now_ms: int) -> Mark:
+    fresh = Segment(start.base_offset, created_ms=now_ms, index=None)
+    finish_reset(disk, fresh)
+    fresh.close()
+    return Mark(start.base, start.base_offset, 0, clean=False)
 
 
 def _check_identity(directory: Directory, identity: PartitionIdentity) -> None:
