@@ -56,6 +56,17 @@ TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as 
     "min.compaction.lag.ms=*": Feature(2, "set min.compaction.lag.ms"),
     "max.compaction.lag.ms=*": Feature(3, "set max.compaction.lag.ms"),
     "min.cleanable.dirty.ratio=*": Feature(2, "set min.cleanable.dirty.ratio"),
+    **{f"segment.ms={'?' * n}": Feature(3, "set segment.ms below 1000") for n in (1, 2, 3)},
+    "import.*": Feature(3, "import topics"),
+    **{
+        f"{names}=*": Feature(3, f"set {names}")
+        for names in (
+            *("message.*", "compression.*", "file.delete.delay.ms", "flush.messages", "flush.ms"),
+            *("index.interval.bytes", "local.retention.*", "min.insync.replicas", "preallocate"),
+            *("remote.*", "segment.index.bytes", "segment.jitter.ms", "*.throttled.replicas"),
+            "unclean.leader.election.enable",
+        )
+    },
 }
 
 

@@ -330,8 +330,8 @@ class BrokerConfig:
     )
     max_message_bytes: int = setting(
         10 * MIB + 64 * KIB,
-        "Largest record batch that the broker accepts from a client. A topic's "
-        "`max.message.bytes` cannot exceed it.",
+        "Largest record batch that the broker accepts from ringlog's own producers. Kafka "
+        "producers, the mirror and imports are limited by a topic's `max.message.bytes`.",
         limits=(64 * KIB, MAX_FRAME_BYTES),
     )
     send_queue: int = setting(
@@ -537,6 +537,12 @@ class BrokerConfig:
                     f"{name} = {value} is below {other} = {minimum}: {reason}",
                     hint=f"raise {name} or lower {other}",
                 )
+
+    @property
+    def max_topic_batch_bytes(self) -> int:
+        """The highest `max.message.bytes` that a topic may have."""
+        session_bytes = min(self.max_session_bytes, self.max_session_outbound_bytes)
+        return max(self.max_message_bytes, session_bytes // 2)
 
     @property
     def is_secured(self) -> bool:

@@ -17,7 +17,7 @@ import unicodedata
 from collections.abc import Callable, Mapping
 
 from ringlog.broker.config.broker import BrokerConfig, ConfigError, setting_names, setting_types
-from ringlog.broker.config.topic import SETTINGS as TOPIC_SETTINGS
+from ringlog.broker.config.topic import IMPLEMENTED as TOPIC_SETTINGS
 from ringlog.client.runtime.units import parse_integer, quantity_of
 
 _log = logging.getLogger(__name__)

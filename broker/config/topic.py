@@ -1,8 +1,8 @@
 """Topic settings: their names, defaults, limits and validation.
 
 `docs/reference/settings.md` and the INVALID_CONFIG messages are generated from the `SETTINGS`
-table. Names and meanings follow Kafka, except for `flush.policy` and `storage`, which are ringlog's
-own.
+table, which has a row for each of Kafka's topic settings. `flush.policy`, `flush.interval.ms`,
+`storage` and the `import.*` settings are ringlog's own.
 
 - Only settings that `parse_settings` accepts are written to the registry, so an existing topic can
   always be opened. `normalize` first converts what users type (`7d`, `1GiB`) to plain numbers,
@@ -19,19 +19,23 @@ import dataclasses
 import re
 from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
-from typing import TypeVar
+from typing import Literal, TypeVar
 
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
-from ringlog.client.protocol.mirror import MIRROR_SETTINGS
+from ringlog.client.protocol.mirror import IMPORT_FINISHED, IMPORT_SOURCE, MIRROR_SETTINGS
 from ringlog.client.runtime.units import parse_integer
 from ringlog.storage.log.config import CompactionConfig, FlushPolicy, LogConfig
+from ringlog.storage.records.batch import DEFAULT_MAX_FUTURE_MS
 
 Value = TypeVar("Value", str, str | None)
 
 _DAY_MS = 86_400_000
 _LARGEST = 2**63 - 1
+_LARGEST_INT = 2**31 - 1
+_BOOLEAN = ("false", "true")
+_MAX_TEXT = 500
 _FLUSH_POLICIES: dict[str, FlushPolicy] = {
     "majority": "majority",
     "interval": "interval",
@@ -41,7 +45,7 @@ _FLUSH_POLICIES: dict[str, FlushPolicy] = {
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Setting:
-    """A topic setting's definition: a number with inclusive `limits`, or one of `choices`."""
+    """A topic setting's definition: a number within `limits`, one of `choices`, or else text."""
 
     default: str
     text: str
@@ -49,6 +53,28 @@ class Setting:
     choices: tuple[str, ...] = ()
     is_ratio: bool = False
     """True if the number may have a fraction. All other numbers are integers."""
+    kind: Literal["implemented", "no effect", "refused", "import"] = "implemented"
+    """A setting without effect is only stored. A refused one accepts only its default."""
+
+
+def _no_effect(default: object, why: str, *allowed: int | str) -> Setting:
+    """Define a setting that only tunes Kafka's internals. `allowed` are its limits or choices."""
+    numbers = [one for one in allowed if isinstance(one, int)]
+    choices = tuple(one for one in allowed if isinstance(one, str))
+    limits = (numbers[0], numbers[1]) if numbers else None
+    return Setting(str(default), why, limits, choices, kind="no effect")
+
+
+def _refused(default: object, why: str) -> Setting:
+    return Setting(str(default), why, choices=(str(default),), kind="refused")
+
+
+_AS_SENT = "Batches are stored as the producer compressed them."
+_FLUSHED = "Every batch is flushed before it is acknowledged. Refused with a weaker `flush.policy`."
+_NO_TIERS = "There is no tiered storage."
+_OWN_INDEX = "Indexes are sized automatically."
+_ONE_FORMAT = "Batches are always stored and served in format v2."
+_THROTTLE = "The broker's `replica_copy_bytes_per_second` limits the copying of replicas."
 
 
 SETTINGS: dict[str, Setting] = {
@@ -74,12 +100,13 @@ SETTINGS: dict[str, Setting] = {
     "segment.ms": Setting(
         str(7 * _DAY_MS),
         "Age at which the active segment is closed and a new one is started.",
-        limits=(1000, _LARGEST),
+        limits=(1, _LARGEST),
     ),
     "max.message.bytes": Setting(
         str(10 << 20),
-        "Largest record batch that the topic accepts. Cannot exceed the broker's "
-        "`max_message_bytes`.",
+        "Largest record batch that the topic accepts. It may exceed the broker's "
+        "`max_message_bytes`, up to half of `max_session_bytes` and `max_session_outbound_bytes`. "
+        "ringlog's own producers and dead letters stay within `max_message_bytes`.",
         limits=(1 << 10, MAX_FRAME_BYTES),
     ),
     "flush.policy": Setting(
@@ -134,31 +161,82 @@ SETTINGS: dict[str, Setting] = {
         limits=(0, 1),
         is_ratio=True,
     ),
+    "message.timestamp.type": Setting(
+        "CreateTime",
+        "`CreateTime` keeps the producer's timestamps. `LogAppendTime` replaces them with the "
+        "leader's time, and the two bounds below do not apply. Mirrored and imported records keep "
+        "their timestamps.",
+        choices=("CreateTime", "LogAppendTime"),
+    ),
+    "message.timestamp.after.max.ms": Setting(
+        str(DEFAULT_MAX_FUTURE_MS),
+        "How far a produced record's timestamp may be ahead of the broker's clock. A timestamp in "
+        "the future delays the retention of its segment and of all later ones.",
+        limits=(0, _LARGEST),
+    ),
+    "message.timestamp.before.max.ms": Setting(
+        str(_LARGEST),
+        "How far a produced record's timestamp may be behind the broker's clock.",
+        limits=(0, _LARGEST),
+    ),
+    IMPORT_SOURCE: Setting(
+        "",
+        "Set by `ringlog import` while it copies the topic. Producers wait until it is reset.",
+        kind="import",
+    ),
+    IMPORT_FINISHED: Setting(
+        "",
+        "Set by `ringlog import` when it ends, so that a later run can tell whether the topic has "
+        "been written since.",
+        kind="import",
+    ),
+    "compression.type": _no_effect(
+        "producer", _AS_SENT, "producer", "uncompressed", "gzip", "snappy", "lz4", "zstd"
+    ),
+    "compression.gzip.level": _no_effect(-1, _AS_SENT, -1, 9),
+    "compression.lz4.level": _no_effect(9, _AS_SENT, 1, 17),
+    "compression.zstd.level": _no_effect(3, _AS_SENT, -131_072, 22),
+    "file.delete.delay.ms": _no_effect(60_000, "Files are deleted without a delay.", 0, _LARGEST),
+    "flush.messages": _no_effect(_LARGEST, _FLUSHED, 1, _LARGEST),
+    "flush.ms": _no_effect(_LARGEST, _FLUSHED, 0, _LARGEST),
+    "index.interval.bytes": _no_effect(4096, _OWN_INDEX, 0, _LARGEST_INT),
+    "local.retention.bytes": _no_effect(-2, _NO_TIERS, -2, _LARGEST),
+    "local.retention.ms": _no_effect(-2, _NO_TIERS, -2, _LARGEST),
+    "message.downconversion.enable": _no_effect("true", _ONE_FORMAT, *_BOOLEAN),
+    "message.format.version": _no_effect("3.0-IV1", _ONE_FORMAT),
+    "min.insync.replicas": _no_effect(
+        1,
+        "`acks=all` always waits for a majority of the replicas. A value that asks for more is "
+        "refused. One above the replication factor counts as that factor.",
+        *(1, _LARGEST_INT),
+    ),
+    "preallocate": _no_effect("false", "Segment files grow as they are written.", *_BOOLEAN),
+    "remote.log.copy.disable": _no_effect("false", _NO_TIERS, *_BOOLEAN),
+    "remote.log.delete.on.disable": _no_effect("false", _NO_TIERS, *_BOOLEAN),
+    "segment.index.bytes": _no_effect(10 << 20, _OWN_INDEX, 4, _LARGEST_INT),
+    "segment.jitter.ms": _no_effect(0, "Segments roll without jitter.", 0, _LARGEST),
+    "follower.replication.throttled.replicas": _refused("", _THROTTLE),
+    "leader.replication.throttled.replicas": _refused("", _THROTTLE),
+    "message.timestamp.difference.max.ms": _refused(
+        _LARGEST, "Use `message.timestamp.before.max.ms` and `message.timestamp.after.max.ms`."
+    ),
+    "remote.storage.enable": _refused("false", _NO_TIERS),
+    "unclean.leader.election.enable": _refused(
+        "false", "Only a replica with all committed records can be elected."
+    ),
 }
+
+IMPLEMENTED = {name: one for name, one in SETTINGS.items() if one.kind == "implemented"}
+"""The settings that every topic has a value for. The others are listed only where they are set."""
 
 FIXED_AT_CREATION = frozenset({"storage"})
 """Settings that cannot be changed after a topic is created."""
 
 _NOT_SETTINGS = {
-    "compression.type": (
-        "batches are stored as the producer compressed them",
-        "use BatchProducer(compression=...) or ringlog produce --compression",
-    ),
-    "flush.messages": ("records are flushed before they are acknowledged", "see flush.policy"),
-    "flush.ms": ("records are flushed before they are acknowledged", "see flush.policy"),
-    "message.timestamp.type": ("records keep the producer's timestamp", "remove the setting"),
-    "min.insync.replicas": (
-        "acks=all is always a majority of the replicas",
-        "remove the setting; with 3 replicas, a record is acknowledged after 2 have flushed it",
-    ),
     "partitions": ("the partition count is given separately", "use --partitions or partitions="),
     "replication.factor": (
         "the replication factor is given separately",
         "use --replication-factor or replication_factor=",
-    ),
-    "unclean.leader.election.enable": (
-        "only a replica with all committed records can be elected",
-        "remove the setting",
     ),
 }
 """Names that Kafka users try, each with the reason why it is not a setting and a hint."""
@@ -169,9 +247,13 @@ class TopicSettings:
     """The effective settings of a topic, as returned by `parse_settings`."""
 
     values: Mapping[str, str]
-    """The normalized value of every setting by name, plus `DEAD_LETTER_OF` if it is set."""
+    """The normalized value of each setting that is implemented or set, and `DEAD_LETTER_OF`."""
     log: LogConfig
     in_memory: bool
+    has_append_time: bool = False
+    max_future_ms: int = DEFAULT_MAX_FUTURE_MS
+    max_past_ms: int = _LARGEST
+    import_source: str = ""
 
     @property
     def is_compacted(self) -> bool:
@@ -195,10 +277,29 @@ def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> 
     values = {
         name: _canonical(name, setting, overrides.get(name, setting.default))
         for name, setting in SETTINGS.items()
+        if name in IMPLEMENTED or name in overrides
     }
     if DEAD_LETTER_OF in overrides:
         values[DEAD_LETTER_OF] = overrides[DEAD_LETTER_OF]
-    settings = TopicSettings(values, _log_config(values), values["storage"] == "memory")
+    has_append_time = values["message.timestamp.type"] == "LogAppendTime"
+    future_ms, past_ms = (
+        _LARGEST if has_append_time else int(values[f"message.timestamp.{side}.max.ms"])
+        for side in ("after", "before")
+    )
+    settings = TopicSettings(
+        *(values, _log_config(values), values["storage"] == "memory"),
+        has_append_time,
+        future_ms,
+        past_ms,
+        values.get(IMPORT_SOURCE, ""),
+    )
+    for name in ("flush.messages", "flush.ms") if settings.can_lose_records else ():
+        if int(values.get(name, _LARGEST)) != _LARGEST:
+            raise InvalidConfig(
+                f"{name}={values[name]} is not supported with flush.policy=interval or os, or with "
+                "storage=memory",
+                hint="use flush.policy=majority, which flushes every batch, or flush.interval.ms",
+            )
     if settings.can_lose_records and replication_factor != 1:
         name = "storage" if settings.in_memory else "flush.policy"
         raise InvalidConfig(
@@ -209,8 +310,22 @@ def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> 
     return settings
 
 
+def check_min_insync(config: Mapping[str, str], replication_factor: int) -> None:
+    """Raise InvalidConfig if valid settings ask for more replicas than `acks=all` waits for.
+
+    This is not part of `parse_settings`, because a topic must stay open while its replicas move.
+    """
+    wanted, majority = int(config.get("min.insync.replicas", 1)), replication_factor // 2 + 1
+    if min(wanted, replication_factor) > majority:
+        raise InvalidConfig(
+            f"min.insync.replicas={wanted} is not supported with {replication_factor} replicas: "
+            "acks=all is always a majority of the replicas",
+            hint=f"use at most {majority}, or replication factor {2 * wanted - 1}",
+        )
+
+
 def normalize(typed: Mapping[str, Value]) -> dict[str, Value]:
-    """Convert a request's settings to their stored form: plain numbers and lower-case choices.
+    """Convert a request's settings to their stored form: plain numbers and listed choices.
 
     Raises:
         InvalidConfig: A name is unknown, or a number cannot be parsed.
@@ -221,9 +336,11 @@ def normalize(typed: Mapping[str, Value]) -> dict[str, Value]:
         if text is None:
             continue
         setting = SETTINGS[name]
-        if setting.limits is None or setting.is_ratio:
+        if setting.choices:
             # Kafka accepts a list of policies in any order.
-            stored[name] = ",".join(sorted(part.strip() for part in text.lower().split(",")))
+            plain = ",".join(sorted(part.strip() for part in text.lower().split(",")))
+            stored[name] = next((one for one in setting.choices if one.lower() == plain), plain)
+        if setting.limits is None or setting.is_ratio:
             continue
         try:
             stored[name] = str(parse_integer(name, text))
@@ -295,15 +412,21 @@ def max_batch_bytes_of(config: Mapping[str, str]) -> int:
 def settings_table() -> str:
     """Return the documentation of all topic settings, as a Markdown table."""
     lines = ["| setting | default | limits | meaning |", "|---|---|---|---|"]
+    labels = {"no effect": "**No effect.** ", "refused": "**Other values are refused.** "}
     for name, setting in SETTINGS.items():
         if setting.limits is None:
-            limits = ", ".join(f"`{choice}`" for choice in setting.choices)
+            limits = ", ".join(map(_spelled, setting.choices)) or "text"
         elif setting.limits[1] == _LARGEST:
             limits = f"{setting.limits[0]} or more"
         else:
             limits = f"{setting.limits[0]} to {setting.limits[1]}"
-        lines.append(f"| `{name}` | `{setting.default}` | {limits} | {setting.text} |")
+        text = labels.get(setting.kind, "") + setting.text
+        lines.append(f"| `{name}` | {_spelled(setting.default)} | {limits} | {text} |")
     return "\n".join(lines) + "\n"
+
+
+def _spelled(value: str) -> str:
+    return f"`{value}`" if value else "(empty)"
 
 
 def _unknown(name: str) -> InvalidConfig:
@@ -312,15 +435,21 @@ def _unknown(name: str) -> InvalidConfig:
     if dotted in _NOT_SETTINGS:
         reason, hint = _NOT_SETTINGS[dotted]
         return InvalidConfig(f"{cause}: {reason}", hint=hint)
-    # A lower cutoff would suggest `retention.ms` for Kafka's `local.retention.ms`.
     near = get_close_matches(dotted, SETTINGS, n=1, cutoff=0.85)
     start = f"did you mean {near[0]}? Valid" if near else "valid"
-    return InvalidConfig(cause, hint=f"{start} settings: {', '.join(SETTINGS)}")
+    return InvalidConfig(cause, hint=f"{start} settings: {', '.join(IMPLEMENTED)}")
 
 
 def _canonical(name: str, setting: Setting, value: str) -> str:
+    if setting.kind == "refused" and value != setting.default:
+        raise InvalidConfig(
+            f"{name}={value[:_MAX_TEXT]} is not supported. {setting.text.replace('`', '')[:-1]}",
+            hint="remove the setting",
+        )
     if setting.limits is None:
-        if value not in setting.choices:
+        if not setting.choices and len(value) > _MAX_TEXT:
+            raise InvalidConfig(f"{name} has more than {_MAX_TEXT} characters", hint="shorten it")
+        if setting.choices and value not in setting.choices:
             raise InvalidConfig(
                 f"unknown {name} {value!r}; valid values: {', '.join(setting.choices)}",
                 hint=f"the default is {setting.default}",

@@ -1,18 +1,27 @@
-"""Exports the progress of groups on a primary site, and imports it on the standby.
+"""Exports the progress of groups on a primary site, and imports it on a standby or after a move.
 
 Only finished records are copied: the committed offset and the acked ranges above it. Records that
 wait for a retry or for their dead letter count as unfinished, so the other site delivers them again
 and starts counting their attempts anew.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator
-from ringlog.broker.groups.state.commands import NATIVE, Command, GroupEmptied, GroupMade, Settled
+from ringlog.broker.groups.heartbeats import HeartbeatHandler
+from ringlog.broker.groups.internal_topics import check_group_id
+from ringlog.broker.groups.state.commands import (
+    NATIVE,
+    Command,
+    GroupAltered,
+    GroupEmptied,
+    GroupMade,
+    Settled,
+)
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.settings import Settings, altered
-from ringlog.client.errors import InvalidRequest
+from ringlog.client.errors import GroupNotEmpty, InvalidRequest
 from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.mirror import ExportGroupsResponse, GroupProgress, ImportGroupsRequest
@@ -89,15 +98,7 @@ def prune_groups(
 def import_groups(coordinator: GroupCoordinator, request: ImportGroupsRequest) -> None:
     """Store the progress in a request. Progress that is already stored is not logged again."""
     context = coordinator.context
-    for row in request.rows:
-        bounds = [row.offset, *row.settled]
-        is_ordered = len(bounds) % 2 == 1 and bounds == sorted(set(bounds))
-        if coordinator_partition(row.group_id) != request.partition or not is_ordered:
-            raise InvalidRequest(f"the progress of group {row.group_id[:255]!r} is malformed")
-        shape = context.topics().get(row.topic)
-        is_known = shape and shape.topic_uuid == row.topic_uuid
-        if row.topic and not (shape and is_known and 0 <= row.partition < shape.partitions):
-            continue
+    for row in _known_rows(context, request):
         heartbeats = coordinator.for_kafka(row.group_id, create=True).heartbeats
         group = heartbeats.group
         if group.membership.protocol == NATIVE:
@@ -105,16 +106,62 @@ def import_groups(coordinator: GroupCoordinator, request: ImportGroupsRequest) -
             for member_id in list(group.membership.members):
                 heartbeats.remove_member(member_id)
         context.change(row.group_id, _group_changes(group, row, context.log.now_ms()))
-        if shape is None:
-            continue
-        key = (row.topic_uuid, row.partition)
-        ledger = group.ledger(key)
-        stored = (ledger.committed, ledger.metadata, ledger.settled.flat())
-        if stored != (row.offset, row.metadata, row.settled) or ledger.retries:
-            commands = group.register_topic(row.topic, shape)
-            commands += ledger.commit(row.offset, NO_EPOCH, row.metadata)
-            commands += [Settled(*key, row.settled)] if row.settled else []
-            heartbeats.change_ledgers(commands, [key])
+        _store_progress(context, heartbeats, row)
+
+
+def load_group(
+    coordinator: GroupCoordinator, request: ImportGroupsRequest, topics: set[str]
+) -> None:
+    """Store an imported group's progress in `topics`. It stays an ordinary, writable group."""
+    context = coordinator.context
+    for row in _known_rows(context, request):
+        check_group_id(row.group_id)
+        context.check_writable(row.group_id, context.groups.get(row.group_id), topics)
+        heartbeats = coordinator.for_kafka(row.group_id, create=True).heartbeats
+        group, now_ms = heartbeats.group, context.log.now_ms()
+        if topics & group.membership.subscribed():
+            raise GroupNotEmpty(
+                f"group {row.group_id!r} has members that already read these topics here",
+                hint="stop them if the group should get the source's offsets",
+            )
+        if (
+            not group.membership
+            and (new := altered(group.settings, row.settings)) != group.settings
+        ):
+            context.change(row.group_id, [GroupAltered(new)])
+        if group.empty_since_ms is not None and now_ms - group.empty_since_ms > KEEP_ALIVE_MS:
+            context.change(row.group_id, [GroupEmptied(now_ms)])
+        _store_progress(context, heartbeats, row)
+
+
+def _known_rows(
+    context: CoordinatorContext, request: ImportGroupsRequest
+) -> Iterator[GroupProgress]:
+    """Yield the rows whose partition exists, or that have none. Raises InvalidRequest."""
+    for row in request.rows:
+        bounds = [row.offset, *row.settled]
+        is_ordered = len(bounds) % 2 == 1 and bounds == sorted(set(bounds))
+        if coordinator_partition(row.group_id) != request.partition or not is_ordered:
+            raise InvalidRequest(f"the progress of group {row.group_id[:255]!r} is malformed")
+        shape = context.topics().get(row.topic)
+        is_known = shape and shape.topic_uuid == row.topic_uuid
+        if not row.topic or (shape and is_known and 0 <= row.partition < shape.partitions):
+            yield row
+
+
+def _store_progress(
+    context: CoordinatorContext, heartbeats: HeartbeatHandler, row: GroupProgress
+) -> None:
+    if (shape := context.topics().get(row.topic)) is None:
+        return
+    key = (row.topic_uuid, row.partition)
+    ledger = heartbeats.group.ledger(key)
+    stored = (ledger.committed, ledger.metadata, ledger.settled.flat())
+    if stored != (row.offset, row.metadata, row.settled) or ledger.retries:
+        commands = heartbeats.group.register_topic(row.topic, shape)
+        commands += ledger.commit(row.offset, NO_EPOCH, row.metadata)
+        commands += [Settled(*key, row.settled)] if row.settled else []
+        heartbeats.change_ledgers(commands, [key])
 
 
 def _group_changes(group: Group, row: GroupProgress, now_ms: int) -> list[Command]:

@@ -19,7 +19,7 @@ from ringlog.broker.config.endpoint import parse_zookeeper
 from ringlog.broker.config.topic import parse_settings
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.internal_topics import TopicSpec, reject_internal_name
-from ringlog.broker.groups.mirroring import export_groups, import_groups, prune_groups
+from ringlog.broker.groups.mirroring import export_groups, import_groups, load_group, prune_groups
 from ringlog.broker.handlers.topics import TopicHandlers
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.runtime.interface import Handler, Reply
@@ -27,6 +27,8 @@ from ringlog.client.errors import Busy, InvalidConfig, InvalidRequest, MirrorCon
 from ringlog.client.protocol.messages import AddPartitionsRequest, ApiKey, Done
 from ringlog.client.protocol.mirror import (
     DELETIONS_SETTING,
+    IMPORT_SOURCE,
+    IMPORTING,
     LINEAGE_SETTING,
     SITE_SETTING,
     SITE_TOPIC,
@@ -121,6 +123,7 @@ class MirrorHandlers:
                 supported_level=FEATURE_LEVEL,
                 deleted=recorded(context.registry.view(), request.marks),
                 has_arbiter_password=bool(context.config.arbiter_auth_file),
+                max_topic_batch_bytes=context.config.max_topic_batch_bytes,
             )
         )
 
@@ -201,8 +204,15 @@ class MirrorHandlers:
     ) -> None:
         del frames, now_ms
         coordinator = self._coordinator(request.partition)
-        site = self._guard.check_version(request.site_version)
         topics = {row.topic for row in request.rows} - {""}
+        if request.site_version == IMPORTING:
+            known = self._context.registry.view().topics
+            if not all(name in known and known[name].config.get(IMPORT_SOURCE) for name in topics):
+                raise Busy("offsets are imported only for topics that are being imported")
+            load_group(coordinator, request, topics)
+            coordinator.context.reply_after_commit(reply, Done())
+            return
+        site = self._guard.check_version(request.site_version)
         if site.role == "primary" or not all(map(self._guard.lineage, topics)):
             raise MirrorConflict("groups are imported only for the mirrored topics of a standby")
         if request.pruned:

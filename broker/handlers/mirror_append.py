@@ -7,9 +7,10 @@
   The standby thus recognizes a batch that its producer sends again after a failover.
 - Offsets that the source no longer has become a gap. In an empty log they move the log start.
 - A result is sent when the log end that it names is committed.
+- An import appends in the same way on any site, to a topic whose `import.source` it names.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -20,8 +21,18 @@ from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Runtime
-from ringlog.client.errors import BrokerError, InvalidRequest, MirrorConflict, RequestTimedOut
+from ringlog.broker.runtime.observed_reply import ObservedReply
+from ringlog.client.errors import (
+    BrokerError,
+    Busy,
+    InvalidRequest,
+    MirrorConflict,
+    RequestTimedOut,
+    error_from,
+)
+from ringlog.client.protocol.messages import Message
 from ringlog.client.protocol.mirror import (
+    IMPORTING,
     MAX_APPEND_BATCHES,
     UNKNOWN,
     MirrorAppendRequest,
@@ -32,7 +43,7 @@ from ringlog.client.protocol.mirror import (
 from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import check_batch, iter_batches, read_header
 from ringlog.storage.records.gaps import MAX_GAP, gap_batch
-from ringlog.storage.types import LeaderEpoch, Offset, Position
+from ringlog.storage.types import Buffer, LeaderEpoch, Offset, Position
 
 TIMEOUT_MS = 5_000
 
@@ -45,6 +56,22 @@ class _Then:
 
     def on_complete(self, error: BrokerError | None) -> None:
         self._on_complete(error)
+
+
+class _ImportReply(ObservedReply):
+    """Fails the request with its one partition's error, so that the client follows redirects."""
+
+    def __init__(self, reply: Reply, guard: SiteGuard, topic: str) -> None:
+        super().__init__(reply)
+        self._lease_error = partial(guard.lease_error, topic)
+
+    def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:
+        assert isinstance(body, MirrorAppendResponse)
+        info = body.results[0].error
+        if (error := error_from(info) if info else self._lease_error()) is None:
+            super().send(body, frames)
+        else:
+            self.fail(error)
 
 
 class MirrorAppendHandler:
@@ -67,12 +94,16 @@ class MirrorAppendHandler:
     ) -> None:
         """Append each partition's batches, and respond with the committed log ends."""
         site = self._guard.current()
-        if site is None or site.role != "standby" or site.epoch != request.site_epoch:
+        rows, results = request.partitions, dict[int, MirrorResult]()
+        if request.site_epoch == IMPORTING and len(rows) == 1:
+            find, reply = self._find_imported, _ImportReply(reply, self._guard, rows[0].topic)
+        elif site is not None and site.role == "standby" and site.epoch == request.site_epoch:
+            find = self._find
+        else:
             raise MirrorConflict(
                 f"this site is not a standby in epoch {request.site_epoch}",
                 hint="see ringlog mirror status",
             )
-        rows, results = request.partitions, dict[int, MirrorResult]()
         if not rows or any(not UNKNOWN <= row.frame < len(frames) for row in rows):
             raise InvalidRequest("the request has no partitions, or refers to a missing frame")
 
@@ -90,21 +121,22 @@ class MirrorAppendHandler:
         timer = self._runtime.call_at(self._runtime.monotonic_ms() + TIMEOUT_MS, respond)
         share = max(1, MAX_APPEND_BATCHES // max(1, len(frames)))
         for index, row in enumerate(rows):
-            data = memoryview(b"") if row.frame < 0 else frames[row.frame]
+            parts = frames[row.frame : row.frame + row.frame_count] if row.frame >= 0 else []
+            data = parts[0] if len(parts) == 1 else memoryview(b"".join(parts))
             try:
-                self._copy(row, data, share, now_ms, partial(finish, index))
+                self._copy(find(row), row, data, share, now_ms, partial(finish, index))
             except (BrokerError, StorageError) as error:
                 finish(index, UNKNOWN, broker_error(error))
 
     def _copy(
         self,
+        partition: Partition,
         row: MirrorPartition,
         data: memoryview,
         most: int,
         now_ms: int,
         finish: Callable[[int, BrokerError | None], None],
     ) -> None:
-        partition = self._find(row)
         log = partition.log
         was_empty = log.log_start == log.end.offset
         if row.source_end >= 0:
@@ -139,6 +171,17 @@ class MirrorAppendHandler:
                 f"topic {row.topic!r} is not a mirror of that source topic",
                 hint="see ringlog mirror status",
             )
+        return partition
+
+    def _find_imported(self, row: MirrorPartition) -> Partition:
+        partition = self._partitions.find(row.topic, row.topic_uuid, row.partition)
+        self._guard.check_write(row.topic)
+        if not row.origin or partition.settings.import_source != row.origin:
+            raise Busy(  # this broker may not have seen the setting yet
+                f"topic {row.topic!r} is not being imported from that source",
+                hint="another import has ended, or import.source was reset; run the import again",
+            )
+        partition.check_leads()
         return partition
 
     def _append_gap(self, partition: Partition, end: int, now_ms: int, *, is_lost: bool) -> None:

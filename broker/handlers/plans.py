@@ -16,7 +16,7 @@ from ringlog.broker.cluster.member import Cluster
 from ringlog.broker.cluster.reassignment import check_disk_space, next_moves
 from ringlog.broker.cluster.reassignment_status import Progress
 from ringlog.broker.config.broker import MIN_COPY_BYTES_PER_SECOND
-from ringlog.broker.config.topic import parse_settings
+from ringlog.broker.config.topic import check_min_insync, parse_settings
 from ringlog.broker.peers.replica_states import Key
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Runtime, Timer
@@ -160,6 +160,7 @@ class PlanHandlers:
             plan = make_replication_plan(request.topic, factor, view, brokers, plan_id, now_ms)
         for name, count in sorted({(move.topic, len(move.after)) for move in plan.moves}):
             parse_settings(view.topics[name].config, replication_factor=count)
+            check_min_insync(view.topics[name].config, count)
         total = plan.replicas + sum(len(move.after) - len(move.before) for move in plan.moves)
         if total > config.max_partitions * len(brokers):
             raise LimitExceeded(

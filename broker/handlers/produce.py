@@ -46,12 +46,14 @@ from ringlog.client.protocol.messages import (
     ProduceRequest,
     ProduceResponse,
     ProduceResult,
+    StampedResult,
 )
 from ringlog.registry.errors import FeatureRefused
 from ringlog.registry.features import ONE_GROUP_COPIES, check_brokers
 from ringlog.registry.interface import Registry
 from ringlog.storage.errors import StorageError
-from ringlog.storage.records.batch import DEFAULT_MAX_FUTURE_MS, BatchHeader, read_header
+from ringlog.storage.records.batch import BatchHeader, read_header
+from ringlog.storage.records.codec import MAX_TIMESTAMP
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH
 from ringlog.storage.records.validation import CheckResult
 
@@ -137,6 +139,7 @@ class _BatchWait(msgspec.Struct):
     index: int
     partition: Partition
     base_offset: int
+    append_time_ms: int = -1
     durations: Durations | None = None
     began_s: float = 0.0
     rejection: ProduceResult | None = None
@@ -147,6 +150,8 @@ class _BatchWait(msgspec.Struct):
         log_start = self.partition.log.log_start
         if error is None:
             result = self.rejection or ProduceResult(self.base_offset, log_start)
+            if self.append_time_ms >= 0:
+                result = StampedResult(self.base_offset, log_start, None, -1, self.append_time_ms)
             if self.durations:
                 self.durations.add_since(self.began_s)
         else:
@@ -199,7 +204,9 @@ class ProduceHandler:
                 if failure.retriable:
                     refused[key] = failure
                 self._metrics.refused_batches += 1
-                result = ProduceResult(-1, -1, failure.info(), _limit(failure, partition, now_ms))
+                result = ProduceResult(
+                    -1, -1, failure.info(), _limit(failure, partition, target.checked, now_ms)
+                )
                 if partition is not None and _repeats_first_sequence(failure, request, target):
                     partition.await_commit(
                         partition.log.end,
@@ -209,19 +216,17 @@ class ProduceHandler:
                     response.put(index, result)
                 continue
             touched[partition] = None
+            place = produced.base_offset, produced.append_time_ms
             if request.acks == 0:
                 # Return no offset, since an uncommitted offset may yet go to another record.
                 response.put(index, ProduceResult(-1, partition.log.log_start))
             elif request.acks == ACKS_ALL:
                 durations = self._metrics.commit_durations
                 began_s = durations.clock_s() if durations else 0.0
-                wait = _BatchWait(
-                    response, index, partition, produced.base_offset, durations, began_s
-                )
+                wait = _BatchWait(response, index, partition, *place, durations, began_s)
                 partition.await_commit(produced.end, wait)
             else:
-                wait = _BatchWait(response, index, partition, produced.base_offset)
-                partition.await_stored(produced.end, wait)
+                partition.await_stored(produced.end, _BatchWait(response, index, partition, *place))
         self._write(touched, is_small=sum(map(len, frames)) < SMALL_REQUEST_BYTES)
         if response.pending > 1:
             timeout_ms = min(request.timeout_ms, MAX_TIMEOUT_MS)
@@ -346,10 +351,15 @@ def _repeats_first_sequence(
     )
 
 
-def _limit(failure: BrokerError, partition: Partition | None, now_ms: int) -> int:
+def _limit(
+    failure: BrokerError, partition: Partition | None, checked: CheckResult, now_ms: int
+) -> int:
     """Return the timestamp or size limit that a rejected batch exceeded, or -1 for other errors."""
-    if isinstance(failure, InvalidTimestamp):
-        return now_ms + DEFAULT_MAX_FUTURE_MS
+    if isinstance(failure, InvalidTimestamp) and partition is not None:
+        earliest_ms = now_ms - partition.settings.max_past_ms
+        if 0 <= checked.oldest_ms < earliest_ms:
+            return -earliest_ms
+        return min(now_ms + partition.settings.max_future_ms, MAX_TIMESTAMP)
     if isinstance(failure, BatchTooLarge) and partition is not None:
         return partition.settings.log.max_batch_bytes
     return -1

@@ -30,7 +30,12 @@ from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.cluster.site import site_in
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
 from ringlog.broker.config.broker import BrokerConfig
-from ringlog.broker.config.topic import check_alteration, normalize, parse_settings
+from ringlog.broker.config.topic import (
+    check_alteration,
+    check_min_insync,
+    normalize,
+    parse_settings,
+)
 from ringlog.broker.groups.internal_topics import (
     TopicSpec,
     adoption_changes,
@@ -189,6 +194,7 @@ class TopicHandlers:
         is_weak = parse_settings(config, replication_factor=1).can_lose_records
         factor = choose(requested, len(up), is_weak=is_weak, offline=down)
         parse_settings(config, replication_factor=factor)
+        check_min_insync(config, factor)
         return factor
 
     def _fixed_factor(self, factor: int) -> int:
@@ -231,12 +237,12 @@ class TopicHandlers:
 
     def _check_batch_size(self, config: Mapping[str, str | None]) -> None:
         requested = config.get("max.message.bytes")
-        largest = self._config.max_message_bytes
+        largest = self._config.max_topic_batch_bytes
         if requested is not None and int(requested) > largest:
             raise InvalidConfig(
-                f"max.message.bytes={requested} exceeds the broker's "
-                f"max_message_bytes of {largest}",
-                hint="raise the broker's max_message_bytes first",
+                f"max.message.bytes={requested} exceeds the broker's limit of {largest}",
+                hint="first raise the broker's max_message_bytes, and with it max_session_bytes "
+                "and max_session_outbound_bytes",
             )
 
     def _check_limits(self, new_replicas: int, *, new_topic: bool) -> None:
@@ -312,14 +318,21 @@ class TopicHandlers:
         """Handle AlterTopic: respond once the new settings are durable and applied."""
         del frames, now_ms
         self.require_controller()
-        reject_internal_name(request.name)
-        topic = self._online(request.name)
-        most = max(len(row.holders) for row in topic.partitions)  # includes replicas being added
-        changes = normalize(request.config)
-        check_alteration(topic.config, changes, replication_factor=most)
-        self._check_batch_size(changes)
+        changes = self.checked_changes(request.name, request.config)
         ended = self.respond_when_done(reply, request.timeout_ms, "altering")
         self._controller.alter(request.name, changes, ended)
+
+    def checked_changes(self, name: str, typed: Mapping[str, str | None]) -> dict[str, str | None]:
+        """Validate changes of a topic's settings, and return them in their stored form."""
+        reject_internal_name(name)
+        topic = self._online(name)
+        most = max(len(row.holders) for row in topic.partitions)  # includes replicas being added
+        changes = normalize(typed)
+        after = check_alteration(topic.config, changes, replication_factor=most)
+        if "min.insync.replicas" in changes:
+            check_min_insync(after.values, replication_factor_of(topic))
+        self._check_batch_size(changes)
+        return changes
 
     def add_partitions(
         self, request: AddPartitionsRequest, frames: list[memoryview], reply: Reply, now_ms: int

@@ -1,7 +1,6 @@
 """DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
 
-Kafka programs often set topic settings that ringlog does not have. Those whose value describes what
-ringlog does anyway are accepted and not stored. `admin.resources` has the other resources.
+`broker.config.topic` defines the settings of topics. `admin.resources` has the other resources.
 """
 
 from collections.abc import Iterable, Mapping
@@ -9,7 +8,9 @@ from collections.abc import Iterable, Mapping
 from msgspec.structs import replace
 
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of, settings_of
-from ringlog.broker.config.topic import FIXED_AT_CREATION, SETTINGS, check_alteration, normalize
+from ringlog.broker.config.topic import FIXED_AT_CREATION, SETTINGS
+from ringlog.broker.groups.internal_topics import OLD_GROUPS_REQUEST_ID
+from ringlog.broker.handlers.topics import TopicHandlers
 from ringlog.broker.kafka.admin.resources import (
     APPEND,
     DEFAULT,
@@ -26,58 +27,74 @@ from ringlog.broker.kafka.admin.resources import (
     alter_resource,
     codes_for,
     describe_resource,
-    read_only,
 )
 from ringlog.broker.kafka.calls import DEFAULT_TIMEOUT_MS, Call, Gateway, Handlers
-from ringlog.broker.kafka.controller import at_controller
+from ringlog.broker.kafka.controller import at_controller, require_support
 from ringlog.broker.kafka.errors import Code, attempt
 from ringlog.broker.kafka.messages import admin as kafka
 from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol import messages as native
+from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.registry.access import Operation, Resource
+from ringlog.registry.features import FEATURE_LEVEL, topic_feature, version_and_level
 from ringlog.registry.model import TopicInfo
 
 CLEANUP_POLICY = "cleanup.policy"
-MAX_COMPACTION_LAG = "max.compaction.lag.ms"
 MIN_INSYNC_REPLICAS = "min.insync.replicas"
+
+_SHOWN = {name: one for name, one in SETTINGS.items() if one.kind != "import"}
+"""MirrorMaker would copy the marks of an import to a Kafka, which refuses unknown settings."""
 
 _Entry = kafka.DescribeConfigsResourceResult
 
 
-def _implied(replication_factor: int) -> dict[str, str]:
-    """Return the values of Kafka's topic settings that describe every ringlog topic."""
-    return {
-        "compression.type": "producer",
-        "follower.replication.throttled.replicas": "",
-        "leader.replication.throttled.replicas": "",
-        "message.timestamp.type": "CreateTime",
-        MIN_INSYNC_REPLICAS: str(replication_factor // 2 + 1),
-        "unclean.leader.election.enable": "false",
-    }
+def _may_roll_back(gateway: Gateway) -> bool:
+    """Return True if the cluster has run an earlier release, and still can."""
+    registry = gateway.context.registry
+    members, groups = registry.membership(), registry.view().topics.get(GROUPS_TOPIC)
+    if members.feature_level >= FEATURE_LEVEL:
+        return False
+    if any(version_and_level(one)[1] < FEATURE_LEVEL for one in members.brokers):
+        return True
+    is_upgraded = groups is not None and groups.request_id == OLD_GROUPS_REQUEST_ID
+    return is_upgraded and not gateway.context.config.auto_raise_feature_level
 
 
-def without_implied(
-    settings: Mapping[str, str | None], replication_factor: int, topic: TopicInfo | None = None
+def to_store(
+    gateway: Gateway, settings: Mapping[str, str | None], replication_factor: int
 ) -> dict[str, str | None]:
-    """Drop the settings that hold anyway. Raises InvalidConfig if one asks for something else."""
-    implied = _implied(replication_factor)
-    for name in sorted(implied.keys() & settings.keys()):
-        value, valid = settings[name], [implied[name]]
+    """Return the settings to send to the controller.
+
+    During an upgrade, those that need the new feature level are left out if they change nothing.
+    Kafka Streams sends some with every topic, and must neither fail nor rule out a rollback.
+    """
+
+    def is_needless(name: str, value: str | None) -> bool:
+        setting = SETTINGS.get(name)
+        feature = topic_feature({name: setting.default}) if setting else None
+        if setting is None or feature is None or feature.level < FEATURE_LEVEL:
+            return False
         if name == MIN_INSYNC_REPLICAS:
-            valid = [str(count) for count in range(1, int(implied[name]) + 1)]
-        if value is not None and value not in valid:
-            raise InvalidConfig(
-                f"{name}={value} is not supported: this topic always works as with "
-                f"{name}={implied[name]}",
-                hint="remove the setting",
-            )
-    kept = {name: value for name, value in settings.items() if name not in implied}
-    # The default is not sent on, so that it still works in a cluster below feature level 3.
-    if kept.get(MAX_COMPACTION_LAG, "") in {None, SETTINGS[MAX_COMPACTION_LAG].default}:
-        kept[MAX_COMPACTION_LAG] = None
-        if topic is None or MAX_COMPACTION_LAG not in topic.config:
-            del kept[MAX_COMPACTION_LAG]
-    return kept
+            return value in {None, *map(str, range(1, replication_factor // 2 + 2))}
+        return value in {None, setting.default}
+
+    if not _may_roll_back(gateway):
+        return dict(settings)
+    return {name: value for name, value in settings.items() if not is_needless(name, value)}
+
+
+def topic_handlers(gateway: Gateway) -> TopicHandlers:
+    """Return the native handlers, whose checks a dry run uses."""
+    core = gateway.core
+    return TopicHandlers(
+        gateway.context, core.partitions, core.cluster.controller, core.cluster.routing
+    )
+
+
+def check_features(call: Call, config: Mapping[str, str | None]) -> None:
+    """Refuse in a dry run the settings that a broker is too old for."""
+    if feature := topic_feature(config):
+        require_support(call, feature)
 
 
 def topic_named(gateway: Gateway, name: str) -> TopicInfo:
@@ -90,19 +107,19 @@ def topic_named(gateway: Gateway, name: str) -> TopicInfo:
 
 def topic_entries(topic: TopicInfo, *, documented: bool = False) -> list[_Entry]:
     """Return all settings of a topic."""
-    values = settings_of(topic).values
-    entries = [
+    values = {MIN_INSYNC_REPLICAS: str(replication_factor_of(topic) // 2 + 1)}
+    values |= settings_of(topic).values
+    return [
         _Entry(
             name,
-            values[name],
+            values.get(name, setting.default),
             read_only=name in FIXED_AT_CREATION,
             config_source=SET_ON_TOPIC if name in topic.config else DEFAULT,
             config_type=STRING if setting.limits is None else DOUBLE if setting.is_ratio else LONG,
             documentation=setting.text if documented else None,
         )
-        for name, setting in SETTINGS.items()
+        for name, setting in _SHOWN.items()
     ]
-    return entries + read_only(_implied(replication_factor_of(topic)), DEFAULT)
 
 
 async def describe_configs(
@@ -139,7 +156,7 @@ async def alter_configs(
 ) -> kafka.AlterConfigsResponse:
     """Replace the settings of resources. Those that are not named return to their defaults."""
     changeable = {
-        TOPIC: [name for name in SETTINGS if name not in FIXED_AT_CREATION],
+        TOPIC: [name for name in _SHOWN if name not in FIXED_AT_CREATION],
         GROUP: [SESSION_TIMEOUT],
     }
     responses = []
@@ -206,10 +223,10 @@ async def _alter(
         known = call.gateway.context.registry.view().topics.get(name)
         # A new topic may be known only to the controller so far.
         factor = 1 if known is None else replication_factor_of(known)
-        settings = without_implied(settings, factor, known)
+        settings = to_store(call.gateway, settings, factor)
         if dry_run:
-            config = topic_named(call.gateway, name).config
-            check_alteration(config, normalize(settings), replication_factor=factor)
+            call.gateway.core.site.check_write(name)
+            check_features(call, topic_handlers(call.gateway).checked_changes(name, settings))
         else:
             request = native.AlterTopicRequest(name, settings, DEFAULT_TIMEOUT_MS)
             await at_controller(call, request, native.Done, DEFAULT_TIMEOUT_MS)

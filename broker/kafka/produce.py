@@ -172,7 +172,10 @@ async def _append(batches: list[_Batch], acks: int, timeout_ms: int, call: Call)
         results = [native.ProduceResult(-1, -1, error.info())] * len(batches)
     for batch, result in zip(batches, results, strict=True):
         if result.error is None:
-            batch.result = _Result(batch.partition, 0, result.base_offset, -1, result.log_start)
+            time_ms = result.append_time_ms if type(result) is native.StampedResult else -1
+            batch.result = _Result(
+                batch.partition, 0, result.base_offset, time_ms, result.log_start
+            )
         else:
             lineage = call.gateway.core.site.lineage(batch.topic)
             codes = _CODES if lineage is None or lineage.state == "saved" else _MIRRORED_CODES

@@ -9,9 +9,16 @@ from ringlog.broker.cluster.replication_factor import default_factor
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of, settings_of
 from ringlog.broker.config.topic import normalize
 from ringlog.broker.groups.internal_topics import reject_internal_name
-from ringlog.broker.handlers.topics import REQUEST_ID_BYTES, TopicHandlers
+from ringlog.broker.handlers.topics import REQUEST_ID_BYTES
 from ringlog.broker.kafka.calls import Call, Gateway, Handlers, timeout_of
-from ringlog.broker.kafka.configs import CLEANUP_POLICY, topic_entries, topic_named, without_implied
+from ringlog.broker.kafka.configs import (
+    CLEANUP_POLICY,
+    check_features,
+    to_store,
+    topic_entries,
+    topic_handlers,
+    topic_named,
+)
 from ringlog.broker.kafka.controller import (
     ADMIN_CODES,
     PLACEMENT_CODES,
@@ -94,7 +101,7 @@ async def _create(
     factor = row.replication_factor
     if factor < 1:
         factor = default_factor(len(gateway.core.cluster.routing.brokers()))
-    settings = without_implied({one.name: one.value for one in row.configs}, factor)
+    settings = to_store(gateway, {one.name: one.value for one in row.configs}, factor)
     count = row.num_partitions
     creation = native.CreateTopicRequest(
         row.name,
@@ -108,6 +115,7 @@ async def _create(
     topic: TopicInfo | None
     if request.validate_only:
         topic, topic_uuid = _validate(gateway, creation), NO_UUID
+        check_features(call, topic.config)
         factor = replication_factor_of(topic)
     else:
         made = await at_controller(call, creation, native.CreateTopicResponse, creation.timeout_ms)
@@ -122,16 +130,9 @@ async def _create(
     )
 
 
-def _handlers(gateway: Gateway) -> TopicHandlers:
-    core = gateway.core
-    return TopicHandlers(
-        gateway.context, core.partitions, core.cluster.controller, core.cluster.routing
-    )
-
-
 def _validate(gateway: Gateway, creation: native.CreateTopicRequest) -> TopicInfo:
     """Run the checks of a creation without storing anything, and return the topic."""
-    topic = _handlers(gateway).new_topic(
+    topic = topic_handlers(gateway).new_topic(
         creation.name,
         creation.partitions,
         creation.replication_factor,
@@ -203,7 +204,7 @@ def _validate_growth(gateway: Gateway, growth: native.AddPartitionsRequest) -> N
         )
     if growth.replicas:
         factor = max(len(row.replicas) for row in topic.partitions)
-        _handlers(gateway).assign(topic.name, more, factor, chosen=growth.replicas)
+        topic_handlers(gateway).assign(topic.name, more, factor, chosen=growth.replicas)
 
 
 async def delete_records(

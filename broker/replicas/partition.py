@@ -29,7 +29,7 @@ from ringlog.broker.config.topic import TopicSettings
 from ringlog.broker.replicas.purgatory import CommitWaits
 from ringlog.broker.replicas.raft_group import RaftGroup
 from ringlog.broker.runtime.error_codes import broker_error
-from ringlog.client.errors import BrokerError, NotLeader, RequestTimedOut
+from ringlog.client.errors import BrokerError, Busy, NotLeader, RequestTimedOut
 from ringlog.replication.driver import Driver
 from ringlog.storage.errors import (
     BadTimestamp,
@@ -40,7 +40,13 @@ from ringlog.storage.errors import (
 )
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.log.write_job import LogJob
-from ringlog.storage.records.batch import BatchHeader, check_for_append
+from ringlog.storage.records.batch import (
+    BatchHeader,
+    check_for_append,
+    read_header,
+    with_append_time,
+)
+from ringlog.storage.records.codec import MAX_TIMESTAMP
 from ringlog.storage.records.validation import CheckResult
 from ringlog.storage.types import Buffer, Offset, Position, TopicPartition
 
@@ -89,6 +95,8 @@ class Produced(msgspec.Struct, frozen=True):
     end: Position
     """Position that must be committed before the batch is acknowledged."""
     is_duplicate: bool
+    append_time_ms: int = -1
+    """The timestamp that the records were given, or -1. It is not known for a duplicate."""
 
 
 class Partition:
@@ -202,12 +210,19 @@ class Partition:
             NotLeader: This replica is not the leader, or cannot accept records yet.
             BrokerError: The partition is closed.
         """
-        self._check_leads()
+        self.check_leads()
         log = self.log
         if not log.knows_producers:
             raise NotLeader(
                 f"this broker is still loading the producer state of partition {self.key}",
                 hint="try again in a moment",
+            )
+        settings = self.settings
+        if settings.import_source:
+            raise Busy(
+                f"topic {self.key.topic!r} is being imported, and is read-only until that ends",
+                hint="let ringlog import finish, or give it up with ringlog topic alter "
+                f"{self.key.topic} --default import.source",
             )
         header = self._checked(batch, now_ms, None if checked is None else checked.header)
         original = log.producers.check(header)
@@ -216,14 +231,26 @@ class Partition:
             return Produced(original, Position(end, 0), is_duplicate=True)
         if checked is not None:
             checked.enforce(self.key, needs_keys=log.config.compaction is not None)
+            if 0 <= checked.oldest_ms < now_ms - settings.max_past_ms:
+                raise BadTimestamp(
+                    f"a record's timestamp is {now_ms - checked.oldest_ms} ms behind the broker's "
+                    f"clock, but message.timestamp.before.max.ms is {settings.max_past_ms}",
+                    hint="timestamps are milliseconds since 1970; check the producer's clock",
+                )
+        append_time_ms = -1
+        if settings.has_append_time:
+            batch, append_time_ms = with_append_time(batch, header, now_ms), now_ms
+            header = read_header(batch)
         base_offset = self._driver.append(batch, header, now_ms)
         end = Offset(base_offset + header.last_offset_delta + 1)
         self._unreadable.append((end, header.size_bytes))
-        return Produced(base_offset, Position(end, 0), is_duplicate=False)
+        return Produced(
+            base_offset, Position(end, 0), is_duplicate=False, append_time_ms=append_time_ms
+        )
 
     def append_copy(self, batch: Buffer, header: BatchHeader, now_ms: int) -> None:
         """Append a validated batch from another site, without checking its sequence numbers."""
-        self._check_leads()
+        self.check_leads()
         self._driver.append(batch, header, now_ms)
         self._unreadable.append((self.log.end.offset, header.size_bytes))
 
@@ -234,8 +261,11 @@ class Partition:
         would wrongly tell the producer that the batch was not stored.
         """
         max_bytes = self.settings.log.max_batch_bytes
+        future_ms = min(self.settings.max_future_ms, MAX_TIMESTAMP - now_ms)
         try:
-            return check_for_append(batch, max_bytes=max_bytes, now_ms=now_ms, header=header)
+            return check_for_append(
+                batch, max_bytes=max_bytes, now_ms=now_ms, max_future_ms=future_ms, header=header
+            )
         except (TooLarge, BadTimestamp):
             with suppress(StorageError):
                 header = check_for_append(batch, max_bytes=len(batch), now_ms=MAX_TIME_MS)
@@ -315,7 +345,8 @@ class Partition:
         """Return the lag, in records, of the replica with the given directory UUID."""
         return self.log.end.offset - self.group.match_of(directory).offset
 
-    def _check_leads(self) -> None:
+    def check_leads(self) -> None:
+        """Raise a BrokerError unless this replica can append now."""
         self.check_open()
         if self._driver.leads:
             return
@@ -339,7 +370,7 @@ class Partition:
             NotLeader: This replica is not the leader, or cannot append now.
             BrokerError: The partition is closed.
         """
-        self._check_leads()
+        self.check_leads()
         if not 0 <= before_offset <= self.high_watermark:
             hint = "use an offset in that range, or -1 to delete all committed records"
             raise OffsetOutOfRange(

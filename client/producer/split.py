@@ -50,11 +50,13 @@ def split_invalid(
     is only one part. The result is empty if the batch has a single record, or if no individual
     record explains `error` and `limit`.
     """
-    if (limit < 0 and not isinstance(error, InvalidRecord)) or batch.encoded().record_count < 2:
+    if (limit == -1 and not isinstance(error, InvalidRecord)) or batch.encoded().record_count < 2:
         return ()
     records = decode_records(batch.payload)
     if isinstance(error, InvalidTimestamp):
-        faults = [record.timestamp > limit for record in records]
+        faults = [
+            one.timestamp > limit if limit >= 0 else 0 <= one.timestamp < -limit for one in records
+        ]
     elif isinstance(error, InvalidRecord):
         faults = [record.key is None for record in records]
     elif isinstance(error, BatchTooLarge):
@@ -77,9 +79,10 @@ def record_error(error: RinglogError, limit: int) -> RinglogError:
             f"the record exceeds the limit of {limit} bytes even in a batch of its own",
             hint="raise max.message.bytes of the topic",
         )
+    side, bound = ("ahead of", "latest") if limit >= 0 else ("behind", "earliest")
     return InvalidTimestamp(
-        "the record's timestamp is too far ahead of the broker's clock; the latest "
-        f"allowed is {limit} ms",
+        f"the record's timestamp is too far {side} the broker's clock; the {bound} "
+        f"allowed is {abs(limit)} ms",
         hint=error.hint,
     )
 

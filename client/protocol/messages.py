@@ -343,7 +343,15 @@ class ProduceResult(Message):
     log_start: Int64
     error: ErrorInfo | None = None
     limit: Int64 = -1
-    """The maximum timestamp for INVALID_TIMESTAMP, or size for BATCH_TOO_LARGE."""
+    """The maximum timestamp for INVALID_TIMESTAMP, or size for BATCH_TOO_LARGE. A value below -1
+    is the negated minimum timestamp.
+    """
+
+
+class StampedResult(ProduceResult):
+    """The result for a new batch in a topic with LogAppendTime."""
+
+    append_time_ms: Int64 = -1
 
 
 class ProduceResponse(Message, omit_defaults=True):

@@ -23,6 +23,13 @@ DELETIONS_SETTING = "ringlog.mirror.deletions"
 """The setting of `SITE_TOPIC` with the marks of what users have deleted, oldest first."""
 MIRROR_SETTINGS = (SITE_SETTING, LINEAGE_SETTING, DELETIONS_SETTING)
 
+IMPORT_SOURCE = "import.source"
+"""The topic setting that names the source of a running import, and keeps producers out."""
+IMPORT_FINISHED = "import.finished"
+"""The source of the last import, and the sum of the end offsets that it left."""
+IMPORTING = 0
+"""The site epoch or version of a request that comes from an import, and not from a mirror."""
+
 DIFFERS = "the standby may differ from its primary: "
 """The start of each cluster warning about a difference between the sites."""
 MAX_REPORTED = 20
@@ -195,6 +202,8 @@ class DescribeSiteResponse(Message):
     deleted: tuple[str, ...] = ()
     """Those of the requested marks that this site has recorded."""
     has_arbiter_password: bool = False
+    max_topic_batch_bytes: Int64 = 0
+    """The highest `max.message.bytes` that this broker allows, or 0 if it takes no imports."""
 
 
 class AlterSiteRequest(Message):
@@ -245,10 +254,22 @@ class MirrorPartition(Message):
     frame: Int64
     local: LocalSource | None = None
     """Takes the place of `frame`. A broker that supports only feature level 2 ignores it."""
+    frame_count: Int64 = 1
+    """The number of frames, from `frame` on, into which the batches are cut. Needs level 3."""
+
+
+def cut_into_frames(batches: bytes | bytearray | memoryview, limit_bytes: int) -> list[memoryview]:
+    """Cut batches into frames, since a topic may allow larger batches than a frame can hold."""
+    view = memoryview(batches)
+    return [view[at : at + limit_bytes] for at in range(0, len(view), limit_bytes)]
 
 
 class MirrorAppendRequest(Message):
-    """Append copied batches on a standby whose epoch is `site_epoch`."""
+    """Append copied batches on a standby whose epoch is `site_epoch`.
+
+    With epoch 0, append to one partition of a topic whose `import.source` is the row's `origin`.
+    The partition's error then fails the request.
+    """
 
     site_epoch: Int64
     partitions: list[MirrorPartition]
@@ -303,7 +324,10 @@ class ExportGroupsResponse(Message):
 
 
 class ImportGroupsRequest(Message):
-    """Replace the progress of groups of one `__groups` partition. Refused on a primary."""
+    """Replace the progress of groups of one `__groups` partition. Refused on a primary.
+
+    With site version 0, store one group's progress in topics that are being imported, on any site.
+    """
 
     site_version: Int64
     partition: Int64

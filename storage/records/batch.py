@@ -339,6 +339,15 @@ def _check_timestamps(header: BatchHeader, latest_ms: int) -> None:
         )
 
 
+def with_append_time(batch: Buffer, header: BatchHeader, now_ms: int) -> bytes:
+    """Return a copy of a validated batch in which every record has the timestamp `now_ms`."""
+    attributes, records = header.attributes | LOG_APPEND_TIME_FLAG, memoryview(batch)[HEADER_SIZE:]
+    stamped = msgspec.structs.replace(
+        header, attributes=attributes, base_timestamp=now_ms, max_timestamp=now_ms
+    )
+    return pack_header(stamped, records) + records
+
+
 def assign(base_offset: Offset, leader_epoch: LeaderEpoch, batch_size_bytes: int) -> bytes:
     """Return a batch's first 16 bytes, with the offset and epoch assigned by the leader.
 

@@ -53,6 +53,8 @@ class CheckResult(msgspec.Struct, frozen=True):
     has_keys: bool = False
     problem: tuple[type[CorruptBatch], str, str] | None = None
     """An error's class, text and hint. The error itself would keep the records in memory."""
+    oldest_ms: int = NO_TIMESTAMP
+    """The lowest timestamp. If only some records have one, the highest."""
 
     def enforce(self, partition: TopicPartition, *, needs_keys: bool) -> None:
         """Raise CorruptBatch or MissingKey if the batch must not be stored."""
@@ -157,7 +159,7 @@ def _accepted(batch: memoryview, header: BatchHeader, survey: _Survey) -> CheckR
         head = pack_header(msgspec.structs.replace(header, max_timestamp=newest), records)
         batch = memoryview(head + records)
         header = read_header(batch)
-    return CheckResult(batch, header, has_keys)
+    return CheckResult(batch, header, has_keys, None, newest if oldest == NO_TIMESTAMP else oldest)
 
 
 def _refusal(batch: memoryview, error: CorruptBatch) -> CheckResult:

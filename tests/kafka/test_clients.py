@@ -112,7 +112,7 @@ def test_refused_topics_say_why(admin, validate_only):
     assert refusal("T", 1).startswith("TOPIC_EXCEPTION: topic 'T' collides")
     assert "reserved" in refusal("__consumer_offsets", 1)
     assert "did you mean retention.ms" in refusal("a", 1, config={"retention.m": "1"})
-    assert refusal("a", 1, config={"min.insync.replicas": "2"}).startswith("INVALID_CONFIG")
+    assert refusal("a", 1, config={"remote.storage.enable": "true"}).startswith("INVALID_CONFIG")
 
 
 @pytest.mark.filterwarnings("ignore:alter_configs has been deprecated")

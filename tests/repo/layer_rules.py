@@ -35,7 +35,7 @@ PACKAGE_ORDER = {
         *("cluster", "groups.state", "groups", "handlers", "kafka", "metrics"),
     ),
     "tools": (
-        *("launch", "history", "simulator", "soak", "mirror"),
+        *("launch", "history", "simulator", "soak", "mirror", "imports"),
         *("schema_registry", "bench", "console", "cli", "pages"),
     ),
 }

@@ -2,7 +2,7 @@
 
 from starlette.responses import Response
 
-from ringlog.broker.config.topic import FIXED_AT_CREATION, SETTINGS
+from ringlog.broker.config.topic import FIXED_AT_CREATION, IMPLEMENTED, SETTINGS
 from ringlog.client import RinglogError
 from ringlog.client.admin.compaction import moved_keys_warning
 from ringlog.tools.console.overview import TopicRow, in_parallel, plural, topic_row
@@ -26,7 +26,7 @@ def listing(visit: Visit) -> Response:
 
 def create_form(visit: Visit) -> Response:
     """Show the form for a new topic."""
-    return visit.render("topic_create", settings=SETTINGS)
+    return visit.render("topic_create", settings=IMPLEMENTED)
 
 
 def create(visit: Visit) -> Outcome:

@@ -22,6 +22,7 @@ from typing import NamedTuple, Self
 from ringlog.client.errors import ErrorCode, ErrorInfo, RinglogError, error_from
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.requests import AtBroker
+from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
 from ringlog.client.protocol.mirror import (
@@ -32,6 +33,7 @@ from ringlog.client.protocol.mirror import (
     MirrorAppendResponse,
     MirrorPartition,
     SiteTopic,
+    cut_into_frames,
 )
 from ringlog.storage.records.batch import BatchHeader, iter_batches
 from ringlog.storage.types import Buffer
@@ -272,17 +274,18 @@ class _Lane:
             return []
         rows, frames = [], list[Buffer]()
         most = max(1, MAX_APPEND_BATCHES // max(1, sum(bool(one.data) for one in fetched)))
+        frame_bytes = self._copier.target.client.network.max_message_bytes or MAX_FRAME_BYTES
         for cursor, source_end, data in fetched:
             pair, frame = cursor.pair, len(frames) if data else UNKNOWN
-            if data:
-                cut = next((at for at, _ in islice(iter_batches(data), most, None)), len(data))
-                frames.append(data[:cut])
+            cut = next((at for at, _ in islice(iter_batches(data), most, None)), len(data))
+            frames += (pieces := cut_into_frames(data[:cut], frame_bytes))
             is_local = UNKNOWN < cursor.offset < pair.end
             rows.append(
                 MirrorPartition(
                     *(pair.target, pair.target_uuid, pair.partition, pair.origin),
                     *(cursor.offset, cursor.resume, source_end, frame),
                     LocalSource(pair.source, pair.source_uuid, pair.end) if is_local else None,
+                    len(pieces) or 1,
                 )
             )
         request = MirrorAppendRequest(self._site_epoch, rows)

@@ -4,8 +4,10 @@ import pytest
 
 from ringlog.broker.config.topic import (
     FIXED_AT_CREATION,
+    IMPLEMENTED,
     SETTINGS,
     check_alteration,
+    check_min_insync,
     durability_warning,
     parse_settings,
     reject_unknown,
@@ -13,6 +15,7 @@ from ringlog.broker.config.topic import (
 )
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
 from ringlog.client.errors import InvalidConfig
+from ringlog.registry.features import topic_feature
 from ringlog.storage.log.config import LogConfig
 
 
@@ -21,7 +24,7 @@ def test_defaults_match_the_log_config_defaults() -> None:
     assert settings.log == LogConfig()
     assert not settings.in_memory
     assert not settings.can_lose_records
-    assert set(settings.values) == set(SETTINGS)
+    assert set(settings.values) == set(IMPLEMENTED)
 
 
 @pytest.mark.parametrize("name", [n for n, s in SETTINGS.items() if s.limits])
@@ -42,7 +45,7 @@ def test_numbers_are_accepted_only_within_their_limits(name: str) -> None:
 def test_only_listed_choices_are_accepted(name: str) -> None:
     for choice in SETTINGS[name].choices:
         assert parse_settings({name: choice}, replication_factor=1).values[name] == choice
-    with pytest.raises(InvalidConfig, match="valid values"):
+    with pytest.raises(InvalidConfig, match=r"valid values|is not supported"):
         parse_settings({name: "other"}, replication_factor=1)
 
 
@@ -129,19 +132,31 @@ def test_dead_letter_key_is_preserved_but_users_cannot_set_it() -> None:
     assert DEAD_LETTER_OF not in settings_table()
 
 
-def test_min_insync_replicas_gets_a_specific_error() -> None:
-    with pytest.raises(InvalidConfig) as caught:
-        parse_settings({"min.insync.replicas": "2"}, replication_factor=3)
-    assert "acks=all is always a majority of the replicas" in caught.value.cause
-    assert "did you mean" not in caught.value.hint
+@pytest.mark.parametrize(("wanted", "factor"), [(2, 1), (2, 2), (2, 3), (3, 5)])
+def test_min_insync_replicas_may_ask_for_a_majority(wanted, factor):
+    check_min_insync({"min.insync.replicas": str(wanted)}, factor)
 
 
-@pytest.mark.parametrize(
-    ("name", "hint"),
-    [("compression.type", "--compression"), ("local.retention.ms", "valid settings: ")],
-)
-def test_unrelated_name_is_not_suggested(name, hint):
-    with pytest.raises(InvalidConfig) as caught:
-        reject_unknown([name])
-    assert hint in caught.value.hint
-    assert "did you mean" not in caught.value.hint
+@pytest.mark.parametrize(("wanted", "factor"), [(3, 3), (9, 3), (4, 5)])
+def test_min_insync_replicas_may_not_ask_for_more(wanted, factor):
+    with pytest.raises(InvalidConfig, match="acks=all is always a majority"):
+        check_min_insync({"min.insync.replicas": str(wanted)}, factor)
+
+
+def test_a_flush_interval_of_kafka_is_refused_where_it_would_not_hold():
+    parse_settings({"flush.messages": "1"}, replication_factor=1)
+    with pytest.raises(InvalidConfig, match="is not supported with"):
+        parse_settings({"flush.messages": "1", "flush.policy": "os"}, replication_factor=1)
+
+
+def test_only_what_earlier_releases_can_read_stays_below_feature_level_3():
+    def level(name, value):
+        feature = topic_feature({name: value})
+        return feature.level if feature else 1
+
+    assert {name for name, one in SETTINGS.items() if level(name, one.default) < 3} == {
+        *("retention.ms", "retention.bytes", "segment.bytes", "segment.ms", "max.message.bytes"),
+        *("flush.policy", "flush.interval.ms", "storage", "cleanup.policy", "delete.retention.ms"),
+        *("min.compaction.lag.ms", "min.cleanable.dirty.ratio"),
+    }
+    assert (level("segment.ms", "999"), level("segment.ms", "1000")) == (3, 1)

@@ -1,0 +1,1 @@
+"""Copying topics and group offsets from another system into ringlog, with the same offsets."""

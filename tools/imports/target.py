@@ -1,0 +1,307 @@
+"""Writes topics, batches at their offsets and group offsets into a cluster, from any source.
+
+Call `open`, then `write`, `trim` and `write_groups` as often as needed, and at last `finish`.
+
+- All state is in the target, so an import that was killed continues from `ends` after `open`.
+- An open topic has the setting `import.source`, which keeps producers out. Brokers append only at
+  the expected offset, so a repeated request or a second import changes nothing.
+- `finish` leaves ordinary topics. They can be opened again until someone else writes to them.
+- Other topics and groups are not affected, and a mirror copies the topics like any others.
+"""
+
+from bisect import bisect_right
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate
+from typing import NamedTuple, Self
+
+from msgspec.structs import replace
+
+from ringlog.client import Admin
+from ringlog.client.errors import (
+    GroupNotEmpty,
+    InvalidGroup,
+    RinglogError,
+    UnknownTopic,
+    error_from,
+)
+from ringlog.client.group.offset_ranges import pairs
+from ringlog.client.network.engine import RequestSpec
+from ringlog.client.network.io_thread import Client
+from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, AtLeader, Response
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol import mirror as mi
+from ringlog.client.protocol.chunking import chunk_slices
+from ringlog.client.runtime.config import ClientConfig
+from ringlog.storage.records.gaps import MAX_GAP, gap_batch
+from ringlog.storage.types import Buffer
+
+TIMEOUT_MS = 60_000
+REQUESTS_AT_ONCE = 64
+APPEND_BYTES = 4 << 20
+
+Key = tuple[str, int]
+"""A topic name and a partition number."""
+
+
+class ImportRefused(RinglogError):
+    """The source or the target is not in a state that allows the import. Waiting does not help."""
+
+
+class Topic(NamedTuple):
+    """A topic as the target should have it."""
+
+    name: str
+    origin: str
+    """Identifies the source topic. It must differ for a topic that was deleted and created anew."""
+    partitions: int
+    config: Mapping[str, str | None]
+    """The settings to set, or with None to reset. Others are left alone."""
+    replication_factor: int | None = None
+
+
+class Batch(NamedTuple):
+    """A valid record batch whose base offset is `begin`, and whose offsets stop before `end`."""
+
+    begin: int
+    end: int
+    data: Buffer
+
+
+class Chunk(NamedTuple):
+    """A partition's next batches, in order. Offsets below `end` that they skip have no record."""
+
+    batches: Sequence[Batch]
+    end: int
+
+
+class Target:
+    """The cluster that an import writes to. Use it from one thread at a time."""
+
+    def __init__(self, config: ClientConfig) -> None:
+        """Prepare the connections. The user needs `alter` on the cluster."""
+        self.ends: dict[Key, int] = {}
+        """The committed end offset of each partition of the open topics."""
+        self.topics: dict[str, Topic] = {}
+        """The open topics."""
+        self._uuids: dict[str, bytes] = {}
+        self._has_groups_topic = False
+        self._client = Client(config)
+        self.admin = Admin(
+            config.bootstrap,
+            credentials=config.credentials,
+            bootstrap_timeout_ms=config.bootstrap_timeout_ms,
+        )
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._client.close()
+        self.admin.close()
+
+    def max_batch_bytes(self) -> int:
+        """Return the highest `max.message.bytes` that a topic may have."""
+        found = self._client.call(ANY_BROKER, mi.DescribeSiteRequest())
+        if limit := found.expect(mi.DescribeSiteResponse).max_topic_batch_bytes:
+            return limit
+        raise ImportRefused("the target's brokers are too old to import", hint="upgrade them")
+
+    def conflict(self, topic: Topic) -> str:
+        """Return why the target's topic of that name cannot take the import, or ""."""
+        try:
+            found = self.admin.describe_topic(topic.name)
+        except UnknownTopic:
+            return ""
+        for row in found.partitions:
+            if row.error is not None:
+                raise row.error
+        source, total = found.config.get(mi.IMPORT_SOURCE), sum(p.log_end for p in found.partitions)
+        finished, _, left = found.config.get(mi.IMPORT_FINISHED, "").rpartition(" ")
+        if source and source != topic.origin:
+            why = "is being imported from another topic"
+        elif not source and total and finished != topic.origin:
+            why = "already holds other records"
+        elif not source and total and left != str(total):
+            why = "has been written to since its import ended"
+        elif len(found.partitions) > topic.partitions:
+            why = "has more partitions than the source's"
+        else:
+            return ""
+        return f"topic {topic.name!r} on the target {why}"
+
+    def open(self, topics: Iterable[Topic]) -> None:
+        """Create or update topics, and close them to producers. Unchanged ones cost nothing.
+
+        Raises:
+            ImportRefused: A topic has a conflict. No topic was changed.
+        """
+        changed = [one for one in topics if self.topics.get(one.name) != one]
+        if conflicts := list(filter(None, map(self.conflict, changed))):
+            raise ImportRefused(
+                "; ".join(conflicts[:10]), hint="delete it there, or leave it out with --topics"
+            )
+        for topic in changed:
+            self._open(topic)
+
+    def _open(self, topic: Topic) -> None:
+        name, wanted = topic.name, {**topic.config, mi.IMPORT_SOURCE: topic.origin}
+        try:
+            found = self.admin.describe_topic(name)
+        except UnknownTopic:
+            config = {key: value for key, value in wanted.items() if value is not None}
+            made = self.admin.create_topic(name, topic.partitions, topic.replication_factor, config)
+            self._uuids[name], before = made.topic_uuid, None
+        else:
+            self._uuids[name] = found.topic_uuid
+            own = {key: found.config[key] for key in found.overrides}
+            was_open = bool(own.get(mi.IMPORT_SOURCE))
+            before = None if was_open else sum(row.log_end for row in found.partitions)
+            if changes := {key: value for key, value in wanted.items() if own.get(key) != value}:
+                self.admin.alter_topic(name, changes)
+            if len(found.partitions) < topic.partitions:
+                self.admin.add_partitions(name, topic.partitions)
+        self.topics[name] = topic
+        keys = [(name, number) for number in range(topic.partitions)]
+        self._append({key: [] for key in keys})
+        if before is not None and before != sum(self.ends[key] for key in keys):
+            self.admin.alter_topic(name, {mi.IMPORT_SOURCE: None})
+            raise ImportRefused(
+                f"a producer is writing to topic {name!r} on the target",
+                hint="stop it, and delete the topic there",
+            )
+
+    def write(self, chunks: Mapping[Key, Chunk]) -> None:
+        """Append what the target lacks of each chunk, and return when that is committed."""
+        while due := {
+            key: self._next_batches(key, chunk)
+            for key, chunk in chunks.items()
+            if self.ends[key] < chunk.end
+        }:
+            self._append(due)
+
+    def _next_batches(self, key: Key, chunk: Chunk) -> list[Buffer]:
+        """Return the batches for one request, with empty ones for the offsets between them."""
+        offset, parts = self.ends[key], list[Buffer]()
+        first = bisect_right(chunk.batches, offset, key=lambda batch: batch.end)
+        rest = [*chunk.batches[first:], Batch(chunk.end, chunk.end, b"")]
+        for begin, end, data in rest[: mi.MAX_APPEND_BATCHES // 2]:
+            if begin < offset:
+                raise ImportRefused(
+                    f"{key[0]}-{key[1]} on the target ends at offset {offset}, which is inside a "
+                    "batch of the source",
+                    hint="the source has replaced records; delete the topic on the target",
+                )
+            for at in range(offset, begin, MAX_GAP):
+                parts.append(gap_batch(at, min(begin, at + MAX_GAP), 0))
+            parts.append(data)
+            offset = end
+        return parts[: max(1, bisect_right(list(accumulate(map(len, parts))), APPEND_BYTES))]
+
+    def _append(self, batches: Mapping[Key, list[Buffer]]) -> None:
+        """Send one request for each partition, and note the ends. With no batches, only ask."""
+        frame_bytes = self._client.network.max_message_bytes or APPEND_BYTES
+        requests: list[RequestSpec] = []
+        for (name, number), parts in batches.items():
+            frames = mi.cut_into_frames(b"".join(parts), frame_bytes)
+            end = self.ends[name, number] if frames else mi.UNKNOWN
+            row = mi.MirrorPartition(
+                *(name, self._uuids[name], number, self.topics[name].origin),
+                *(end, end, mi.UNKNOWN, 0 if frames else mi.UNKNOWN),
+                frame_count=len(frames),
+            )
+            request = mi.MirrorAppendRequest(mi.IMPORTING, [row])
+            requests.append((AtLeader(name, number), request, frames))
+        for key, response in zip(batches, self._call_all(requests), strict=True):
+            end = response.expect(mi.MirrorAppendResponse).results[0].end
+            if end < self.ends.get(key, 0):  # going on would leave a gap where records belong
+                raise ImportRefused(
+                    f"{key[0]}-{key[1]} on the target has lost imported records",
+                    hint="run the import again",
+                )
+            self.ends[key] = end
+
+    def trim(self, starts: Mapping[Key, int]) -> None:
+        """Move the log starts up to these offsets, as far as the partitions have been written."""
+        requests: list[RequestSpec] = [
+            (
+                AtLeader(*key),
+                m.DeleteRecordsRequest(key[0], self._uuids[key[0]], key[1], at, TIMEOUT_MS),
+            )
+            for key, start in starts.items()
+            if (at := min(start, self.ends[key])) > 0
+        ]
+        for response in self._call_all(requests):
+            response.expect(m.DeleteRecordsResponse)
+
+    def read(self, key: Key, offset: int) -> Buffer:
+        """Return the batch that contains an offset, or nothing if it has been deleted."""
+        where = m.FetchPartition(key[0], self._uuids[key[0]], key[1], offset, 1)
+        request = m.FetchRequest(0, 1, 1, [where], reads_gaps=True)
+        response = self._client.call(AtLeader(*key), request, timeout_ms=TIMEOUT_MS)
+        (row,) = response.expect(m.FetchResponse).results
+        if row.error is not None and offset >= row.log_start:
+            raise error_from(row.error)
+        return response.frames[row.frame] if row.frame >= 0 else b""
+
+    def write_groups(self, rows: Iterable[mi.GroupProgress]) -> dict[str, RinglogError]:
+        """Store the groups' progress, cut off at `ends`. The rows' topic UUIDs are ignored.
+
+        Returns:
+            The error of each group that was left out, because it is invalid or already runs here.
+        """
+        groups: dict[str, list[mi.GroupProgress]] = defaultdict(list)
+        for row in rows:
+            if (end := self.ends.get((row.topic, row.partition))) is not None:
+                kept = [
+                    n
+                    for low, high in pairs(row.settled)
+                    if low < end
+                    for n in (low, min(high, end))
+                ]
+                offset, uuid = min(row.offset, end), self._uuids[row.topic]
+                groups[row.group_id].append(
+                    replace(row, topic_uuid=uuid, offset=offset, settled=kept)
+                )
+        if groups and not self._has_groups_topic:
+            prepare = g.PrepareGroupRequest("import", [], "", TIMEOUT_MS)
+            self._call_all([(AT_CONTROLLER, prepare)])[0].expect(g.PrepareGroupResponse)
+            self._has_groups_topic = True
+        names, requests, refused = [], list[RequestSpec](), dict[str, RinglogError]()
+        for group_id, found in groups.items():
+            number = g.coordinator_partition(group_id)
+            for part in chunk_slices(found):
+                request = mi.ImportGroupsRequest(mi.IMPORTING, number, found[part])
+                requests.append((AtLeader(g.GROUPS_TOPIC, number), request))
+                names.append(group_id)
+        for group_id, response in zip(names, self._call_all(requests), strict=True):
+            if isinstance(response.error, GroupNotEmpty | InvalidGroup):
+                refused[group_id] = response.error
+            else:
+                response.expect(m.Done)
+        return refused
+
+    def committed(self, group_id: str) -> dict[Key, int]:
+        """Return a group's committed offsets."""
+        route = AtLeader(g.GROUPS_TOPIC, g.coordinator_partition(group_id))
+        (response,) = self._call_all([(route, g.FetchCommittedRequest(group_id))])
+        rows = response.expect(g.FetchCommittedResponse).partitions
+        return {(row.topic, row.partition): row.offset for row in rows}
+
+    def finish(self) -> None:
+        """Let producers write to the open topics."""
+        for name, topic in self.topics.items():
+            total = sum(self.ends[name, number] for number in range(topic.partitions))
+            marks = {mi.IMPORT_SOURCE: None, mi.IMPORT_FINISHED: f"{topic.origin} {total}"}
+            self.admin.alter_topic(name, marks)
+        self.topics, self.ends = {}, {}
+
+    def _call_all(self, requests: Sequence[RequestSpec]) -> list[Response]:
+        return [
+            response
+            for at in range(0, len(requests), REQUESTS_AT_ONCE)
+            for response in self._client.call_all(
+                requests[at : at + REQUESTS_AT_ONCE], timeout_ms=TIMEOUT_MS
+            )
+        ]
