@@ -98,9 +98,7 @@ class BrokerCore:
         self._list_offsets = ListOffsetsHandler(runtime, self.partitions, self._fair_queue)
         self._delete_records = DeleteRecordsHandler(runtime, self.partitions)
         self._transfer_leader = self._make_transfer_leader()
-        self._topic_handlers = TopicHandlers(
-            context, self.partitions, cluster.controller, cluster.routing
-        )
+        self._topic_handlers = TopicHandlers(context, self.partitions, cluster)
         auto_create = AutoCreate(
             runtime,
             cluster.routing,
@@ -219,6 +217,8 @@ class BrokerCore:
             ApiKey.LIST_PLANS: plans.list_all,
             ApiKey.APPLY_PLAN: plans.apply,
             ApiKey.CANCEL_PLAN: plans.cancel,
+            ApiKey.DESCRIBE_BALANCER: plans.describe_balancer,
+            ApiKey.PAUSE_BALANCER: plans.pause_balancer,
             ApiKey.REPUBLISH: cluster.republish,
             ApiKey.TRANSFER_LEADER: self._transfer_leader.handle,
             ApiKey.PREPARE_GROUP: topics.prepare_group,

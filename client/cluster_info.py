@@ -219,6 +219,8 @@ class Plan(msgspec.Struct, frozen=True):
     """Each broker's rate limit for copying to new replicas, or 0 if the plan was never applied."""
     waits_because: str
     """Why the next move cannot start, such as a lack of disk space. Empty if nothing blocks it."""
+    left_out: tuple[str, ...] = ()
+    """Topics that the plan concerns but cannot move, such as those with `storage=memory`."""
 
     @property
     def is_under_way(self) -> bool:
@@ -247,4 +249,18 @@ class Plan(msgspec.Struct, frozen=True):
             found.state,
             found.max_bytes_per_second,
             found.waits_because,
+            found.left_out,
         )
+
+
+class BalancerStatus(msgspec.Struct, frozen=True):
+    """The state of the balancer, which moves replicas by itself."""
+
+    mode: str
+    """`off`, `heal` or `full`, from the controller's setting `auto_balance`."""
+    is_paused: bool
+    """True from `pause_balancer`, or the cancellation of one of its plans, until it is resumed."""
+    is_stuck: bool
+    """True if a lost broker's replicas are due to be rebuilt, but an operator must act first."""
+    text: str
+    """What it does, what it will do and when, or why it cannot."""

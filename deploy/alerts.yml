@@ -86,6 +86,13 @@ groups:
 
   - name: ringlog-mirror
     rules:
+      - alert: RinglogReplicasNotMoving
+        expr: max by (job) (ringlog_healing_stuck + ringlog_stuck_moves) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Replicas cannot be rebuilt or moved"
+          description: "Run ringlog cluster status, which gives the reason."
       - alert: RinglogMirrorDiffers
         expr: max by (job) (ringlog_mirror_differences) > 0
         for: 5m

@@ -17,6 +17,7 @@ from typing import Protocol
 import msgspec
 
 from ringlog.registry.access import AccessState
+from ringlog.registry.balance import Balance
 from ringlog.registry.features import Feature
 from ringlog.registry.model import (
     FIRST_FEATURE_LEVEL,
@@ -140,6 +141,12 @@ class Registry(Protocol):
 
     def plans(self) -> Sequence[Plan]:
         """Return the stored plans, newest first. A standalone broker raises NeedsCluster."""
+
+    def balance(self) -> Balance:
+        """Read the balancer's record. A standalone broker raises NeedsCluster."""
+
+    def store_balance(self, record: Balance) -> None:
+        """Replace the balancer's record. A standalone broker raises NeedsCluster."""
 
     def republish(self) -> None:
         """Write this broker's cached state to a registry that was wiped or restored from backup.

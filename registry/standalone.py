@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from ringlog.registry.balance import Balance
 from ringlog.registry.errors import NeedsCluster
 from ringlog.registry.features import FEATURE_LEVEL, Feature
 from ringlog.registry.interface import Membership
@@ -110,6 +111,15 @@ class StandaloneRegistry(TopicChanges):
     def plans(self) -> Sequence[Plan]:
         """Raise NeedsCluster, because a standalone broker has no reassignment plans."""
         raise _needs_cluster("plans move partitions between brokers")
+
+    def balance(self) -> Balance:
+        """Raise NeedsCluster, because a standalone broker has no balancer."""
+        raise _needs_cluster("the balancer moves partitions between brokers")
+
+    def store_balance(self, record: Balance) -> None:
+        """Raise NeedsCluster, because a standalone broker has no balancer."""
+        del record
+        self.balance()
 
     def republish(self) -> None:
         """Raise NeedsCluster, because there is no ZooKeeper to republish to."""

@@ -12,10 +12,11 @@ A standalone broker is a cluster of one.
 from collections.abc import Callable, Mapping, Sequence
 
 from ringlog import __version__
+from ringlog.broker.cluster.balancer import Balancer
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.controller import Controller
 from ringlog.broker.cluster.reassignment import Reassigner
-from ringlog.broker.cluster.reassignment_status import MoveMonitor, MoveSpaceChecker
+from ringlog.broker.cluster.reassignment_status import MoveChecker, MoveMonitor
 from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.cluster.topic_lifecycle import TopicLifecycle
 from ringlog.broker.peers.gossip import Gossip, PeerIdentity
@@ -44,8 +45,8 @@ class Cluster:
         self.gossip = self._make_gossip(context)
         context.links.attach(self.gossip)
         self.space = DiskReports(self.gossip, partitions.space, context.broker_id)
-        self.move_space = MoveSpaceChecker(self.gossip, self.space)
         self.routing = Routing(context.registry, self.gossip, context.broker_id)
+        self.move_space = MoveChecker(self.gossip, self.space, self.routing.is_connected)
         self.routing.is_full = self.space.is_full
         self.moves = MoveMonitor(self.gossip, self.space, self.routing)
         partitions.routing_error = self.routing.routing_error
@@ -69,6 +70,7 @@ class Cluster:
             context.broker_id,
             at_once=context.config.moves_at_once,
         )
+        self.balancer = Balancer(context, self.routing, self.reassigner, self.move_space)
         self.on_topics_requested: Callable[[Sequence[str]], None] = lambda _names: None
         """Called with the topic names that another broker asks this one to auto-create."""
         self._known: dict[int, BrokerInfo] = {}
@@ -103,6 +105,7 @@ class Cluster:
         self._stopped = True
         self.controller.stop()
         self.reassigner.stop()
+        self.balancer.stop()
         self.gossip.close()
         self._lifecycle.when_idle(on_idle)
 
@@ -135,6 +138,7 @@ class Cluster:
         self.gossip.set_registry_version(view.version)
         self.controller.follow(view, members)
         self.reassigner.follow(view, members)
+        self.balancer.follow()
         self._on_change()
 
     def _on_gossip(self) -> None:

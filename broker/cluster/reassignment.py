@@ -3,8 +3,7 @@
 The controller writes target brokers into a partition's assignment. The partition's leader then
 changes the Raft membership (`broker.replicas.reconfiguration`) and gossips the result.
 
-- A move starts when its plan is running, fewer than `at_once` moves are active, the targets have
-  disk space, and the topic may be moved.
+- A move starts when its plan is running and `MoveChecker` allows it.
 - Cancelling a plan marks its active moves as cancelled.
 - An assignment's replicas change only after the leader reports that membership as committed, for
   the same generation. Brokers that are no longer listed can then safely delete their replicas.
@@ -14,9 +13,6 @@ changes the Raft membership (`broker.replicas.reconfiguration`) and gossips the 
 All progress is in the registry, so a new controller continues where the old one stopped. One plan
 runs at a time, with one registry write in flight. A plan must match the registry completely when it
 starts. After that, a partition that was otherwise changed or deleted counts as done.
-
-Topics that can lose acknowledged records are never moved. A move briefly gives them two replicas,
-and one that lost records could overwrite what the other has committed.
 """
 
 import logging
@@ -25,8 +21,12 @@ from typing import TypeVar
 
 import msgspec
 
-from ringlog.broker.cluster.reassignment_status import MoveSpaceChecker, Progress
-from ringlog.broker.cluster.topic_lifecycle import settings_of
+from ringlog.broker.cluster.reassignment_status import (
+    DISK_SPACE_HINT,
+    MoveChecker,
+    Progress,
+    unmovable_error,
+)
 from ringlog.broker.peers.gossip import Gossip
 from ringlog.broker.peers.replica_states import Key, ReplicaStatus
 from ringlog.broker.runtime.interface import Runtime, Timer
@@ -51,11 +51,6 @@ AssignmentChanges = dict[int, tuple[Assignment, Assignment]]
 
 RETRY_MS = 1000
 
-DISK_SPACE_HINT = (
-    "free some space on that broker, lower retention.ms or retention.bytes, enlarge "
-    "its disk, or choose another broker"
-)
-
 _log = logging.getLogger(__name__)
 
 
@@ -75,7 +70,7 @@ class Reassigner:
         shell: Runtime,
         registry: Registry,
         gossip: Gossip,
-        move_space: MoveSpaceChecker,
+        move_space: MoveChecker,
         broker_id: int,
         *,
         at_once: int,
@@ -91,10 +86,11 @@ class Reassigner:
         self._members = registry.membership()
         self._epoch = -1
         """The controller epoch in which the plans were last read."""
-        self._plan: Plan | None = None
+        self.plan: Plan | None = None
         """The plan that is running or being cancelled."""
         self._advanced: tuple[int, Plan] | None = None
         """The registry version and plan last processed, to avoid processing them again."""
+        self._moving: Sequence[Move] = ()
         self._busy = self._stopped = False
         self._retry: Timer | None = None
 
@@ -117,8 +113,8 @@ class Reassigner:
             return
         if self._epoch != self._members.controller_epoch:
             self._read_plans()
-        elif not self._record_memberships() and self._plan is not None:
-            self._advance(self._plan)
+        elif not self._record_memberships() and self.plan is not None:
+            self._advance(self.plan)
 
     def stop(self) -> None:
         """Stop executing plans."""
@@ -147,19 +143,24 @@ class Reassigner:
         if plan.state is not PlanState.MADE and plan.state not in IN_PROGRESS:
             raise PlanRefused(f"plan {plan_id} is {plan.state}", hint="create a new plan")
         if plan.state is PlanState.MADE:
-            for other in registry.plans():
-                if other.state in IN_PROGRESS:
-                    raise self._blocked_error(other, active_moves)
-            check_fits(plan, registry.view())
-            _check_topics(plan, registry.view())
-            _check_targets_are_up(plan, registry.membership())
-            check_disk_space(plan, self._move_space)
+            self.check_can_start(plan, active_moves)
         state = plan.state if plan.state in IN_PROGRESS else PlanState.RUNNING
         running = msgspec.structs.replace(
             plan, state=state, max_bytes_per_second=max_bytes_per_second
         )
         registry.update_plan(running)
         return running
+
+    def check_can_start(self, plan: Plan, active_moves: Mapping[Key, Progress]) -> None:
+        """Raise the errors of `apply` for a plan that has not run. Blocks on the registry."""
+        registry = self._registry
+        for other in registry.plans():
+            if other.state in IN_PROGRESS:
+                raise self._blocked_error(other, active_moves)
+        check_fits(plan, registry.view())
+        _check_topics(plan, registry.view())
+        _check_targets_are_up(plan, registry.membership())
+        check_disk_space(plan, self._move_space)
 
     def cancel(self, plan_id: str) -> Plan:
         """Cancel the unfinished moves of a plan. Idempotent. Blocks on the registry.
@@ -198,7 +199,7 @@ class Reassigner:
                 stuck = f"its move of {move.topic}-{move.partition} is stuck"
                 return PlanRefused(f"{cause}; {stuck}: {obstacle.cause}", hint=obstacle.hint)
         if plan.state is PlanState.RUNNING:
-            waits_because = next_moves(moves, view, self._move_space, self._at_once)[1]
+            waits_because = self._move_space.next_moves(moves, view, self._at_once)[1]
             if waits_because:
                 cause = f"{cause}; its next move is waiting: {waits_because}"
         return PlanRefused(cause, hint=hint)
@@ -255,17 +256,19 @@ class Reassigner:
     def _advance(self, plan: Plan) -> None:
         """Start the next moves or cancel the active ones, and end the plan when none is left."""
         view = self._view
-        if self._advanced == (view.version, plan):
+        is_same = self._advanced == (view.version, plan)
+        if is_same and not any(self._move_space.obstacle(move, view) for move in self._moving):
             return
         self._advanced = view.version, plan
         moves = by_state(plan.moves, view)
+        self._moving = moves[MoveState.MOVING]
         desired = Moving((), plan.max_bytes_per_second, plan.state is PlanState.CANCELLING)
         if desired.is_cancelled:
             moves[MoveState.WAITING] = []
         changed = [move for move in moves[MoveState.MOVING] if self._needs_update(move, desired)]
-        begun, why_not = next_moves(moves, view, self._move_space, self._at_once)
+        begun, why_not = self._move_space.next_moves(moves, view, self._at_once)
         if why_not:
-            self._advanced = None  # disk space changes by gossip, without a new registry version
+            self._advanced = None  # obstacles end by gossip, without a new registry version
         if changed or begun:
             self._move(changed or begun, desired)
         elif not moves[MoveState.MOVING] and not moves[MoveState.WAITING]:
@@ -295,7 +298,7 @@ class Reassigner:
     def _end(self, plan: Plan) -> None:
         def ended(_none: None, error: Exception | None) -> None:
             if error is None:
-                self._plan = None
+                self.plan = None
                 _log.info("plan %s is %s", plan.plan_id, plan.state)
 
         self._change(lambda: self._registry.update_plan(plan), ended)
@@ -305,7 +308,7 @@ class Reassigner:
     def _read_plans(self) -> None:
         def read(plans: Sequence[Plan] | None, _error: Exception | None) -> None:
             if plans is not None:
-                self._plan = next((plan for plan in plans if plan.state in IN_PROGRESS), None)
+                self.plan = next((plan for plan in plans if plan.state in IN_PROGRESS), None)
                 self._advanced = None
 
         self._epoch = self._members.controller_epoch
@@ -352,50 +355,13 @@ class Reassigner:
             self._retry = self._runtime.call_at(self._runtime.monotonic_ms() + RETRY_MS, check)
 
 
-def next_moves(
-    moves: Mapping[MoveState, Sequence[Move]],
-    view: RegistryState,
-    move_space: MoveSpaceChecker,
-    at_once: int,
-) -> tuple[Sequence[Move], str]:
-    """Return the moves that may start now, and the reason why the next one may not.
-
-    The reason is empty if only the `at_once` limit holds that move back.
-    """
-    begun, shortage = move_space.next_moves(moves, at_once)
-    for count, move in enumerate(begun):
-        refusal = _unmovable_error(
-            view.topics[move.topic]
-        )  # settings may have changed since the start
-        if refusal is not None:
-            return begun[:count], f"{refusal}; {refusal.hint}"
-    return begun, "" if shortage is None else f"{shortage}; {DISK_SPACE_HINT}"
-
-
 def _check_topics(plan: Plan, view: RegistryState) -> None:
-    """Raise PlanRefused if the plan moves a topic that can lose acknowledged records."""
-    for name in sorted({move.topic for move in plan.moves}):
-        refusal = _unmovable_error(view.topics[name])
-        if refusal is not None:
-            raise refusal
-
-
-def _unmovable_error(topic: TopicInfo) -> PlanRefused | None:
-    """Return the reason why the topic's settings forbid a move, or None."""
-    settings = settings_of(topic)
-    if settings.in_memory:
-        return PlanRefused(
-            f"topic {topic.name} has storage=memory, and in-memory topics cannot be moved",
-            hint="delete it, and create it again when the plan is done",
-        )
-    if settings.can_lose_records:
-        policy = settings.log.flush_policy
-        return PlanRefused(
-            f"topic {topic.name} has flush.policy={policy}: a power loss during the "
-            "move could overwrite acknowledged records",
-            hint=f"first run ringlog topic alter {topic.name} --config flush.policy=majority",
-        )
-    return None
+    """Raise PlanRefused if the plan moves only topics that can lose acknowledged records."""
+    refusals = [
+        unmovable_error(view.topics[name]) for name in sorted({m.topic for m in plan.moves})
+    ]
+    if all(refusals) and refusals[0] is not None:
+        raise refusals[0]
 
 
 def _check_targets_are_up(plan: Plan, members: Membership) -> None:
@@ -410,7 +376,7 @@ def _check_targets_are_up(plan: Plan, members: Membership) -> None:
         )
 
 
-def check_disk_space(plan: Plan, move_space: MoveSpaceChecker) -> None:
+def check_disk_space(plan: Plan, move_space: MoveChecker) -> None:
     """Raise PlanRefused if a target broker lacks the disk space for its new replicas."""
     shortage = move_space.shortage(plan.moves)
     if shortage is not None:

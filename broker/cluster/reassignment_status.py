@@ -1,4 +1,4 @@
-"""Report the progress of partition moves, and check that their targets have disk space.
+"""Report the progress of partition moves, and check which moves can start.
 
 A stuck move is reported with a cause and a hint. The causes are checked in this order:
 
@@ -14,24 +14,37 @@ Space checks use the last gossiped figures. Log sizes are updated every
 `disk_check_interval_ms` and is at least 80% of the true value. Future writes are ignored, and
 brokers that share a disk each report all of its space.
 
-Moves start in plan order, so one that lacks space also blocks those after it. A replica that is
-being copied counts at its full size, so its copied part counts twice until the move ends. A broker
-that has reported nothing is assumed to have space.
+Moves start in plan order. One that cannot start is passed over, and one that has lost its leader or
+its target does not count against `moves_at_once`. A replica that is being copied counts at its full
+size, so its copied part counts twice until the move ends. A broker that has reported nothing is
+assumed to have space.
+
+Topics that can lose acknowledged records are never moved. A move briefly gives them two replicas,
+and one that lost records could overwrite what the other has committed.
 """
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
+from msgspec.structs import replace
+
 from ringlog.broker.cluster.routing import Leader, Routing
+from ringlog.broker.cluster.topic_lifecycle import settings_of
 from ringlog.broker.peers.gossip import Gossip
-from ringlog.broker.peers.replica_states import Key, ReplicaState
+from ringlog.broker.peers.replica_states import Key, ReplicaState, ReplicaStatus
 from ringlog.broker.replicas.disk_space import NEW_PARTITION_BYTES
 from ringlog.client.errors import ErrorInfo
+from ringlog.registry.errors import PlanRefused
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo
 from ringlog.registry.plan import Move, MoveState
+
+DISK_SPACE_HINT = (
+    "free some space on that broker, lower retention.ms or retention.bytes, enlarge "
+    "its disk, or choose another broker"
+)
 
 
 class Space(Protocol):
@@ -174,12 +187,28 @@ class Shortage(NamedTuple):
         )
 
 
-class MoveSpaceChecker:
-    """Checks disk space for moves. Safe on any thread, because it only does single lookups."""
+class MoveChecker:
+    """Checks whether moves can start. Safe on any thread, because it only does single lookups."""
 
-    def __init__(self, gossip: Gossip, space: Space) -> None:
+    def __init__(self, gossip: Gossip, space: Space, is_up: Callable[[int], bool]) -> None:
         self._gossip = gossip
         self._space = space
+        self.is_up = is_up
+
+    def obstacle(self, move: Move, view: RegistryState) -> str:
+        """Return why a move cannot make progress, apart from disk space, or an empty string."""
+        topic, where = view.topics[move.topic], f"{move.topic}-{move.partition}"
+        if (refusal := unmovable_error(topic)) is not None:
+            return f"{refusal}; {refusal.hint}"
+        if down := [one for one in move.after if one not in move.before and not self.is_up(one)]:
+            return f"the target of {where}, {_brokers(down)}, is down; start it, or cancel the plan"
+        rows = list(self._gossip.states_of(move.topic_uuid).get(move.partition, {}).items())
+        if any(row.state is ReplicaStatus.LEADING and self.is_up(one) for one, row in rows):
+            return ""
+        row = topic.partitions[move.partition]
+        offline = [one for one in row.replicas if not self.is_up(one)]
+        hint = _start_or_recover(topic, row, offline) if offline else "see ringlog cluster status"
+        return f"{where} has no leader; {hint}"
 
     def shortage(self, moves: Iterable[Move]) -> Shortage | None:
         """Return the first broker that lacks the space for all of `moves`, or None."""
@@ -194,21 +223,54 @@ class MoveSpaceChecker:
         return None
 
     def next_moves(
-        self, moves: Mapping[MoveState, Sequence[Move]], at_once: int
-    ) -> tuple[Sequence[Move], Shortage | None]:
-        """Return the waiting moves that may start now, and any shortage that blocks the next.
+        self, moves: Mapping[MoveState, Sequence[Move]], view: RegistryState, at_once: int
+    ) -> tuple[list[Move], str]:
+        """Return the waiting moves that may start now, and why the first of the others may not.
 
-        At most `at_once` moves run together. Reaching that limit is not a shortage.
+        The reason is empty if only the limit `at_once` holds moves back.
         """
-        moving = moves[MoveState.MOVING]
-        waiting = moves[MoveState.WAITING][: max(0, at_once - len(moving))]
-        for count in range(len(waiting)):
-            shortage = self.shortage([*moving, *waiting[: count + 1]])
-            if shortage is not None:
-                return waiting[:count], shortage
-        return waiting, None
+        moving, begun, why_not = moves[MoveState.MOVING], list[Move](), ""
+        free = at_once - sum(not self.obstacle(move, view) for move in moving)
+        for move in moves[MoveState.WAITING]:
+            if len(begun) >= free:
+                break
+            why = self.obstacle(move, view)
+            targets = set(move.after).difference(move.before)
+            rivals = (one for one in (*moving, *begun) if not targets.isdisjoint(one.after))
+            if not why and (shortage := self.shortage([*rivals, move])):
+                why = f"{shortage}; {DISK_SPACE_HINT}"
+            if not why:
+                begun.append(move)
+            why_not = why_not or why
+        return begun, why_not
 
     def _size_bytes(self, move: Move) -> int:
         """Return the log size that the partition's leader reported, or 0 if it has no leader."""
         rows = self._gossip.states_of(move.topic_uuid).get(move.partition, {})
         return max((row.size_bytes for row in list(rows.values())), default=0)
+
+
+def unmovable_error(topic: TopicInfo) -> PlanRefused | None:
+    """Return the reason why the topic's settings forbid a move, or None."""
+    if not topic.config.keys() & {"storage", "flush.policy"}:
+        return None
+    settings = settings_of(topic)
+    if settings.in_memory:
+        return PlanRefused(
+            f"topic {topic.name} has storage=memory, and in-memory topics cannot be moved",
+            hint="delete it, and create it again when the plan is done",
+        )
+    if settings.can_lose_records:
+        policy = settings.log.flush_policy
+        return PlanRefused(
+            f"topic {topic.name} has flush.policy={policy}: a power loss during the "
+            "move could overwrite acknowledged records",
+            hint=f"first run ringlog topic alter {topic.name} --config flush.policy=majority",
+        )
+    return None
+
+
+def movable(view: RegistryState) -> RegistryState:
+    """Return the view without the topics that cannot be moved."""
+    topics = {name: one for name, one in view.topics.items() if unmovable_error(one) is None}
+    return replace(view, topics=topics)

@@ -310,6 +310,19 @@ class BrokerConfig:
         "Maximum number of partitions that a reassignment moves at the same time.",
         limits=(1, 1_000),
     )
+    auto_balance: str = setting(
+        "default",
+        "What the controller moves by itself. `heal` rebuilds the replicas of a lost broker, and "
+        "`full` also gives a new broker its share. `default` is `heal`, or `off` in a cluster "
+        "that a release without this setting created.",
+        choices=("default", "off", "heal", "full"),
+    )
+    heal_after_ms: int = setting(
+        900_000,
+        "How long a broker must be gone before `auto_balance` rebuilds its replicas. A new broker "
+        "gets its share after this time too, or after 5 minutes if that is shorter.",
+        limits=(1_000, 2**40),
+    )
     replica_copy_bytes_per_second: int = setting(
         32 * MIB,
         "Maximum total rate at which this broker copies logs to new replicas. Applies "

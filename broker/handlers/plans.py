@@ -1,4 +1,4 @@
-"""Handlers for the reassignment requests: MakePlan, ListPlans, ApplyPlan and CancelPlan.
+"""Handlers for the reassignment requests, and for the balancer.
 
 `registry.placement.planner` computes plans, and `broker.cluster.reassignment` executes them.
 
@@ -10,30 +10,35 @@
 
 from collections.abc import Callable, Mapping
 
+from msgspec.structs import replace
+
 from ringlog.broker.cluster import replication_factor
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
-from ringlog.broker.cluster.reassignment import check_disk_space, next_moves
-from ringlog.broker.cluster.reassignment_status import Progress
+from ringlog.broker.cluster.reassignment import check_disk_space
+from ringlog.broker.cluster.reassignment_status import Progress, movable
 from ringlog.broker.config.broker import MIN_COPY_BYTES_PER_SECOND
 from ringlog.broker.config.topic import check_min_insync, parse_settings
 from ringlog.broker.peers.replica_states import Key
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Runtime, Timer
-from ringlog.client.errors import Busy, InvalidRequest, LimitExceeded, RequestTimedOut
+from ringlog.client.errors import InvalidRequest, LimitExceeded, RequestTimedOut
 from ringlog.client.protocol.cluster import (
     ApplyPlanRequest,
     CancelPlanRequest,
+    DescribeBalancerRequest,
+    DescribeBalancerResponse,
     ListPlansRequest,
     ListPlansResponse,
     MakePlanRequest,
+    PauseBalancerRequest,
     PlanDescription,
     PlanMove,
 )
-from ringlog.client.protocol.messages import Message
+from ringlog.client.protocol.messages import Done, Message
 from ringlog.registry.errors import NeedsCluster, PlanStale
 from ringlog.registry.features import CHOSEN_REPLICAS
-from ringlog.registry.model import RegistryState
+from ringlog.registry.model import BrokerInfo, RegistryState
 from ringlog.registry.placement.planner import (
     check_fits,
     make_assignment_plan,
@@ -43,7 +48,10 @@ from ringlog.registry.placement.planner import (
 from ringlog.registry.plan import Move, MoveState, Plan, PlanKind, PlanState, by_state, state_of
 
 MAX_TIMEOUT_MS = 600_000
+MAX_LEFT_OUT = 100
 STALE = "stale"
+_EMPTYING = {PlanKind.DECOMMISSION, PlanKind.REPLACE}
+"""These plans keep the moves that must wait, so that they are not done while data is left."""
 
 
 class PlanHandlers:
@@ -53,7 +61,7 @@ class PlanHandlers:
         self._context = context
         self._registry = context.registry
         self._cluster = cluster
-        self._is_changing = False
+        self._balancer = cluster.balancer
 
     def make(
         self, request: MakePlanRequest, frames: list[memoryview], reply: Reply, now_ms: int
@@ -80,8 +88,8 @@ class PlanHandlers:
                     request.broker_id,
                     request.by_broker_id,
                     request.weight,
-                    registry.view(),
-                    registry.membership().brokers,
+                    registry.view() if kind in _EMPTYING else movable(registry.view()),
+                    self._takers(request),
                     plan_id,
                     now_ms,
                 )
@@ -137,7 +145,43 @@ class PlanHandlers:
         reassigner = self._cluster.reassigner
         self._change(lambda: reassigner.cancel(request.plan_id), reply, request.timeout_ms)
 
+    def describe_balancer(
+        self, request: DescribeBalancerRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """Handle DescribeBalancer."""
+        del frames, now_ms
+        self._check_controller()
+        explain = self._balancer.explain()
+
+        def work() -> DescribeBalancerResponse:
+            record, found = self._registry.balance(), explain()
+            mode = self._balancer.mode(record)
+            return DescribeBalancerResponse(mode, record.is_paused, found.is_stuck, found.text)
+
+        what = "asking the balancer"
+        respond_from_worker(self._context.runtime, work, reply, request.timeout_ms, what)
+
+    def pause_balancer(
+        self, request: PauseBalancerRequest, frames: list[memoryview], reply: Reply, now_ms: int
+    ) -> None:
+        """Handle PauseBalancer: respond once the change is stored."""
+        del frames, now_ms
+        self._check_controller()
+
+        def work() -> Done:
+            self._balancer.update(lambda record: replace(record, is_paused=request.is_paused))
+            return Done()
+
+        job, what = self._balancer.guarded(work), "changing the balancer"
+        respond_from_worker(self._context.runtime, job, reply, request.timeout_ms, what)
+
     # -- internals
+
+    def _takers(self, request: MakePlanRequest) -> list[BrokerInfo]:
+        """Return the registered brokers that are not drained, or that the request names."""
+        named, record = {request.broker_id, request.by_broker_id}, self._balancer.record
+        brokers = self._registry.membership().brokers
+        return [one for one in brokers if one.broker_id in named or not record.is_drained(one)]
 
     def _check_controller(self) -> None:
         refusal = self._cluster.routing.controller_error()
@@ -157,7 +201,8 @@ class PlanHandlers:
             plan = make_assignment_plan(request.targets or (), view, brokers, plan_id, now_ms)
         else:
             replication_factor.check(factor, len(brokers))
-            plan = make_replication_plan(request.topic, factor, view, brokers, plan_id, now_ms)
+            takers = wanted if len(wanted := self._takers(request)) >= factor else brokers
+            plan = make_replication_plan(request.topic, factor, view, takers, plan_id, now_ms)
         for name, count in sorted({(move.topic, len(move.after)) for move in plan.moves}):
             parse_settings(view.topics[name].config, replication_factor=count)
             check_min_insync(view.topics[name].config, count)
@@ -175,21 +220,8 @@ class PlanHandlers:
 
     def _change(self, change: Callable[[], Plan], reply: Reply, timeout_ms: int) -> None:
         self._check_controller()
-        if self._is_changing:
-            raise Busy("another plan is being applied or cancelled", hint="try again in a moment")
-        self._is_changing = True
-        active_moves = self._active_moves()
-
-        def ended() -> None:
-            self._is_changing = False
-            self._cluster.reassigner.reread()
-
-        def work() -> PlanDescription:
-            try:
-                return self._describe(change(), active_moves)
-            finally:
-                self._context.runtime.post(ended)
-
+        active_moves, balancer = self._active_moves(), self._balancer
+        work = balancer.guarded(lambda: self._describe(balancer.note(change()), active_moves))
         respond_from_worker(self._context.runtime, work, reply, timeout_ms, "changing the plan")
 
     def _describe(self, plan: Plan, active_moves: Mapping[Key, Progress]) -> PlanDescription:
@@ -215,13 +247,27 @@ class PlanHandlers:
             state=_state(plan, view),
             max_bytes_per_second=plan.max_bytes_per_second,
             waits_because=self._waits_because(plan, view),
+            left_out=tuple(sorted(_left_out(plan, view))[:MAX_LEFT_OUT]),
         )
 
     def _waits_because(self, plan: Plan, view: RegistryState) -> str:
         if plan.state is not PlanState.RUNNING:
             return ""
         at_once = self._context.config.moves_at_once
-        return next_moves(by_state(plan.moves, view), view, self._cluster.move_space, at_once)[1]
+        return self._cluster.move_space.next_moves(by_state(plan.moves, view), view, at_once)[1]
+
+
+def _left_out(plan: Plan, view: RegistryState) -> set[str]:
+    """Return the topics that a plan concerns but does not move."""
+    if plan.kind in {PlanKind.JOIN, PlanKind.WEIGHT}:
+        return view.topics.keys() - movable(view).topics.keys()
+    moved = {(move.topic, move.partition) for move in plan.moves}
+    return {
+        name
+        for name, topic in (view.topics.items() if plan.kind in _EMPTYING else ())
+        for number, row in enumerate(topic.partitions)
+        if plan.broker_id in row.replicas and (name, number) not in moved
+    }
 
 
 def plan_move(

@@ -15,8 +15,9 @@ import random
 from collections.abc import Callable, Mapping, Sequence
 
 from ringlog.broker.cluster.context import Context
-from ringlog.broker.cluster.controller import Controller, OnComplete
+from ringlog.broker.cluster.controller import OnComplete
 from ringlog.broker.cluster.deletions import records_deletions
+from ringlog.broker.cluster.member import Cluster
 from ringlog.broker.cluster.replication_factor import (
     DEFAULT_REPLICATION_FACTOR,
     USE_DEFAULT,
@@ -26,7 +27,6 @@ from ringlog.broker.cluster.replication_factor import (
     default_factor,
     warnings_of,
 )
-from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.cluster.site import site_in
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
 from ringlog.broker.config.broker import BrokerConfig
@@ -87,15 +87,15 @@ class TopicHandlers:
         self,
         context: Context,
         partitions: PartitionManager,
-        controller: Controller,
-        routing: Routing,
+        cluster: Cluster,
     ) -> None:
+        self._balancer = cluster.balancer
         self._context = context
         self._config: BrokerConfig = context.config
         self._rng: random.Random = context.rng
         self._partitions = partitions
-        self._controller = controller
-        self._routing = routing
+        self._controller = cluster.controller
+        self._routing = cluster.routing
         self._pending: dict[_PendingResponse, None] = {}
 
     def abandon(self, error: BrokerError) -> None:
@@ -231,6 +231,8 @@ class TopicHandlers:
         up, down = self._brokers()
         if chosen is not None:
             return place_on(chosen, count, factor, up, down.values())
+        wanted = [one for one in up if not self._balancer.record.is_drained(one)]
+        up = wanted if len(wanted) >= factor else up
         brokers = [*up, *stand_ins(down.values())[: max(0, factor - len(up))]]
         rows = place(name, count, factor, brokers, existing)
         return with_directories(rows, brokers)

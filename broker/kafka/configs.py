@@ -86,9 +86,7 @@ def to_store(
 def topic_handlers(gateway: Gateway) -> TopicHandlers:
     """Return the native handlers, whose checks a dry run uses."""
     core = gateway.core
-    return TopicHandlers(
-        gateway.context, core.partitions, core.cluster.controller, core.cluster.routing
-    )
+    return TopicHandlers(gateway.context, core.partitions, core.cluster)
 
 
 def check_features(call: Call, config: Mapping[str, str | None]) -> None:

@@ -114,6 +114,10 @@ METRICS = {
     # Mirror. These are absent unless the cluster is part of a pair.
     "mirror_writable": Definition("1 if this broker accepts writes to mirrored topics."),
     "mirror_failover_ready": Definition("1 if the standby may take over automatically."),
+    "healing_stuck": Definition(
+        "1 on the controller if it cannot rebuild a lost broker's replicas."
+    ),
+    "stuck_moves": Definition("Replica moves that make no progress. Only the controller has it."),
     "mirror_differences": Definition("Differences from the primary that copying does not remove."),
     "mirror_lag_records": Definition("Source records that this broker has yet to get.", _TOPIC),
     "mirror_lag_seconds": Definition("Time since the copy was last complete.", _TOPIC),

@@ -51,6 +51,7 @@ WRITING_APIS = frozenset(
         ApiKey.REPUBLISH,
         ApiKey.APPLY_PLAN,
         ApiKey.CANCEL_PLAN,
+        ApiKey.PAUSE_BALANCER,
         ApiKey.TRANSFER_LEADER,
         ApiKey.REFETCH_REPLICA,
         ApiKey.FORCE_REPLICA,

@@ -185,6 +185,8 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     c.MakePlanRequest: ADMINISTER,
     c.ApplyPlanRequest: ADMINISTER,
     c.CancelPlanRequest: ADMINISTER,
+    c.DescribeBalancerRequest: INSPECT,
+    c.PauseBalancerRequest: ADMINISTER,
     c.RepublishRequest: ADMINISTER,
     r.TransferLeaderRequest: ADMINISTER,
     r.DigestReplicaRequest: Permission([cluster(DESCRIBE), topic(READ)]),

@@ -20,7 +20,14 @@ from ringlog.client.admin.compaction import (
     compact_partitions,
     moved_keys_warning,
 )
-from ringlog.client.cluster_info import PLAN_KINDS, BrokerInfo, ClusterInfo, ClusterStatus, Plan
+from ringlog.client.cluster_info import (
+    PLAN_KINDS,
+    BalancerStatus,
+    BrokerInfo,
+    ClusterInfo,
+    ClusterStatus,
+    Plan,
+)
 from ringlog.client.errors import (
     BrokerError,
     DeadlineExceeded,
@@ -55,11 +62,14 @@ from ringlog.client.network.requests import (
 from ringlog.client.protocol.cluster import (
     ApplyPlanRequest,
     CancelPlanRequest,
+    DescribeBalancerRequest,
+    DescribeBalancerResponse,
     DescribeClusterRequest,
     DescribeClusterResponse,
     ListPlansRequest,
     ListPlansResponse,
     MakePlanRequest,
+    PauseBalancerRequest,
     PlanDescription,
     RepublishRequest,
 )
@@ -487,6 +497,17 @@ class AdminCalls(AccessCalls):
         """Implement `Admin.cancel_plan`."""
         body = CancelPlanRequest(plan_id, self._timeout_ms)
         return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
+
+    def describe_balancer(self) -> Steps[BalancerStatus]:
+        """Implement `Admin.describe_balancer`."""
+        response = yield from self._ask(AT_CONTROLLER, DescribeBalancerRequest(self._timeout_ms))
+        found = response.expect(DescribeBalancerResponse)
+        return BalancerStatus(found.mode, found.is_paused, found.is_stuck, found.text)
+
+    def pause_balancer(self, *, is_paused: bool) -> Steps[None]:
+        """Implement `Admin.pause_balancer` and `Admin.resume_balancer`."""
+        body = PauseBalancerRequest(is_paused, self._timeout_ms)
+        (yield from self._ask(AT_CONTROLLER, body)).expect(Done)
 
     def republish(self, broker: str | int) -> Steps[None]:
         """Implement `Admin.republish`."""

@@ -14,7 +14,7 @@ from typing import Self, TypeVar
 from ringlog.client.admin.compaction import CompactedPartition
 from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.admin.operations import AdminCalls
-from ringlog.client.cluster_info import ClusterInfo, ClusterStatus, Plan
+from ringlog.client.cluster_info import BalancerStatus, ClusterInfo, ClusterStatus, Plan
 from ringlog.client.group_info import DeadLetter, GroupInfo, GroupListing, RedriveResult
 from ringlog.client.network import operations
 from ringlog.client.network.engine import wall_ms
@@ -369,6 +369,18 @@ class Admin(NotCopyable):
             NeedsCluster, RegistryUnavailable.
         """
         return self._run(self._calls.cancel_plan(plan_id))
+
+    def describe_balancer(self) -> BalancerStatus:
+        """Return what the balancer does, will do, or cannot do. Raises NeedsCluster."""
+        return self._run(self._calls.describe_balancer())
+
+    def pause_balancer(self) -> None:
+        """Keep the balancer from starting plans. One that is running continues."""
+        self._run(self._calls.pause_balancer(is_paused=True))
+
+    def resume_balancer(self) -> None:
+        """End a pause of the balancer."""
+        self._run(self._calls.pause_balancer(is_paused=False))
 
     def republish(self, broker: str | int) -> None:
         """Make a broker write its cached metadata to a registry that was wiped or restored.

@@ -54,4 +54,6 @@ class ApiKey(enum.IntEnum):
     REMOVE_USER = 46
     ALTER_ACLS = 47
     DESCRIBE_ACCESS = 48
+    DESCRIBE_BALANCER = 50
+    PAUSE_BALANCER = 51
     COMPACT = 55

@@ -128,6 +128,8 @@ class PlanDescription(Message):
     """Each broker's copy rate limit, or 0 if never applied."""
     waits_because: str = ""
     """Why the next move cannot start. Empty if nothing blocks it."""
+    left_out: tuple[str, ...] = ()
+    """Topics that the plan concerns but cannot move, at most 100."""
 
 
 class ApplyPlanRequest(Message):
@@ -156,6 +158,29 @@ class ListPlansResponse(Message):
     """The stored plans, newest first."""
 
     plans: list[PlanDescription]
+
+
+class DescribeBalancerRequest(Message):
+    """Ask what the balancer does or waits for. Sent to the controller."""
+
+    timeout_ms: Int64
+
+
+class DescribeBalancerResponse(Message):
+    """The balancer's state."""
+
+    mode: str
+    """`off`, `heal` or `full`."""
+    is_paused: bool
+    is_stuck: bool
+    text: str
+
+
+class PauseBalancerRequest(Message):
+    """Pause or resume the balancer. Sent to the controller."""
+
+    is_paused: bool
+    timeout_ms: Int64
 
 
 class RepublishRequest(Message):

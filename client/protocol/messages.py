@@ -24,11 +24,14 @@ from ringlog.client.protocol.api_keys import ApiKey as ApiKey
 from ringlog.client.protocol.cluster import (
     ApplyPlanRequest,
     CancelPlanRequest,
+    DescribeBalancerRequest,
+    DescribeBalancerResponse,
     DescribeClusterRequest,
     DescribeClusterResponse,
     ListPlansRequest,
     ListPlansResponse,
     MakePlanRequest,
+    PauseBalancerRequest,
     PlanDescription,
     RepublishRequest,
 )
@@ -567,5 +570,7 @@ APIS: dict[ApiKey, Api] = {
     ApiKey.REMOVE_USER: Api(RemoveUserRequest, Done),
     ApiKey.ALTER_ACLS: Api(AlterAclsRequest, Done),
     ApiKey.DESCRIBE_ACCESS: Api(DescribeAccessRequest, DescribeAccessResponse),
+    ApiKey.DESCRIBE_BALANCER: Api(DescribeBalancerRequest, DescribeBalancerResponse),
+    ApiKey.PAUSE_BALANCER: Api(PauseBalancerRequest, Done),
     ApiKey.COMPACT: Api(CompactRequest, CompactResponse),
 }

@@ -73,7 +73,13 @@ class TopicLayout:
 class Layout:
     """The layouts of all topics, sorted by name. `load` and `leaders` count across topics."""
 
-    def __init__(self, state: RegistryState, brokers: Sequence[BrokerInfo]) -> None:
+    def __init__(
+        self,
+        state: RegistryState,
+        brokers: Sequence[BrokerInfo],
+        racks: Mapping[int, str] | None = None,
+    ) -> None:
+        """`racks` has those that are known of brokers which are not registered."""
         self.topics = [
             TopicLayout(topic)
             for _, topic in sorted(state.topics.items())
@@ -84,7 +90,9 @@ class Layout:
         self.registered: Members = members_of(brokers)
         known = {member.broker_id for member in self.registered}
         absent = (
-            Member(other, placeholder_rack(other), 1) for other in self.load if other not in known
+            Member(other, (racks or {}).get(other) or placeholder_rack(other), 1)
+            for other in self.load
+            if other not in known
         )
         self.members: Members = tuple(sorted((*self.registered, *absent)))
         self._racks = {member.broker_id: member.rack for member in self.members}

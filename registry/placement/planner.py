@@ -8,7 +8,8 @@ not registered count with weight 1.
   not end up with more than its share.
 - A join also adds replicas to internal topics that were created in a smaller cluster, up to three
   or the number of registered brokers. These moves are exempt from the limits given here.
-- A decommission moves exactly the replicas of the leaving broker.
+- A decommission moves exactly the replicas of the leaving broker. If that broker is down, it leaves
+  out those that no other broker can take.
 - A replacement moves exactly the old broker's replicas to the new broker, which takes the same
   place in each replica list.
 - A weight change moves at most ceil(the change in share) replicas, all to or from that broker.
@@ -80,6 +81,45 @@ def make_plan(
         moves=layout.moves(),
         replicas=layout.replicas,
     )
+
+
+def make_heal_plan(
+    broker_id: int,
+    state: RegistryState,
+    takers: Sequence[BrokerInfo],
+    known: Sequence[BrokerInfo],
+    plan_id: str,
+    now_ms: int,
+) -> Plan:
+    """Plan the moves off a lost broker that keep the spread over racks. Raises PlanRefused.
+
+    `known` has the racks of other brokers. An unknown rack is taken to be one of its own, unless
+    all brokers are in the same.
+    """
+    racks, in_use = {one.broker_id: one.rack for one in known}, {one.rack for one in known}
+    racks.setdefault(broker_id, in_use.pop() if len(in_use) == 1 else "")
+    layout = Layout(state, takers, racks)
+    if takers and layout.load.get(broker_id):
+        release_all(layout, without(layout.members, broker_id), broker_id, keeps_spread=True)
+    if not (moves := layout.moves()):
+        raise PlanRefused(
+            "no other broker can take them without sharing a rack or a partition, or their topics "
+            "cannot be moved",
+            hint="start it again, or start another broker in its rack",
+        )
+    kind, replicas = PlanKind.DECOMMISSION, layout.replicas
+    return Plan(plan_id, kind, broker_id, NO_BROKER, 0, state.version, now_ms, moves, replicas)
+
+
+def holds_too_little(state: RegistryState, brokers: Sequence[BrokerInfo]) -> list[int]:
+    """Return the brokers that hold less than 80% of their share of the replicas."""
+    layout = Layout(state, brokers)
+    shares = leader_shares(layout.members)
+    return [
+        one.broker_id
+        for one in layout.registered
+        if 5 * layout.load.get(one.broker_id, 0) < 4 * layout.replicas * shares[one.broker_id]
+    ]
 
 
 def make_replication_plan(
@@ -279,7 +319,10 @@ def _decommission(layout: Layout, broker_id: int) -> None:
             "registered to take its replicas",
             hint="start another broker first",
         )
-    for topic in layout.topics:
+    is_down = takers == layout.registered
+    if is_down:
+        release_all(layout, without(layout.members, broker_id), broker_id)
+    for topic in () if layout.moves() else layout.topics:
         for number, row in enumerate(topic.rows):
             if broker_id in row and all(taker.broker_id in row for taker in takers):
                 raise PlanRefused(
@@ -288,7 +331,8 @@ def _decommission(layout: Layout, broker_id: int) -> None:
                     f"{broker_id} already holds one",
                     hint="start another broker first",
                 )
-    release_all(layout, without(layout.members, broker_id), broker_id)
+    if not is_down:
+        release_all(layout, without(layout.members, broker_id), broker_id)
 
 
 def _replace(layout: Layout, broker_id: int, by_broker_id: int) -> None:

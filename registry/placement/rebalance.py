@@ -171,10 +171,22 @@ Rows = list[tuple[TopicLayout, list[int]]]
 """Pairs of a topic and a list of its partition numbers."""
 
 
-def release_all(layout: Layout, members: Members, broker_id: int) -> None:
-    """Move all replicas off `broker_id`. `members` lists the brokers that remain."""
+def release_all(
+    layout: Layout, members: Members, broker_id: int, *, keeps_spread: bool = False
+) -> None:
+    """Move all replicas that another broker can take off `broker_id`.
+
+    `members` lists the brokers that remain. With `keeps_spread`, no rack gets more replicas of a
+    partition than before.
+    """
+    takers = {one.broker_id for one in layout.registered}
     for topic in layout.topics:
-        numbers = [number for number, row in enumerate(topic.rows) if broker_id in row]
+        numbers = [
+            number
+            for number, row in enumerate(topic.rows)
+            if broker_id in row
+            and (_can_move(layout, row, broker_id) if keeps_spread else takers.difference(row))
+        ]
         _reassign_replicas(layout, members, topic, numbers, broker_id)
 
 

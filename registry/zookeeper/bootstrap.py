@@ -9,12 +9,13 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import NamedTuple
 
+from ringlog.registry.balance import Balance
 from ringlog.registry.errors import RegistryRefused
 from ringlog.registry.features import FEATURE_LEVEL, UPGRADE_HINT, Feature, check_brokers
 from ringlog.registry.model import FIRST_FEATURE_LEVEL, BrokerInfo
 from ringlog.registry.zookeeper import znodes
 from ringlog.registry.zookeeper.connection import LinkLost, Reason, Rejected, ZooKeeperLink
-from ringlog.registry.zookeeper.znodes import BadZnode, Journal, SetData
+from ringlog.registry.zookeeper.znodes import BadZnode, Create, Journal, SetData
 
 
 class Identity(NamedTuple):
@@ -109,7 +110,9 @@ def make_root(link: ZooKeeperLink, propose: str) -> str:
         if identity is not None:
             return identity.cluster_id
         try:
-            link.transact(znodes.root_operations(propose, FIRST_FEATURE_LEVEL, Journal()))
+            fixed = znodes.root_operations(propose, FIRST_FEATURE_LEVEL, Journal())
+            balance = znodes.encode(znodes.BALANCE, Balance(heals_by_default=True))
+            link.transact([*fixed, Create(znodes.BALANCE, balance)])
             return propose
         except Rejected as error:
             if error.reason is not Reason.EXISTS:
@@ -133,7 +136,7 @@ def check_acls(link: ZooKeeperLink) -> None:
     for parent_name in (znodes.TOPICS, znodes.DELETED, znodes.PLANS, znodes.BROKER_IDS):
         listed = link.children(parent_name)
         paths += [] if listed is None else [f"{parent_name}/{name}" for name in listed[0]]
-    found = link.open_to_world([*paths, znodes.CONTROLLER, znodes.ACCESS])
+    found = link.open_to_world([*paths, znodes.CONTROLLER, znodes.ACCESS, znodes.BALANCE])
     if found:
         raise RegistryRefused(
             f"znode {link.chroot}{found[0]} can be written by anyone who can connect to "

@@ -15,6 +15,7 @@ from typing import Final, cast
 
 from ringlog.registry.access import AccessState, adopt_access
 from ringlog.registry.adoption import adopt_topic, check_adoptable
+from ringlog.registry.balance import Balance
 from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
 from ringlog.registry.features import Feature
 from ringlog.registry.interface import Membership
@@ -30,6 +31,7 @@ from ringlog.registry.zookeeper.bootstrap import (
 )
 from ringlog.registry.zookeeper.connection import (
     LinkLost,
+    Node,
     Reason,
     Rejected,
     Signal,
@@ -53,7 +55,7 @@ from ringlog.registry.zookeeper.republish import republish
 from ringlog.registry.zookeeper.resync import SyncStatus
 from ringlog.registry.zookeeper.thread import Job, RegistryThread
 from ringlog.registry.zookeeper.topic_watcher import lost_error
-from ringlog.registry.zookeeper.znodes import BadZnode, Check, Create, Delete, Op, SetData
+from ringlog.registry.zookeeper.znodes import BALANCE, BadZnode, Check, Create, Delete, Op, SetData
 from ringlog.storage.fs.interface import Directory
 
 POLL_INTERVAL_MS: Final = 50
@@ -256,6 +258,28 @@ class ZooKeeperRegistry(TopicChanges):
         """Return the stored reassignment plans, newest first."""
         found = self._thread.submit(lambda _job: newest_first(self._read_plans()))
         return cast("list[Plan]", found)
+
+    def balance(self) -> Balance:
+        """Read the balancer's record. One that cannot be decoded pauses the balancer."""
+        node = cast("Node | None", self._thread.submit(lambda _: self._thread.link.get(BALANCE)))
+        try:
+            return Balance() if node is None else znodes.decode(BALANCE, node.data, Balance, 1)
+        except BadZnode:
+            return Balance(is_paused=True)
+
+    def store_balance(self, record: Balance) -> None:
+        """Replace the balancer's record."""
+        data = znodes.encode(BALANCE, record)
+
+        def attempt(job: Job) -> None:
+            write = Create if self._thread.link.get(BALANCE) is None else SetData
+            fence = Check(znodes.CONTROLLER_EPOCH, self._thread.member.fence())
+            try:
+                self._transact(job, [fence, write(BALANCE, data)])
+            except Rejected as error:
+                raise self._refused(error) from error
+
+        self._thread.submit(attempt)
 
     def republish(self) -> None:
         """Write this broker's cached state to a registry that was wiped or restored from backup.

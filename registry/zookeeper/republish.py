@@ -11,6 +11,7 @@ from typing import Final
 
 import msgspec
 
+from ringlog.registry.balance import Balance
 from ringlog.registry.errors import RegistryRefused
 from ringlog.registry.model import FIRST_FEATURE_LEVEL
 from ringlog.registry.zookeeper import resync, znodes
@@ -62,6 +63,10 @@ def republish(
         journal = cached.journal.extended(stamp, ())
         data = znodes.encode(znodes.TOPICS, journal)
         last: list[Op] = [SetData(znodes.TOPICS, data, node.version)]
+        # No broker caches this record, so which brokers are drained may have been lost.
+        paused = znodes.encode(znodes.BALANCE, Balance(heals_by_default=True, is_paused=True))
+        write = Create if link.get(znodes.BALANCE) is None else SetData
+        last.append(write(znodes.BALANCE, paused))
         if cluster_id is None:
             last.append(Create(znodes.CLUSTER_ID, znodes.encode_cluster_id(cached.cluster_id)))
         version = link.transact(last)[0]

@@ -58,6 +58,7 @@ BROKER_IDS: Final = f"{BROKERS}/ids"
 TOPICS: Final = f"{ROOT}/topics"
 DELETED: Final = f"{ROOT}/deleted"
 PLANS: Final = f"{ROOT}/plans"
+BALANCE: Final = f"{ROOT}/balance"
 ACCESS_ITEM: Final = "access"
 ACCESS: Final = f"{ROOT}/{ACCESS_ITEM}"
 

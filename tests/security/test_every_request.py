@@ -57,6 +57,8 @@ CASES = [
     Case(c.ListPlansRequest(WAIT), DESCRIBE, "NEEDS_CLUSTER"),
     Case(c.ApplyPlanRequest("1", 0, WAIT), ALTER, "NEEDS_CLUSTER"),
     Case(c.CancelPlanRequest("1", WAIT), ALTER, "NEEDS_CLUSTER"),
+    Case(c.DescribeBalancerRequest(WAIT), DESCRIBE, "NEEDS_CLUSTER"),
+    Case(c.PauseBalancerRequest(True, WAIT), ALTER, "NEEDS_CLUSTER"),
     Case(c.RepublishRequest(WAIT), ALTER, "NEEDS_CLUSTER"),
     Case(r.TransferLeaderRequest("t", b"", 0, 0, WAIT), ALTER),
     Case(r.DigestReplicaRequest("t", b"", 0, -1, 0, 1000), f"{DESCRIBE} topic:t:read"),

@@ -9,12 +9,13 @@ import msgspec
 from ringlog.client import Admin
 from ringlog.client.cluster_info import ClusterStatus, Plan
 from ringlog.client.errors import RinglogError
+from ringlog.tools.cli import cluster_balance, replicas
 from ringlog.tools.cli import plan as plan_commands
-from ringlog.tools.cli import replicas
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import counted, print_json, print_table, say, time_text
 from ringlog.tools.cli.recover import recover
+from ringlog.tools.console.overview import balancer_of
 from ringlog.tools.launch.cluster_command import local
 
 MAX_SHOWN_PROBLEMS = 50
@@ -31,6 +32,7 @@ for _command in (
     plan_commands.group,
     plan_commands.apply,
     plan_commands.cancel,
+    cluster_balance.group,
     replicas.compare,
     replicas.refetch,
     recover,
@@ -65,12 +67,14 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
     """  # noqa: D301  click needs the \b marker
     with open_admin(bootstrap_servers) as admin:
         found = admin.cluster_status()
-        plans = _active_plans(admin, found)
+        plans, balancer = _active_plans(admin, found), balancer_of(admin, found)
     if as_json:
         facts = {"is_healthy": found.is_healthy, "plans": msgspec.to_builtins(plans)}
-        print_json(msgspec.to_builtins(found) | facts)
+        print_json(msgspec.to_builtins(found) | facts | {"balancer": msgspec.to_builtins(balancer)})
     else:
         _print_status(found)
+        if balancer is not None:
+            cluster_balance.print_balancer(balancer)
         if plans is None:
             plan_commands.print_active_moves(found.moves)
         for plan in plans or ():

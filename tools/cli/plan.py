@@ -191,7 +191,7 @@ def _run(admin: Admin, plan_id: str, max_bytes_per_second: int | None, *, wait: 
         return Exit.DONE
     say(f"plan {plan_id} is {plan.state}")
     if plan.state == "done" and plan.kind in {"decommission", "replace"}:
-        say(f"stop broker {plan.broker_id} now, or new topics will be placed on it")
+        say(_left_out(plan) or f"broker {plan.broker_id} is empty, and can be stopped")
     return Exit.DONE if plan.state == "done" else Exit.FAILED
 
 
@@ -249,6 +249,15 @@ def _show(plan: Plan, *, as_json: bool) -> None:
         return
     click.echo(escape_text(f"plan {plan.plan_id}: {_goal(plan)}; {_total(plan)}; {plan.state}"))
     _print_moves(plan.moves)
+    if plan.left_out:
+        say(_left_out(plan))
+
+
+def _left_out(plan: Plan) -> str:
+    names = ", ".join(plan.left_out)
+    if plan.kind in {"decommission", "replace"}:
+        return names and f"broker {plan.broker_id} keeps replicas of these topics: {names}"
+    return names and f"left out, because of their storage or flush.policy: {names}"
 
 
 def _print_moves(moves: Sequence[PlanMove]) -> None:

@@ -10,14 +10,14 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal, NamedTuple, TypeVar
 
 from ringlog.client import Admin, RinglogError, UnknownGroup, UnknownTopic
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, REDRIVE_SUFFIX
-from ringlog.client.cluster_info import BrokerStatus, ClusterStatus
+from ringlog.client.cluster_info import BalancerStatus, BrokerStatus, ClusterStatus
 from ringlog.client.errors import NotAuthorized, own_copy
 from ringlog.client.group_info import GroupInfo
 from ringlog.client.protocol.access import Acl
@@ -100,6 +100,7 @@ class Overview:
     """What could not be described, and is therefore missing from the totals."""
     acls: Sequence[Acl] = ()
     """The user's own rules, if `status` is None."""
+    balancer: BalancerStatus | None = None
 
     @property
     def brokers(self) -> Sequence[BrokerStatus]:
@@ -252,7 +253,10 @@ class Monitor:
                 if (count := row.unavailable)
             ]
         history, acls = list(self._history), self._own_acls or ()
-        return Overview(time_ms, status, topics, groups, dead_letters, history, gaps, acls)
+        balancer = balancer_of(admin, status) if status else None
+        return Overview(
+            time_ms, status, topics, groups, dead_letters, history, gaps, acls, balancer
+        )
 
     def _cluster_status(self) -> ClusterStatus | None:
         """Brokers audit each refusal, so ask again only after the user's rules have changed."""
@@ -294,6 +298,15 @@ class Monitor:
             rows[name] = GroupRow(info, rate, *diagnose(info, now_s - advanced_s[name]))
         self._advanced_s = advanced_s
         return rows
+
+
+def balancer_of(admin: Admin, status: ClusterStatus) -> BalancerStatus | None:
+    """Return the balancer's state, or None if the cluster has no controller that can tell it."""
+    is_up = any(one.broker_id == status.controller and one.connected for one in status.brokers)
+    if status.registry != "standalone" and status.registry_connected and is_up:
+        with suppress(RinglogError):  # an older controller has no balancer
+            return admin.describe_balancer()
+    return None
 
 
 def in_parallel(call: Callable[[K], T], keys: Iterable[K]) -> dict[K, T | RinglogError]:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Any
 
 from ringlog.broker.runtime.links import PeerEvents
+from ringlog.registry.features import REGISTERED_VERSION
 from ringlog.registry.model import BrokerInfo, TopicInfo
 from ringlog.storage.types import Buffer
 from ringlog.tools.simulator.cluster.model_registry import ModelRegistry, SharedRegistry
@@ -104,6 +105,7 @@ class ClusterBench:
             peer_endpoint=f"b{number}:5556",
             boot_id=f"boot-{number}-{life}",
             directory_id=self.directory_id(number),
+            software_version=REGISTERED_VERSION,
         )
         self.shared.register(me)
         registry = self.registries[number] = ModelRegistry(self.shared, number)

@@ -109,6 +109,7 @@ class Bench:
         self.started = False
         directory = directory or self.disk.directory()
         directory.create()
+        settings |= {"broker_id": broker_id} if "zookeeper" in settings else {}
         config = BrokerConfig(**{"disk_reserve_bytes": 0, **settings})
         self.registry = registry or StandaloneRegistry.open(
             directory, BrokerInfo(broker_id, "127.0.0.1:5555")

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from ringlog.registry.balance import Balance
 from ringlog.registry.errors import ChangeUnknown, NotController, RegistryUnreachable
 from ringlog.registry.features import Feature, check_brokers
 from ringlog.registry.interface import NO_BROKER, Membership
@@ -27,6 +28,7 @@ class SharedRegistry:
         self.controller_epoch = 0
         self.feature_level = FIRST_FEATURE_LEVEL
         self.plans: list[Plan] = []
+        self.balance = Balance()
         self.clients: dict[int, ModelRegistry] = {}
         self.on_change: Callable[[], None] = _ignore
         """Called after each change to the topics, the brokers or the controller."""
@@ -138,6 +140,16 @@ class ModelRegistry(TopicChanges):
         if self.is_disconnected:
             raise RegistryUnreachable("ZooKeeper is away")
         return tuple(self._shared.plans)
+
+    def balance(self) -> Balance:
+        """Return the balancer's record."""
+        self.plans()
+        return self._shared.balance
+
+    def store_balance(self, record: Balance) -> None:
+        """Replace the balancer's record. Only the controller may call this."""
+        self._check_controller()
+        self._shared.balance = record
 
     def republish(self) -> None:
         """Raise `RegistryUnreachable`, because the model does not support republishing."""

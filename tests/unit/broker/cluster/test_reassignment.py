@@ -134,7 +134,7 @@ def test_topic_that_can_lose_acknowledged_records_is_not_moved(
     reply = cluster.controller.send(m.ApiKey.CREATE_TOPIC, body)
     cluster.settle()
     reply.result(m.CreateTopicResponse)
-    reply = send_apply(cluster, plan(cluster, "decommission", 1))
+    reply = send_apply(cluster, plan(cluster, "decommission", 3))  # it has no other topic
     cluster.settle()
     with pytest.raises(InvalidRequest, match=why):
         reply.result(c.PlanDescription)

@@ -2,14 +2,16 @@
 
 from collections.abc import Mapping
 
-from ringlog.broker.cluster.reassignment_status import MoveSpaceChecker, Shortage
+from ringlog.broker.cluster.reassignment_status import MoveChecker, Shortage
 from ringlog.broker.peers.replica_states import ReplicaState, ReplicaStateTable, ReplicaStatus
 from ringlog.broker.replicas.disk_space import NEW_PARTITION_BYTES
+from ringlog.registry.model import RegistryState, TopicInfo, TopicState
 from ringlog.registry.plan import Move, MoveState
 
 TOPIC = b"t" * 16
 SIZE_BYTES = 1 << 20
 NEEDED_BYTES = SIZE_BYTES + NEW_PARTITION_BYTES
+VIEW = RegistryState(topics={"t": TopicInfo("t", TOPIC, TopicState.ONLINE, {}, (), 0)})
 
 
 class Space:
@@ -20,13 +22,13 @@ class Space:
         return self._available.get(broker_id)
 
 
-def checker_of(available: Mapping[int, int], partitions: int = 9) -> MoveSpaceChecker:
+def checker_of(available: Mapping[int, int], partitions: int = 9) -> MoveChecker:
     """Return a space checker for partitions of 1 MiB each, led by broker 1."""
     rows = ReplicaStateTable()
     for number in range(partitions):
         rows.put(1, ReplicaState(TOPIC, number, ReplicaStatus.LEADING, 5, size_bytes=SIZE_BYTES))
         rows.put(2, ReplicaState(TOPIC, number, ReplicaStatus.FOLLOWING))
-    return MoveSpaceChecker(rows, Space(available))
+    return MoveChecker(rows, Space(available), lambda _broker: True)
 
 
 def move(number: int, after: tuple[int, ...]) -> Move:
@@ -50,15 +52,15 @@ def test_empty_partition_needs_space_and_a_broker_without_a_report_has_enough() 
     assert checker_of({}).shortage(plan) is None
 
 
-def test_moves_start_in_order_while_there_is_space_next_to_active_ones() -> None:
+def test_a_move_that_lacks_space_next_to_active_ones_is_passed_over() -> None:
     waiting = [move(1, (1, 3)), move(2, (1, 3)), move(3, (1, 4))]
     checker = checker_of({3: 2 * NEEDED_BYTES})
-    assert checker.next_moves(moves([], waiting), 2) == (waiting[:2], None)
-    begun, shortage = checker.next_moves(moves([move(0, (1, 3))], waiting), 5)
-    assert begun == waiting[:1]
-    assert shortage == Shortage(3, 3 * NEEDED_BYTES, 2 * NEEDED_BYTES)
+    assert checker.next_moves(moves([], waiting), VIEW, 2) == (waiting[:2], "")
+    begun, why_not = checker.next_moves(moves([move(0, (1, 3))], waiting), VIEW, 5)
+    assert begun == waiting[::2]
+    assert why_not.startswith(str(Shortage(3, 3 * NEEDED_BYTES, 2 * NEEDED_BYTES)))
 
 
 def test_concurrency_limit_is_not_a_shortage() -> None:
     checker = checker_of({3: 0})
-    assert checker.next_moves(moves([move(0, (1, 3))], [move(1, (1, 3))]), 1) == ([], None)
+    assert checker.next_moves(moves([move(0, (1, 3))], [move(1, (1, 3))]), VIEW, 1) == ([], "")

@@ -97,11 +97,13 @@ def test_leaderless_move_suggests_starting_brokers_or_a_recovery() -> None:
     cluster = Replicated(2, spare=2)
     cluster.produce(b"a")
     gone = cluster.leader
+    cluster.elect(3 - gone)
+    stuck, other = plan(cluster, "decommission", gone), plan(cluster, "replace", 3 - gone, by=4)
+    cluster.cut_link(gone, 3)
+    cluster.cut_link(gone, 4)
+    apply(cluster, stuck)
     cluster.kill(gone)
     cluster.advance(10_000)
-    stuck, other = plan(cluster, "decommission", gone), plan(cluster, "replace", 3 - gone, by=4)
-    apply(cluster, stuck)
-    cluster.advance(5_000)
     way_out = (
         f"start broker {gone}; if that data is permanently lost, ringlog cluster recover t "
         "continues from the remaining replicas"
@@ -122,7 +124,9 @@ def test_move_of_a_down_sole_replica_suggests_starting_it_or_deleting_the_topic(
     cluster.advance(10_000)
     apply(cluster, plan(cluster, "decommission", 1))
     cluster.advance(5_000)
-    (why,) = obstacles(cluster)
+    body = c.ListPlansRequest(1_000)
+    (found,) = cluster.controller.request(m.ApiKey.LIST_PLANS, body, c.ListPlansResponse).plans
+    why = found.waits_because
     assert (
         "recover t continues from the remaining replicas; if there are none, ringlog topic delete"
         in why

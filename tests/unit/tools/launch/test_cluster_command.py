@@ -206,7 +206,7 @@ def test_status_truncates_long_list_of_topic_problems(
 def test_json_status_contains_all_fields(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["cluster", "status", "--json"]) == Exit.DONE
     found = json.loads(capsys.readouterr().out)
-    assert set(found) == {*ClusterStatus.__struct_fields__, "is_healthy", "plans"}
+    assert set(found) == {*ClusterStatus.__struct_fields__, "is_healthy", "plans", "balancer"}
     assert found["brokers"][1]["connected"] is False
     assert found["is_healthy"] is True
 
@@ -412,4 +412,4 @@ def test_finished_decommission_tells_user_to_stop_the_broker(
 ) -> None:
     admin.plans = [msgspec.structs.replace(RUNNING, state="done", kind="decommission", broker_id=2)]
     main(["cluster", "apply", "ab12", "--wait"])
-    assert "stop broker 2 now" in capsys.readouterr().err
+    assert "broker 2 is empty, and can be stopped" in capsys.readouterr().err
