@@ -684,6 +684,9 @@ class PubSub(_Closing):
             stack.callback(self._backend.close)
             stack.callback(self._backend.workers.close)
             for client in self._clients:
+                if isinstance(client, Consumer):
+                    # Each `close` waits for a poll to end. This lets all polls end together.
+                    client._link.closed.set()  # noqa: SLF001  a class of this module
                 stack.callback(client.close)
 
     @contextlib.contextmanager

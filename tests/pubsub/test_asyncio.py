@@ -5,7 +5,8 @@ import functools
 
 import pytest
 
-from ringlog.pubsub import Closed, Publisher, SchemaError, Subscriber, get_async_pubsub
+from ringlog.pubsub import Closed, Publisher, SchemaError, Subscriber, get_async_pubsub, get_pubsub
+from ringlog.pubsub.sync import Consumer
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
 from tests.pubsub.conformance import Job, poll, receive, send, take
 
@@ -16,6 +17,19 @@ def in_event_loop(test):
         asyncio.run(asyncio.wait_for(test(**fixtures), WAIT_TIMEOUT_S))
 
     return run
+
+
+def test_closing_a_connection_ends_all_polls_before_it_waits_for_one(topic, monkeypatch):
+    with get_pubsub(pubsub_backend="memory") as pubsub:
+        consumers = [pubsub.create_consumer(topic, f"s{number}", Job) for number in range(3)]
+        close, still_polling = Consumer.close, []
+
+        def counting_close(consumer):
+            still_polling.append(sum(not one.closed for one in consumers))
+            close(consumer)
+
+        monkeypatch.setattr(Consumer, "close", counting_close)
+    assert still_polling == [0, 0, 0]
 
 
 @in_event_loop
