@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.bench import cluster, idle
+from ringlog.tools.bench.scenarios import cluster, idle
 from tests.fixtures.software import ZOOKEEPER, needs
 
 pytestmark = needs(*ZOOKEEPER)

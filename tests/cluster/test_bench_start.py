@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from ringlog.tools.bench import start
+from ringlog.tools.bench.scenarios import start
 
 
 def test_start_benchmark_times_restart_after_stop_and_kill(tmp_path: Path) -> None:

@@ -5,17 +5,17 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.tools.bench import (
+from ringlog.tools.bench import plot
+from ringlog.tools.bench.comparison import Comparison
+from ringlog.tools.bench.scenarios import (
     consume,
     ingest,
     latency,
     load,
-    plot,
     produce,
     record_shapes,
     replay,
 )
-from ringlog.tools.bench.comparison import Comparison
 
 SIZES = {"records": 4096, "value_bytes": 100, "runs": 1}
 

@@ -2,6 +2,7 @@
 
 import os
 import platform
+import re
 import tempfile
 from pathlib import Path
 
@@ -18,9 +19,16 @@ def facts(folder: Path | None) -> dict[str, object]:
         "python": platform.python_version(),
         "libzmq": zmq.zmq_version(),
         "kernel": platform.release(),
+        "cores": len(os.sched_getaffinity(0)),
+        "processor": _processor(),
         "load_average": os.getloadavg()[0],
         "file_system": file_system(folder),
     }
+
+
+def _processor() -> str:
+    found = re.search(r"model name\s*: (.+)", Path("/proc/cpuinfo").read_text())
+    return found[1] if found else platform.machine()
 
 
 def with_load_average(title: str) -> str:

@@ -90,38 +90,39 @@ def as_text(chart: Chart) -> str:
     return str(plotext.uncolorize(plotext.build()))
 
 
-def write_bars_png(charts: Sequence[Bars], path: Path) -> None:
-    """Write bar charts to a PNG file, two in each row. The first bar of each is highlighted."""
+def write_bars(charts: Sequence[Bars], path: Path, kind: str = "png") -> None:
+    """Write bar charts as `png` or `svg`, two in each row. The first bar of each is highlighted."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
     rows = math.ceil(len(charts) / 2)
-    figure = Figure(figsize=(11, 2.6 * rows), layout="constrained")
+    figure = Figure(figsize=(11, (0.6 + 0.3 * len(charts[0].values)) * rows), layout="constrained")
     FigureCanvasAgg(figure)
-    for number, (title, values) in enumerate(charts, 1):
-        axes = figure.add_subplot(rows, 2, number)
+    for place, (title, values) in enumerate(charts, 1):
+        axes = figure.add_subplot(rows, 2, place)
         colors = ["tab:blue", *["silver"] * (len(values) - 1)]
         bars = axes.barh(list(values), list(values.values()), color=colors)
-        axes.bar_label(bars, list(map(_label, values.values())), padding=3)
+        axes.bar_label(bars, list(map(number, values.values())), padding=3)
         axes.margins(x=0.25)
         axes.set_xticks([])
         axes.invert_yaxis()
         axes.set_title(title)
-    figure.savefig(path, format="png", dpi=120)
+    figure.savefig(path, format=kind, dpi=120)
 
 
 def bars_as_text(chart: Bars) -> str:
     """Render a bar chart as text."""
     longest, highest = max(map(len, chart.values)), max(chart.values.values())
     lines = [
-        f"{name:{longest}} {'#' * round(WIDTH / 2 * value / highest)} {_label(value)}"
+        f"{name:{longest}} {'#' * round(WIDTH / 2 * value / highest)} {number(value)}"
         for name, value in chart.values.items()
     ]
     return "\n".join([chart.title, *lines])
 
 
-def _label(value: float) -> str:
-    return f"{value:,.0f}" if value >= 100 else f"{value:.3g}"
+def number(value: float) -> str:
+    """Format a figure with three significant digits, and at most three decimals."""
+    return f"{round(float(f'{value:.3g}'), 3):,.12g}"
 
 
 def decades(values: Sequence[float]) -> list[float]:

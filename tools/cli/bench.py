@@ -1,10 +1,10 @@
-"""`ringlog bench`: options and output of the benchmarks, which are in `tools.bench`."""
+"""`ringlog bench`: the runner, the printer and each scenario's options. See `tools.bench`."""
 
 import os
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any
 
 import click
 import msgspec
@@ -12,40 +12,46 @@ from click.core import ParameterSource
 
 from ringlog import speedups
 from ringlog.client.runtime.units import DURATION, SIZE
-from ringlog.tools.bench import batches as batches_bench
-from ringlog.tools.bench import cluster as cluster_bench
-from ringlog.tools.bench import compaction as compaction_bench
-from ringlog.tools.bench import consume as consume_bench
-from ringlog.tools.bench import encryption as keys_bench
-from ringlog.tools.bench import idle as idle_bench
-from ringlog.tools.bench import ingest as ingest_bench
-from ringlog.tools.bench import latency as latency_bench
-from ringlog.tools.bench import load as load_bench
 from ringlog.tools.bench import machine, plot
-from ringlog.tools.bench import mirror as mirror_bench
-from ringlog.tools.bench import produce as produce_bench
-from ringlog.tools.bench import queue as queue_bench
-from ringlog.tools.bench import record_shapes as kinds_bench
-from ringlog.tools.bench import replay as replay_bench
-from ringlog.tools.bench import scale as scale_bench
-from ringlog.tools.bench import small_requests as requests_bench
-from ringlog.tools.bench import start as start_bench
 from ringlog.tools.bench.cluster_processes import BROKERS
-from ringlog.tools.bench.comparison import Comparison
+from ringlog.tools.bench.machine import with_load_average
+from ringlog.tools.bench.outcome import Outcome, Table, of_comparisons, of_grids, spreads
 from ringlog.tools.bench.peers import brokers as peer_brokers
 from ringlog.tools.bench.peers import contest
 from ringlog.tools.bench.peers import pubsub as pubsub_bench
 from ringlog.tools.bench.peers import records as samples
 from ringlog.tools.bench.plot import Chart
-from ringlog.tools.bench.stats import Spread
+from ringlog.tools.bench.report import page
+from ringlog.tools.bench.report import run as report_run
+from ringlog.tools.bench.scenarios import (
+    batches,
+    cluster,
+    compaction,
+    consume,
+    encryption,
+    idle,
+    ingest,
+    latency,
+    load,
+    mirror,
+    produce,
+    queue,
+    record_shapes,
+    replay,
+    scale,
+    schemas,
+    services,
+    small_requests,
+    start,
+)
 from ringlog.tools.bench.watch import abort_handler
 from ringlog.tools.cli.exits import exit_of, one_line
-from ringlog.tools.cli.options import Amount, json_option
+from ringlog.tools.cli.options import Amount, json_option, require_extra
 from ringlog.tools.cli.output import counted, print_json, print_table, say, show_info_messages
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.signals import children_tied, force_exit, is_interrupted
 
-F = TypeVar("F", bound=Callable[..., Any])
+Option = Callable[[Callable[..., None]], Callable[..., None]]
 
 
 def _warn_about_data_dir(_: click.Context, __: click.Parameter, folder: Path | None) -> Path | None:
@@ -61,49 +67,41 @@ _data_dir = click.option(
     help="Directory for temporary data. Default: the system's temp directory.",
 )
 
-_value_bytes = click.option(
-    "--value-bytes",
-    type=Amount(SIZE, "B", click.IntRange(0, 1_000_000)),  # a value must fit in one batch
-    default=100,
-    show_default=True,
-    help="Bytes per value.",
-)
-_batch_records = click.option(
-    "--batch-records",
-    type=click.IntRange(1, 65_536),
-    default=1024,
-    show_default=True,
-    help="Records per batch.",
-)
-_runs = click.option(
-    "--runs",
-    type=click.IntRange(min=1),
-    default=5,
-    show_default=True,
-    help="Runs to take the median of.",
-)
+
+def _option(name: str, default: int, kind: "click.ParamType[Any]", text: str) -> Option:
+    return click.option(name, type=kind, default=default, show_default=True, help=text)
+
+
+def _count(name: str, default: int, text: str, most: int | None = None) -> Option:
+    return _option(name, default, click.IntRange(1, most), text)
+
+
+def _records(default: int) -> Option:
+    return _count("--records", default, "Records per run, rounded to whole batches when producing.")
+
+
+def _partitions(default: int, most: int) -> Option:
+    return _count("--partitions", default, "Number of partitions.", most)
+
+
+def _seconds(default: int, text: str = "Duration of the measurement.") -> Option:
+    return _option("--seconds", default, Amount(DURATION, "s", click.IntRange(min=1)), text)
+
+
+def _bytes(name: str, default: int, least: int, most: int, text: str) -> Option:
+    return _option(name, default, Amount(SIZE, "B", click.IntRange(least, most)), text)
+
+
+_value_bytes = _bytes("--value-bytes", 100, 0, 1_000_000, "Bytes per value.")  # fits in one batch
+_batch_records = _count("--batch-records", 1024, "Records per batch.", 65_536)
+_runs = _count("--runs", 5, "Runs to take the median of.")
+_replication_factor = _count("--replication-factor", BROKERS, "Replicas per partition.", BROKERS)
+_RATES = (_value_bytes, _runs)
 _logs = click.option(
     "--logs",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="Take the values from the *.log files in this directory. Default: generated log lines.",
 )
-_replication_factor = click.option(
-    "--replication-factor",
-    type=click.IntRange(1, BROKERS),
-    default=BROKERS,
-    show_default=True,
-    help="Replicas per partition.",
-)
-
-
-def _records(default: int) -> Callable[[F], F]:
-    return click.option(
-        "--records",
-        type=click.IntRange(min=1),
-        default=default,
-        show_default=True,
-        help="Records per run, rounded to whole batches when producing.",
-    )
 
 
 def _png_path(_: click.Context, __: click.Parameter, path: Path | None) -> Path | None:
@@ -123,13 +121,6 @@ _png = click.option(
     callback=_png_path,
     help="Also save the chart to this file.",
 )
-
-
-def _comparison_options(function: F) -> F:
-    """Add the options shared by the benchmarks that compare rates."""
-    for option in (json_option, _data_dir, _runs, _value_bytes):
-        function = cast("F", option(function))
-    return function
 
 
 @click.group(name="bench")
@@ -154,226 +145,287 @@ def _abort(failure: ProcessFailed) -> None:
         force_exit(lambda: say(f"ringlog: {one_line(failure)}"), code=exit_of(failure))
 
 
+def scenario(name: str, *options: Option) -> Callable[[Callable[..., Outcome]], click.Command]:
+    """Add the command `name`, which calls the decorated function and prints its outcome.
+
+    The function takes the data directory and the values of `options`. Its docstring is the help.
+    """
+
+    def add(measure: Callable[..., Outcome]) -> click.Command:
+        def run(data_dir: Path | None, png: Path | None = None, **values: object) -> None:
+            as_json = values.pop("as_json")
+            outcome = measure(data_dir, **values)
+            if as_json:
+                print_json({**machine.facts(data_dir), **msgspec.to_builtins(outcome.figures)})
+            else:
+                _print(outcome)
+            if png is not None and outcome.chart is not None:
+                if isinstance(outcome.chart, Chart):
+                    plot.write_png(outcome.chart, png)
+                else:
+                    plot.write_bars(outcome.chart, png)
+                say(f"saved the chart to {png}")
+
+        _data_dir(json_option(run))
+        for option in reversed(options):
+            option(run)
+        return command.command(name, help=measure.__doc__)(run)
+
+    return add
+
+
+def _print(outcome: Outcome) -> None:
+    for title, columns, rows in outcome.tables:
+        print_table(columns, rows, title)
+    for note in outcome.notes:
+        say(note)
+    if not isinstance(outcome.chart, Chart):
+        sys.stdout.writelines(f"\n{plot.bars_as_text(bars)}\n" for bars in outcome.chart or ())
+    elif plot.is_installed():
+        sys.stdout.write(plot.as_text(outcome.chart) + "\n")
+    else:
+        say(f"charts need plotext and matplotlib: {plot.INSTALL}")
+
+
+def _chosen(text: str, known: Collection[str], noun: str, option: str) -> list[str]:
+    names = list(dict.fromkeys(name.strip() for name in text.split(",") if name.strip()))
+    if unknown := [name for name in names if name not in known]:
+        problem = f"unknown {noun} {unknown[0]!r}. Valid names: {', '.join(known)}."
+        raise click.BadParameter(problem, param_hint=option)
+    return names
+
+
 @command.command()
-@_records(1_000_000)
-@_batch_records
-@_comparison_options
-def produce(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+@click.option(
+    "--out",
+    required=True,
+    type=click.Path(file_okay=False, writable=True, path_type=Path),
+    help="Directory for the results, the tables and the chart. Earlier results in it are used too.",
+)
+@click.option(
+    "--only",
+    metavar="NAME,...",
+    default=",".join(report_run.STEPS),
+    show_default=True,
+    help="Steps to run. With an empty list, only the tables and the chart are written.",
+)
+@click.option(
+    "--page",
+    "pages",
+    multiple=True,
+    type=click.Path(exists=True, dir_okay=False, writable=True, path_type=Path),
+    help="Put the tables between the markers of this Markdown file, and the chart beside it.",
+)
+@_seconds(530, "Time for all steps together.")
+@click.option("--tiny", is_flag=True, help="Check that the steps work. The figures mean nothing.")
+@_logs
+@_data_dir
+def report(out: Path, only: str, pages: tuple[Path, ...], **options: Any) -> None:  # noqa: ANN401  those of `run`
+    """Measure all figures of the benchmarks page, and write its tables and chart.
+
+    Each result is saved as soon as it is measured. A step that fails or takes too long does not
+    stop the others, and the exit code is then 1.
+    """
+    names = _chosen(only, report_run.STEPS, "step", "--only")
+    require_extra("the report", "bench", "matplotlib")
+    for path in pages:
+        if not page.MARKED.search(path.read_text("utf-8", "replace")):
+            raise click.UsageError(f"{path} has no lines <!-- bench:NAME --> and <!-- /bench -->.")
+    out.mkdir(parents=True, exist_ok=True)
+    failures = report_run.run(names, out, say, **options)
+    results = page.load(out)
+    texts = page.sections(results)
+    (out / "tables.txt").write_text("".join(f"{text}\n\n" for text in texts.values()), "utf-8")
+    for path in pages:
+        page.fill(path, texts)
+    if "peers" in results:
+        for folder in {out, *(path.parent for path in pages)}:
+            page.draw(results["peers"], folder / "benchmarks.svg")
+    say(f"saved {counted(len(results), 'result')} in {out}")
+    if failures:
+        raise ProcessFailed(
+            "; ".join(f"{name}: {why}" for name, why in failures.items()),
+            hint=f"repeat the command with --only {','.join(failures)}",
+        )
+
+
+@scenario("produce", _records(1_000_000), _batch_records, *_RATES)
+def _produce(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure producer throughput, blocking and asyncio.
 
     Records are flushed before they are acknowledged, and the producer keeps every `Delivery`.
     """
-    _show(produce_bench.measure(data_dir, **sizes), as_json=as_json)
+    return of_comparisons(produce.measure(data_dir, **sizes))
 
 
-@command.command()
-@_records(1_000_000)
-@_batch_records
-@_comparison_options
-def consume(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+@scenario("consume", _records(1_000_000), _batch_records, *_RATES)
+def _consume(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure consumer throughput, with and without a group.
 
     Group members acknowledge each record individually.
     """
-    _show(consume_bench.measure(data_dir, **sizes), as_json=as_json)
+    return of_comparisons(consume.measure(data_dir, **sizes))
 
 
-@command.command("dead-letters")
-@_records(200_000)
-@_batch_records
-@_comparison_options
-def dead_letters(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+@scenario("dead-letters", _records(200_000), _batch_records, *_RATES)
+def _dead_letters(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure dead letters per second, beside the rate of a group that acks every record.
 
     Each rejected record has a different reason.
     """
-    _show(consume_bench.measure_dead_letters(data_dir, **sizes), as_json=as_json)
+    return of_comparisons(consume.measure_dead_letters(data_dir, **sizes))
 
 
-@command.command()
-@_records(1_000_000)
-@_batch_records
-@_comparison_options
-def replay(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+@scenario("replay", _records(1_000_000), _batch_records, *_RATES)
+def _replay(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure how fast an uncached log is replayed.
 
     The baseline reads and decodes the segment files directly.
     """
-    _show(replay_bench.measure(data_dir, **sizes), as_json=as_json)
+    return of_comparisons(replay.measure(data_dir, **sizes))
 
 
-@command.command()
-@_records(1_000_000)
-@_batch_records
-@click.option(
-    "--partitions", type=click.IntRange(1, 1000), default=1, show_default=True, help="Partitions."
+@scenario(
+    "mirror",
+    _records(1_000_000),
+    _batch_records,
+    _partitions(1, 1000),
+    _option(
+        "--round-trip-ms",
+        0,
+        click.IntRange(0, 300),
+        "Delay the links between the sites and to the arbiter, with a proxy.",
+    ),
+    click.option(
+        "--failover-after",
+        type=click.IntRange(0, 60),
+        default=0,
+        metavar="SECONDS",
+        help="Also measure RPO and RTO, with a ZooKeeper as the arbiter and this failover time.",
+    ),
+    *_RATES,
 )
-@click.option(
-    "--round-trip-ms",
-    type=click.IntRange(0, 300),
-    default=0,
-    show_default=True,
-    help="Delay the links between the sites and to the arbiter, with a proxy.",
-)
-@click.option(
-    "--failover-after",
-    type=click.IntRange(0, 60),
-    default=0,
-    metavar="SECONDS",
-    help="Also measure RPO and RTO, with a ZooKeeper as the arbiter and this failover time.",
-)
-@_comparison_options
-def mirror(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+def _mirror(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure how fast `ringlog mirror run` copies what one producer wrote, and its memory."""
-    figures = mirror_bench.measure(data_dir, **sizes)
-    if as_json:
-        print_json({**_machine(), **msgspec.to_builtins(figures)})
-        return
-    rows = [
-        (name, *(f"{one:{form}}" for one in (found.median, found.low, found.high)))
-        for name, found, form in (
-            ("BatchProducer, records/s", figures.producer, ",.0f"),
-            ("mirror, records/s", figures.mirror, ",.0f"),
-            ("mirror / producer", figures.ratio, ".2f"),
-        )
-    ]
-    title = f"peak memory of the mirror: {figures.peak_rss_bytes / (1 << 20):.0f} MiB"
-    if figures.rto_s is not None:
-        title += f", RPO: {figures.rpo_s:.2f} s, RTO: {figures.rto_s:.1f} s"
-    print_table(("", "median", "lowest", "highest"), rows, title)
+    found = mirror.measure(data_dir, **sizes)
+    title = f"peak memory of the mirror: {_mib(found.peak_rss_bytes)} MiB"
+    if found.rto_s is not None:
+        title += f", RPO: {found.rpo_s:.2f} s, RTO: {found.rto_s:.1f} s"
+    rates = ("BatchProducer, records/s", found.producer, 0), ("mirror, records/s", found.mirror, 0)
+    return Outcome(found, [spreads(title, *rates, ("mirror / producer", found.ratio, 2))])
 
 
-@command.command()
-@_records(1_000_000)
-@_batch_records
-@_replication_factor
-@_comparison_options
-def cluster(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+@scenario("cluster", _records(1_000_000), _batch_records, _replication_factor, *_RATES)
+def _cluster(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure producer throughput on a three-broker cluster.
 
     Starts its own ZooKeeper and brokers. Records are flushed on a majority before they are
     acknowledged. The raw loop is replicated too.
     """
-    _show(cluster_bench.measure(data_dir, **sizes), as_json=as_json)
+    return of_comparisons(cluster.measure(data_dir, **sizes))
 
 
-@command.command()
-@click.option(
-    "--batches",
-    type=click.IntRange(min=1),
-    default=5000,
-    show_default=True,
-    help="Batches per run.",
+@scenario(
+    "ingest",
+    _count("--batches", 5000, "Batches per run."),
+    _bytes("--batch-bytes", 64 << 10, 1, 1 << 20, "Approximate bytes per batch."),
+    click.option(
+        "--flush/--no-flush", default=False, help="Flush before each ack, in the raw loop too."
+    ),
+    *_RATES,
 )
-@click.option(
-    "--batch-bytes",
-    type=Amount(SIZE, "B", click.IntRange(1, 1 << 20)),
-    default=64 << 10,
-    show_default=True,
-    help="Approximate bytes per batch.",
-)
-@click.option(
-    "--flush/--no-flush", default=False, help="Flush before each ack, in the raw loop too."
-)
-@_comparison_options
-def ingest(data_dir: Path | None, *, flush: bool, as_json: bool, **sizes: int) -> None:
+def _ingest(data_dir: Path | None, *, flush: bool, **sizes: int) -> Outcome:
     """Measure how fast a broker accepts pre-encoded batches."""
-    _show(ingest_bench.measure(data_dir, flush=flush, **sizes), as_json=as_json)
+    return of_comparisons(ingest.measure(data_dir, flush=flush, **sizes))
 
 
-@command.command()
-@click.option(
-    "--batches",
-    type=click.IntRange(min=1),
-    default=2000,
-    show_default=True,
-    help="Batches per run.",
-)
-@_batch_records
-@_comparison_options
-def metrics(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+@scenario("metrics", _count("--batches", 2000, "Batches per run."), _batch_records, *_RATES)
+def _metrics(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure what --metrics-listen costs in produce throughput.
 
     Two brokers take turns accepting pre-encoded batches. One of them is scraped every second.
     """
-    _show(ingest_bench.measure_metrics(data_dir, **sizes), as_json=as_json)
+    return of_comparisons(ingest.measure_metrics(data_dir, **sizes))
 
 
-@command.command()
-@_records(200_000)
-@_comparison_options
-def kinds(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+@scenario("kinds", _records(200_000), *_RATES)
+def _kinds(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure throughput with mixed lengths, text, keys and headers."""
-    found = kinds_bench.measure(data_dir, **sizes)
-    if as_json:
-        print_json({**_machine(), **msgspec.to_builtins(found)})
-        return
-    for one in found.values():
-        _print_comparison(one)
+    return of_comparisons(record_shapes.measure(data_dir, **sizes))
 
 
-@command.command()
-@_records(200_000)
-@_logs
-@_runs
-@_data_dir
-@json_option
-def keys(
-    data_dir: Path | None, logs: Path | None, records: int, runs: int, *, as_json: bool
-) -> None:
+@scenario("keys", _records(200_000), _logs, _runs)
+def _keys(data_dir: Path | None, logs: Path | None, records: int, runs: int) -> Outcome:
     """Measure what encryption and ACLs cost in throughput.
 
     A broker with keys and one without take turns. A record is a log line with a key and a header.
     """
-    found = keys_bench.measure(data_dir, rows=samples.real(records, logs), runs=runs)
-    if as_json:
-        print_json({**_machine(), **msgspec.to_builtins(found)})
-        return
-    for one in found.values():
-        _print_comparison(one)
+    return of_comparisons(encryption.measure(data_dir, rows=samples.real(records, logs), runs=runs))
 
 
-def _chosen_brokers(_: click.Context, __: click.Parameter, text: str) -> list[peer_brokers.Broker]:
-    known = peer_brokers.BROKERS
-    names = dict.fromkeys(["ringlog", *(name.strip() for name in text.split(","))])
-    if unknown := [name for name in names if name not in known]:
-        raise click.BadParameter(f"unknown broker {unknown[0]!r}. Valid names: {', '.join(known)}.")
-    return [known[name] for name in names]
-
-
-@command.command()
-@_records(200_000)
-@click.option(
-    "--brokers",
-    metavar="NAME,...",
-    default=",".join(list(peer_brokers.BROKERS)[1:]),
-    show_default=True,
-    callback=_chosen_brokers,
-    help="Brokers to compare ringlog with.",
-)
-@_logs
-@click.option("--bare", is_flag=True, help="Send values of --value-bytes without key or header.")
-@click.option(
-    "--warm-up",
-    type=Amount(DURATION, "s", click.IntRange(min=0)),
-    default=20,
-    show_default=True,
-    help="How long each Kafka works before it is measured, so that its JVM reaches full speed.",
-)
-@click.option("--install", is_flag=True, help="Download Kafka and RabbitMQ if they are missing.")
-@_comparison_options
-@_png
-def peers(
-    data_dir: Path | None,
-    png: Path | None,
+def _present(
     brokers: list[peer_brokers.Broker],
+) -> tuple[list[peer_brokers.Broker], dict[str, str]]:
+    """Return the brokers that are installed, and what each of the others lacks."""
+    absent = peer_brokers.missing(brokers)
+    for name, lacks in absent.items():
+        say(f"skipping {name}: {lacks}")
+    return [broker for broker in brokers if broker.name not in absent], absent
+
+
+def _is_given(name: str) -> bool:
+    return click.get_current_context().get_parameter_source(name) is not ParameterSource.DEFAULT
+
+
+@scenario(
+    "peers",
+    _records(200_000),
+    click.option(
+        "--brokers",
+        metavar="NAME,...",
+        default=",".join(list(peer_brokers.BROKERS)[1:]),
+        show_default=True,
+        help="Brokers to compare ringlog with.",
+    ),
+    click.option(
+        "--replicas",
+        type=click.Choice(["1", "3"]),
+        default="1",
+        show_default=True,
+        help="Nodes of each broker, and replicas of each partition. 3 is for ringlog and Kafka.",
+    ),
+    _option(
+        "--requests",
+        0,
+        click.IntRange(min=0),
+        "Also send this many single-record requests per run to kafka-listener and kafka-flush.",
+    ),
+    _logs,
+    click.option(
+        "--bare", is_flag=True, help="Send values of --value-bytes without key or header."
+    ),
+    _option(
+        "--warm-up",
+        20,
+        Amount(DURATION, "s", click.IntRange(min=0)),
+        "How long each Kafka works before it is measured, so that its JVM reaches full speed.",
+    ),
+    click.option(
+        "--install", is_flag=True, help="Download Kafka and RabbitMQ if they are missing."
+    ),
+    *_RATES,
+    _png,
+)
+def _peers(
+    data_dir: Path | None,
     logs: Path | None,
     *,
+    brokers: str,
+    replicas: str,
     bare: bool,
     install: bool,
-    as_json: bool,
     **sizes: int,
-) -> None:
+) -> Outcome:
     """Compare ringlog with Kafka, RabbitMQ, Redis and NATS.
 
     Starts each server and measures throughput, latency, CPU time, memory and start-up time. A
@@ -384,475 +436,311 @@ def peers(
     including `kafka-flush`, flush first. `kafka-listener` is ringlog with Kafka's client. Brokers
     that are not installed are skipped.
     """
+    known = peer_brokers.BROKERS if replicas == "1" else peer_brokers.CLUSTERS
+    names = f"ringlog,{brokers if _is_given('brokers') else ','.join(known)}"
+    chosen = [known[name] for name in _chosen(names, known, "broker", "--brokers")]
+    if sizes["requests"] and not any(one in peer_brokers.SMALL_REQUESTS for one in chosen):
+        raise click.UsageError("--requests needs kafka-listener or kafka-flush, with one replica.")
     count, value_bytes = sizes.pop("records"), sizes.pop("value_bytes")
-    source = click.get_current_context().get_parameter_source("value_bytes")
-    bare = bare or source is not ParameterSource.DEFAULT
-    if bare and logs is not None:
+    if (bare := bare or _is_given("value_bytes")) and logs is not None:
         raise click.UsageError("--logs cannot be combined with --bare or --value-bytes.")
     rows = samples.bare(count, value_bytes) if bare else samples.real(count, logs)
     if install:
-        peer_brokers.install(brokers)
-    absent = peer_brokers.missing(brokers)
-    for name, lacks in absent.items():
-        say(f"skipping {name}: {lacks}")
-    present = [broker for broker in brokers if broker.name not in absent]
-    figures = contest.measure(data_dir, brokers=present, rows=rows, **sizes)
-    charts, codec = contest.charts(figures), speedups.describe()
-    if as_json:
-        more = {"missing": absent, "record_kind": "bare" if bare else "real", "codec": codec}
-        print_json({**_machine(), **msgspec.to_builtins(figures), **more})
-    else:
-        _print_peers(figures)
-        say(f"ringlog: {codec}")
-        sys.stdout.writelines(f"\n{plot.bars_as_text(chart)}\n" for chart in charts)
-    if png is not None:
-        plot.write_bars_png(charts, png)
-        say(f"saved the chart to {png}")
+        peer_brokers.install(chosen)
+    present, absent = _present(chosen)
+    found = contest.measure(data_dir, brokers=present, rows=rows, **sizes)
+    rates = of_comparisons({"in": found.produce, "out": found.consume, **found.small_requests})
+    codec = speedups.describe()
+    more = {"missing": absent, "record_kind": "bare" if bare else "real", "codec": codec}
+    return Outcome(
+        {**msgspec.to_builtins(found), **more},
+        [*rates.tables, *_broker_tables(found.brokers)],
+        [*rates.notes, f"ringlog: {codec}"],
+        contest.charts(found),
+    )
 
 
-def _print_peers(figures: contest.PeersFigures) -> None:
-    _print_comparison(msgspec.structs.replace(figures.produce, settings={}))
-    _print_comparison(figures.consume)
-    ours = figures.brokers[0]
+def _broker_tables(brokers: list[contest.BrokerFigures]) -> list[Table]:
+    ours = brokers[0]
 
-    def latency_cells(own: Mapping[str, float], other: Mapping[str, float]) -> tuple[str, ...]:
+    def cells(own: Mapping[str, float], other: Mapping[str, float]) -> tuple[str, ...]:
         return " / ".join(f"{ms:.2f}" for ms in other.values()), f"{other['p50'] / own['p50']:.2f}"
 
-    print_table(
+    latencies = Table(
+        f"Latency in ms ({' / '.join(ours.lone_send_ms)}), and the ratio at p50",
         ("", "lone send", "this / ringlog", "send to consumer", "this / ringlog"),
         [
             (
                 one.name,
-                *latency_cells(ours.lone_send_ms, one.lone_send_ms),
-                *latency_cells(ours.send_to_consumer_ms, one.send_to_consumer_ms),
+                *cells(ours.lone_send_ms, one.lone_send_ms),
+                *cells(ours.send_to_consumer_ms, one.send_to_consumer_ms),
             )
-            for one in figures.brokers
+            for one in brokers
         ],
-        title=f"Latency in ms ({' / '.join(ours.lone_send_ms)}), and the ratio at p50",
     )
-    print_table(
+    resources = Table(
+        "CPU microseconds per record (client + server), and the server's resident memory",
         ("", "acknowledged when", "CPU in", "CPU out", "start, s", "MiB at start", "MiB at peak"),
         [
             (
                 *(one.name, one.durability, _cpu(one.produce_us), _cpu(one.consume_us)),
                 *(f"{one.start_s:.2f}", _mib(one.started_rss_bytes), _mib(one.peak_rss_bytes)),
             )
-            for one in figures.brokers
+            for one in brokers
         ],
-        title="CPU microseconds per record (client + server), and the server's resident memory",
     )
+    return [latencies, resources]
 
 
-@command.command()
-@_records(5000)
-@click.option(
-    "--producers",
-    type=click.IntRange(1, 256),
-    default=64,
-    show_default=True,
-    help="Producers, each with one request in flight.",
+@scenario(
+    "requests",
+    _records(5000),
+    _count("--producers", 64, "Producers, each with one request in flight.", 256),
+    click.option(
+        "--against",
+        type=click.Path(exists=True, dir_okay=False, executable=True, path_type=Path),
+        help="The `ringlog` program of another installation, whose broker is measured too.",
+    ),
+    _runs,
 )
-@click.option(
-    "--against",
-    type=click.Path(exists=True, dir_okay=False, executable=True, path_type=Path),
-    help="The `ringlog` program of another installation, whose broker is measured too.",
-)
-@_runs
-@_data_dir
-@json_option
-def requests(data_dir: Path | None, against: Path | None, *, as_json: bool, **sizes: int) -> None:
+def _requests(data_dir: Path | None, against: Path | None, **sizes: int) -> Outcome:
     """Measure single-record requests from many producers.
 
     Each record is a log line with a key and a header, and is flushed before it is acknowledged.
     """
     other = None if against is None else against.absolute()
-    _show(requests_bench.measure(data_dir, against=other, **sizes), as_json=as_json)
+    return of_comparisons(small_requests.measure(data_dir, against=other, **sizes))
 
 
-@command.command()
-@_records(100_000)
-@click.option(
-    "--partitions",
-    type=click.IntRange(1, 100),
-    default=6,
-    show_default=True,
-    help="Number of partitions.",
+@scenario("delivery", _count("--records", 150, "Records for each case."), _partitions(500, 10_000))
+def _delivery(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Measure what it takes to deliver single records to a group.
+
+    Compares the CPU time for a record at 6 and at many partitions, and the delay of back-to-back
+    records in `ordered` and in `shared` mode.
+    """
+    return of_grids(services.measure_delivery(data_dir, **sizes))
+
+
+@scenario("idle-member", _partitions(3000, 10_000), _seconds(10))
+def _idle_member(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Measure the CPU use of an idle group member with many partitions, and of its broker."""
+    return of_grids(services.measure_idle_member(data_dir, **sizes))
+
+
+@scenario(
+    "schemas",
+    _count("--schemas", 10_000, "Avro schemas, each with its own subject."),
+    _count("--runs", 3, "Starts to take the median of."),
 )
-@_runs
-@_data_dir
-@json_option
-def scale(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+def _schemas(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Measure the start time and memory of a schema registry that has many schemas."""
+    require_extra("this benchmark", "schemas", "fastavro", "avro", "jsonschema", "grpc_tools")
+    return of_grids(schemas.measure(data_dir, **sizes))
+
+
+@scenario("scale", _records(100_000), _partitions(6, 100), _runs)
+def _scale(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure time and memory at ten times the size.
 
     Produces and consumes log lines with a key and a header: at the given size, with ten times the
     records, and with ten times the partitions.
     """
-    found = scale_bench.measure(data_dir, **sizes)
-    if as_json:
-        print_json({**_machine(), "sizes": msgspec.to_builtins(found)})
-        return
-    print_table(
-        ("records", "partitions", "in", "CPU in", "out", "CPU out", "client, MiB", "broker, MiB"),
-        [
-            (
-                *(f"{one.records:,}", one.partitions),
-                *(f"{one.produce_us['elapsed_us']:.2f}", _cpu(one.produce_us)),
-                *(f"{one.consume_us['elapsed_us']:.2f}", _cpu(one.consume_us)),
-                *(_mib(one.client_peak_rss_bytes), _mib(one.broker_peak_rss_bytes)),
-            )
-            for one in found
-        ],
-        title=machine.with_load_average(
-            "Microseconds per record (CPU: client + broker), and peak resident memory"
-        ),
+    found = scale.measure(data_dir, **sizes)
+    title = "Microseconds per record (CPU: client + broker), and peak resident memory"
+    columns = (
+        "records",
+        "partitions",
+        "in",
+        "CPU in",
+        "out",
+        "CPU out",
+        "client, MiB",
+        "broker, MiB",
     )
+    rows = [
+        (
+            *(f"{one.records:,}", one.partitions),
+            *(f"{one.produce_us['elapsed_us']:.2f}", _cpu(one.produce_us)),
+            *(f"{one.consume_us['elapsed_us']:.2f}", _cpu(one.consume_us)),
+            *(_mib(one.client_peak_rss_bytes), _mib(one.broker_peak_rss_bytes)),
+        )
+        for one in found
+    ]
+    return Outcome({"sizes": found}, [Table(with_load_average(title), columns, rows)])
 
 
-@command.command()
-@_records(1_000_000)
-@_value_bytes
-@_data_dir
-@json_option
-def compaction(data_dir: Path | None, records: int, value_bytes: int, *, as_json: bool) -> None:
+@scenario("compaction", _records(1_000_000), _value_bytes)
+def _compaction(data_dir: Path | None, records: int, value_bytes: int) -> Outcome:
     """Measure the time of a compaction and its effect on producers.
 
     Compacts a partition that has ten records for each key: at the given size, and with ten times
     the records. Meanwhile a producer sends single records to that partition.
     """
     found = [
-        compaction_bench.measure(data_dir, records=count, value_bytes=value_bytes)
+        compaction.measure(data_dir, records=count, value_bytes=value_bytes)
         for count in (records, 10 * records)
     ]
-    if as_json:
-        print_json({**_machine(), "sizes": msgspec.to_builtins(found)})
-        return
-    print_table(
-        ("records", "MiB", "seconds", "unthrottled", "broker, MiB", "send p50, us", "send p99, us"),
-        [
-            (
-                f"{one.records:,}",
-                f"{_mib(one.bytes_before)} -> {_mib(one.bytes_after)}",
-                *(f"{one.seconds:.1f}", f"{one.unlimited_seconds:.1f}"),
-                _mib(one.broker_peak_rss_bytes),
-                f"{one.idle_p50:.0f} -> {one.busy_p50:.0f}",
-                f"{one.idle_p99:.0f} -> {one.busy_p99:.0f}",
-            )
-            for one in found
-        ],
-        title=machine.with_load_average("Compaction, and send latency without -> during it"),
+    title = with_load_average("Compaction, and send latency without -> during it")
+    columns = (
+        "records",
+        "MiB",
+        "seconds",
+        "unthrottled",
+        "broker, MiB",
+        "send p50, us",
+        "send p99, us",
     )
+    rows = [
+        (
+            f"{one.records:,}",
+            f"{_mib(one.bytes_before)} -> {_mib(one.bytes_after)}",
+            *(f"{one.seconds:.1f}", f"{one.unlimited_seconds:.1f}"),
+            _mib(one.broker_peak_rss_bytes),
+            f"{one.idle_p50:.0f} -> {one.busy_p50:.0f}",
+            f"{one.idle_p99:.0f} -> {one.busy_p99:.0f}",
+        )
+        for one in found
+    ]
+    return Outcome({"sizes": found}, [Table(title, columns, rows)])
 
 
-@command.command()
-@click.option(
-    "--sends", type=click.IntRange(min=1), default=150, show_default=True, help="Sends per run."
+@scenario(
+    "pubsub",
+    _count("--sends", 150, "Sends per run."),
+    _count(
+        "--consumers", 500, "Consumers, each with its own subscription. Ten share a topic.", 5000
+    ),
+    *_RATES,
 )
-@click.option(
-    "--consumers",
-    type=click.IntRange(1, 5000),
-    default=500,
-    show_default=True,
-    help="Consumers, each with its own subscription. Ten share a topic.",
-)
-@_comparison_options
-def pubsub(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+def _pubsub(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure concurrent sends and the cost of consumers in asyncio pub/sub, beside Redis.
 
     Both servers flush each message to disk before they confirm it.
     """
-    missing = peer_brokers.missing(list(pubsub_bench.BACKENDS.values()))
-    for name, why in missing.items():
-        say(f"skipping {name}: {why}")
-    backends = {key: one for key, one in pubsub_bench.BACKENDS.items() if one.name not in missing}
+    present, _ = _present(list(pubsub_bench.BACKENDS.values()))
+    backends = {key: one for key, one in pubsub_bench.BACKENDS.items() if one in present}
     found = pubsub_bench.measure(data_dir, backends, **sizes)
-    if as_json:
-        print_json({**_machine(), **msgspec.to_builtins(found)})
-        return
-    _print_comparison(found.sends)
-    print_table(
+    rates = of_comparisons(found.sends)
+    costs = Table(
+        f"added by {counted(sizes['consumers'], 'consumer')}",
         ("", "descriptors", "threads", "CPU while idle"),
         [
             (one.name, f"{one.descriptors:,}", f"{one.threads:,}", f"{one.idle_cpu:.0%}")
             for one in found.consumers
         ],
-        title=f"added by {counted(sizes['consumers'], 'consumer')}",
     )
+    return Outcome(found, [*rates.tables, costs], rates.notes)
 
 
-@command.command()
-@_records(20_000)
-@_comparison_options
-def queue(data_dir: Path | None, *, as_json: bool, **sizes: int) -> None:
+@scenario("queue", _records(20_000), *_RATES)
+def _queue(data_dir: Path | None, **sizes: int) -> Outcome:
     """Compare the queue API's put and get with Pulsing's.
 
     ringlog flushes the records to disk, and Pulsing keeps them in memory.
     """
-    if not queue_bench.has_pulsing():
+    if not queue.has_pulsing():
         say("skipping Pulsing: it is not installed (pip install pulsing)")
-    found = queue_bench.measure(data_dir, **sizes)
-    if as_json:
-        print_json({**_machine(), **msgspec.to_builtins(found)})
-        return
-    for one in found.values():
-        _print_comparison(one)
+    return of_comparisons(queue.measure(data_dir, **sizes))
 
 
-@command.command()
-@_records(1_000_000)
-@_comparison_options
-@_png
-def batches(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int) -> None:
+@scenario("batches", _records(1_000_000), *_RATES, _png)
+def _batches(data_dir: Path | None, **sizes: int) -> Outcome:
     """Chart throughput against batch size."""
-    found = batches_bench.measure(data_dir, **sizes)
-    if as_json:
-        rows = {size: msgspec.to_builtins(one) for size, one in found.items()}
-        print_json({**_machine(), "batch_records": rows})
-    else:
-        for one in found.values():
-            _print_comparison(one)
-    _draw(batches_bench.chart(found), png, as_json=as_json)
+    found = batches.measure(data_dir, **sizes)
+    rates = of_comparisons({str(size): one for size, one in found.items()})
+    return Outcome({"batch_records": found}, rates.tables, rates.notes, batches.chart(found))
 
 
-@command.command()
-@click.option(
-    "--seconds",
-    type=Amount(DURATION, "s", click.IntRange(min=1)),
-    default=3,
-    show_default=True,
-    help="Duration of each run at each rate.",
-)
-@_comparison_options
-@_png
-def load(data_dir: Path | None, png: Path | None, *, as_json: bool, **sizes: int) -> None:
+@scenario("load", _seconds(3, "Duration of each run at each rate."), *_RATES, _png)
+def _load(data_dir: Path | None, **sizes: int) -> Outcome:
     """Chart latency percentiles against load."""
-    found = load_bench.measure(data_dir, **sizes)
-    if as_json:
-        print_json({**_machine(), "rates": msgspec.to_builtins(found)})
-    else:
-        print_table(
+    found = load.measure(data_dir, **sizes)
+    table = Table(
+        with_load_average("Latency from scheduled send to ack, median of all runs"),
+        ("records/s", "sender", "achieved", *(f"{name}, ms" for name in load.PERCENTILES)),
+        [
             (
-                "records/s",
-                "sender",
-                "achieved",
-                *(f"{name}, ms" for name in load_bench.PERCENTILES),
-            ),
-            [
-                (
-                    f"{row.rate:,}",
-                    row.side,
-                    f"{row.reached:,.0f}",
-                    *(f"{one.median:.2f}" for one in row.latency.values()),
-                )
-                for row in found
-            ],
-            title=machine.with_load_average(
-                "Latency from scheduled send to ack, median of all runs"
-            ),
-        )
-    _draw(load_bench.chart(found), png, as_json=as_json)
+                *(f"{row.rate:,}", row.side, f"{row.reached:,.0f}"),
+                *(f"{one.median:.2f}" for one in row.latency.values()),
+            )
+            for row in found
+        ],
+    )
+    return Outcome({"rates": found}, [table], chart=load.chart(found))
 
 
-@command.command()
-@click.option(
-    "--blocks",
-    type=click.IntRange(min=1),
-    default=10,
-    show_default=True,
-    help="Blocks of records to measure.",
-)
-@_data_dir
-@json_option
-def latency(blocks: int, data_dir: Path | None, *, as_json: bool) -> None:
+@scenario("latency", _count("--blocks", 10, "Blocks of records to measure."))
+def _latency(data_dir: Path | None, blocks: int) -> Outcome:
     """Measure the latency of a single send().result().
 
     The baseline is a raw round trip plus one fdatasync.
     """
-    figures = latency_bench.measure(data_dir, blocks=blocks)
-    if as_json:
-        print_json({**_machine(), **msgspec.to_builtins(figures)})
-        return
-    print_table(
-        ("", "lowest", "median", "highest"),
-        [
-            ("ringlog p50, us", *_format_integers(figures.p50)),
-            ("ringlog p99, us", *_format_integers(figures.p99)),
-            ("raw round trip p50, us", *_format_integers(figures.round_trip_p50)),
-            ("fdatasync p50, us", *_format_integers(figures.fdatasync_p50)),
-            ("p50 / (round trip + fdatasync)", *(f"{value:.2f}" for value in figures.ratio)),
-        ],
-        title=machine.with_load_average(
-            f"{figures.records} single records, {counted(blocks, 'block')} of {latency_bench.BLOCK}"
-        ),
+    found = latency.measure(data_dir, blocks=blocks)
+    title = f"{found.records} single records, {counted(blocks, 'block')} of {latency.BLOCK}"
+    table = spreads(
+        with_load_average(title),
+        ("ringlog p50, us", found.p50, 0),
+        ("ringlog p99, us", found.p99, 0),
+        ("raw round trip p50, us", found.round_trip_p50, 0),
+        ("fdatasync p50, us", found.fdatasync_p50, 0),
+        ("p50 / (round trip + fdatasync)", found.ratio, 2),
     )
+    return Outcome(found, [table])
 
 
-@command.command()
-@click.option(
-    "--partitions",
-    type=click.IntRange(1, 100_000),
-    default=1000,
-    show_default=True,
-    help="Number of partitions.",
-)
-@_replication_factor
-@click.option(
-    "--seconds",
-    type=Amount(DURATION, "s", click.IntRange(min=1)),
-    default=30,
-    show_default=True,
-    help="Duration of the measurement.",
-)
-@_data_dir
-@json_option
-def idle(
-    partitions: int,
-    replication_factor: int,
-    seconds: int,
-    data_dir: Path | None,
-    *,
-    as_json: bool,
-) -> None:
+@scenario("idle", _partitions(1000, 100_000), _replication_factor, _seconds(30))
+def _idle(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure the CPU and memory use of three idle brokers.
 
     Starts its own ZooKeeper and brokers.
     """
-    figures = idle_bench.measure(
-        data_dir, partitions=partitions, replication_factor=replication_factor, seconds=seconds
+    found = idle.measure(data_dir, **sizes)
+    title = with_load_average(
+        f"{found.partitions:,} partitions with replication factor {found.replication_factor}, "
+        f"created in {found.made_s:.1f} s, then idle for {found.seconds:.0f} s"
     )
-    if as_json:
-        print_json({**_machine(), **msgspec.to_builtins(figures)})
-        return
-    print_table(
-        ("broker", "CPU (one core)", "resident memory"),
-        [
-            (row.broker_id, f"{row.core_percent:.1f} %", f"{row.rss_bytes / 2**20:,.0f} MiB")
-            for row in figures.brokers
-        ],
-        title=machine.with_load_average(
-            f"{figures.partitions:,} partitions with replication factor "
-            f"{figures.replication_factor}, created in {figures.made_s:.1f} s, then "
-            f"idle for {figures.seconds:.0f} s"
-        ),
-    )
+    rows = [
+        (row.broker_id, f"{row.core_percent:.1f} %", f"{_mib(row.rss_bytes)} MiB")
+        for row in found.brokers
+    ]
+    return Outcome(found, [Table(title, ("broker", "CPU (one core)", "resident memory"), rows)])
 
 
-@command.command()
-@click.option(
-    "--partitions",
-    type=click.IntRange(1, 100_000),
-    default=100,
-    show_default=True,
-    help="Number of partitions.",
+@scenario(
+    "start",
+    _partitions(100, 100_000),
+    _option(
+        "--megabytes",
+        10_000,
+        Amount(SIZE, "MB", click.IntRange(min=1)),
+        "Total size of all values. Each partition gets at least one record.",
+    ),
+    _bytes("--value-bytes", 1000, 1, 1_000_000, "Bytes per value."),
+    _count("--runs", 3, "Restarts of each kind to take the median of."),
+    click.option(
+        "--cold", is_flag=True, help="Drop the data from the page cache before each start."
+    ),
 )
-@click.option(
-    "--megabytes",
-    type=Amount(SIZE, "MB", click.IntRange(min=1)),
-    default=10_000,
-    show_default=True,
-    help="Total size of all values. Each partition gets at least one record.",
-)
-@click.option(
-    "--value-bytes",
-    type=Amount(SIZE, "B", click.IntRange(1, 1_000_000)),
-    default=1000,
-    show_default=True,
-    help="Bytes per value.",
-)
-@click.option(
-    "--runs",
-    type=click.IntRange(min=1),
-    default=3,
-    show_default=True,
-    help="Restarts of each kind to take the median of.",
-)
-@click.option("--cold", is_flag=True, help="Drop the data from the page cache before each start.")
-@_data_dir
-@json_option
-def start(
-    partitions: int,
-    megabytes: int,
-    value_bytes: int,
-    runs: int,
-    data_dir: Path | None,
-    *,
-    cold: bool,
-    as_json: bool,
-) -> None:
+def _start(data_dir: Path | None, *, cold: bool, **sizes: int) -> Outcome:
     """Measure broker start-up time after a clean stop and kill -9."""
-    figures = start_bench.measure(
-        data_dir,
-        partitions=partitions,
-        megabytes=megabytes,
-        value_bytes=value_bytes,
-        runs=runs,
-        cold=cold,
+    found = start.measure(data_dir, cold=cold, **sizes)
+    title = (
+        f"{found.data_bytes / 1e9:.2f} GB in {found.partitions:,} partitions, page cache "
+        f"{'cold' if found.cold else 'warm'}; created in {found.made_s:.1f} s, filled in "
+        f"{found.filled_s:.1f} s; {_mib(found.filled_rss_bytes)} MiB resident and "
+        f"{found.filled_files} files open when filled, "
+        f"{_mib(found.started_rss_bytes)} MiB when started"
     )
-    if as_json:
-        print_json({**_machine(), **msgspec.to_builtins(figures)})
-        return
-    print_table(
-        ("", "lowest", "median", "highest"),
-        [
-            ("start after a clean stop, s", *_format_decimals(figures.after_stop)),
-            ("of which CPU time", *_format_decimals(figures.after_stop_cpu)),
-            ("start after kill -9, s", *_format_decimals(figures.after_kill)),
-            ("of which CPU time", *_format_decimals(figures.after_kill_cpu)),
-            ("clean stop, s", *_format_decimals(figures.stopped)),
-        ],
-        title=machine.with_load_average(
-            f"{figures.data_bytes / 1e9:.2f} GB in {figures.partitions:,} partitions, page cache "
-            f"{'cold' if figures.cold else 'warm'}; created in {figures.made_s:.1f} s, filled in "
-            f"{figures.filled_s:.1f} s; {figures.filled_rss_bytes / 2**20:,.0f} MiB resident and "
-            f"{figures.filled_files} files open when "
-            f"filled, {figures.started_rss_bytes / 2**20:,.0f} MiB when started"
-        ),
+    table = spreads(
+        with_load_average(title),
+        ("start after a clean stop, s", found.after_stop, 2),
+        ("of which CPU time", found.after_stop_cpu, 2),
+        ("start after kill -9, s", found.after_kill, 2),
+        ("of which CPU time", found.after_kill_cpu, 2),
+        ("clean stop, s", found.stopped, 2),
     )
-
-
-def _show(figures: Comparison, *, as_json: bool) -> None:
-    if as_json:
-        print_json({**_machine(), **msgspec.to_builtins(figures)})
-    else:
-        _print_comparison(figures)
-
-
-def _print_comparison(figures: Comparison) -> None:
-    first = figures.sides[0].name
-    print_table(
-        ("records/s", "lowest", "median", "highest", f"{first} / this", "by CPU time"),
-        [
-            (
-                side.name,
-                *_format_integers(side.rates),
-                "{1:.2f} ({0:.2f} to {2:.2f})".format(*side.ratio),
-                f"{side.cpu_ratio:.2f}",
-            )
-            for side in figures.sides
-        ],
-        title=f"{counted(figures.runs, 'run')} of {figures.records:,} records "
-        f"of {figures.value_bytes} bytes, "
-        f"{figures.what}; load average {figures.load_average:.1f}",
-    )
-    for name, settings in figures.settings.items():
-        say(f"{name}: {settings}")
-    say(
-        f"{first} / this: the first row's rate divided by this row's, median (lowest to "
-        "highest); by CPU time: the same ratio for records per CPU second"
-    )
-    if any(side.name == "raw loop" for side in figures.sides):
-        say("raw loop: a minimal program that moves the same records, as a baseline")
-
-
-def _draw(chart: Chart, png: Path | None, *, as_json: bool) -> None:
-    """Print the chart unless the output is JSON, and save it to `png` if given."""
-    if not plot.is_installed():
-        say(f"charts need plotext and matplotlib: {plot.INSTALL}")
-        return
-    if not as_json:
-        sys.stdout.write(plot.as_text(chart) + "\n")
-    if png is not None:
-        plot.write_png(chart, png)
-        say(f"saved the chart to {png}")
+    return Outcome(found, [table])
 
 
 def _cpu(cost: Mapping[str, float]) -> str:
@@ -861,15 +749,3 @@ def _cpu(cost: Mapping[str, float]) -> str:
 
 def _mib(size_bytes: int) -> str:
     return f"{size_bytes / 2**20:,.0f}"
-
-
-def _format_integers(values: Spread) -> tuple[str, ...]:
-    return tuple(f"{value:,.0f}" for value in values)
-
-
-def _format_decimals(values: Spread) -> tuple[str, ...]:
-    return tuple(f"{value:,.2f}" for value in values)
-
-
-def _machine() -> dict[str, object]:
-    return machine.facts(click.get_current_context().params["data_dir"])

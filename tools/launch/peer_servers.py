@@ -224,18 +224,21 @@ def kafka(
     *,
     listeners: Mapping[str, int] | None = None,
     java: Sequence[str] = FULL_SPEED_JAVA,
+    node: int = 1,
+    controller_port: int | None = None,
 ) -> Server:
-    """Format `folder` for a one-node Kafka, and return the server without starting it.
+    """Format `folder` for a Kafka node, and return the server without starting it.
 
-    `listeners` maps further security protocols, such as `SASL_PLAINTEXT`, to their ports.
+    `listeners` maps further security protocols, such as `SASL_PLAINTEXT`, to their ports. Node 1 is
+    also the controller. The nodes of a cluster must be given the same `controller_port`.
     """
-    port, controller_port = free_port(), free_port()
+    port, controller_port = free_port(), controller_port or free_port()
     for_clients = {"PLAINTEXT": port, **(listeners or {})}
-    ports = {**for_clients, "CONTROLLER": controller_port}
+    ports = {**for_clients, "CONTROLLER": controller_port} if node == 1 else for_clients
     protocols = [f"{name}:{name}" for name in for_clients]
     defaults = {
-        "process.roles": "broker,controller",
-        "node.id": 1,
+        "process.roles": "broker,controller" if node == 1 else "broker",
+        "node.id": node,
         "listeners": ",".join(f"{name}://{HOST}:{number}" for name, number in ports.items()),
         "listener.security.protocol.map": ",".join([*protocols, "CONTROLLER:PLAINTEXT"]),
         "controller.listener.names": "CONTROLLER",

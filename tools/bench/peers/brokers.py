@@ -4,13 +4,14 @@ import importlib.util
 import logging
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 from ringlog.tools.bench import plot
-from ringlog.tools.bench.cluster_processes import running_process
+from ringlog.tools.bench.cluster_processes import BROKERS as REPLICAS
+from ringlog.tools.bench.cluster_processes import running_cluster, running_process
 from ringlog.tools.bench.peers.driver import Driver
 from ringlog.tools.bench.peers.ringlog_driver import RinglogDriver
 from ringlog.tools.bench.watch import watched
@@ -30,6 +31,13 @@ class Running(NamedTuple):
     pid: int
     started_at: float
     """The value of `time.monotonic()` when its process started."""
+    other_pids: tuple[int, ...] = ()
+    """The other brokers of a cluster."""
+
+    @property
+    def pids(self) -> tuple[int, ...]:
+        """The process ids of all brokers."""
+        return self.pid, *self.other_pids
 
 
 class Download(NamedTuple):
@@ -87,6 +95,29 @@ def _kafka(settings: Mapping[str, object], folder: Path) -> AbstractContextManag
     return _running("Kafka", KafkaDriver, peer_servers.kafka(folder, settings))
 
 
+@contextmanager
+def _ringlog_cluster(folder: Path) -> Iterator[Running]:
+    started_at, connect = time.monotonic(), partial(RinglogDriver, replicas=REPLICAS)
+    with running_cluster(folder) as cluster:
+        first, *others = (broker.pid for broker in cluster.brokers)
+        yield Running(connect, cluster.bootstrap_servers, first, started_at, tuple(others))
+
+
+@contextmanager
+def _kafka_cluster(settings: Mapping[str, object], folder: Path) -> Iterator[Running]:
+    from ringlog.tools.bench.peers.kafka_driver import KafkaDriver
+
+    connect, port = partial(KafkaDriver, replicas=REPLICAS), free_port()
+    settings = {**settings, "min.insync.replicas": 2, "offsets.topic.replication.factor": REPLICAS}
+    with ExitStack() as stack:
+        nodes = []
+        for node in range(1, REPLICAS + 1):
+            (home := folder / str(node)).mkdir()
+            server = peer_servers.kafka(home, settings, node=node, controller_port=port)
+            nodes.append(stack.enter_context(_running(f"Kafka {node}", connect, server)))
+        yield nodes[0]._replace(other_pids=tuple(one.pid for one in nodes[1:]))
+
+
 def _rabbitmq(folder: Path) -> AbstractContextManager[Running]:
     from ringlog.tools.bench.peers.rabbitmq_driver import RabbitMQDriver
 
@@ -114,6 +145,7 @@ def _nats(folder: Path) -> AbstractContextManager[Running]:
 
 
 _FLUSHED = "flushed to disk"
+_FLUSHING = {"log.flush.interval.messages": 1}
 _KAFKA = Broker(
     "Kafka",
     "in the page cache",
@@ -139,7 +171,7 @@ BROKERS = {
         name="Kafka, flushing",
         durability=_FLUSHED,
         settings=f"log.flush.interval.messages=1; {_KAFKA.settings}",
-        start=partial(_kafka, {"log.flush.interval.messages": 1}),
+        start=partial(_kafka, _FLUSHING),
     ),
     "rabbitmq": Broker(
         "RabbitMQ",
@@ -175,6 +207,14 @@ BROKERS = {
     ),
 }
 """All brokers, by their name in `--brokers`."""
+CLUSTERS = {
+    "ringlog": BROKERS["ringlog"]._replace(start=_ringlog_cluster),
+    "kafka": _KAFKA._replace(start=partial(_kafka_cluster, {})),
+    "kafka-flush": BROKERS["kafka-flush"]._replace(start=partial(_kafka_cluster, _FLUSHING)),
+}
+"""The brokers that can run as three nodes, with three replicas of each partition."""
+SMALL_REQUESTS = (BROKERS["kafka-listener"], BROKERS["kafka-flush"])
+"""The brokers that speak Kafka's protocol and flush before they acknowledge."""
 
 
 def install(brokers: Sequence[Broker]) -> None:

@@ -10,22 +10,24 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
-from itertools import count
+from itertools import count, cycle, islice
 from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
 from ringlog.tools.bench import baseline_read, baseline_write
 from ringlog.tools.bench.baseline_process import serving
 from ringlog.tools.bench.comparison import Comparison, Side, compare, in_turns
-from ringlog.tools.bench.consume import rate_of
-from ringlog.tools.bench.peers.brokers import Broker, Running
+from ringlog.tools.bench.peers.brokers import SMALL_REQUESTS, Broker, Running
 from ringlog.tools.bench.peers.driver import TIMEOUT_S, Cost, Driver, Meter, invalid, median_cost
+from ringlog.tools.bench.peers.kafka_requests import CONNECTIONS, SmallRequests
 from ringlog.tools.bench.peers.records import Row, total_value_bytes
 from ringlog.tools.bench.plot import Bars
-from ringlog.tools.bench.process_usage import peak_rss_bytes, usage_of
-from ringlog.tools.bench.produce import cap_batch_records, raw_rate
+from ringlog.tools.bench.process_usage import peak_rss_bytes, tree_cpu_s, usage_of
+from ringlog.tools.bench.scenarios.consume import rate_of
+from ringlog.tools.bench.scenarios.produce import cap_batch_records, raw_rate
 from ringlog.tools.bench.stats import percentile
 from ringlog.tools.bench.workdir import working_directory
 
@@ -38,6 +40,7 @@ PAUSE_S = 0.003
 """The pause between two records that are timed to a consumer."""
 PERCENTILES = {"p50": 0.5, "p90": 0.9, "p99": 0.99}
 RAW_BATCH_RECORDS = 1024
+REQUEST_PARTITIONS = (6, 200)
 
 _log = logging.getLogger(__name__)
 
@@ -69,6 +72,8 @@ class PeersFigures(msgspec.Struct):
     produce: Comparison
     consume: Comparison
     brokers: list[BrokerFigures]
+    small_requests: dict[str, Comparison] = {}
+    """Single-record requests in Kafka's protocol, by the number of partitions."""
 
 
 class _Entrant:
@@ -79,13 +84,13 @@ class _Entrant:
         self.rows = rows[: max(1, len(rows) // broker.part)]
         self.unread: list[str] = []
         """Topics that were filled and wait for their consume run."""
-        self.produced, self.consumed = Meter(server.pid), Meter(server.pid)
+        self.produced, self.consumed = Meter(*server.pids), Meter(*server.pids)
         self.lone_s: list[float] = []
         self.to_consumer_s: list[float] = []
         self._numbers = count()
         self._lone_topic = self.new_topic()
         self._start_s = time.monotonic() - server.started_at
-        self._started_rss_bytes = usage_of(server.pid).rss_bytes
+        self._started_rss_bytes = sum(usage_of(pid).rss_bytes for pid in server.pids)
 
     def new_topic(self) -> str:
         self.driver.create_topic(topic := f"bench{next(self._numbers)}")
@@ -98,12 +103,12 @@ class _Entrant:
         while time.monotonic() - began_s < seconds / 2:
             self.time_lone_sends(rows[:LONE_SENDS])
         while time.monotonic() - began_s < seconds:
-            self.driver.produce(topic := self.new_topic(), rows, Meter(self.server.pid))
-            self.driver.consume(topic, len(rows), Meter(self.server.pid))
+            self.driver.produce(topic := self.new_topic(), rows, Meter(*self.server.pids))
+            self.driver.consume(topic, len(rows), Meter(*self.server.pids))
 
     def produce(self) -> float:
         self.unread.append(topic := self.new_topic())
-        self.driver.produce(topic, self.rows[:PRIMING_RECORDS], Meter(self.server.pid))
+        self.driver.produce(topic, self.rows[:PRIMING_RECORDS], Meter(*self.server.pids))
         self.driver.produce(topic, self.rows, self.produced)
         return 1e6 / self.produced.costs[-1].elapsed_us
 
@@ -140,7 +145,7 @@ class _Entrant:
             records=len(self.rows),
             start_s=self._start_s,
             started_rss_bytes=self._started_rss_bytes,
-            peak_rss_bytes=peak_rss_bytes(self.server.pid),
+            peak_rss_bytes=sum(map(peak_rss_bytes, self.server.pids)),
             produce_us=median_cost(self.produced.costs[1:])._asdict(),
             consume_us=median_cost(self.consumed.costs[1:])._asdict(),
             lone_send_ms=_percentiles_ms(self.lone_s),
@@ -149,7 +154,13 @@ class _Entrant:
 
 
 def measure(
-    folder: Path | None, *, brokers: Sequence[Broker], rows: list[Row], runs: int, warm_up: float
+    folder: Path | None,
+    *,
+    brokers: Sequence[Broker],
+    rows: list[Row],
+    runs: int,
+    warm_up: float,
+    requests: int = 0,
 ) -> PeersFigures:
     """Measure `brokers`, of which the first is ringlog. Each JVM first works for `warm_up` s."""
     written_bytes = (runs + 1) * total_value_bytes(rows) * sum(1 / one.part for one in brokers)
@@ -167,7 +178,14 @@ def measure(
                 entrant.warm_up(warm_up)
         produce, consume = _measure_throughput(entrants, workdir, rows, runs)
         _measure_latency(entrants, rows[:LONE_SENDS], runs)
-        return PeersFigures(produce, consume, [entrant.figures() for entrant in entrants])
+        figures = [entrant.figures() for entrant in entrants]  # before more partitions add memory
+        flushing = [one for one in entrants if one.broker in SMALL_REQUESTS]
+        small = {
+            str(partitions): _measure_requests(flushing, partitions, requests, runs, warm_up / 4)
+            for partitions in REQUEST_PARTITIONS
+            if requests and flushing
+        }
+        return PeersFigures(produce, consume, figures, small)
 
 
 def charts(figures: PeersFigures) -> list[Bars]:
@@ -213,6 +231,24 @@ def _measure_throughput(
         sides = [side(one, one.consume, one.consumed.costs) for one in entrants]
         raw = Side("raw loop", lambda: rate_of(lambda: baseline_read.fetch(socket)))
         return produce, run("consumed and acknowledged by a group of one", [*sides, raw])
+
+
+def _measure_requests(
+    entrants: list[_Entrant], partitions: int, requests: int, runs: int, warm_up: float
+) -> Comparison:
+    rows, sides = list(islice(cycle(entrants[0].rows), requests)), []
+    with ExitStack() as stack:
+        for one in entrants:
+            driver: Any = one.driver  # a KafkaDriver
+            driver.create_topic(topic := f"requests{partitions}", partitions)
+            run = SmallRequests(stack, one.server.address, topic, partitions, rows).run
+            until_s = time.monotonic() + warm_up
+            while one.broker.is_jvm and time.monotonic() < until_s:
+                run()
+            sides.append(Side(one.broker.name, run, partial(tree_cpu_s, one.server.pid)))
+        what = f"one per request, from {CONNECTIONS} connections to {partitions} partitions"
+        value_bytes = total_value_bytes(rows) // requests
+        return compare(what, sides, runs=runs, records=requests, value_bytes=value_bytes)
 
 
 def _measure_latency(entrants: list[_Entrant], rows: list[Row], runs: int) -> None:

@@ -28,24 +28,24 @@ def median_cost(costs: Sequence[Cost]) -> Cost:
 
 
 class Meter:
-    """Measures elapsed time and the CPU time of this process and of one server."""
+    """Measures elapsed time and the CPU time of this process and of a server's processes."""
 
-    def __init__(self, server_pid: int) -> None:
+    def __init__(self, *server_pids: int) -> None:
         self.costs: list[Cost] = []
         """One entry for each completed `measuring` block."""
-        self._server_pid = server_pid
+        self._server_pids = server_pids
         self._began_s = 0.0
 
     @contextmanager
     def measuring(self, records: int) -> Iterator[None]:
         """Measure a block that moves `records` records."""
-        server_s, client_s = tree_cpu_s(self._server_pid), time.process_time()
+        server_s, client_s = sum(map(tree_cpu_s, self._server_pids)), time.process_time()
         self.restart_clock()
         yield
         spent_s = (
             time.perf_counter() - self._began_s,
             time.process_time() - client_s,
-            tree_cpu_s(self._server_pid) - server_s,
+            sum(map(tree_cpu_s, self._server_pids)) - server_s,
         )
         self.costs.append(Cost(*(seconds * 1e6 / records for seconds in spent_s)))
 

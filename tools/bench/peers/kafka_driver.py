@@ -19,12 +19,14 @@ CONSUME_RECORDS = 500
 SENDS_PER_POLL = 1000
 QUEUE_RECORDS, QUEUE_BYTES = 99_000, 64 << 20
 """With this much queued, `SENDS_PER_POLL` more records still fit into the producer's queue."""
+LOOKUP_TIMEOUT_S = 1
 
 
 class KafkaDriver:
     """A `Driver` that uses no delivery callbacks in `produce`, which is the fastest way."""
 
-    def __init__(self, address: str) -> None:
+    def __init__(self, address: str, replicas: int = 1) -> None:
+        self._replicas = replicas
         self._settings: dict[str, Any] = {"bootstrap.servers": address, "log_level": 2}
         self._admin = AdminClient(self._settings)
         safe = {**self._settings, "acks": "all", "enable.idempotence": True}
@@ -32,18 +34,16 @@ class KafkaDriver:
         self._batching: Any = Producer({**safe, "linger.ms": 5})
         self._immediate: Any = Producer({**safe, "linger.ms": 0})
 
-    def create_topic(self, topic: str) -> None:
+    def create_topic(self, topic: str, partitions: int = PARTITIONS) -> None:
         """Create a topic and wait until all its partitions are served.
 
         Kafka lists a topic before that. If it refuses a producer's first batch and stores the
         second, the first is lost.
         """
-        self._admin.create_topics([NewTopic(topic, PARTITIONS, 1)])[topic].result(TIMEOUT_S)
-        deadline_s = time.monotonic() + TIMEOUT_S
-        while not self._is_served(topic):
-            if time.monotonic() > deadline_s:
-                raise invalid("Kafka did not create a topic")
-            time.sleep(0.01)
+        admin = self._admin
+        _wait(lambda: len(admin.list_topics(timeout=TIMEOUT_S).brokers) >= self._replicas)
+        admin.create_topics([NewTopic(topic, partitions, self._replicas)])[topic].result(TIMEOUT_S)
+        _wait(lambda: self._is_served(topic, partitions))
 
     def produce(self, topic: str, rows: Sequence[Row], meter: Meter) -> None:
         """Send all rows and flush."""
@@ -102,10 +102,14 @@ class KafkaDriver:
         """Drop the clients, which closes their connections."""
         del self._admin, self._batching, self._immediate
 
-    def _is_served(self, topic: str) -> bool:
+    def _is_served(self, topic: str, partitions: int) -> bool:
+        # Right after a topic's creation, `list_offsets` sometimes waits for its whole timeout. So
+        # renew the client's metadata first, and use a short timeout.
+        if not self._admin.list_topics(topic, TIMEOUT_S).topics[topic].partitions:
+            return False
         latest = OffsetSpec.latest()  # type: ignore[no-untyped-call]  # the library is untyped here
-        ends = {TopicPartition(topic, number): latest for number in range(PARTITIONS)}
-        lookups = self._admin.list_offsets(ends, request_timeout=TIMEOUT_S)
+        ends = {TopicPartition(topic, number): latest for number in range(partitions)}
+        lookups = self._admin.list_offsets(ends, request_timeout=LOOKUP_TIMEOUT_S)
         return not any(lookup.exception() for lookup in lookups.values())
 
     def _consumer(self, topic: str) -> Consumer:
@@ -114,6 +118,14 @@ class KafkaDriver:
         consumer = Consumer({**self._settings, **own})
         consumer.subscribe([topic])
         return consumer
+
+
+def _wait(is_ready: Callable[[], bool]) -> None:
+    deadline_s = time.monotonic() + TIMEOUT_S
+    while not is_ready():
+        if time.monotonic() > deadline_s:
+            raise invalid("Kafka did not create a topic")
+        time.sleep(0.01)
 
 
 def _commit(consumer: Consumer) -> None:

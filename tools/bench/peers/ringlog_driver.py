@@ -10,14 +10,15 @@ from ringlog.tools.bench.peers.records import Row
 class RinglogDriver:
     """A `Driver` that keeps every `Delivery` and acknowledges each record separately."""
 
-    def __init__(self, address: str, credentials: str = "") -> None:
+    def __init__(self, address: str, credentials: str = "", replicas: int = 1) -> None:
+        self._replicas = replicas
         self._address, self._credentials = address, credentials
         self.producer = BatchProducer(address, credentials=credentials)
 
     def create_topic(self, topic: str, partitions: int = PARTITIONS) -> None:
         """Create a topic."""
         with Admin(self._address, credentials=self._credentials) as admin:
-            admin.create_topic(topic, partitions)
+            admin.create_topic(topic, partitions, self._replicas)
 
     def produce(self, topic: str, rows: Sequence[Row], meter: Meter) -> None:
         """Send all rows and flush."""

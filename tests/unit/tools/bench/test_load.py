@@ -8,8 +8,8 @@ import pytest
 
 from ringlog.client import BatchProducer, Delivery
 from ringlog.client.errors import RinglogError
-from ringlog.tools.bench.load import schedule, send_at
-from ringlog.tools.bench.produce import send_all
+from ringlog.tools.bench.scenarios.load import schedule, send_at
+from ringlog.tools.bench.scenarios.produce import send_all
 
 
 @pytest.mark.parametrize(

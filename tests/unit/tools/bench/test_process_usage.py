@@ -5,8 +5,8 @@ import time
 
 import pytest
 
-from ringlog.tools.bench.idle import BrokerIdle, broker_idle
 from ringlog.tools.bench.process_usage import Usage, open_files_of, resident_pages, usage_of
+from ringlog.tools.bench.scenarios.idle import BrokerIdle, broker_idle
 
 NO_PROCESS = 2**22 + 1
 """Higher than any possible process id."""

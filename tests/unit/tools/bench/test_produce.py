@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.tools.bench.produce import cap_batch_records
+from ringlog.tools.bench.scenarios.produce import cap_batch_records
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.client.errors import RinglogError
-from ringlog.tools.bench.start import measure
+from ringlog.tools.bench.scenarios.start import measure
 
 
 def test_run_too_large_for_the_disk_is_rejected_with_a_hint(tmp_path: Path) -> None:

@@ -24,7 +24,7 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     return usage
 
 
-@pytest.mark.parametrize("name", sorted(command.commands))
+@pytest.mark.parametrize("name", sorted(command.commands.keys() - {"report"}))
 @pytest.mark.full
 def test_every_benchmark_checks_free_space_before_writing(
     name: str, disk: SimpleNamespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

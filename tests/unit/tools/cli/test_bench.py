@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 
-from ringlog.tools.bench import idle, latency, load, plot, start
+from ringlog.tools.bench import plot
 from ringlog.tools.bench.comparison import Comparison, SideFigures
+from ringlog.tools.bench.scenarios import idle, latency, load, start
 from ringlog.tools.bench.stats import Spread
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
@@ -78,7 +79,7 @@ def measured(monkeypatch: pytest.MonkeyPatch) -> Asked:
         return measure
 
     for name in MODULES:
-        monkeypatch.setattr(f"ringlog.tools.bench.{name}.measure", made_up(name))
+        monkeypatch.setattr(f"ringlog.tools.bench.scenarios.{name}.measure", made_up(name))
     return asked
 
 

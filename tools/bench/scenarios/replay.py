@@ -13,8 +13,8 @@ from ringlog.client import Consumer
 from ringlog.tools.bench import baseline_read
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.comparison import Comparison, Side, compare
-from ringlog.tools.bench.consume import fill, rate_of, segments
-from ringlog.tools.bench.produce import TOPIC, cap_batch_records
+from ringlog.tools.bench.scenarios.consume import fill, rate_of, segments
+from ringlog.tools.bench.scenarios.produce import TOPIC, cap_batch_records
 from ringlog.tools.bench.workdir import working_directory
 
 

@@ -16,7 +16,7 @@ import msgspec
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.bench.cluster_processes import running_process
 from ringlog.tools.bench.process_usage import peak_rss_bytes
-from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC
+from ringlog.tools.bench.scenarios.produce import FLUSH_TIMEOUT_S, TOPIC
 from ringlog.tools.bench.stats import percentile
 from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.broker_process import BrokerProcess

@@ -24,13 +24,13 @@ from ringlog.client.protocol.messages import (
     ProduceRequest,
 )
 from ringlog.storage.records.codec import encode_batch
-from ringlog.tools.bench import ingest
 from ringlog.tools.bench.baseline_write import Socket
 from ringlog.tools.bench.cluster_processes import running_process
 from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.peers import records as samples
 from ringlog.tools.bench.peers.driver import PARTITIONS, invalid
-from ringlog.tools.bench.produce import TOPIC
+from ringlog.tools.bench.scenarios import ingest
+from ringlog.tools.bench.scenarios.produce import TOPIC
 from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.broker_process import BrokerProcess
 

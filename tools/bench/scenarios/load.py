@@ -23,7 +23,7 @@ from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.bench import baseline_write
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.plot import Chart, Line
-from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored
+from ringlog.tools.bench.scenarios.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored
 from ringlog.tools.bench.stats import Spread, percentile, spread
 from ringlog.tools.bench.workdir import working_directory
 

@@ -20,8 +20,8 @@ import msgspec
 from ringlog.client import Admin, BatchProducer, Delivery
 from ringlog.tools.bench.cluster_processes import watched_broker
 from ringlog.tools.bench.process_usage import open_files_of, usage_of
-from ringlog.tools.bench.produce import TOPIC, check_stored
-from ringlog.tools.bench.replay import evict_from_page_cache
+from ringlog.tools.bench.scenarios.produce import TOPIC, check_stored
+from ringlog.tools.bench.scenarios.replay import evict_from_page_cache
 from ringlog.tools.bench.stats import Spread, spread
 from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.broker_process import BrokerProcess

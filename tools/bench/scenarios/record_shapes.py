@@ -17,8 +17,8 @@ from typing import NamedTuple
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.comparison import Comparison, Side, compare
-from ringlog.tools.bench.consume import read_in_group
-from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored
+from ringlog.tools.bench.scenarios.consume import read_in_group
+from ringlog.tools.bench.scenarios.produce import FLUSH_TIMEOUT_S, TOPIC, check_stored
 from ringlog.tools.bench.workdir import working_directory
 
 SAMPLE_BYTES = 1 << 20

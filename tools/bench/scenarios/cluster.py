@@ -11,7 +11,7 @@ from ringlog.client import BatchProducer
 from ringlog.tools.bench import baseline_cluster
 from ringlog.tools.bench.cluster_processes import create_topic_with_leaders, running_cluster
 from ringlog.tools.bench.comparison import Comparison, Side, compare
-from ringlog.tools.bench.produce import TOPIC, cap_batch_records, raw_rate, send_all
+from ringlog.tools.bench.scenarios.produce import TOPIC, cap_batch_records, raw_rate, send_all
 from ringlog.tools.bench.workdir import working_directory
 
 

@@ -15,7 +15,12 @@ from ringlog.client import Admin, AsyncConsumer, BatchProducer, Consumer
 from ringlog.tools.bench import baseline_read
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.comparison import Comparison, Side, compare
-from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, cap_batch_records, check_stored
+from ringlog.tools.bench.scenarios.produce import (
+    FLUSH_TIMEOUT_S,
+    TOPIC,
+    cap_batch_records,
+    check_stored,
+)
 from ringlog.tools.bench.workdir import working_directory
 
 POLL_S = 60.0

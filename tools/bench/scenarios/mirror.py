@@ -23,7 +23,7 @@ from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.tools.bench.cluster_processes import running_broker, watched_broker
 from ringlog.tools.bench.process_usage import peak_rss_bytes
-from ringlog.tools.bench.produce import FLUSH_TIMEOUT_S, TOPIC, cap_batch_records
+from ringlog.tools.bench.scenarios.produce import FLUSH_TIMEOUT_S, TOPIC, cap_batch_records
 from ringlog.tools.bench.stats import Spread, spread
 from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.broker_process import PROGRAM, BrokerProcess

@@ -23,7 +23,7 @@ from ringlog.tools.bench.peers import records as samples
 from ringlog.tools.bench.peers.driver import TIMEOUT_S, Cost, Meter, median_cost
 from ringlog.tools.bench.peers.ringlog_driver import RinglogDriver
 from ringlog.tools.bench.process_usage import peak_rss_bytes
-from ringlog.tools.bench.produce import TOPIC
+from ringlog.tools.bench.scenarios.produce import TOPIC
 from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.broker_process import BrokerProcess
 

@@ -13,7 +13,7 @@ import msgspec
 
 from ringlog.tools.bench.cluster_processes import create_topic_with_leaders, running_cluster
 from ringlog.tools.bench.process_usage import Usage, usage_of
-from ringlog.tools.bench.produce import TOPIC
+from ringlog.tools.bench.scenarios.produce import TOPIC
 from ringlog.tools.bench.workdir import working_directory
 
 _log = logging.getLogger(__name__)

@@ -2,9 +2,9 @@
 
 from pathlib import Path
 
-from ringlog.tools.bench import produce
 from ringlog.tools.bench.comparison import Comparison
 from ringlog.tools.bench.plot import Chart, Line
+from ringlog.tools.bench.scenarios import produce
 from ringlog.tools.bench.workdir import check_free_space
 
 SIZES = (1, 4, 16, 64, 256, 1024, 4096, 16_384)

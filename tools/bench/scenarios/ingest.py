@@ -35,7 +35,7 @@ from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.bench import baseline_write
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.comparison import Comparison, Side, compare
-from ringlog.tools.bench.produce import TOPIC, cap_batch_records
+from ringlog.tools.bench.scenarios.produce import TOPIC, cap_batch_records
 from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.ports import HOST, free_port
 

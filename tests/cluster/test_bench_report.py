@@ -1,0 +1,67 @@
+"""Tests of `ringlog bench report`, and through it of the scenarios that return grids."""
+
+import json
+
+import pytest
+
+from ringlog.tools.bench.report import run
+from ringlog.tools.cli import main
+from ringlog.tools.cli.exits import Exit
+
+
+@pytest.fixture
+def report(tmp_path):
+    """Run a tiny report, check that it leaves no data, and return its exit code."""
+    (data := tmp_path / "data").mkdir()
+
+    def call(only, *options):
+        folders = ["--out", str(tmp_path / "out"), "--data-dir", str(data)]
+        code = main(["bench", "report", "--tiny", "--only", only, *folders, *map(str, options)])
+        assert not list(data.iterdir())
+        return code
+
+    return call
+
+
+def marked(*names):
+    return "".join(f"Text.\n<!-- bench:{name} -->\nold {name}\n<!-- /bench -->\n" for name in names)
+
+
+def test_failing_step_stops_no_other_and_keeps_its_section(report, tmp_path, monkeypatch, capsys):
+    monkeypatch.setitem(run.STEPS, "keys", run.Step("keys --runs 0", ""))
+    (page := tmp_path / "page").write_text(marked("machine", "keys", "delivery"))
+    assert report("keys,delivery", "--page", page) == Exit.FAILED
+    assert "--only keys" in capsys.readouterr().err
+    text = page.read_text()
+    assert [name for name in ("machine", "keys", "delivery") if f"old {name}" in text] == ["keys"]
+    for part in ("`ringlog bench delivery --records 5", "| 12 partitions | ", "| shared | "):
+        assert part in text
+    few, many = json.loads((tmp_path / "out/delivery.json").read_text())["cpu"]["rows"].values()
+    assert many["ratio"] == pytest.approx(many["ms"] / few["ms"])
+    assert report("", "--page", page) == Exit.DONE  # from the saved results
+    assert page.read_text() == text
+
+
+def test_bad_options_are_refused_before_measuring(report, tmp_path):
+    (page := tmp_path / "page").write_text("No markers.\n")
+    assert report("delivery", "--page", page) == report("sideways") == Exit.USAGE
+    assert not (tmp_path / "out").exists()
+
+
+@pytest.mark.long
+def test_steps_end_when_the_time_is_used_up(report, monkeypatch, capsys):
+    monkeypatch.setitem(run.STEPS, "idle-member", run.Step("idle-member --partitions 1", ""))
+    assert report("idle-member,keys", "--seconds", "9") == Exit.FAILED
+    assert "idle-member: stopped after 4 s; keys: no time was left" in capsys.readouterr().err
+
+
+@pytest.mark.peers
+@pytest.mark.timeout(900)
+def test_every_step_gives_a_table(report, tmp_path):
+    (page := tmp_path / "page").write_text(marked(*run.STEPS))
+    assert report(",".join(run.STEPS), "--page", page, "--seconds", "880") == Exit.DONE
+    text = page.read_text()
+    assert "\nold " not in text
+    for part in ("| Kafka, flushing | ", "Small requests/s, 200 partitions", "| 20 schemas | "):
+        assert part in text
+    assert "<svg" in (tmp_path / "benchmarks.svg").read_text()

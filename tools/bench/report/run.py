@@ -1,0 +1,114 @@
+"""Run the report's scenarios, each in its own process so that a failure affects no other."""
+
+import json
+import subprocess
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from ringlog.tools.launch.broker_process import PROGRAM
+from ringlog.tools.launch.signals import child_preexec_fn
+
+_STOP_S = 5
+
+
+class Step(NamedTuple):
+    """One `ringlog bench` command."""
+
+    words: str
+    tiny: str
+    """Options that override the sizes, to check that the step works."""
+    limit_s: int = 100
+    takes_logs: bool = False
+
+
+_FEW = "--records 200 --runs 1"
+STEPS = {
+    "peers": Step(
+        "peers --runs 3 --requests 10000",
+        f"{_FEW} --warm-up 0 --requests 200",
+        limit_s=220,
+        takes_logs=True,
+    ),
+    "replicated": Step(
+        "peers --replicas 3 --brokers kafka --runs 3",
+        f"{_FEW} --warm-up 0",
+        limit_s=150,
+        takes_logs=True,
+    ),
+    "delivery": Step("delivery", "--records 5 --partitions 12"),
+    "idle-member": Step("idle-member", "--partitions 12 --seconds 1"),
+    "idle": Step("idle --seconds 10", "--partitions 3 --seconds 1"),
+    "start": Step(
+        "start --partitions 2000 --megabytes 200 --runs 1",
+        "--partitions 3 --megabytes 1",
+    ),
+    "schemas": Step("schemas", "--schemas 20 --runs 1"),
+    "keys": Step("keys --runs 5", _FEW, takes_logs=True),
+    "metrics": Step("metrics --batches 1000 --runs 5", "--batches 5 --runs 1"),
+    "dead-letters": Step("dead-letters --records 20000 --runs 3", _FEW),
+    "pubsub": Step("pubsub --consumers 100 --runs 3", "--consumers 2 --sends 5 --runs 1"),
+    "compaction": Step("compaction --records 100000", "--records 40"),
+    "queue": Step("queue --records 2000 --runs 3", _FEW),
+}
+"""The steps by name. The most important come first, because the time may run out."""
+
+
+def run(
+    names: Sequence[str],
+    out: Path,
+    tell: Callable[[str], None],
+    *,
+    data_dir: Path | None,
+    logs: Path | None,
+    seconds: float,
+    tiny: bool,
+) -> dict[str, str]:
+    """Save each step's result as `out/NAME.json`. Return why each of the others has none.
+
+    A step that fails leaves its earlier result in place.
+    """
+    failures, deadline_s = {}, time.monotonic() + seconds - _STOP_S
+    for name in names:
+        step, began_s = STEPS[name], time.monotonic()
+        words = f"bench {step.words} {step.tiny * tiny}".split()
+        shown = ["ringlog", *words]
+        if logs is not None and step.takes_logs:
+            words += ["--logs", str(logs)]
+            shown += ["--logs", "FOLDER"]
+        if data_dir is not None:
+            words += ["--data-dir", str(data_dir)]
+        tell(f"{name}: {' '.join(shown)}")
+        try:
+            result = json.loads(_output(words, min(step.limit_s, deadline_s - began_s)))
+        except (ChildProcessError, ValueError) as error:
+            failures[name] = str(error)
+        else:
+            (out / f"{name}.json").write_text(json.dumps({"command": " ".join(shown), **result}))
+        tell(f"{name}: {failures.get(name, 'done')} ({time.monotonic() - began_s:.0f} s)")
+    return failures
+
+
+def _output(words: Sequence[str], limit_s: float) -> bytes:
+    if limit_s <= 0:
+        raise ChildProcessError("no time was left")
+    with subprocess.Popen(
+        [*PROGRAM, *words, "--json"],
+        stdout=subprocess.PIPE,
+        start_new_session=True,
+        preexec_fn=child_preexec_fn(),  # noqa: PLW1509 the function takes no locks
+    ) as process:
+        try:
+            output, _ = process.communicate(timeout=limit_s)
+        except subprocess.TimeoutExpired:
+            raise ChildProcessError(f"stopped after {limit_s:.0f} s") from None
+        finally:
+            process.terminate()  # it then stops its servers and removes their data
+            with suppress(subprocess.TimeoutExpired):
+                process.wait(_STOP_S)
+            process.kill()
+    if process.returncode:
+        raise ChildProcessError(f"exited with code {process.returncode}")
+    return output
