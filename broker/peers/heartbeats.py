@@ -11,6 +11,8 @@ On the wire, it is a Raft heartbeat for a partition that cannot exist. An older 
 sends none itself, so its groups never sleep.
 """
 
+import math
+from collections import OrderedDict
 from collections.abc import Callable
 from typing import Final
 
@@ -49,7 +51,8 @@ class BrokerHeartbeats:
         self._settings = settings
         self._broadcast = broadcast
         self._wake = wake
-        self._generations: dict[str, int] = {}
+        self._generations: OrderedDict[str, int] = OrderedDict()
+        """The peers that are not silent, starting with the one that was heard longest ago."""
         self._heard_ms: dict[str, int] = {}
         self._timer: Timer | None = None
         self._next_ms = 0
@@ -90,10 +93,13 @@ class BrokerHeartbeats:
         self._generations[peer], self._heard_ms[peer] = message.sleep, now_ms
 
     def _wake_for_silent(self, now_ms: int) -> None:
-        since_ms = now_ms - self._settings.election_min_ms
-        for peer in [peer for peer in self._generations if self._heard_ms[peer] <= since_ms]:
-            del self._generations[peer]
-            self._wake(peer)
+        while self._next_silence_ms() <= now_ms:
+            self._wake(self._generations.popitem(last=False)[0])
+
+    def _next_silence_ms(self) -> float:
+        for peer in self._generations:
+            return self._heard_ms[peer] + self._settings.election_min_ms
+        return math.inf
 
     def _tick(self) -> None:
         now_ms, settings = self._clock.monotonic_ms(), self._settings
@@ -102,5 +108,5 @@ class BrokerHeartbeats:
             interval_ms = settings.quiet_heartbeat_ms
             self.sent_ms, self._next_ms = now_ms, (now_ms // interval_ms + 1) * interval_ms
             self._broadcast(Heartbeat(0, LOG_BEGIN, sleep=self.generation))
-        silent_ms = (self._heard_ms[peer] + settings.election_min_ms for peer in self._generations)
-        self._timer = self._clock.call_at(min([self._next_ms, *silent_ms]), self._tick)
+        due_ms = int(min(self._next_ms, self._next_silence_ms()))
+        self._timer = self._clock.call_at(due_ms, self._tick)
