@@ -2,20 +2,22 @@
 # The slim image has no compiler for the C extension.
 FROM python:3.11 AS build
 COPY . /source
-RUN python -m venv /opt/ringlog && /opt/ringlog/bin/pip install --no-cache-dir /source
+RUN python -m venv /opt/ringlog && /opt/ringlog/bin/pip install --no-cache-dir "/source[console,schemas]"
 
 FROM python:3.11-slim
 COPY --from=build /opt/ringlog /opt/ringlog
 RUN useradd --uid 10001 --no-create-home ringlog && install -d -o ringlog -g ringlog /var/lib/ringlog
 USER 10001
-# Both listeners are on loopback. compose.yaml shows how to open them to other containers.
+# The listeners are on loopback, and Kafka's is off until RINGLOG_KAFKA_LISTEN is set.
+# compose.yaml shows how to open them to other containers, and how to run the console.
 ENV PATH=/opt/ringlog/bin:$PATH \
     RINGLOG_DATA_DIR=/var/lib/ringlog \
     RINGLOG_LOG_FORMAT=json \
     RINGLOG_METRICS_LISTEN=127.0.0.1:9555
 VOLUME /var/lib/ringlog
-EXPOSE 5555 5556 9555
+# Clients, other brokers, the console, Kafka clients and metrics.
+EXPOSE 5555 5556 8080 9092 9555
 HEALTHCHECK --interval=10s --timeout=8s --start-period=60s \
-    CMD ["python", "-c", "import http.client as h; c = h.HTTPConnection('127.0.0.1', 9555); c.request('GET', '/readyz'); exit(c.getresponse().status != 200)"]
+    CMD ["python", "-c", "import http.client as h; c = h.HTTPConnection('127.0.0.1:9555'); c.request('GET', '/readyz'); exit(c.getresponse().status != 200)"]
 ENTRYPOINT ["ringlog"]
 CMD ["broker"]

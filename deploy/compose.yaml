@@ -1,14 +1,15 @@
-# Three brokers, ZooKeeper and Prometheus on one machine, for development.
+# Three brokers, the console, ZooKeeper and Prometheus on one machine, for development.
 #
 #   docker compose -f deploy/compose.yaml up --build --wait
 #   docker compose -f deploy/compose.yaml exec broker1 ringlog cluster status
 #
 # The brokers have no authentication, so their ports are not published. Run clients on this
 # project's network, with RINGLOG_BOOTSTRAP_SERVERS=broker1:5555,broker2:5555,broker3:5555.
+# Kafka clients use port 9092 of the same hosts. The console is at http://127.0.0.1:8080.
 name: ringlog
 
 x-broker: &broker
-  build:
+  build: &build
     context: ..
     dockerfile: deploy/Dockerfile
   depends_on: [zookeeper]
@@ -18,6 +19,8 @@ x-broker: &broker
   environment:
     RINGLOG_ZOOKEEPER: zookeeper:2181
     RINGLOG_LISTEN: 0.0.0.0:5555
+    RINGLOG_PEER_LISTEN: 0.0.0.0:5556
+    RINGLOG_KAFKA_LISTEN: 0.0.0.0:9092
     RINGLOG_METRICS_LISTEN: 0.0.0.0:9555
     RINGLOG_METRICS_ALLOW_REMOTE: "true"
     # Serves clients without keys. Remove this line when you set RINGLOG_BROKER_KEY.
@@ -36,6 +39,21 @@ services:
     <<: *broker
     command: broker --id 3 --rack broker3 --advertise broker3:5555
     volumes: ["broker3:/var/lib/ringlog"]
+
+  console:
+    build: *build
+    command: console --listen 0.0.0.0:8080 --insecure -b broker1:5555,broker2:5555,broker3:5555
+    depends_on: [broker1, broker2, broker3]
+    restart: on-failure
+    # It has no login, so only this machine may reach it.
+    ports: ["127.0.0.1:8080:8080"]
+    # The image's own check is for a broker.
+    healthcheck:
+      test:
+        - CMD
+        - python
+        - -c
+        - import http.client as h; c = h.HTTPConnection('127.0.0.1:8080'); c.request('GET', '/static/console.css'); exit(c.getresponse().status != 200)
 
   zookeeper:
     image: zookeeper:3.8

@@ -1,0 +1,181 @@
+# Three brokers with keys, a Kafka listener with TLS, and the console. Needs Kubernetes 1.32 or
+# later, three nodes and a ZooKeeper ensemble. docs/operations/operations.md has the steps.
+apiVersion: v1
+kind: Service
+metadata:
+  name: ringlog
+spec:
+  clusterIP: None
+  # Brokers must find each other while they start, and while they hand over leadership to stop.
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: ringlog}
+  ports:
+    - {name: clients, port: 5555}
+    - {name: peers, port: 5556}
+    - {name: kafka, port: 9092}
+    - {name: metrics, port: 9555}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: ringlog
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: ringlog}
+---
+apiVersion: apps/v1
+kind: StatefulSet
+metadata:
+  name: ringlog
+spec:
+  serviceName: ringlog
+  replicas: 3
+  # A pod's ordinal is its broker ID, and 0 is reserved for standalone brokers.
+  ordinals: {start: 1}
+  podManagementPolicy: Parallel
+  # A ready broker may still be catching up, so a rolling update waits before it stops the next.
+  minReadySeconds: 60
+  selector:
+    matchLabels: {app.kubernetes.io/name: ringlog}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: ringlog}
+    spec:
+      automountServiceAccountToken: false
+      # Longer than stop_timeout_ms, so that a broker can transfer leadership and close its logs.
+      terminationGracePeriodSeconds: 30
+      securityContext:
+        runAsNonRoot: true
+        fsGroup: 10001
+        fsGroupChangePolicy: OnRootMismatch
+        seccompProfile: {type: RuntimeDefault}
+      affinity:
+        podAntiAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            - topologyKey: kubernetes.io/hostname
+              labelSelector:
+                matchLabels: {app.kubernetes.io/name: ringlog}
+      containers:
+        - name: broker
+          image: ringlog # replace with the name under which you pushed the image
+          args: [broker]
+          env:
+            - {name: RINGLOG_ZOOKEEPER, value: "zookeeper:2181"} # replace with your ensemble
+            - name: POD
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: RINGLOG_BROKER_ID
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            - name: RINGLOG_RACK
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            # The root of a volume may hold other files, such as lost+found.
+            - {name: RINGLOG_DATA_DIR, value: /var/lib/ringlog/data}
+            - {name: RINGLOG_LISTEN, value: "0.0.0.0:5555"}
+            - {name: RINGLOG_ADVERTISE, value: "$(POD).ringlog.$(NAMESPACE).svc:5555"}
+            - {name: RINGLOG_PEER_LISTEN, value: "0.0.0.0:5556"}
+            - {name: RINGLOG_BROKER_KEY, value: /etc/ringlog/keys/broker.key}
+            - {name: RINGLOG_KAFKA_LISTEN, value: "0.0.0.0:9092"}
+            - {name: RINGLOG_KAFKA_TLS_CERTIFICATE, value: /etc/ringlog/tls/tls.crt}
+            - {name: RINGLOG_KAFKA_TLS_KEY, value: /etc/ringlog/tls/tls.key}
+            - {name: RINGLOG_AUTO_BALANCE, value: full}
+            - {name: RINGLOG_METRICS_LISTEN, value: "0.0.0.0:9555"}
+            - {name: RINGLOG_METRICS_ALLOW_REMOTE, value: "true"}
+          ports:
+            - {name: clients, containerPort: 5555}
+            - {name: peers, containerPort: 5556}
+            - {name: kafka, containerPort: 9092}
+            - {name: metrics, containerPort: 9555}
+          # /healthz also passes during a long recovery. Both paths take 5 s to report a hang.
+          startupProbe:
+            httpGet: {path: /healthz, port: metrics}
+            periodSeconds: 2
+            failureThreshold: 60
+          livenessProbe:
+            httpGet: {path: /healthz, port: metrics}
+            timeoutSeconds: 8
+            failureThreshold: 6
+          readinessProbe:
+            httpGet: {path: /readyz, port: metrics}
+            timeoutSeconds: 8
+          resources:
+            requests: {cpu: "1", memory: 2Gi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: data, mountPath: /var/lib/ringlog}
+            - {name: keys, mountPath: /etc/ringlog/keys, readOnly: true}
+            - {name: tls, mountPath: /etc/ringlog/tls, readOnly: true}
+      volumes:
+        - name: keys
+          secret: {secretName: ringlog-keys, defaultMode: 0440}
+        - name: tls
+          secret: {secretName: ringlog-tls, defaultMode: 0440}
+  volumeClaimTemplates:
+    - metadata:
+        name: data
+      spec:
+        accessModes: [ReadWriteOnce]
+        resources:
+          requests: {storage: 100Gi}
+---
+apiVersion: v1
+kind: Service
+metadata:
+  name: ringlog-console
+spec:
+  selector: {app.kubernetes.io/name: ringlog-console}
+  ports:
+    - {name: https, port: 8080}
+---
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  name: ringlog-console
+spec:
+  # Logins are kept in the memory of one process.
+  replicas: 1
+  selector:
+    matchLabels: {app.kubernetes.io/name: ringlog-console}
+  template:
+    metadata:
+      labels: {app.kubernetes.io/name: ringlog-console}
+    spec:
+      automountServiceAccountToken: false
+      securityContext:
+        runAsNonRoot: true
+        fsGroup: 10001
+        seccompProfile: {type: RuntimeDefault}
+      containers:
+        - name: console
+          image: ringlog # replace as above
+          args:
+            - console
+            - --listen=0.0.0.0:8080
+            - --bootstrap-servers=ringlog-1.ringlog:5555,ringlog-2.ringlog:5555,ringlog-3.ringlog:5555
+            - --tls-certificate=/etc/ringlog/tls/tls.crt
+            - --tls-key=/etc/ringlog/tls/tls.key
+            - --allow-host=ringlog-console # add the name of your ingress
+          ports:
+            - {name: https, containerPort: 8080}
+          readinessProbe:
+            httpGet:
+              scheme: HTTPS
+              path: /static/console.css
+              port: https
+              # The console refuses the default, which is the pod's IP address.
+              httpHeaders: [{name: Host, value: localhost}]
+          resources:
+            requests: {cpu: 100m, memory: 256Mi}
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          volumeMounts:
+            - {name: tls, mountPath: /etc/ringlog/tls, readOnly: true}
+      volumes:
+        - name: tls
+          secret: {secretName: ringlog-tls, defaultMode: 0440}

@@ -1,0 +1,210 @@
+"""The image, the Compose file and the Kubernetes manifests start brokers and consoles that work."""
+
+import configparser
+import re
+import ssl
+import subprocess
+import sys
+from pathlib import Path
+
+import confluent_kafka
+import httpx
+import pytest
+
+from ringlog.broker.config.sources import build_config
+from ringlog.client import Admin
+from ringlog.tools.cli import broker, console
+from tests.deploy.containers import (
+    DEPLOY,
+    DOCKERFILE,
+    MANIFESTS,
+    LocalHost,
+    compose_containers,
+    image_container,
+    kubernetes_containers,
+)
+from tests.fixtures.certificates import make_certificate
+from tests.fixtures.paths import ROOT
+from tests.fixtures.processes import ringlog
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+
+
+@pytest.mark.parametrize("read", [compose_containers, kubernetes_containers])
+def test_settings_are_accepted_with_their_real_addresses(read):
+    *brokers, web = read()
+    for number, one in enumerate(brokers, start=1):
+        given = broker.command.make_context("broker", one.arguments[1:]).params
+        flags = {name: value for name, value in given.items() if value}
+        config = build_config(environment=one.variables, flags=flags)
+        assert (config.broker_id, config.advertise) == (number, f"{one.names[-1]}:5555")
+    given = console.command.make_context("console", web.arguments[1:]).params
+    assert given["insecure"] or given["tls_certificate"]
+    assert given["listen"] == "0.0.0.0:8080"
+
+
+def test_image_build_has_its_compiler_and_its_extras():
+    assert "!setup.py" in (DEPLOY / "Dockerfile.dockerignore").read_text().split()
+    assert "slim" not in re.search(r"FROM (\S+) AS build", DOCKERFILE)[1]
+    setup = configparser.ConfigParser()
+    setup.read(ROOT / "setup.cfg")
+    extras = set(re.search(r"/source\[(.*)\]", DOCKERFILE)[1].split(","))
+    assert {"console", "schemas"} <= extras <= set(setup["options.extras_require"])
+
+
+def test_services_and_budget_select_their_pods():
+    for kind, name in (("StatefulSet", "ringlog"), ("Deployment", "ringlog-console")):
+        workload, service = MANIFESTS[kind, name]["spec"], MANIFESTS["Service", name]["spec"]
+        pod = workload["template"]
+        assert service["selector"] == workload["selector"]["matchLabels"]
+        assert service["selector"] == pod["metadata"]["labels"]
+        ports = [port["containerPort"] for port in pod["spec"]["containers"][0]["ports"]]
+        assert [port["port"] for port in service["ports"]] == ports
+    budget = MANIFESTS["PodDisruptionBudget", "ringlog"]["spec"]
+    assert budget["selector"] == MANIFESTS["StatefulSet", "ringlog"]["spec"]["selector"]
+
+
+@pytest.mark.peers
+@pytest.mark.parametrize("version", ["1.32", "1.37"])
+def test_manifests_match_the_kubernetes_schemas(version):
+    from kubernetes_validate import ValidationError, validate
+
+    for manifest in MANIFESTS.values():
+        assert validate(manifest, version, strict=True) == version
+        misspelled = manifest | {"spec": manifest["spec"] | {"replica": 1}}
+        with pytest.raises(ValidationError):
+            validate(misspelled, version, strict=True)
+
+
+@pytest.mark.full
+@pytest.mark.cluster
+def test_image_runs_a_standalone_broker(tmp_path):
+    container = image_container()
+    with LocalHost(tmp_path, [container]) as host:
+        assert not is_healthy(host, container)
+        start_all(host, [container])
+        output_of("topic", "create", "orders", "-b", host.address("image", 5555))
+
+
+@pytest.mark.full
+@pytest.mark.cluster
+def test_compose_file_serves_both_protocols_and_the_console(tmp_path, zookeeper):
+    containers = compose_containers()
+    with LocalHost(tmp_path, containers, zookeeper.hosts) as host:
+        processes = start_all(host, containers)
+        exchange_records(host, "broker1", [], {})
+        with httpx.Client(trust_env=False, timeout=WAIT_TIMEOUT_S) as web:
+            url = f"http://{host.address('console', 8080)}/topics"
+            until(lambda: "orders" in web.get(url).text, "the console lists the topic")
+        stop_all(processes[:-1])
+
+
+@pytest.mark.full
+@pytest.mark.cluster
+def test_manifests_serve_both_protocols_and_the_console_with_keys(tmp_path, zookeeper):
+    output_of("keys", "init", tmp_path)
+    certificate, key = make_certificate(tmp_path)
+    secrets = {
+        "ringlog-keys": {"broker.key": (tmp_path / "broker.key").read_bytes()},
+        "ringlog-tls": {
+            "tls.crt": Path(certificate).read_bytes(),
+            "tls.key": Path(key).read_bytes(),
+        },
+    }
+    containers, admin_key = kubernetes_containers(), tmp_path / "admin.key"
+    with LocalHost(tmp_path, containers, zookeeper.hosts, secrets) as host:
+        processes = start_all(host, containers)
+        address = host.address("ringlog-1.ringlog", 5555)
+        as_admin = ("--credentials", admin_key, "-b", address)
+        output_of("user", "add", "shop", "--out", tmp_path / "shop.key", *as_admin)
+        output_of("acl", "allow", "shop", "--topic", "orders", "--group", "shop",
+                  "--operations", "all", *as_admin)  # fmt: skip
+        with Admin(address, credentials=str(admin_key)) as admin:
+            admin.set_password("shop", "a long password")
+        login = {
+            "security.protocol": "SASL_SSL",
+            "ssl.ca.location": certificate,
+            "sasl.mechanism": "SCRAM-SHA-512",
+            "sasl.username": "shop",
+            "sasl.password": "a long password",
+        }
+        exchange_records(host, "ringlog-1.ringlog", ["--credentials", admin_key], login)
+        with httpx.Client(
+            base_url=f"https://{host.address('ringlog-console', 8080)}",
+            verify=ssl.create_default_context(cafile=certificate),
+            follow_redirects=True,
+            trust_env=False,
+            timeout=WAIT_TIMEOUT_S,
+        ) as web:
+            form = web.get("/topics")
+            assert form.url.path == "/login"
+            token = re.search(r'name="csrf_token" value="([^"]*)"', form.text)[1]
+            files = {"key_file": ("admin.key", admin_key.read_bytes())}
+            web.post(form.url, data={"csrf_token": token}, files=files)
+            until(lambda: "orders" in web.get("/topics").text, "the console lists the topic")
+        stop_all(processes[:-1])
+
+
+def output_of(*arguments, stdin=b""):
+    result = ringlog(*arguments, stdin=stdin)
+    assert result.returncode == 0, result.stderr.decode()
+    return result.stdout
+
+
+def start_all(host, containers):
+    processes = [host.start(one) for one in containers]
+    for one, process in zip(containers, processes, strict=True):
+        until(lambda o=one, p=process: p.poll() is not None or is_healthy(host, o), one.names[0])
+        assert process.poll() is None, process.stderr.read().decode()
+    return processes
+
+
+def stop_all(brokers):
+    for process in brokers:
+        process.terminate()
+    for process in brokers:
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+        assert b"RINGLOG_" not in process.stderr.read(), "a variable was not recognized"
+
+
+def is_healthy(host, container):
+    """Run the container's health check and its probes."""
+    if container.health_command:
+        program, *arguments = (host.localized(container, one) for one in container.health_command)
+        assert program == "python"
+        check = subprocess.run([sys.executable, *arguments], capture_output=True, check=False)
+        return check.returncode == 0
+    assert container.probes
+    for probe in container.probes:
+        address = host.address(container.names[0], probe["port"])
+        # The kubelet names the pod's IP address in the Host header, and trusts any certificate.
+        headers = {"Host": "10.0.0.7"} | {
+            h["name"]: h["value"] for h in probe.get("httpHeaders", ())
+        }
+        url = f"{probe.get('scheme', 'http').lower()}://{address}{probe['path']}"
+        try:
+            response = httpx.get(url, headers=headers, verify=False, trust_env=False)
+        except httpx.TransportError:
+            return False
+        if response.status_code != 200:
+            return False
+    return True
+
+
+def exchange_records(host, name, credentials, kafka_login):
+    """Write a record through each listener to three replicas, and read both through each."""
+    native = [*credentials, "-b", host.address(name, 5555)]
+    create = ("topic", "create", "orders", "--partitions", "1", "--replication-factor", "3")
+    until(lambda: ringlog(*create, *native).returncode == 0, "three brokers have registered")
+    output_of("produce", "orders", *native, stdin=b"native\n")
+    kafka = {"bootstrap.servers": host.address(name, 9092), **kafka_login}
+    producer = confluent_kafka.Producer(kafka | {"enable.idempotence": True})
+    producer.produce("orders", b"kafka")
+    assert producer.flush(WAIT_TIMEOUT_S) == 0
+    consumed = output_of("consume", "orders", "--from-beginning", "--until-end", *native)
+    assert consumed == b"native\nkafka\n"
+    consumer = confluent_kafka.Consumer(kafka | {"group.id": "shop", "enable.auto.commit": False})
+    try:
+        consumer.assign([confluent_kafka.TopicPartition("orders", 0, 0)])
+        assert [one.value() for one in consumer.consume(2, WAIT_TIMEOUT_S)] == [b"native", b"kafka"]
+    finally:
+        consumer.close()
