@@ -93,3 +93,9 @@ def test_disabling_a_fault_leaves_the_other_options_unchanged() -> None:
     assert less.troubles == {k: v for k, v in whole.troubles.items() if k != kind}
     assert less.topics == whole.topics
     assert less.clock_rates == whole.clock_rates
+
+
+@pytest.mark.full
+def test_invariants_hold_while_the_balancer_moves_replicas() -> None:
+    assert "move" not in draw_options(23).troubles, "only the balancer may make plans"
+    assert run_or_fail(23).counts["plan done"]

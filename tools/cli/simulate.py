@@ -10,6 +10,8 @@ from ringlog.tools.cli.output import counted
 from ringlog.tools.simulator.cluster.options import FAULT_KINDS
 from ringlog.tools.simulator.cluster.runs import Result, run_seed, shrink
 from ringlog.tools.simulator.cluster.world import ClusterWorld
+from ringlog.tools.simulator.scale import PARTITIONS_PER_BROKER, measure
+from ringlog.tools.simulator.violation import Violation
 
 PROGRESS_INTERVAL_S = 5
 
@@ -42,6 +44,14 @@ PROGRESS_INTERVAL_S = 5
 )
 @click.option("--shrink", "is_shrunk", is_flag=True, help="Minimize a failing run.")
 @click.option("--quiet", is_flag=True, help="Print only failures and the summary.")
+@click.option(
+    "--scale",
+    type=click.IntRange(3, 200),
+    multiple=True,
+    metavar="BROKERS",
+    help="Instead of injecting faults, measure each broker's messages and CPU time in a cluster "
+    "of this size, idle and while one broker fails. Repeatable.",
+)
 def command(
     *,
     seed: int,
@@ -52,6 +62,7 @@ def command(
     without: tuple[str, ...],
     is_shrunk: bool,
     quiet: bool,
+    scale: tuple[int, ...],
 ) -> int:
     """Run deterministic fault simulations.
 
@@ -63,6 +74,8 @@ def command(
 
     Example: ringlog simulate --seed 7 --steps 20000 --twice
     """
+    if scale:
+        return _measure(scale, seed)
     events, failed, started_s = 0, 0, time.process_time()
     shown_s = time.monotonic()
 
@@ -97,6 +110,24 @@ def command(
         f"events per CPU second, {failed} failed"
     )
     return Exit.FAILED if failed else Exit.DONE
+
+
+def _measure(sizes: tuple[int, ...], seed: int) -> int:
+    print(f"For each broker and simulated second, with {PARTITIONS_PER_BROKER} partitions each:")
+    print("brokers  phase      messages     bytes  CPU ms  CPU ms of the busiest")
+    for brokers in sizes:
+        try:
+            costs = measure(brokers, seed)
+        except Violation as violation:
+            print(f"{brokers:7}  FAILED: {violation}")
+            return Exit.FAILED
+        for phase, cost in costs.items():
+            print(
+                f"{brokers:7}  {phase:9} {cost.messages:9.1f} {cost.sent_bytes:9.0f} "
+                f"{cost.cpu_ms:7.2f} {cost.max_cpu_ms:7.2f}",
+                flush=True,
+            )
+    return Exit.DONE
 
 
 def _line(result: Result) -> str:

@@ -6,8 +6,8 @@ reactor would treat as a bug fails the run as violation BP3.
 """
 
 import random
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Mapping, Sequence
+from typing import Any, Protocol
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.config.broker import BrokerConfig
@@ -26,7 +26,7 @@ from ringlog.storage.types import BrokerId, Buffer
 from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.cluster.client_network import ClientNetwork
 from ringlog.tools.simulator.cluster.client_process import ClientProcess
-from ringlog.tools.simulator.cluster.events import EventLoop, Kind
+from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.internal_client import SimulatedInternalClient
 from ringlog.tools.simulator.cluster.model_registry import ModelRegistry
 from ringlog.tools.simulator.cluster.network import Frames
@@ -77,7 +77,6 @@ class BrokerProcess(Process):
     def __init__(
         self,
         number: int,
-        events: EventLoop,
         clock: Clock,
         *,
         peers: PeerNetwork,
@@ -86,8 +85,9 @@ class BrokerProcess(Process):
         observer: BrokerObserver,
         rng: random.Random,
         speed: DiskSpeed,
+        settings: Mapping[str, Any],
     ) -> None:
-        super().__init__(f"b{number}", events, clock)
+        super().__init__(f"b{number}", peers.network.events, clock)
         self.number = number
         self.disk = SimulatedDisk(capacity_bytes=CAPACITY_BYTES)
         self.speed = speed
@@ -102,6 +102,7 @@ class BrokerProcess(Process):
         self._registry_service = service
         self._observer = observer
         self._rng = rng
+        self._settings = settings
         self._is_running = False
         self._starts = 0
         self._wipes = 0
@@ -228,11 +229,9 @@ class BrokerProcess(Process):
                 broker_id=self.number,
                 zookeeper="simulated:2181",
                 disk_reserve_bytes=RESERVE_BYTES,
-                retention_check_interval_ms=3_000,
                 # Replicas that need different numbers of passes must reach the same result.
                 compaction_memory_bytes=4096 * self.number**2,
-                digest_interval_ms=2_000,
-                leader_balance_interval_ms=3_000,
+                **self._settings,
             ),
             runtime=runtime,
             registry=self.registry,

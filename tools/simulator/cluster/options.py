@@ -7,10 +7,11 @@ are corrupted or wiped only if every partition has at least three replicas.
 
 import random
 from collections.abc import Collection
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
+from ringlog.broker.runtime.flusher import MARKS_INTERVAL_S
 from ringlog.tools.simulator.cluster.group_options import GroupPlan, draw_group
 
 FAULT_KINDS: Final = (
@@ -31,7 +32,20 @@ replicas can move.
 COMPACTED_SEEDS: Final = range(5, 2**63, 8)
 """The seeds whose topics are compacted. They have no consumer group."""
 
+BALANCED_SEEDS: Final = range(3, 2**63, 4)
+"""The seeds in which brokers stay down for long enough that the balancer replaces them."""
+
+DELAYED_MARKS_SEEDS: Final = range(2, 2**63, 3)
+"""The seeds in which rounds share a flush of the durable marks, as they do in a busy broker."""
+
 DAMAGE: Final = frozenset({"flip", "wipe"})
+
+SETTINGS: Final = {
+    "retention_check_interval_ms": 3_000,
+    "digest_interval_ms": 2_000,
+    "leader_balance_interval_ms": 3_000,
+}
+"""Broker settings that make periodic work happen within a short run."""
 
 
 class Topic(msgspec.Struct, frozen=True):
@@ -68,6 +82,12 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The consumer group that reads the topics, or None."""
     is_compacted: bool = False
     """Whether the topics are compacted, and the producers overwrite and delete keys."""
+    marks_us: int = 0
+    """The shortest time between two flushes of a broker's durable marks."""
+    max_down_us: int = 2_500_000
+    """The longest time from a broker's exit to its restart."""
+    settings: dict[str, Any] = msgspec.field(default_factory=lambda: dict(SETTINGS))
+    """The broker settings that differ from their defaults."""
 
 
 def draw_options(seed: int, without: Collection[str] = ()) -> Options:
@@ -103,9 +123,14 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
     )
     if options.acks == 1 and random.Random(f"acks {seed}").random() < 0.4:  # noqa: S311  must be repeatable
         options = msgspec.structs.replace(options, acks=0)
-    if MOVE in troubles and brokers == 3:
+    if (MOVE in troubles or seed in BALANCED_SEEDS) and brokers == 3:
         rates = (*options.clock_rates, _rate(moves))
         options = msgspec.structs.replace(options, brokers=4, clock_rates=rates)
+    if seed in BALANCED_SEEDS:
+        settings = SETTINGS | {"auto_balance": "full", "heal_after_ms": 1_000}
+        options = msgspec.structs.replace(options, settings=settings, max_down_us=12_000_000)
+    if seed in DELAYED_MARKS_SEEDS:
+        options = msgspec.structs.replace(options, marks_us=int(MARKS_INTERVAL_S * 1_000_000))
     if seed in COMPACTED_SEEDS:
         options = _compacted(options, random.Random(f"compaction {seed}"))  # noqa: S311  must be repeatable
     left = {kind: ms for kind, ms in options.troubles.items() if kind not in without}

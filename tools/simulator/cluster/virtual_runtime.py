@@ -4,9 +4,9 @@ Timers, posted callbacks, worker jobs and flushes run as later events of the bro
 order that `broker.runtime.interface` specifies. Disk latencies are drawn from the seed.
 
 A flush round follows `broker.runtime.flusher`. It takes all waiting jobs, writes them, flushes
-their files, updates their durable marks, runs their callbacks and flushes the marks. Jobs that
-arrive during a round wait for the next one. After a failed flush, nothing more is written or
-reported as successful.
+their files, updates their durable marks, runs their callbacks and flushes the marks, at most once
+in `DiskSpeed.marks_us`. Jobs that arrive during a round wait for the next one. After a failed
+flush, nothing more is written or reported as successful.
 """
 
 import random
@@ -35,11 +35,12 @@ LONGEST_SYNC_US = 2_000_000
 class DiskSpeed:
     """The latency model of one broker's disk. Faults may change `slowness` at any time."""
 
-    __slots__ = ("_random", "slowness", "sync_us")
+    __slots__ = ("_random", "marks_us", "slowness", "sync_us")
 
-    def __init__(self, rng: random.Random, sync_us: int) -> None:
+    def __init__(self, rng: random.Random, sync_us: int, marks_us: int) -> None:
         self._random = rng
         self.sync_us = sync_us
+        self.marks_us = marks_us
         self.slowness = 1
 
     def flush_us(self) -> int:
@@ -90,6 +91,7 @@ class VirtualRuntime:
         self._is_flushing = False
         self._flush_failure: Exception | None = None
         self._marks_dirty = False
+        self._marks_due_us = 0
         self.failure: Exception | None = None
         self.now_ms = process.clock.wall_ms
         self.monotonic_ms = process.clock.monotonic_ms
@@ -199,14 +201,14 @@ class VirtualRuntime:
             self._process.later(self._speed.write_us(), Kind.DISK, self._write)
             return
         self._is_flushing = False
-        self.flush_marks()
+        self._flush_marks_if_due()
 
     def _sync_and_mark(self, jobs: list[_Job], refused: dict[int, Exception]) -> None:
         marked = [(p, e.job) for p, e in enumerate(jobs) if e.sync and p not in refused]
         files = {id(file): file for _, job in marked for file in job.files_to_sync()}
         for file in files.values():
             file.sync()
-        self.flush_marks()
+        self._flush_marks_if_due()
         for place, job in marked:
             try:
                 job.mark()
@@ -214,6 +216,15 @@ class VirtualRuntime:
                 refused[place] = error
             else:
                 self._marks_dirty = True
+
+    def _flush_marks_if_due(self, _: object = None) -> None:
+        now_us, interval_us = self._process.events.now_us, self._speed.marks_us
+        if not self._marks_dirty or now_us < self._marks_due_us:
+            return
+        self.flush_marks()
+        if interval_us:
+            self._marks_due_us = now_us + interval_us
+            self._process.later(interval_us, Kind.DISK, self._flush_marks_if_due)
 
     def flush_marks(self) -> None:
         """Flush the updated durable marks. A failure is fatal, like any failed flush."""

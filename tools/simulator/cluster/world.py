@@ -78,7 +78,7 @@ STABLE_US = 5_000_000
 """How long a quiescent group is watched for needless rebalances."""
 
 CHECK_INTERVAL_US = 200_000
-RESTART_US = (20_000, 2_500_000)
+MIN_DOWN_US = 20_000
 
 
 class ClusterWorld:
@@ -198,18 +198,18 @@ class ClusterWorld:
         return highest
 
     def _broker(self, number: int, rate: int) -> BrokerProcess:
-        rng = self.stream(f"broker {number}")
+        rng, options = self.stream(f"broker {number}"), self.options
         clock = Clock(self.events, rate, rng.randrange(1, 1_000_000_000))
         return BrokerProcess(
             number,
-            self.events,
             clock,
             peers=self.peers,
             clients=self.clients,
             service=self.registry_service,
             observer=self,
             rng=rng,
-            speed=DiskSpeed(self.stream(f"disk {number}"), self.options.sync_us),
+            speed=DiskSpeed(self.stream(f"disk {number}"), options.sync_us, options.marks_us),
+            settings=options.settings,
         )
 
     def client(self, name: str) -> ClientProcess:
@@ -243,7 +243,7 @@ class ClusterWorld:
         self.checker.counts[f"end by {mode.value}"] += 1
         if broker.failure is not None:
             self.checker.counts["fatal"] += 1
-        delay_us = self._restarts.randrange(*RESTART_US)
+        delay_us = self._restarts.randrange(MIN_DOWN_US, self.options.max_down_us)
         self.events.after(delay_us, self.restart, broker)
 
     def restart(self, broker: BrokerProcess) -> None:
@@ -301,6 +301,11 @@ class ClusterWorld:
     def _begin(self) -> None:
         from ringlog.tools.simulator.cluster.faults import FaultInjector
 
+        self._boot()
+        self._begin_load()
+        self.faults = FaultInjector(self)
+
+    def _boot(self) -> None:
         for broker in self.brokers.values():
             broker.start()
         self._until(
@@ -320,8 +325,6 @@ class ClusterWorld:
                 for number in range(topic.partitions):
                     self.history.may_delete(TopicPartition(topic.name, number), NO_LIMIT)
         self._until(self._topics_exist, BOOT_US, lambda: "not all topics exist", "BOOT")
-        self._begin_load()
-        self.faults = FaultInjector(self)
 
     def _topics_exist(self) -> bool:
         topics = self.registry_service.shared.state.topics

@@ -2,6 +2,8 @@
 
 from unittest import mock
 
+import pytest
+
 from ringlog.replication.driver import Driver
 from ringlog.tools.cli.simulate import command
 from tests.unit.tools.direct_call import invoke
@@ -65,3 +67,14 @@ def test_failure_prints_seed_options_and_a_command_to_reproduce_it() -> None:
         assert again == 1
         _, small = run("--seed", "0", "--steps", "3000", "--shrink")
     assert "to reproduce: ringlog simulate --seed 0 --steps" in small
+
+
+def test_scale_counts_each_brokers_messages_when_idle_and_after_a_failure() -> None:
+    with mock.patch("ringlog.tools.simulator.scale.PARTITIONS_PER_BROKER", 1):
+        code, output = run("--scale", "5")
+    assert code == 0
+    idle, failure = ([float(n) for n in line.split()[-4:]] for line in output.splitlines()[2:])
+    # Each of four peers gets a heartbeat every 400 ms and a digest every 5 s.
+    assert idle[0] == pytest.approx(4 * (2.5 + 0.2), rel=0.1)
+    assert failure[0] > 3 * (2.5 + 0.2)
+    assert 0 < idle[2] <= idle[3]
