@@ -141,7 +141,7 @@ def flush_and_leave(core: GroupCore, waits: ShutdownWaits, until_ms: int) -> Ope
     until_ms = max(until_ms - LEAVE_GRACE_MS, monotonic_ms() + LEAVE_GRACE_MS)
     open_ones = partial(unflushed, core.partitions, core.flush(monotonic_ms()))
     yield from waits.until(lambda: not open_ones(), until_ms, grace_ms=LEAVE_GRACE_MS)
-    if left := [one for one in open_ones() if one.has_unstored_acks]:
+    if left := [one for one in open_ones() if one.outbox.has_unstored_acks]:
         log.warning(
             "records may be redelivered: %s", describe_unstored(left, core.coordinator.last_error)
         )

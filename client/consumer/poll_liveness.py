@@ -211,7 +211,7 @@ class PollLiveness:
         core.uncommitted.update(name for name, one in core.partitions.items() if one.is_in_use)
         self._was_busy = self._was_busy or self._is_busy
         is_known = abandon_records(core, self._prefetched, why)
-        if is_known and not all(one.is_settled for one in core.partitions.values()):
+        if is_known and not all(one.outbox.is_settled for one in core.partitions.values()):
             return  # wait until the failure is stored
         core.member.abandon(why, hint)
         log.warning("group %s: this member is leaving: %s; %s", core.member.group_id, why, hint)

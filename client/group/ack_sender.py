@@ -21,7 +21,7 @@ from functools import partial
 from typing import Protocol, TypeVar
 
 from ringlog.client.errors import RinglogError, error_from, some_of
-from ringlog.client.group.ack_batches import PendingAcks
+from ringlog.client.group.ack_outbox import PendingAcks
 from ringlog.client.group.assigned_partition import AssignedPartition
 from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
 from ringlog.client.group.in_flight_blocks import PartitionDeliveries
@@ -98,14 +98,20 @@ class AckSender:
         reports: list[tuple[_Reported, SettlePartition]] = []
         for assigned in partitions.values():
             named = alone.get(assigned.partition, NO_OFFSET)
-            is_urgent = assigned.is_revoked or assigned.ack_rounds < assigned.awaited_rounds
-            row = assigned.request(send_all=send_all or is_urgent, alone=named, now_ms=now_ms)
+            is_urgent = (
+                assigned.is_revoked or assigned.outbox.ack_rounds < assigned.outbox.awaited_rounds
+            )
+            row = assigned.outbox.request(
+                send_all=send_all or is_urgent, alone=named, now_ms=now_ms
+            )
             if row is not None:
-                kinds.setdefault(assigned.is_refused, []).append((assigned, row))
+                kinds.setdefault(assigned.outbox.is_refused, []).append((assigned, row))
             elif (
-                assigned.sending and not self._coordinator.last_error and (row := assigned.report())
+                assigned.outbox.sending
+                and not self._coordinator.last_error
+                and (row := assigned.outbox.report())
             ):
-                reports.append(((assigned, assigned.sending), row))
+                reports.append(((assigned, assigned.outbox.sending), row))
         for kind in kinds.values():
             self._send(requests, kind, partial(self._on_response, partitions))
         if reports:
@@ -135,14 +141,14 @@ class AckSender:
         body = answer.body
         if not isinstance(body, SettleResponse) or len(body.results) != len(asked):
             for assigned in asked:
-                assigned.on_outcome_unknown()
+                assigned.outbox.on_outcome_unknown()
             self._coordinator.on_error(answer, now_ms)
             return
         for assigned, result in zip(asked, body.results, strict=True):
-            part = assigned.sending.part if assigned.sending is not None else None
-            assigned.refusal = None if result.error is None else error_from(result.error)
-            if assigned.refusal is not None:
-                self._on_refused(assigned, assigned.refusal, now_ms)
+            part = assigned.outbox.sending.part if assigned.outbox.sending is not None else None
+            assigned.outbox.refusal = None if result.error is None else error_from(result.error)
+            if assigned.outbox.refusal is not None:
+                self._on_refused(assigned, assigned.outbox.refusal, now_ms)
             elif part is not None and partitions.get(assigned.partition) is assigned:
                 self._count(assigned.deliveries, part)
                 assigned.on_stored(result, now_ms)
@@ -164,13 +170,13 @@ class AckSender:
 
     def _on_refused(self, assigned: AssignedPartition, error: RinglogError, now_ms: int) -> None:
         if error.retriable:
-            assigned.on_outcome_unknown()
-            assigned.max_ranges = 1
+            assigned.outbox.on_outcome_unknown()
+            assigned.outbox.max_ranges = 1
             self._coordinator.failed(error, now_ms)
             return
         # Do not warn if the application acknowledged nothing: a request may only report how far
         # records have been delivered.
-        if assigned.has_unstored_acks:
+        if assigned.outbox.has_unstored_acks:
             log.warning(
                 "%s: acknowledgements came too late, so their records will be "
                 "redelivered if they still exist: %s",
@@ -178,7 +184,7 @@ class AckSender:
                 error,
             )
         self._on_late(assigned)
-        assigned.on_refused()
+        assigned.outbox.on_refused()
 
 
 def _on_reported(asked: list[_Reported], answer: Response, _now_ms: int) -> None:
@@ -186,7 +192,7 @@ def _on_reported(asked: list[_Reported], answer: Response, _now_ms: int) -> None
     results = answer.body.results if isinstance(answer.body, SettleResponse) else []
     for index, (assigned, overtaken) in enumerate(asked):
         is_stored = index < len(results) and results[index].error is None
-        assigned.on_reported(overtaken, is_stored=is_stored)
+        assigned.outbox.on_reported(overtaken, is_stored=is_stored)
 
 
 def start_flush(partitions: Iterable[AssignedPartition]) -> dict[TopicPartition, int]:
@@ -198,9 +204,11 @@ def start_flush(partitions: Iterable[AssignedPartition]) -> dict[TopicPartition,
     """
     wanted = {}
     for one in partitions:
-        if one.sending is not None or one.deliveries.has_pending_acks or one.may_move_offset:
-            one.awaited_rounds = one.ack_rounds + (2 if one.sending is not None else 1)
-            wanted[one.partition] = one.awaited_rounds
+        if one.outbox.sending is not None or one.deliveries.has_pending_acks or one.may_move_offset:
+            one.outbox.awaited_rounds = one.outbox.ack_rounds + (
+                2 if one.outbox.sending is not None else 1
+            )
+            wanted[one.partition] = one.outbox.awaited_rounds
     return wanted
 
 
@@ -213,7 +221,10 @@ def unflushed(
         one
         for one, rounds in remaining
         if one.may_move_offset
-        or (one.ack_rounds < rounds and (one.sending or one.deliveries.has_pending_acks))
+        or (
+            one.outbox.ack_rounds < rounds
+            and (one.outbox.sending or one.deliveries.has_pending_acks)
+        )
     ]
 
 
@@ -223,7 +234,7 @@ def describe_unstored(left: Sequence[AssignedPartition], last_error: RinglogErro
     A partition's own error is preferred to `last_error`, the last coordinator error, which a
     successful response for another partition can clear.
     """
-    why = next((one.refusal for one in left if one.refusal), last_error)
+    why = next((one.outbox.refusal for one in left if one.outbox.refusal), last_error)
     cause = "the coordinator has not responded" if why is None else why.cause
     return (
         f"acknowledgements for {some_of([one.partition for one in left])} are not stored: {cause}"

@@ -33,15 +33,15 @@ def set_gate(
     fetch_state.paused = (
         is_suspended
         or assigned.is_revoked
-        or assigned.is_blocked
+        or assigned.redeliveries.is_blocked
         or not assigned.is_initialized  # a retention gap would shift the initial offset
         or (assigned.is_at_limit(offset) if isolating is None else isolating is not assigned)
     )
     fetch_state.is_gate_closed = (
         fetch_state.paused
         or assigned.is_seeking
-        or fetch_state.position >= assigned.reported_end
-        or assigned.has_ack_backlog
+        or fetch_state.position >= assigned.outbox.reported_end
+        or assigned.outbox.has_ack_backlog
         or (
             offset < assigned.suspect_end
             if isolating is None
@@ -59,5 +59,5 @@ def blocks_redelivery(
         return True
     # Key lookups continue during another partition's isolation batch, because this partition cannot
     # start its own batch until the keys are known.
-    only_looks = assigned.range_reader is not None and assigned.range_reader.has_only_key_lookups
+    only_looks = assigned.range_reader.has_only_key_lookups
     return isolating is not None and isolating is not assigned and not only_looks

@@ -35,7 +35,6 @@ def range_fetch_states(core: GroupCore) -> list[FetchState]:
     return [
         fetch_state
         for one in core.partitions.values()
-        if one.range_reader
         for fetch_state in one.range_reader.fetch_states
     ]
 
@@ -115,7 +114,11 @@ def _partition_health(core: GroupCore, fetch_health: Health, now_ms: int) -> Hea
     for one in core.partitions.values():
         if one.is_full or one.is_pinned or _has_stuck_batch(one):
             return _stalled_health(one, fetch_health, reported)
-        if one.retries and one.retries[0].due_ms > now_ms and one.is_blocked:
+        if (
+            one.redeliveries.retries
+            and one.redeliveries.retries[0].due_ms > now_ms
+            and one.redeliveries.is_blocked
+        ):
             return _blocked_health(one, fetch_health, now_ms)
     last_error = core.coordinator.last_error
     if last_error is not None:
@@ -132,13 +135,13 @@ def _has_stuck_batch(assigned: AssignedPartition) -> bool:
 
 def _blocked_health(assigned: AssignedPartition, fetch_health: Health, now_ms: int) -> Health:
     """Describe a partition that is blocked by the retry of a failed record."""
-    first = assigned.retries[0]
+    first = assigned.redeliveries.retries[0]
     return fetch_health._replace(
         state="waiting",
         why=f"{assigned.partition}: later records wait for offset {first.start}, whose attempt "
         f"{first.attempt} is due in {(first.due_ms - now_ms) / 1000:.1f} s",
-        hint=f"retry_order is {assigned.retry_order!r}, so the partition resumes once that "
-        "record is processed or dead-lettered",
+        hint=f"retry_order is {assigned.redeliveries.retry_order!r}, so the partition resumes "
+        "once that record is processed or dead-lettered",
     )
 
 

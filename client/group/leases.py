@@ -42,7 +42,7 @@ from ringlog.client.group.coordinator_client import CoordinatorClient, Coordinat
 from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.marks import Marks
 from ringlog.client.group.membership import Key
-from ringlog.client.group.range_reader import ReadRange
+from ringlog.client.group.redelivery.key_order import Redelivery
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.chunking import CHUNK_BYTES, size_of
 from ringlog.client.protocol.groups import RELEASED, AcquireRequest, AcquireResponse, HeldRanges
@@ -217,7 +217,7 @@ class LeaseAcquirer:
             True if the threads waiting for records must be woken.
         """
         backlog, marked = self.backlog, self._marks.partitions
-        readings = [one.range_reader for one in marked.values() if one.range_reader is not None]
+        readings = [one.range_reader for one in marked.values()]
         paused = {*paused, *_return_unreadable(marked)}
         left = sum(one.count for one in readings)
         goes_back = backlog.update(left, now_ms)
@@ -275,7 +275,7 @@ class LeaseAcquirer:
         partitions: Mapping[TopicPartition, AssignedPartition],
         most: int,
     ) -> None:
-        hand = ((one.key, one.held_ranges) for one in self._marks.partitions.values())
+        hand = ((one.key, one.redeliveries.held_ranges) for one in self._marks.partitions.values())
         held_ranges = [HeldRanges(*key, ranges) for key, ranges in hand if ranges]
         if sum(map(size_of, held_ranges)) > CHUNK_BYTES:
             return
@@ -314,7 +314,7 @@ class LeaseAcquirer:
             assigned = partitions.get(partition)
             range_reader = None if assigned is None else assigned.range_reader
             if range_reader is not None and range_reader.topic_uuid == one.topic_uuid:
-                range_reader.add(ReadRange(one.start, one.end, one.attempt))
+                range_reader.add(Redelivery(one.start, one.end, one.attempt))
                 self.backlog.leased(one.end - one.start)
 
 
@@ -323,10 +323,10 @@ def _return_unreadable(
 ) -> Iterator[TopicPartition]:
     """Return the leases of unreadable partitions to the group, and yield those partitions."""
     for partition, assigned in partitions.items():
-        if assigned.range_reader is not None and assigned.range_reader.is_unreadable:
+        if assigned.range_reader.is_unreadable:
             assigned.range_reader.return_to_group()
             yield partition
 
 
 def _is_returning_leases(assigned: AssignedPartition) -> bool:
-    return any(one.kind == RELEASED for one in assigned.unstored_failures)
+    return any(one.kind == RELEASED for one in assigned.outbox.unstored_failures)

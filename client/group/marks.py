@@ -49,8 +49,10 @@ class Marks:
     def clear_quiet(self, now_ms: int, isolating: AssignedPartition | None) -> None:
         """After a step, unmark the partitions that need none until an event or a later time."""
         for one in [one for one in self.partitions.values() if is_quiet(one)]:
-            times = [retry.due_ms for retry in one.retries]
-            times += (at for at in (one.next_check_ms, one.withdraw_ms) if at is not None)
+            times = [retry.due_ms for retry in one.redeliveries.retries]
+            times += (
+                at for at in (one.outbox.next_check_ms, one.outbox.withdraw_ms) if at is not None
+            )
             due_ms = min(times, default=None)
             if one is isolating or (due_ms is not None and due_ms <= now_ms):
                 continue
@@ -63,11 +65,11 @@ class Marks:
 def is_quiet(one: AssignedPartition) -> bool:
     """Return True if a partition has no work in progress, apart from waiting for a time."""
     state, reader = one.fetch_state, one.range_reader
-    if not one.is_settled or (state is not None and state.chunks):
+    if not one.outbox.is_settled or (state is not None and state.chunks):
         return False
     if not one.is_initialized or one.is_revoked or one.is_seeking or one.has_suspects:
         return False
-    if one.key_queues or one.needs_report:
+    if one.redeliveries.key_queues or one.outbox.needs_report:
         return False
     # Each request for leases has to list the deleted range.
-    return reader is None or (reader.is_idle and not (reader.deleted_below and one.is_shared))
+    return reader.is_idle and not (reader.deleted_below and one.redeliveries.is_shared)

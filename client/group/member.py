@@ -38,9 +38,8 @@ from ringlog.client.group.membership import AllLost, Granted, Key, Member, Membe
 from ringlog.client.group.poison_isolation import PoisonIsolation
 from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.group.processing_limits import MAX_PROCESSING_MS
-from ringlog.client.group.range_reader import RangeReader, ReadRange
 from ringlog.client.group.rebalance_listener import Notice, Notices
-from ringlog.client.group.retry_priority import RetryPriority
+from ringlog.client.group.redelivery.retry_priority import RetryPriority
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.groups import NACK, RELEASED, Grant, GroupHeartbeatResponse, LedgerView
 from ringlog.client.protocol.messages import EARLIEST
@@ -369,11 +368,11 @@ class GroupCore:
         if self.marks.partitions and (self._was_touched or self.marks.is_touched):
             waits.append(self._tick_ms)  # a delivery is likely, and need not wake the I/O thread
         for assigned in self.marks.partitions.values():
-            if assigned.retries:
-                waits.append(assigned.next_due_ms(now_ms))
-            waits += (assigned.next_check_ms, assigned.withdraw_ms)
+            if assigned.redeliveries.retries:
+                waits.append(assigned.redeliveries.next_due_ms(now_ms))
+            waits += (assigned.outbox.next_check_ms, assigned.outbox.withdraw_ms)
             # While a request is outstanding too, so that a delivery need not wake the I/O thread.
-            if assigned.sending is not None or not assigned.deliveries.is_settled:
+            if assigned.outbox.sending is not None or not assigned.deliveries.is_settled:
                 waits.append(self._tick_ms)
             if assigned.is_revoked:
                 waits.append(self._release_ms(assigned))
@@ -461,7 +460,6 @@ class GroupCore:
             lambda: self.member.group_settings,
         )
         self.marks.touch(partition)
-        assigned.range_reader = RangeReader(assigned.deliveries, self.in_flight, grant.topic_uuid)
         assert grant.ledger is not None, "a new grant includes the group's progress"
         assigned.apply_ledger(grant.ledger, now_ms)
         fetch_state = assigned.fetch_state = self._fetcher.add(partition, grant.topic_uuid)
@@ -508,7 +506,7 @@ class GroupCore:
 
     def _on_late(self, assigned: AssignedPartition) -> None:
         """Handle refused acknowledgements. Outside `shared` mode, the partition has been lost."""
-        if assigned.has_unstored_acks:
+        if assigned.outbox.has_unstored_acks:
             self.uncommitted.add(assigned.partition)
         if not self.is_shared and self.partitions.get(assigned.partition) is assigned:
             self._on_revoked(assigned.key, _LONG_AGO_MS)
@@ -544,7 +542,7 @@ class GroupCore:
         del self.partitions[assigned.partition]
         self.marks.partitions.pop(assigned.partition, None)
         self._lost_reasons[assigned.partition] = why
-        if assigned.is_in_use or assigned.has_unstored_acks:
+        if assigned.is_in_use or assigned.outbox.has_unstored_acks:
             self.uncommitted.add(assigned.partition)
         assigned.end(self._ranges, why)
         self.in_flight.drop(assigned.partition)
@@ -561,9 +559,9 @@ class GroupCore:
 
     def _release(self, now_ms: int) -> None:
         for assigned in [one for one in self.marks.partitions.values() if one.is_revoked]:
-            if assigned.is_in_use or assigned.has_unstored_acks:
+            if assigned.is_in_use or assigned.outbox.has_unstored_acks:
                 assigned.busy_ms = now_ms
-            is_finished = assigned.is_revocation_reported and assigned.is_settled
+            is_finished = assigned.is_revocation_reported and assigned.outbox.is_settled
             if is_finished or now_ms >= self._release_ms(assigned):
                 self._drop(assigned, "the group reassigned the partition to another member")
                 self.member.release([assigned.key])
@@ -575,11 +573,13 @@ class GroupCore:
         self, assigned: AssignedPartition, now_ms: int, inactive: set[TopicPartition]
     ) -> None:
         range_reader = assigned.range_reader
-        if range_reader is None or not (assigned.retries or range_reader.is_used):
+        if not (assigned.redeliveries.retries or range_reader.is_used):
             return
         self._rewind(assigned, assigned.dissolve_ready_queues())
         if not (self.is_shared or (self._isolation.active is assigned and assigned.has_suspects)):
-            range_reader.add_in_order([ReadRange(*due[:3]) for due in assigned.take_due(now_ms)])
+            range_reader.add_in_order(
+                [due._replace(due_ms=0) for due in assigned.redeliveries.take_due(now_ms)]
+            )
         if self.is_shared and assigned.partition in inactive:
             range_reader.return_to_group()
         is_suspended = self.is_suspended(now_ms) or assigned.partition in inactive
@@ -587,7 +587,7 @@ class GroupCore:
             assigned, self._isolation.active, is_suspended=is_suspended
         )
         range_reader.step(self._ranges, assigned.partition, now_ms)
-        assigned.release_deleted()
+        assigned.redeliveries.release_deleted()
 
     def is_suspended(self, now_ms: int) -> bool:
         """Return True if all delivery is suspended, by `stop` or a possibly expired session."""
@@ -603,12 +603,12 @@ class GroupCore:
         self.needs_wakeup |= self._ranges.has_records or bool(self._ranges.lost)
 
     def _note_failures(self, assigned: AssignedPartition) -> None:
-        if assigned.retry_order != "continue" and assigned.fetch_state is not None:
-            assigned.note_failures()
-            self._redeliver(assigned.take_overtaking())
+        if assigned.redeliveries.retry_order != "continue" and assigned.fetch_state is not None:
+            assigned.redeliveries.note_failures()
+            self._redeliver(assigned.redeliveries.take_overtaking())
             assigned.stamp += 1
-            if assigned.blocks_any(self.backlog.prefetched.waiting):
+            if assigned.redeliveries.blocks_any(self.backlog.prefetched.waiting):
                 self._partitions_to_take_back.add(assigned.partition)
                 self.needs_wakeup = self.has_events = True
-            if assigned.is_blocked:
+            if assigned.redeliveries.is_blocked:
                 assigned.close_gate()

@@ -27,18 +27,6 @@ def merged(flat: list[int]) -> list[int]:
     return out
 
 
-def without(flat: list[int], offsets: list[int]) -> list[int]:
-    """Return the flat ranges with the ascending `offsets` removed."""
-    out: list[int] = []
-    for start, end in pairs(flat):
-        at = start
-        for offset in offsets[bisect_left(offsets, start) : bisect_left(offsets, end)]:
-            out += (at, offset)
-            at = offset + 1
-        out += (at, end)
-    return [edge for begin, end in pairs(out) if begin < end for edge in (begin, end)]
-
-
 def without_retries(failed: Iterable[Failure], retries: Iterable[Retry]) -> list[int]:
     """Return the failed ranges that will not be retried: they are dead-lettered or dropped."""
     flat: list[int] = []
@@ -155,6 +143,12 @@ class RangeSet:
         last = bisect_right(bounds, end)
         kept = ([] if first % 2 else [start]) + ([] if last % 2 else [end])
         bounds[first:last] = array("q", kept)
+
+    def update(self, flat: Sequence[int]) -> None:
+        """Add flat ranges, which may be unsorted, overlapping or empty."""
+        for start, end in pairs(flat):
+            if start < end:
+                self.add(start, end)
 
     def subtract(self, start: int, end: int) -> None:
         """Remove the non-empty range [start, end)."""

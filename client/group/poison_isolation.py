@@ -88,7 +88,7 @@ class PoisonIsolation:
                 one.is_revoked or one.partition in paused or self._is_stalled(one, now_ms)
             )
             if (
-                (one.is_settled or not self._is_announced)
+                (one.outbox.is_settled or not self._is_announced)
                 if is_suspended
                 else self._is_finished(one)
             ):
@@ -105,7 +105,7 @@ class PoisonIsolation:
             return {}
         # An outstanding announcement also makes the partition unsettled, so it is sent again only
         # if it was lost.
-        if not (one.is_settled and all(map(_is_drained, partitions.values()))):
+        if not (one.outbox.is_settled and all(map(_is_drained, partitions.values()))):
             return {}
         if self._slice_until_ms is None:
             took_ms = 0 if self.break_until_ms is None else now_ms - self.break_until_ms
@@ -139,7 +139,7 @@ class PoisonIsolation:
         else:
             # The coordinator sees a record from a key queue as new and may allow a longer batch.
             assigned.isolation_batch = isolation_batch[:1]
-            assigned.read_isolated(isolation_batch.start, self._chosen_ms)
+            assigned.redeliveries.read_isolated(isolation_batch.start, self._chosen_ms)
 
     def _choose(self, partitions: list[AssignedPartition], now_ms: int) -> None:
         """Start a batch in one of these partitions with suspects, except during a break."""
@@ -155,40 +155,40 @@ class PoisonIsolation:
         for one in partitions[first:] + partitions[:first]:
             if (found := _next_suspect(one, now_ms)) is not None:
                 self._offset, self._is_retry = found
-                one.withdraw_reads(lambda _: True)  # they would be in flight with the batch
+                one.redeliveries.withdraw_reads(
+                    lambda _: True
+                )  # they would be in flight with the batch
                 self.active, self._is_announced, self._known_end = one, False, None
                 self._chosen_ms = now_ms
                 return
 
     def _is_stalled(self, one: AssignedPartition, now_ms: int) -> bool:
         """Return True if the partition cannot be read or its acknowledgements are refused."""
-        if one.is_refused:
+        if one.outbox.is_refused:
             return True
         if self._is_retry:
-            return one.range_reader is not None and one.range_reader.is_unreadable
+            return one.range_reader.is_unreadable
         return one.fetch_state is not None and one.fetch_state.is_unreadable(now_ms)
 
     def _is_finished(self, one: AssignedPartition) -> bool:
         if self._is_retry:
             # Wait for the read even if retention deleted the record, so that the loss is reported.
             return (
-                bool(one.isolation_batch)
-                and one.is_settled
-                and not (one.range_reader and one.range_reader.pending)
+                bool(one.isolation_batch) and one.outbox.is_settled and not one.range_reader.pending
             )
         end = one.isolation_batch.stop if one.isolation_batch else self._offset + 1
         at = NO_OFFSET if one.fetch_state is None else one.next_offset(one.fetch_state.position)
         # After a seek, records below the committed offset are delivered too.
         if one.committed >= end and not self._offset <= at < end:
             # Retention may have deleted the batch before it was acknowledged.
-            return one.is_settled
-        if not (one.isolation_batch and one.is_settled):
+            return one.outbox.is_settled
+        if not (one.isolation_batch and one.outbox.is_settled):
             return False
         # The application may have made a seek, or a failed record may be blocking the rest.
-        return at not in one.isolation_batch or one.is_blocked
+        return at not in one.isolation_batch or one.redeliveries.is_blocked
 
     def _end(self, one: AssignedPartition) -> None:
-        one.withdraw_reads(lambda offset: offset in one.isolation_batch)
+        one.redeliveries.withdraw_reads(lambda offset: offset in one.isolation_batch)
         if not self._is_announced or (
             self._known_end is not None and one.committed >= self._known_end
         ):
@@ -198,7 +198,9 @@ class PoisonIsolation:
 
 def _is_drained(assigned: AssignedPartition) -> bool:
     """Return True if nothing is in flight and all acknowledgements are stored or refused."""
-    return assigned.is_settled or (assigned.is_refused and not assigned.deliveries.blocks)
+    return assigned.outbox.is_settled or (
+        assigned.outbox.is_refused and not assigned.deliveries.blocks
+    )
 
 
 def _next_suspect(one: AssignedPartition, now_ms: int) -> tuple[int, bool] | None:
@@ -209,12 +211,16 @@ def _next_suspect(one: AssignedPartition, now_ms: int) -> tuple[int, bool] | Non
         or not one.is_initialized
         or one.is_revoked
         or one.is_seeking
-        or one.is_refused
+        or one.outbox.is_refused
     ):
         return None
-    due = [retry.start for retry in one.due(now_ms) if one.needs_isolation(retry.start)]
-    if due and not (one.range_reader is not None and one.range_reader.is_unreadable):
+    due = [
+        retry.start
+        for retry in one.redeliveries.due(now_ms)
+        if one.redeliveries.needs_isolation(retry.start)
+    ]
+    if due and not one.range_reader.is_unreadable:
         return due[0], True
     offset = one.next_offset(state.position)
-    is_ready = state.chunks and not one.is_blocked and offset < one.suspect_end
+    is_ready = state.chunks and not one.redeliveries.is_blocked and offset < one.suspect_end
     return (offset, False) if is_ready else None

@@ -66,8 +66,7 @@ def return_leases(core: GroupCore, prefetched: PrefetchQueue, *, also_delivered:
         for block in assigned.deliveries.blocks if also_delivered else ():
             if not block.extended:  # otherwise a handler of `run` may be working on it
                 assigned.deliveries.return_block(block)
-        if assigned.range_reader is not None:
-            assigned.range_reader.return_to_group()
+        assigned.range_reader.return_to_group()
 
 
 class DeserializerWatchdog:

@@ -41,7 +41,11 @@ class ScannedCore(GroupCore):
             if partition in self.marks.partitions:
                 continue
             assert is_quiet(one), f"{partition} is unmarked, but has work in progress"
-            times = (one.next_check_ms, one.withdraw_ms, *(retry.due_ms for retry in one.retries))
+            times = (
+                one.outbox.next_check_ms,
+                one.outbox.withdraw_ms,
+                *(retry.due_ms for retry in one.redeliveries.retries),
+            )
             for at_ms in (at_ms for at_ms in times if at_ms is not None):
                 assert now_ms < (due_ms or 0) <= at_ms, f"{partition} misses a deadline"
             if (state := one.fetch_state) is not None:

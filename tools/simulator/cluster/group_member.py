@@ -303,11 +303,7 @@ class GroupMember:
         """Report committed offsets, ack timeouts and returned records to the checker."""
         for holding in self.core.partitions.values():
             self._checker.check_committed_offset(self._group_id, holding.key, holding.committed)
-            failures = [
-                *holding.deliveries.failures,
-                *(holding.sending.failed if holding.sending else ()),
-            ]
-            for failure in failures:
+            for failure in holding.outbox.unstored_failures:
                 if failure.kind == ACK_TIMEOUT:
                     self._check_ack_timeout(
                         holding.partition, holding.key, failure.start, failure.end

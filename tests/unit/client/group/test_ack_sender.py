@@ -112,7 +112,7 @@ def test_delivery_stops_while_acks_exceed_one_request() -> None:
         assert client.core.in_flight.fail(record, NACK, 60_000, "E" * 2_000)
     client.lost = True
     world.run(60)
-    assert client.core.partitions[ZERO].has_ack_backlog
+    assert client.core.partitions[ZERO].outbox.has_ack_backlog
     assert client.offsets() == []
     client.lost = False
     world.run(60)

@@ -5,8 +5,7 @@ import pytest
 from ringlog.client.fetch.partition_state import FetchState
 from ringlog.client.group.assigned_partition import AssignedPartition
 from ringlog.client.group.in_flight import InFlightRecords
-from ringlog.client.group.key_order import Redelivery
-from ringlog.client.group.range_reader import RangeReader, ReadRange
+from ringlog.client.group.redelivery.key_order import Redelivery
 from ringlog.client.protocol.groups import (
     NACK,
     NO_OFFSET,
@@ -47,7 +46,7 @@ def assigned_partition(
     assigned = AssignedPartition(grant, in_flight.add_partition(ZERO), in_flight, lambda: settings)
     assigned.apply_ledger(ledger, 1_000)
     assigned.fetch_state = FetchState(ZERO)
-    assigned.fetch_state.fetch_from = assigned.reported_end = 1_000
+    assigned.fetch_state.fetch_from = assigned.outbox.reported_end = 1_000
     return assigned
 
 
@@ -83,7 +82,7 @@ def test_first_delivery_skips_finished_retrying_and_dead_lettering_records() -> 
 
 def test_nothing_is_delivered_beyond_the_reported_end() -> None:
     assigned = assigned_partition()
-    assigned.reported_end = 3
+    assigned.outbox.reported_end = 3
     assert offsets(assigned.choose(records(1, 2, 3, 4))) == (2, [1, 2])
     assert assigned.fetch_state is not None
     assert not assigned.fetch_state.is_gate_closed
@@ -113,23 +112,23 @@ def test_acks_are_resent_until_stored() -> None:
         assigned._in_flight.ack(record(offset))
     assigned._in_flight.fail(record(1), NACK, 5, "bad")
     assigned.deliveries.collect()
-    sent = assigned.request(send_all=True)
+    sent = assigned.outbox.request(send_all=True)
     assert sent is not None
     assert (sent.acked, [one.start for one in sent.failed]) == ([0, 1, 2, 3], [1])
     assert (sent.handed_end, sent.alone) == (1_000, NO_OFFSET)
-    assert assigned.request(send_all=True) is None
-    assigned.on_outcome_unknown()
-    again = assigned.request(send_all=True)
+    assert assigned.outbox.request(send_all=True) is None
+    assigned.outbox.on_outcome_unknown()
+    again = assigned.outbox.request(send_all=True)
     assert again is not None
     assert (again.acked, again.failed) == (sent.acked, sent.failed)
-    settled = [assigned.is_settled]
+    settled = [assigned.outbox.is_settled]
     stored(assigned, 1, Retry(1, 2, 2, 300))
-    settled.append(assigned.is_settled)
+    settled.append(assigned.outbox.is_settled)
     assert settled == [False, True]
-    assert assigned.retries == [Redelivery(1, 2, 2, 1_300)]
-    assert assigned.take_due(1_299) == []
-    assert assigned.take_due(1_300) == [Redelivery(1, 2, 2, 1_300)]
-    assert assigned.request(send_all=True) is None
+    assert assigned.redeliveries.retries == [Redelivery(1, 2, 2, 1_300)]
+    assert assigned.redeliveries.take_due(1_299) == []
+    assert assigned.redeliveries.take_due(1_300) == [Redelivery(1, 2, 2, 1_300)]
+    assert assigned.outbox.request(send_all=True) is None
 
 
 def test_explicit_commit_acknowledges_everything_below_it() -> None:
@@ -141,43 +140,43 @@ def test_explicit_commit_acknowledges_everything_below_it() -> None:
 
 def test_fetched_end_is_reported_at_once_and_again_after_a_lost_response() -> None:
     assigned = assigned_partition()
-    assert assigned.request(send_all=False) is None
+    assert assigned.outbox.request(send_all=False) is None
     assert assigned.fetch_state is not None
     assigned.fetch_state.fetch_from = 1_200
-    reported = assigned.request(send_all=False)
+    reported = assigned.outbox.request(send_all=False)
     assert reported is not None
     assert reported.handed_end == 1_200
-    assigned.on_outcome_unknown()
-    assert assigned.request(send_all=False) == reported
+    assigned.outbox.on_outcome_unknown()
+    assert assigned.outbox.request(send_all=False) == reported
 
 
 def test_newer_retry_of_a_record_replaces_the_older() -> None:
     assigned = assigned_partition(retries=[Retry(5, 9, 2, 0)])
-    assigned.schedule_redelivery(Redelivery(5, 9, 3, 77))
-    assigned.schedule_redelivery(Redelivery(1, 2, 2, 0))
-    assert assigned.retries == [Redelivery(1, 2, 2, 0), Redelivery(5, 9, 3, 77)]
-    assert assigned.next_due_ms(10) == 77, "a blocked retry does not hide a later one"
+    assigned.redeliveries.schedule(Redelivery(5, 9, 3, 77))
+    assigned.redeliveries.schedule(Redelivery(1, 2, 2, 0))
+    assert assigned.redeliveries.retries == [Redelivery(1, 2, 2, 0), Redelivery(5, 9, 3, 77)]
+    assert assigned.redeliveries.next_due_ms(10) == 77, "a blocked retry does not hide a later one"
 
 
 @pytest.mark.parametrize("order", ["continue", "block"])
 def test_only_block_order_waits_for_a_failed_record(order: str) -> None:
     assigned = assigned_partition(order=order)
     deliver(assigned, *records(0, 1))
-    assert not assigned.is_blocked
+    assert not assigned.redeliveries.is_blocked
     assigned._in_flight.fail(record(0), NACK, -1, "")
-    steps = [assigned.is_blocked]
-    assigned.request(send_all=True)
-    steps.append(assigned.is_blocked)
+    steps = [assigned.redeliveries.is_blocked]
+    assigned.outbox.request(send_all=True)
+    steps.append(assigned.redeliveries.is_blocked)
     stored(assigned, 0, Retry(0, 1, 2, 0))
-    steps.append(assigned.is_blocked)
+    steps.append(assigned.redeliveries.is_blocked)
     assert steps == [order == "block"] * 3
-    assigned.take_due(1_000)
-    assert not assigned.is_blocked
+    assigned.redeliveries.take_due(1_000)
+    assert not assigned.redeliveries.is_blocked
     again = record(0, attempt=2)
     assigned._in_flight.add_records(assigned.deliveries, [again], attempt=2, from_range_reader=True)
-    assert assigned.is_blocked == (order == "block")
+    assert assigned.redeliveries.is_blocked == (order == "block")
     assigned._in_flight.ack(again)
-    assert not assigned.is_blocked
+    assert not assigned.redeliveries.is_blocked
 
 
 def test_key_order_releases_later_records_one_by_one() -> None:
@@ -186,11 +185,11 @@ def test_key_order_releases_later_records_one_by_one() -> None:
     rows = [record(offset, key) for offset, key in enumerate(keys)]
     deliver(assigned, rows[0], rows[1])
     assigned._in_flight.fail(rows[0], NACK, -1, "")
-    assigned.note_failures()
+    assigned.redeliveries.note_failures()
     assert passing(assigned, rows[2:]) == (4, [3, 5])
-    assigned.request(send_all=True)
+    assigned.outbox.request(send_all=True)
     stored(assigned, 0, Retry(0, 1, 2, 0))
-    assert assigned.take_due(1_000) == [Redelivery(0, 1, 2, 1_000)]
+    assert assigned.redeliveries.take_due(1_000) == [Redelivery(0, 1, 2, 1_000)]
     order = [0]
     rows[0] = record(0, b"a", attempt=2)
     assigned._in_flight.add_records(
@@ -199,9 +198,9 @@ def test_key_order_releases_later_records_one_by_one() -> None:
     for _ in range(3):
         assigned._in_flight.ack(rows[order[-1]])
         assigned.deliveries.collect()
-        assigned.request(send_all=True)
+        assigned.outbox.request(send_all=True)
         stored(assigned)
-        due = assigned.take_due(1_000)
+        due = assigned.redeliveries.take_due(1_000)
         if due:
             assert [one.attempt for one in due] == [1]
             order.append(due[0].start)
@@ -219,30 +218,32 @@ def test_dead_lettered_or_dropped_record_unblocks_its_key(comes_again: bool) -> 
     deliver(assigned, *rows[:2])
     assigned._in_flight.fail(rows[0], REJECT, -1, "")
     assigned._in_flight.fail(rows[1], NACK, -1, "")
-    assigned.note_failures()
+    assigned.redeliveries.note_failures()
     assert passing(assigned, rows[2:]) == (2, [])
-    assigned.request(send_all=True)
+    assigned.outbox.request(send_all=True)
     stored(assigned, 1, *([Retry(1, 2, 2, 0)] if comes_again else []))
-    assert [one.start for one in assigned.take_due(1_000)] == [1 if comes_again else 2]
+    assert [one.start for one in assigned.redeliveries.take_due(1_000)] == [1 if comes_again else 2]
 
 
 def test_rewind_does_not_queue_a_record_twice() -> None:
     assigned = assigned_partition(order="key")
     deliver(assigned, record(0, b"a"))
     assigned._in_flight.fail(record(0), NACK, -1, "")
-    assigned.note_failures()
+    assigned.redeliveries.note_failures()
     rows = [record(1, b"b"), record(2, b"a")]
     stamp = assigned.stamp
     assert offsets(assigned.choose(rows)) == (2, [1])
-    assigned.prepare_rewind([1], 3)
+    assigned.fetch_state.position = 3
+    assert assigned.reschedule([1]) == 1
     assert assigned.stamp > stamp
     assert offsets(assigned.choose(rows)) == (2, [1])
-    assert assigned.key_queues.waiting == 1
+    assert assigned.redeliveries.key_queues.waiting == 1
 
 
 def test_rewind_skips_records_that_were_already_delivered() -> None:
     assigned = assigned_partition(0)
-    assigned.prepare_rewind([2, 4, 5], 8)
+    assigned.fetch_state.position = 8
+    assert assigned.reschedule([5, 2, 4]) == 2
     assert offsets(assigned.choose(records(2, 3, 4, 5, 6, 7, 8))) == (7, [2, 4, 5, 8])
 
 
@@ -257,15 +258,14 @@ def test_failed_record_deleted_by_retention_unblocks_its_key() -> None:
     rows = [record(offset, b"a") for offset in range(3)]
     deliver(assigned, rows[0])
     assigned._in_flight.fail(rows[0], NACK, -1, "")
-    assigned.note_failures()
+    assigned.redeliveries.note_failures()
     assert passing(assigned, rows[1:]) == (2, [])
-    assigned.request(send_all=True)
+    assigned.outbox.request(send_all=True)
     stored(assigned, 0, Retry(0, 1, 2, 0))
-    assert assigned.take_due(1_000)
-    assigned.range_reader = RangeReader(assigned.deliveries, assigned._in_flight, UUID)
+    assert assigned.redeliveries.take_due(1_000)
     assigned.range_reader.deleted = [0, 1]
-    assigned.release_deleted()
-    assert assigned.take_due(1_000) == [Redelivery(1, 2, 1, 0)]
+    assigned.redeliveries.release_deleted()
+    assert assigned.redeliveries.take_due(1_000) == [Redelivery(1, 2, 1, 0)]
     assert assigned.range_reader.deleted == []
 
 
@@ -274,7 +274,7 @@ def test_suspects_deleted_by_retention_block_nothing() -> None:
     assigned._in_flight.add_records(assigned.deliveries, records(3))
     assigned._in_flight.ack(record(3))
     assigned.deliveries.collect()
-    assigned.request(send_all=True)
+    assigned.outbox.request(send_all=True)
     stored(assigned, 12)
     assert not assigned.has_suspects
     assert offsets(assigned.choose(records(5, 6, 12, 13))) == (4, [12, 13])
@@ -287,7 +287,7 @@ def test_lagging_position_skips_records_finished_elsewhere() -> None:
     assigned._in_flight.add_records(assigned.deliveries, records(3))
     assigned._in_flight.ack(record(3))
     assigned.deliveries.collect()
-    assigned.request(send_all=True)
+    assigned.outbox.request(send_all=True)
     stored(assigned, 6)
     assert assigned.next_offset(4) == 6
     assigned.isolation_batch = range(6, 7)
@@ -298,22 +298,22 @@ def test_lagging_position_skips_records_finished_elsewhere() -> None:
 
 def test_held_ranges_are_all_without_a_stored_acknowledgement() -> None:
     assigned = assigned_partition()
-    assigned.range_reader = RangeReader(assigned.deliveries, assigned._in_flight, UUID)
-    assigned.range_reader.add(ReadRange(40, 50, 1))
+    assigned.range_reader.add(Redelivery(40, 50, 1))
     deliver(assigned, *records(*range(10)))
     for offset in (0, 1):
         assigned._in_flight.ack(record(offset))
     assigned.deliveries.collect()
-    assigned.request(send_all=True)
+    assigned.outbox.request(send_all=True)
     assigned._in_flight.ack(record(4))
     assigned._in_flight.fail(record(7), NACK, -1, "")
-    assert assigned.held_ranges == [0, 10, 40, 50]
+    assert assigned.redeliveries.held_ranges == [0, 10, 40, 50]
     stored(assigned, 2)
-    assert assigned.held_ranges == [2, 10, 40, 50]
+    assert assigned.redeliveries.held_ranges == [2, 10, 40, 50]
 
 
 def test_key_order_retry_waits_for_older_unread_records() -> None:
     assigned = assigned_partition(retries=[Retry(2, 3, 2, 0)], order="key")
-    assert assigned.take_due(1_000) == []
+    assigned.range_reader.pass_gap(2, 3, is_lost=False)  # ends the key lookup
+    assert assigned.redeliveries.take_due(1_000) == []
     passing(assigned, records(0, 1))
-    assert assigned.take_due(1_000) == [Redelivery(2, 3, 2, 1_000)]
+    assert assigned.redeliveries.take_due(1_000) == [Redelivery(2, 3, 2, 1_000)]

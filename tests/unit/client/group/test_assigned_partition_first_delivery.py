@@ -22,8 +22,8 @@ def dead_lettering_first() -> AssignedPartition:
     assigned = assigned_partition(order="key")
     deliver(assigned, record(0, b"a"))
     assigned._in_flight.fail(record(0), NACK, -1, "")
-    assigned.note_failures()
-    assigned.request(send_all=True)
+    assigned.redeliveries.note_failures()
+    assigned.outbox.request(send_all=True)
     return assigned
 
 
@@ -35,7 +35,7 @@ def test_long_key_queue_is_delivered_at_once_when_its_failed_record_finishes() -
     stored(assigned, 1)
     assert assigned.dissolve_ready_queues() == 1
     assert passing(assigned, rows) == (8, [1, 3, 5, 7])
-    assert assigned.take_due(1_000) == []
+    assert assigned.redeliveries.take_due(1_000) == []
 
 
 def test_queued_record_ahead_of_the_position_is_delivered_only_once() -> None:
@@ -45,17 +45,18 @@ def test_queued_record_ahead_of_the_position_is_delivered_only_once() -> None:
     assert assigned.choose([record(1, b"a")]) == (1, [])
     stored(assigned, 1)
     assert passing(assigned, [record(1, b"a")]) == (1, [1])
-    assert assigned.take_due(1_000) == []
+    assert assigned.redeliveries.take_due(1_000) == []
 
 
 def test_delivered_records_stay_skipped_after_a_seek_below_the_committed_offset() -> None:
     assigned = assigned_partition()
     assigned.start_seek()
     assert assigned.fetch_state is not None
+    assigned.fetch_state.position = 3
+    assigned.reschedule([0])
     assigned.fetch_state.position = 1
-    assigned.prepare_rewind([0], 3)
     assigned.deliveries.add_acked(0, 3)
-    assigned.request(send_all=True)
+    assigned.outbox.request(send_all=True)
     stored(assigned, 3)
     assert assigned.next_offset(1) == 3
 
@@ -68,7 +69,7 @@ def test_records_finished_before_a_seek_and_commit_are_not_reported_lost() -> No
     assigned.on_committed(assigned.commit_entry(1), LedgerView(1, -1, [2, 3], [], [], 0), 0)
     assigned.fetch_state.position = 2
     assigned.deliveries.add_acked(1, 2)
-    assigned.request(send_all=True)
+    assigned.outbox.request(send_all=True)
     stored(assigned, 3)
     assert assigned.lost == []
 
@@ -85,7 +86,8 @@ def test_backward_seek_rewinds_an_offset_that_dead_letters_have_advanced() -> No
     client.ack(*client.take())
     world.run(100)
     assigned = client.core.partitions[ZERO]
-    assigned.committed, assigned._skip = 0, [0, 1]  # stale, from while 0 was dead-lettering
+    assigned.committed = 0
+    assigned._skip.add(0, 1)  # stale, from while 0 was dead-lettering
     client.core.start_seek(ZERO, ())
     client.fetcher.seek(client.fetcher.states[ZERO], 2)
     world.run(100)
@@ -146,10 +148,10 @@ def test_second_failed_record_of_a_key_waits_until_its_failure_is_stored() -> No
     assigned.mark_delivered(rows, [])
     for row in rows:
         assigned._in_flight.fail(row, NACK, -1, "")
-        assigned.note_failures()
-        assigned.request(send_all=True)
+        assigned.redeliveries.note_failures()
+        assigned.outbox.request(send_all=True)
     stored(assigned, 1)
-    assert assigned.take_due(1_000) == []
+    assert assigned.redeliveries.take_due(1_000) == []
 
 
 @pytest.mark.parametrize("order", ["key", "block"])
@@ -197,7 +199,7 @@ def test_taken_back_retry_is_read_even_if_retention_has_passed_it() -> None:
     client.fill()
     client.core.partitions[ZERO].committed = 1
     client.core.take_back(client.prefetched.drop({ZERO}))
-    assert client.core.partitions[ZERO].held_ranges == [0, 1], (
+    assert client.core.partitions[ZERO].redeliveries.held_ranges == [0, 1], (
         "its loss is reported and its key is released"
     )
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.client.group.key_order import KeyQueues, Redelivery
+from ringlog.client.group.redelivery.key_order import KeyQueues, Redelivery
 from ringlog.client.record import Record
 
 

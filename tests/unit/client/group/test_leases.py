@@ -80,7 +80,7 @@ def test_lease_for_another_topic_of_the_same_name_is_ignored() -> None:
     client.handle_events()
     (ask,) = [one for one, _ in client.outstanding if isinstance(one.body, AcquireRequest)]
     ask.on_response(Response(AcquireResponse([Acquired("t", b"o" * 16, 0, 0, 5, 1)])), world.now_ms)
-    assert client.core.partitions[ZERO].held_ranges == []
+    assert client.core.partitions[ZERO].redeliveries.held_ranges == []
 
 
 def test_lease_of_deleted_records_is_still_listed_as_held() -> None:
@@ -94,7 +94,7 @@ def test_lease_of_deleted_records_is_still_listed_as_held() -> None:
     world.coordinator.refusal = Busy("it hears nothing")
     world.run(100)
     assert client.ranges.lost == [(ZERO, 0, 5)]
-    assert client.core.partitions[ZERO].held_ranges == [0, 5]
+    assert client.core.partitions[ZERO].redeliveries.held_ranges == [0, 5]
 
 
 def test_member_with_hung_handlers_requests_nothing() -> None:

@@ -10,7 +10,7 @@ from ringlog.client.errors import (
     InvalidGroup,
     UnknownTopic,
 )
-from ringlog.client.group.assigned_partition import AHEAD_MS, REPORT_AHEAD
+from ringlog.client.group.ack_outbox import AHEAD_MS, REPORT_AHEAD
 from ringlog.client.group.member import REVOKE_TIMEOUT_MS
 from ringlog.client.group.membership import MemberState
 from ringlog.client.network.requests import Response

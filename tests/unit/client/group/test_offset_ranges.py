@@ -1,6 +1,6 @@
 """The functions on flat offset ranges."""
 
-from ringlog.client.group.offset_ranges import holds, merged, pairs, without, without_retries
+from ringlog.client.group.offset_ranges import holds, merged, pairs, without_retries
 from ringlog.client.protocol.groups import NACK, Failure, Retry
 
 
@@ -12,10 +12,6 @@ def test_ranges_are_merged_in_any_order() -> None:
 
 def test_range_includes_its_start_and_excludes_its_end() -> None:
     assert [at for at in range(8) if holds([1, 3, 5, 6], at)] == [1, 2, 5]
-
-
-def test_without_removes_offsets() -> None:
-    assert without([0, 5, 7, 8], [0, 2, 5, 7]) == [1, 2, 3, 5]
 
 
 def test_failed_ranges_without_a_retry_are_finished() -> None:

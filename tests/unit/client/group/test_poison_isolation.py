@@ -8,7 +8,7 @@ from ringlog.client.fetch.partition_state import Chunk, FetchedData, FetchState
 from ringlog.client.group.assigned_partition import AssignedPartition
 from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.poison_isolation import PoisonIsolation
-from ringlog.client.group.range_reader import RangeReader, ReadRange
+from ringlog.client.group.redelivery.key_order import Redelivery
 from ringlog.client.protocol.groups import (
     END_ISOLATION_BATCH,
     Grant,
@@ -44,7 +44,6 @@ class World:
             one.fetch_state.start_at(0)
             one.fetch_state.fetch_from = 10
             one.fetch_state.chunks.append(Chunk(one.fetch_state, 0, FetchedData(memoryview(b""))))
-            one.range_reader = RangeReader(deliveries, self.in_flight, UUID)
             self.holdings[partition] = one
         self.zero, self.one = self.holdings[ZERO], self.holdings[ONE]
         self.isolation = PoisonIsolation(self.in_flight)
@@ -73,7 +72,7 @@ class World:
     def settle(self, assigned: AssignedPartition, record: Record, committed: int = 0) -> None:
         self.in_flight.ack(record)
         assigned.deliveries.collect()
-        assigned.request(send_all=True)
+        assigned.outbox.request(send_all=True)
         assigned.on_stored(SettleResult(committed, [], [], False), 0)
 
 
@@ -84,7 +83,7 @@ def test_suspect_is_announced_when_nothing_is_in_flight_and_then_delivered() -> 
     assert world.isolation.is_active
     world.settle(world.one, other)
     assert world.turn() == {ZERO: 0}
-    world.zero.request(send_all=False, alone=0)
+    world.zero.outbox.request(send_all=False, alone=0)
     assert world.turn() == {}
     assert not world.zero.isolation_batch
     world.zero.on_stored(SettleResult(0, [], [], False), 0)
@@ -101,9 +100,9 @@ def test_lost_or_unsent_announcement_is_repeated() -> None:
     assert world.turn() == {ZERO: 0}
     # The coordinator client was backing off, so nothing was sent.
     assert world.turn() == {ZERO: 0}
-    world.zero.request(send_all=False, alone=0)
+    world.zero.outbox.request(send_all=False, alone=0)
     assert world.turn() == {}
-    world.zero.on_outcome_unknown()
+    world.zero.outbox.on_outcome_unknown()
     assert world.turn() == {ZERO: 0}
 
 
@@ -114,9 +113,8 @@ def test_due_retry_goes_first_as_a_single_record_with_its_attempt() -> None:
     world = World(Retry(0, 2, 3, 50))
     assert world.turn(50) == {ZERO: 0}
     world.isolation.on_confirmed(world.zero, range(1))
-    assert world.zero.range_reader is not None
-    assert list(world.zero.range_reader.pending) == [ReadRange(0, 1, 3)]
-    assert [(one.start, one.end) for one in world.zero.retries] == [(1, 2)]
+    assert list(world.zero.range_reader.pending) == [Redelivery(0, 1, 3)]
+    assert [(one.start, one.end) for one in world.zero.redeliveries.retries] == [(1, 2)]
     world.zero.range_reader.pending.clear()
     world.end_batch(world.zero)
     assert world.turn(50) == {ZERO: 1}
@@ -135,7 +133,7 @@ def test_revoked_partition_ends_its_batch_and_keeps_its_pending_records() -> Non
     world.end_batch(world.zero)
     assert world.turn() == {}
     assert not world.isolation.is_active
-    assert [(one.start, one.attempt) for one in world.zero.retries] == [(0, 2)]
+    assert [(one.start, one.attempt) for one in world.zero.redeliveries.retries] == [(0, 2)]
     world.isolation.on_confirmed(world.zero, range(1))
     assert not world.zero.isolation_batch
 
@@ -161,7 +159,6 @@ def test_paused_partition_does_not_block_the_others(*, is_named: bool) -> None:
         world.isolation.on_confirmed(world.zero, range(1))
     world.end_batch(world.zero, [ZERO])
     assert world.turn(paused=[ZERO]) == {ONE: 0}
-    assert world.zero.range_reader is not None
     assert not world.zero.range_reader.pending
     world.end_batch(world.one, [ONE])
     assert world.turn(paused=[ONE]) == {ZERO: 0}
@@ -171,12 +168,11 @@ def test_other_redeliveries_stay_pending_when_a_batch_ends() -> None:
     world = World(Retry(0, 1, 2, 0))
     assert world.turn() == {ZERO: 0}
     world.isolation.on_confirmed(world.zero, range(1))
-    assert world.zero.range_reader is not None
     world.zero.range_reader.pending.clear()  # delivered and acknowledged
-    world.zero.range_reader.add(ReadRange(9, 10, 2))
+    world.zero.range_reader.add(Redelivery(9, 10, 2))
     world.zero.committed = 9
     assert world.turn() == {}
-    assert list(world.zero.range_reader.pending) == [ReadRange(9, 10, 2)]
+    assert list(world.zero.range_reader.pending) == [Redelivery(9, 10, 2)]
 
 
 def test_seek_ends_the_batch() -> None:
@@ -196,7 +192,7 @@ def test_seek_ends_the_batch() -> None:
 def test_batch_ends_when_retention_deletes_its_record() -> None:
     world = World()
     assert world.turn() == {ZERO: 0}
-    world.zero.request(send_all=False, alone=0)
+    world.zero.outbox.request(send_all=False, alone=0)
     world.zero.on_stored(SettleResult(5, [], [], False), 0)
     world.isolation.on_confirmed(world.zero, range(1))
     assert world.turn() == {}
@@ -206,14 +202,13 @@ def test_batch_ends_when_retention_deletes_its_record() -> None:
 def test_retry_deleted_by_retention_is_read_once() -> None:
     world = World(Retry(0, 1, 2, 0))
     assert world.turn() == {ZERO: 0}
-    world.zero.request(send_all=False, alone=0)
+    world.zero.outbox.request(send_all=False, alone=0)
     world.zero.on_stored(SettleResult(1, [], [], False), 0)
     world.isolation.on_confirmed(world.zero, range(1))
     assert world.turn() == {}
-    assert world.zero.range_reader is not None
-    assert world.zero.range_reader.pending.pop() == ReadRange(0, 1, 2), "read and found deleted"
+    assert world.zero.range_reader.pending.pop() == Redelivery(0, 1, 2), "read and found deleted"
     assert world.turn() == {ZERO: 1}
-    assert world.zero.retries == []
+    assert world.zero.redeliveries.retries == []
 
 
 def test_pausing_keeps_an_in_flight_batch_active() -> None:

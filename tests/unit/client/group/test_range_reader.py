@@ -10,7 +10,8 @@ from ringlog.client.consumer.record_decoder import RecordDecoder
 from ringlog.client.fetch.fetcher import RESET_BY_OWNER, Fetcher
 from ringlog.client.fetch.partition_state import FetchStatus
 from ringlog.client.group.in_flight import InFlightRecords
-from ringlog.client.group.range_reader import KEY_LOOKUP, RangeReader, ReadRange
+from ringlog.client.group.redelivery.key_order import Redelivery
+from ringlog.client.group.redelivery.range_reader import KEY_LOOKUP, RangeReader
 from ringlog.client.record import Record
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.storage.records.lazy import decode_lazily
@@ -39,7 +40,7 @@ class World:
 
     def want(self, *ranges: tuple[int, int, int]) -> None:
         for one in ranges:
-            self.reading.add(ReadRange(*one))
+            self.reading.add(Redelivery(*one))
 
     def take(self, most: int = 1_000) -> list[tuple[int, int]]:
         found: list[tuple[int, int]] = []
@@ -103,7 +104,7 @@ def test_range_that_was_taken_back_comes_first() -> None:
     world = World()
     world.want((5, 8, 2))
     world.take(2)
-    world.reading.add_first(ReadRange(6, 7, 2))
+    world.reading.add_first(Redelivery(6, 7, 2))
     assert world.take() == [(6, 2), (7, 2)]
 
 
@@ -198,7 +199,7 @@ def test_stopped_reader_can_be_restarted() -> None:
 def test_ranges_queued_in_any_order_are_read_in_sweeps() -> None:
     world = World()
     for offset in (50, 20, 90, 3, 70):
-        world.reading.add_in_order([ReadRange(offset, offset + 1, 2)])
+        world.reading.add_in_order([Redelivery(offset, offset + 1, 2)])
     assert [offset for offset, _ in world.take()] == [50, 70, 90, 3, 20]
 
 

@@ -1,6 +1,6 @@
 """Retries overtake prefetched records, which still get a fair share of the time."""
 
-from ringlog.client.group.retry_priority import RETRY_WAIT_MS, RetryPriority
+from ringlog.client.group.redelivery.retry_priority import RETRY_WAIT_MS, RetryPriority
 from tests.unit.client.group.group_world import ZERO, joined
 
 

@@ -68,7 +68,7 @@ def test_refused_acks_do_not_block_other_partitions(retries: dict[int, int]) -> 
     client.join()
     if retries:
         client.fail(client.take()[0], delay_ms=1_000)
-        client.core.partitions[ZERO]._cleared_suspects.clear()
+        client.core.partitions[ZERO].redeliveries._cleared_suspects.clear()
     world.coordinator.busy_partitions = {0}
     assert drain(client, 1_500) == [(0, offset, 1) for offset in range(len(retries), 3)]
     world.append(3, 1)

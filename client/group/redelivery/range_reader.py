@@ -16,7 +16,6 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
 from operator import attrgetter
-from typing import NamedTuple
 
 from msgspec import structs
 
@@ -25,6 +24,7 @@ from ringlog.client.fetch.fetcher import Fetcher, Lost
 from ringlog.client.fetch.partition_state import FetchState, FetchStatus
 from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.in_flight_blocks import PartitionDeliveries
+from ringlog.client.group.redelivery.key_order import Redelivery, within
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
@@ -32,14 +32,6 @@ KEY_LOOKUP = 0
 """A special attempt number: read the records only to learn their keys, without delivering them."""
 
 _offset = attrgetter("offset")
-
-
-class ReadRange(NamedTuple):
-    """Offsets [start, end) to deliver with the given attempt number."""
-
-    start: int
-    end: int
-    attempt: int
 
 
 class RangeReader:
@@ -50,7 +42,7 @@ class RangeReader:
     ) -> None:
         self.stamp = 0
         self.topic_uuid = topic_uuid
-        self.pending: deque[ReadRange] = deque()
+        self.pending: deque[Redelivery] = deque()
         self.deleted: list[int] = []
         """Flat ranges that were requested but have been deleted. The caller drains the list."""
         self.deleted_below = 0
@@ -65,12 +57,12 @@ class RangeReader:
         self._in_flight = held
         self._fetch_state: FetchState | None = None
 
-    def add(self, one: ReadRange) -> None:
+    def add(self, one: Redelivery) -> None:
         """Queue a range after the pending ones."""
         self.pending.append(one)
         self.stamp += 1
 
-    def add_in_order(self, ranges: list[ReadRange]) -> None:
+    def add_in_order(self, ranges: list[Redelivery]) -> None:
         """Queue ranges in ascending sweeps, which avoids refetching and starves no range."""
         if ranges:
             every, here = [*self.pending, *ranges], self.pending[0].start if self.pending else 0
@@ -79,21 +71,17 @@ class RangeReader:
             self.pending = deque(every)
             self.stamp += 1
 
-    def add_first(self, one: ReadRange) -> None:
+    def add_first(self, one: Redelivery) -> None:
         """Queue a range that was taken back, ahead of the pending ones."""
         self.pending.appendleft(one)
         self.stamp += 1
 
     def keep(self, offsets: range) -> None:
         """Drop the parts of pending ranges that lie outside `offsets`."""
-        cut = (
-            ReadRange(max(start, offsets.start), min(end, offsets.stop), attempt)
-            for start, end, attempt in self.pending
-        )
-        self.pending = deque(one for one in cut if one.start < one.end)
+        self.pending = deque(within(self.pending, offsets))
         self.stamp += 1
 
-    def withdraw(self, waits: Callable[[int], bool]) -> list[ReadRange]:
+    def withdraw(self, waits: Callable[[int], bool]) -> list[Redelivery]:
         """Remove and return the pending ranges for whose first offset `waits` is true."""
         found = {one for one in self.pending if one.attempt != KEY_LOOKUP and waits(one.start)}
         if found:
@@ -104,7 +92,7 @@ class RangeReader:
     def return_to_group(self) -> None:
         """Return all pending leases to the group for another member."""
         for one in self.pending:
-            self._deliveries.return_range(*one)
+            self._deliveries.return_range(one.start, one.end, one.attempt)
         self.pending.clear()
         self.stamp += 1
 
@@ -153,7 +141,7 @@ class RangeReader:
             and self._fetch_state is not None
             and self._fetch_state.reaches(self.pending[0].start)
         ):
-            start, end, attempt = self.pending[0]
+            start, end, attempt, _ = self.pending[0]
             first, last = (bisect_left(records, at, key=_offset) for at in (start, end))
             if first == len(records):
                 return first, []
@@ -188,7 +176,7 @@ class RangeReader:
 
     def pass_gap(self, start: int, end: int, *, is_lost: bool) -> list[tuple[int, int]]:
         """Drop offsets without records from the pending ranges. Ack and return those to deliver."""
-        due, pending = [], deque[ReadRange]()
+        due, pending = [], deque[Redelivery]()
         for one in self.pending:
             first, last = max(one.start, start), min(one.end, end)
             if first >= last:
@@ -222,9 +210,9 @@ class RangeReader:
 
     def _advance(self, end_offset: int) -> None:
         """Remove the offsets below `end_offset` from the first pending range."""
-        _, end, attempt = self.pending.popleft()
+        _, end, attempt, _ = self.pending.popleft()
         if end_offset < end:
-            self.pending.appendleft(ReadRange(end_offset, end, attempt))
+            self.pending.appendleft(Redelivery(end_offset, end, attempt))
 
     def mark_failed(self, record: Record) -> None:
         """Mark a record as in flight whose deserialization error is raised to the application."""
@@ -272,7 +260,7 @@ class RangeReader:
 
     def _skip_deleted(self, fetcher: Fetcher, fetch_state: FetchState) -> None:
         """Drop the part of the first pending range that retention has deleted."""
-        start, end, attempt = self.pending[0]
+        start, end, attempt, _ = self.pending[0]
         gone = min(end, fetch_state.log_start)
         if gone > start:
             self.pending.popleft()
@@ -281,7 +269,7 @@ class RangeReader:
             if attempt != KEY_LOOKUP:  # after a key lookup, the real read reports the loss
                 fetcher.lost.append(Lost(fetch_state.partition, start, gone))
             if gone < end:
-                self.pending.appendleft(ReadRange(gone, end, attempt))
+                self.pending.appendleft(Redelivery(gone, end, attempt))
 
     def stop(self, fetcher: Fetcher, partition: TopicPartition) -> None:
         """Drop all pending ranges and remove the partition from the fetcher."""

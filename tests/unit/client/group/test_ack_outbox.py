@@ -4,7 +4,7 @@ from itertools import pairwise
 
 import pytest
 
-from ringlog.client.group.ack_batches import PendingAcks
+from ringlog.client.group.ack_outbox import PendingAcks
 from ringlog.client.group.failure_reasons import MAX_REASON_CHARACTERS
 from ringlog.client.group.membership import Key
 from ringlog.client.protocol.chunking import CHUNK_BYTES, size_of

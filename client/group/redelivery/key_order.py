@@ -24,12 +24,12 @@ _start = attrgetter("start")
 
 
 class Redelivery(NamedTuple):
-    """A range of offsets [start, end) to be redelivered."""
+    """A range of offsets [start, end) to deliver with the given attempt number."""
 
     start: int
     end: int
     attempt: int
-    due_ms: int
+    due_ms: int = 0
 
     @classmethod
     def of(cls, retry: Retry, now_ms: int) -> "Redelivery":
@@ -86,7 +86,7 @@ class KeyQueues:
             key, offset = record.key, record.offset
             if key is not None and key in self._queues:
                 self._key_at[offset] = key
-                self._enqueue(key, Redelivery(offset, offset + 1, 1, 0))
+                self._enqueue(key, Redelivery(offset, offset + 1, 1))
                 if not self.is_first(offset):
                     continue
             chosen.append(record)
@@ -99,7 +99,7 @@ class KeyQueues:
             key = self._key_at.get(offset)
             if key is not None and self._index(key, offset) is None:
                 is_new = True
-                self._enqueue(key, Redelivery(offset, offset + 1, 1, 0))
+                self._enqueue(key, Redelivery(offset, offset + 1, 1))
         return is_new
 
     def add_redelivery(self, due: Redelivery) -> Iterator[Redelivery]:

@@ -1,0 +1,411 @@
+"""Decide when the failed records of one partition are redelivered, and what waits for them.
+
+Redeliveries are read separately, and each is in exactly one of these stages:
+
+    stage                  waits for                       then moves to
+    `key_queues`           an older record with its key    `retries`
+    `retries`              its backoff and `retry_order`   `range_reader.pending`
+    `range_reader.pending` a fetch and the application     `deliveries`
+
+A record returns from the last stage if an older one fails. The head of a key queue also stays in
+that queue until it is finished.
+
+- Redeliveries follow `retry_order` even across owners: with `block` the oldest record goes first,
+  and with `key` the oldest of each key. A new owner therefore first reads the keys of the records
+  that failed under earlier owners.
+- No seek or commit cancels the redelivery of an unfinished record that lies before the position.
+- A new owner starts with the oldest unfinished record if it is due, whatever the order. Otherwise
+  committing the offset after the last received record would skip what a crash left.
+- With `key`, a failure leaves prefetched records alone unless one of them has the same key.
+- When `retry_order` changes from `block` to `key`, `block` applies until nothing is in flight,
+  because no keys were recorded. The keys of failed records are then read as by a new owner.
+"""
+
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
+from typing import Protocol
+
+from ringlog.client.group.ack_outbox import PROGRESS_CHECK_MS, AckOutbox
+from ringlog.client.group.in_flight import InFlightRecords
+from ringlog.client.group.in_flight_blocks import Block, PartitionDeliveries
+from ringlog.client.group.offset_ranges import holds, merged, without_retries
+from ringlog.client.group.redelivery.key_order import (
+    KeyQueues,
+    Redelivery,
+    is_worth_rewinding,
+    within,
+)
+from ringlog.client.group.redelivery.range_reader import KEY_LOOKUP, RangeReader
+from ringlog.client.protocol.groups import (
+    ACK_TIMEOUT,
+    NACK,
+    REJECT,
+    Failure,
+    GroupSettings,
+    Retry,
+    SettlePartition,
+)
+from ringlog.client.record import Record
+
+MAX_DEFERRED = 10_000
+"""Reading of a partition stops when this many records wait for an older one with the same key."""
+
+
+class Position(Protocol):
+    """The part of `AssignedPartition` that its redeliveries use."""
+
+    deliveries: PartitionDeliveries
+    outbox: AckOutbox
+    range_reader: RangeReader
+    stamp: int
+    committed: int
+    suspect_end: int
+    isolation_batch: range
+
+    def is_before(self, offset: int) -> bool:
+        """Return True if the next first delivery has a lower offset than `offset`."""
+
+    def will_deliver(self, offset: int) -> bool:
+        """Return True if the fetch position has yet to reach `offset` and will not skip it."""
+
+
+class Redeliveries:
+    """The records of one partition that wait for redelivery. Guarded by the consumer's lock."""
+
+    _was_block = False
+    """Whether `retry_order` was `block`, which stays in effect until a switch to `key` is safe."""
+    _lacks_keys = False
+    """Whether the keys of earlier owners' failed records are being read (`retry_order="key"`)."""
+    _opening_retry_end = 0
+    """The end of the inherited retry that must be delivered before any other record."""
+
+    def __init__(
+        self, position: Position, held: InFlightRecords, settings: Callable[[], GroupSettings]
+    ) -> None:
+        self.key_queues = KeyQueues()
+        """The records that wait for an older one with the same key (`retry_order="key"`)."""
+        self.retries: list[Redelivery] = []
+        """Redeliveries not yet passed to the range reader, in ascending offset order."""
+        self._position, self._in_flight, self._settings = position, held, settings
+        self._deliveries, self._outbox = position.deliveries, position.outbox
+        self._reader = position.range_reader
+        self._inherited: list[Redelivery] = []
+        """The retries that were pending when the partition was granted, in offset order."""
+        self._cleared_suspects: set[int] = set()
+        """Offsets of suspected poison records that failed without crashing this process."""
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the group is in `shared` mode, where even retries arrive through leases."""
+        return self._settings().group_mode == "shared"
+
+    @property
+    def retry_order(self) -> str:
+        """The effective order: `continue`, `key` or `block`. It can change at any time."""
+        order = self._settings().retry_order or "continue"
+        return "block" if self._was_block and order == "key" else order
+
+    # -- Locating records --------------------------------------------------------------------
+
+    def waiting(self) -> Iterator[Redelivery]:
+        """Yield every range that is waiting to be redelivered."""
+        yield from self.retries
+        yield from (one for one in self._reader.pending if one.attempt != KEY_LOOKUP)
+        yield from self.key_queues.followers()
+
+    def unseen(self, position: int) -> Iterator[int]:
+        """Yield the start of each waiting range that this member's application has not seen."""
+        for one in self.waiting():
+            if one.start >= position or one.attempt == 1 or self._is_inherited(one):
+                yield one.start
+
+    def _is_inherited(self, one: Redelivery) -> bool:
+        """Return True if this range was last delivered by an earlier owner of the partition."""
+        place = bisect_right(self._inherited, one.start, key=attrgetter("end"))
+        found = self._inherited[place : place + 1]
+        return any(old.start <= one.start and old.attempt == one.attempt for old in found)
+
+    @property
+    def held_ranges(self) -> list[int]:
+        """Flat ranges that this member holds and for which no acknowledgement is stored yet."""
+        flat = [
+            *self._deliveries.unsettled(),
+            *(self._outbox.sending.acked if self._outbox.sending is not None else ()),
+        ]
+        flat += (at for one in self._outbox.unstored_failures for at in (one.start, one.end))
+        flat += (at for one in self._reader.pending for at in one[:2])
+        if self._reader.deleted_below:
+            flat += (0, self._reader.deleted_below)  # or it is leased and reported lost again
+        return merged(flat)
+
+    @property
+    def held_or_retrying(self) -> list[int]:
+        """Flat ranges that this member holds or will redeliver."""
+        return merged([*self.held_ranges, *(at for one in self.retries for at in one[:2])])
+
+    # -- Blocking first deliveries -----------------------------------------------------------
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether first deliveries must wait until a failed record has been retried."""
+        if 0 <= self._position.committed < self._opening_retry_end and any(
+            one.start < self._opening_retry_end and self._is_inherited(one)
+            for one in self.waiting()
+        ):
+            return True
+        if self.retry_order == "continue":
+            return False
+        if self.retry_order == "key" and self.key_queues.waiting < MAX_DEFERRED:
+            return self._lacks_keys
+        return self._has_active_failure or not self._is_before_retries
+
+    @property
+    def _is_before_retries(self) -> bool:
+        """Whether the next first delivery has a lower offset than every pending retry."""
+        return not self.retries or self._position.is_before(self.retries[0].start)
+
+    @property
+    def _has_active_failure(self) -> bool:
+        """Whether a failure is still being reported, or a retry is being read or processed."""
+        comes = self._reader.pending
+        return bool(comes or self._outbox.unstored_failures or self._deliveries.has_open_retry)
+
+    # -- Scheduling --------------------------------------------------------------------------
+
+    def inherit(self, retries: list[Redelivery], now_ms: int) -> None:
+        """Schedule the retries that an earlier owner of the partition left pending."""
+        is_due = (
+            retries and retries[0].start == self._position.committed and retries[0].due_ms <= now_ms
+        )
+        self._inherited, self._opening_retry_end = retries, retries[0].end if is_due else 0
+        for one in retries:
+            self.schedule(one)
+        self._look_up_keys(retries)
+
+    def _look_up_keys(self, retries: list[Redelivery]) -> None:
+        if self.retry_order == "key":
+            for one in retries:
+                self._lacks_keys = True
+                self._reader.add(Redelivery(one.start, one.end, KEY_LOOKUP))
+
+    def _follow_order(self) -> None:
+        """Switch from `block` to `key` order once nothing is in flight."""
+        order = self._settings().retry_order
+        if not (self._was_block and order == "key"):
+            self._was_block = order == "block" and not self.is_shared
+        elif (
+            self._outbox.sending is None
+            and self._deliveries.is_settled
+            and not self._has_active_failure
+        ):
+            self._was_block = False
+            self._look_up_keys(self.retries)
+
+    def schedule(self, due: Redelivery) -> None:
+        """Schedule a range for redelivery, replacing any retry that overlaps it."""
+        for one in self.key_queues.add_redelivery(due) if self.retry_order == "key" else (due,):
+            if one.is_new and self._position.will_deliver(one.start):
+                self._position.stamp += (
+                    1  # it was queued but not delivered, and the fetch position covers it
+                )
+                continue
+            first = bisect_right(self.retries, one.start, key=attrgetter("end"))
+            last = bisect_left(self.retries, one.end, key=attrgetter("start"))
+            self.retries[first:last] = [one]
+
+    def due(self, now_ms: int) -> list[Redelivery]:
+        """Return the redeliveries whose backoff has passed and that `retry_order` allows."""
+        self._follow_order()
+        self._apply_key_lookups()
+        self._dissolve_key_queues()
+        if self._lacks_keys:
+            return []
+        if self.retry_order == "block":
+            due = [one for one in self.retries[:1] if one.due_ms <= now_ms]
+            return [] if not due or self._has_active_failure or self._is_before_retries else due
+        due = [one for one in self.retries if one.due_ms <= now_ms]
+        if self.retry_order == "key":
+            # An older record that has not been read yet may have the same key.
+            due = [one for one in due if not self._position.is_before(one.start)]
+        return (
+            [one for one in due if self.key_queues.is_first(one.start)] if self.key_queues else due
+        )
+
+    def needs_isolation(self, offset: int) -> bool:
+        """Return True if `offset` may be a poison record and must be redelivered on its own."""
+        return offset < self._position.suspect_end and offset not in self._cleared_suspects
+
+    def _clear_suspects(self, failed: Iterable[Failure]) -> None:
+        """Stop treating nacked or timed-out records as possible poison records.
+
+        They were delivered in isolation and did not crash this process.
+        """
+        for one in failed if self._position.isolation_batch else ():
+            if one.kind in {NACK, ACK_TIMEOUT}:
+                self._cleared_suspects.update(
+                    at for at in range(one.start, one.end) if at in self._position.isolation_batch
+                )
+
+    def take_due(self, now_ms: int) -> list[Redelivery]:
+        """Remove and return the due redeliveries, except those that must be isolated."""
+        due = [one for one in self.due(now_ms) if not self.needs_isolation(one.start)]
+        if taken := set(due):
+            self.retries = [one for one in self.retries if one not in taken]
+        return due
+
+    def read_isolated(self, offset: int, now_ms: int) -> None:
+        """Pass the single record at `offset` to the range reader, if its retry is still due."""
+        for one in self.due(now_ms):
+            if one.start == offset:
+                place = self.retries.index(one)
+                self.retries[place : place + 1] = within([one], range(offset + 1, one.end))
+                self._reader.add(Redelivery(offset, offset + 1, one.attempt))
+
+    def withdraw_reads(self, waits: Callable[[int], bool]) -> None:
+        """Move ranges back from the range reader if `waits` is true of their first offset."""
+        for one in self._reader.withdraw(waits):
+            self.schedule(one)
+            self._in_flight.needs_step = True
+
+    def next_due_ms(self, now_ms: int) -> int | None:
+        """Return the earliest future time at which a retry becomes due, or None."""
+        return min((one.due_ms for one in self.retries if one.due_ms > now_ms), default=None)
+
+    def cancel_backoff(self, end: int, now_ms: int) -> None:
+        """Cancel the backoff of retries below `end`, which the coordinator no longer tracks."""
+        count = bisect_left(self.retries, end, key=attrgetter("start"))
+        self.retries[:count] = [
+            one._replace(due_ms=min(one.due_ms, now_ms)) for one in self.retries[:count]
+        ]
+
+    def keep_before(self, end: int) -> None:
+        """Drop redeliveries below the committed offset, and those at or after `end`.
+
+        From `end` onwards, the main fetch position delivers the records instead.
+        """
+        kept = range(self._position.committed, end)
+        self.retries = within(self.retries, kept)
+        if not self.is_shared:
+            self._reader.keep(kept)
+        coming = self.held_or_retrying
+        for first in self.key_queues.keep(kept):
+            if not holds(coming, first.start):
+                self.schedule(first)
+
+    def on_stored(self, part: SettlePartition, retries: list[Retry], now_ms: int) -> None:
+        """Schedule the `retries` for a stored `part`, and release what waited for its records."""
+        self._clear_suspects(part.failed)
+        for retry in retries:
+            self.schedule(Redelivery.of(retry, now_ms))
+        self.cancel_backoff(self._position.committed, now_ms)
+        if self.retries and self.retry_order != "continue":
+            self._outbox.next_check_ms = now_ms + PROGRESS_CHECK_MS
+        self._release([*part.acked, *without_retries(part.failed, retries)])
+        if gone := [one for one in self.key_queues.heads() if one.start < self._position.committed]:
+            coming = self.held_or_retrying
+            self._release(
+                [edge for one in gone if not holds(coming, one.start) for edge in one[:2]]
+            )
+
+    def release_deleted(self) -> None:
+        """Release the key queues of redeliveries that retention has deleted."""
+        if self._reader.deleted:
+            gone, self._reader.deleted = self._reader.deleted, []
+            self._release(gone)
+
+    # -- Order by key ------------------------------------------------------------------------
+
+    def note_delivered(self, records: list[Record]) -> None:
+        """Remember the keys of first deliveries, if they decide the order of retries."""
+        self._follow_order()
+        if self.retry_order == "key":
+            self.key_queues.note_keys(records)
+
+    def note_failures(self) -> None:
+        """Make later records wait for the failed records that have the same key."""
+        for failure in self._deliveries.failures if self.retry_order == "key" else ():
+            if failure.kind != REJECT:
+                self._position.stamp += self.key_queues.fail(failure.start, failure.end)
+        self.withdraw_out_of_order()
+
+    def withdraw_out_of_order(self, *, is_all: bool = False) -> None:
+        """Withdraw redeliveries from the range reader if they must now wait for an older one."""
+        if self.retry_order != "continue" and not self.is_shared:
+            is_all |= self.retry_order == "block"
+            self.withdraw_reads(lambda at: is_all or self.key_queues.must_wait(at))
+
+    def blocks_any(self, records: Iterable[Record]) -> bool:
+        """Return True if any of these prefetched records must wait for a failed record."""
+        if self.retry_order != "key" or self.is_blocked:
+            return True
+        topic, number = self._deliveries.partition
+        own = (one.offset for one in records if one.partition == number and one.topic == topic)
+        return not all(map(self.key_queues.is_first, own))
+
+    def take_overtaking(self) -> list[tuple[Block, int]]:
+        """Take back the records of a poll batch that must wait for an older failed record."""
+        again = (one.start for one in self._deliveries.failures if one.kind != REJECT)
+        oldest = min(again, default=self._deliveries.end)
+        is_key = self.retry_order == "key"
+        return [
+            (block, offset)
+            for block, offset in self._deliveries.polled_after(oldest)
+            if not is_key or self.key_queues.must_wait(offset)
+            if block.take(offset)
+        ]
+
+    def take_ready_queues(self, at: int) -> set[int]:
+        """Dissolve long key queues that have no failed record left, and return their offsets.
+
+        Their records return to first delivery, whose position is `at`. That is faster than
+        releasing them one at a time.
+        """
+        queues = [
+            self.key_queues.unfailed_queue_at(one.start) for one in self.retries if one.is_new
+        ]
+        has_suspects = range(self._position.suspect_end)
+        # Among suspects, dissolve short queues too, or each record would be isolated on its own.
+        queues = [
+            one for one in queues if one and (one[0] in has_suspects or is_worth_rewinding(one, at))
+        ]
+        if not queues:
+            return set()
+        in_hand = self.held_ranges
+        fresh = {at for one in queues if not any(holds(in_hand, at) for at in one) for at in one}
+        self.key_queues.finish(edge for at in fresh for edge in (at, at + 1))
+        self.retries = [one for one in self.retries if one.start not in fresh]
+        return fresh
+
+    def _apply_key_lookups(self) -> None:
+        """Sort the inherited retries into key queues once all of their keys have been read."""
+        if self._lacks_keys and not self._reader.has_key_lookups:
+            seen, self._reader.looked_up = self._reader.looked_up, []
+            self.key_queues.note_keys(seen)
+            unsorted, self.retries, self._lacks_keys = self.retries, [], False
+            for due in unsorted:
+                self.schedule(due)
+
+    def _dissolve_key_queues(self) -> None:
+        """Release every queued record if `retry_order` is no longer `key`."""
+        if self.key_queues and self.retry_order != "key":
+            coming, waiting, self.key_queues = (
+                self.held_or_retrying,
+                list(self.key_queues.followers()),
+                KeyQueues(),
+            )
+            self._position.stamp += 1
+            for due in waiting:
+                if not holds(coming, due.start):
+                    self.schedule(due)
+
+    def _release(self, through: list[int]) -> None:
+        """Remove finished flat ranges from the key queues and schedule the new queue heads.
+
+        A head that is in flight, or whose acknowledgement is being sent, is not scheduled.
+        """
+        firsts = self.key_queues.finish(through)
+        out, gone = self.held_ranges if firsts else [], self._reader.deleted_below
+        for due in firsts:
+            if due.start < gone or not holds(out, due.start):
+                self.schedule(due)
