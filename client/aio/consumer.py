@@ -259,7 +259,7 @@ class AsyncConsumer(ConsumerCore):
         The error is returned instead of raised, because this task may never be awaited.
         """
         try:
-            await self._run_operation(self._do_subscribe(self._initial_topics, None, None))
+            await self._run_operation(self._assignment.subscribe(self._initial_topics, None, None))
         except RinglogError as error:
             since_ms = (
                 wall_ms() if self._subscribe_failure is None else self._subscribe_failure.since_ms
@@ -327,12 +327,12 @@ class AsyncConsumer(ConsumerCore):
     ) -> None:
         """See `Consumer.subscribe`. The callbacks may be coroutine functions."""
         await self._run_replacing_topics(
-            self._do_subscribe(subscription(topics, pattern), on_assign, on_revoke)
+            self._assignment.subscribe(subscription(topics, pattern), on_assign, on_revoke)
         )
 
     async def assign(self, partitions: Iterable[TopicPartition]) -> None:
         """See `Consumer.assign`."""
-        await self._run_replacing_topics(self._do_assign(partitions))
+        await self._run_replacing_topics(self._assignment.assign(partitions))
 
     # -- Reading -----------------------------------------------------------------------------
 
@@ -466,39 +466,39 @@ class AsyncConsumer(ConsumerCore):
 
     async def seek_to_beginning(self, *partitions: TopicPartition) -> None:
         """See `Consumer.seek_to_beginning`."""
-        await self._run(self._do_seek_to(partitions, EARLIEST))
+        await self._run(self._positions.seek_to(partitions, EARLIEST))
 
     async def seek_to_end(self, *partitions: TopicPartition) -> None:
         """See `Consumer.seek_to_end`."""
-        await self._run(self._do_seek_to(partitions, LATEST))
+        await self._run(self._positions.seek_to(partitions, LATEST))
 
     async def seek_to_timestamp(self, timestamp_ms: int, *partitions: TopicPartition) -> None:
         """See `Consumer.seek_to_timestamp`."""
-        await self._run(self._do_seek_time(timestamp_ms, partitions))
+        await self._run(self._positions.seek_time(timestamp_ms, partitions))
 
     async def position(self, topic: str | TopicPartition, partition: int | None = None) -> int:
         """See `Consumer.position`."""
-        return await self._run(self._do_position(topic, partition))
+        return await self._run(self._positions.position(topic, partition))
 
     async def beginning_offsets(
         self, partitions: Iterable[TopicPartition]
     ) -> dict[TopicPartition, int]:
         """See `Consumer.beginning_offsets`."""
-        return await self._run(self._do_find_each(partitions, EARLIEST))
+        return await self._run(self._lookups.find_each(partitions, EARLIEST))
 
     async def end_offsets(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
         """See `Consumer.end_offsets`."""
-        return await self._run(self._do_find_each(partitions, LATEST))
+        return await self._run(self._lookups.find_each(partitions, LATEST))
 
     async def offsets_for_times(
         self, times: Mapping[TopicPartition, int]
     ) -> dict[TopicPartition, int | None]:
         """See `Consumer.offsets_for_times`."""
-        return await self._run(self._do_find_times(times))
+        return await self._run(self._lookups.find_times(times))
 
     async def lag(self) -> dict[TopicPartition, int]:
         """See `Consumer.lag`."""
-        return await self._run(self._do_lag())
+        return await self._run(self._positions.lag())
 
     def health(self) -> Health:
         """See `Consumer.health`. This also reports a failure of the initial subscription."""

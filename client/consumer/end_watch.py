@@ -5,13 +5,15 @@ the end offsets from the start of the run. This covers retries, dead letters and
 members in every group mode. An end moves if compaction passes it, so that no key is missed.
 """
 
-from collections.abc import Callable, Iterable
 from contextlib import suppress
 
 from ringlog.client.consumer.group_operations import Group
+from ringlog.client.consumer.lookups import Lookups
+from ringlog.client.consumer.positions import Positions
 from ringlog.client.errors import UnknownPartition, UnknownTopic
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.operations import Operation
+from ringlog.client.protocol.messages import LATEST
 from ringlog.storage.types import TopicPartition
 
 CHECK_INTERVAL_MS = 50
@@ -24,22 +26,19 @@ Offsets = dict[TopicPartition, int]
 class EndWatch:
     """Compares a group's progress with fixed end offsets. Call it without the consumer's lock."""
 
-    def __init__(
-        self,
-        group: Group,
-        ends: Offsets,
-        find_ends: Callable[[Iterable[TopicPartition]], Operation[Offsets]],
-        extend_ends: Callable[[Offsets], Operation[Offsets]],
-        positions: Callable[[], Offsets],
-    ) -> None:
-        """`find_ends` and `extend_ends` ask the leaders, and `positions` returns the member's."""
-        self._group = group
-        self._ends = ends
-        self._find_ends = find_ends
-        self._extend_ends = extend_ends
-        self._positions = positions
+    def __init__(self, group: Group, lookups: Lookups, positions: Positions) -> None:
+        self._group, self._lookups, self._positions = group, lookups, positions
+        self._ends: Offsets = {}
         self._unfinished: Offsets = {}
         self._progress_ms = self.next_check_ms = monotonic_ms()
+
+    def start(self) -> Operation[None]:
+        """Look up where the subscribed topics end now."""
+        if topics := self._group.core.member.topics:  # without topics, the first poll raises
+            partitions = yield from self._lookups.partitions_of(topics)
+            self._ends = yield from self._lookups.find_each(partitions, LATEST)
+            yield from self._group.await_assignment()  # `on_assign` may seek back from the end
+        self._progress_ms = monotonic_ms()
 
     def is_reached(self) -> Operation[bool]:
         """Return True if the group has reached every end. Do nothing before `next_check_ms`."""
@@ -53,13 +52,13 @@ class EndWatch:
             topics = self._group.core.member.topics
             ends = {one: end for one, end in self._ends.items() if end and one.topic in topics}
             with suppress(UnknownTopic, UnknownPartition):  # the topic was deleted
-                self._ends |= yield from self._extend_ends(ends)
+                self._ends |= yield from self._lookups.extend_ends(ends)
             unfinished = yield from self._find_unfinished()
         if unfinished != self._unfinished:
             self._unfinished, self._progress_ms = unfinished, monotonic_ms()
         elif unfinished and monotonic_ms() >= self._progress_ms + STALLED_AFTER_MS:
             # The old end is out of reach if the log has lost records or the topic was deleted.
-            for partition, end in (yield from self._find_ends(unfinished)).items():
+            for partition, end in (yield from self._lookups.find_each(unfinished, LATEST)).items():
                 self._ends[partition] = min(end, self._ends[partition])
             self._progress_ms = monotonic_ms()
         self.next_check_ms = monotonic_ms() + CHECK_INTERVAL_MS
@@ -67,7 +66,7 @@ class EndWatch:
 
     def _find_unfinished(self) -> Operation[Offsets]:
         """Return the offset reached in each subscribed partition that is not at its end."""
-        topics, positions = self._group.core.member.topics, self._positions()
+        topics, positions = self._group.core.member.topics, self._positions.known()
         committed = yield from self._group.committed_in(topics)
         return {
             partition: offset

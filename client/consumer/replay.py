@@ -13,7 +13,8 @@ from contextlib import contextmanager
 from datetime import datetime
 from typing import cast
 
-from ringlog.client.consumer.core import MAX_TIMESTAMP_MS, ConsumerCore
+from ringlog.client.consumer.core import ConsumerCore
+from ringlog.client.consumer.lookups import MAX_TIMESTAMP_MS
 from ringlog.client.errors import (
     DeadlineExceeded,
     DeserializationFailed,
@@ -63,13 +64,13 @@ class Replay:
     def begin(self, reader: ConsumerCore) -> Operation[None]:
         """Resolve the bounds to offsets and position `reader`, which has no assignment yet."""
         # Assign instead of subscribing, since a partition added later has no records in range.
-        partitions = sorted((yield from reader._fetch_partitions([self._topic])))
-        yield from reader._do_assign(partitions)
+        partitions = sorted((yield from reader._lookups.partitions_of([self._topic])))
+        yield from reader._assignment.assign(partitions)
         self._check_partitions(len(partitions))
-        log_ends = yield from reader._do_find_each(partitions, LATEST)
+        log_ends = yield from reader._lookups.find_each(partitions, LATEST)
         ends = yield from self._resolve_bound(reader, self._end, partitions, log_ends)
         if self._start is not None:
-            log_starts = yield from reader._do_find_each(partitions, EARLIEST)
+            log_starts = yield from reader._lookups.find_each(partitions, EARLIEST)
             starts = yield from self._resolve_bound(
                 reader, self._start, partitions, log_ends, log_starts
             )
@@ -101,14 +102,14 @@ class Replay:
         """Pause the partitions that have reached their end. Return True if any has passed it."""
         is_beyond, reached = False, {}
         # Check only likely candidates, because one position lookup costs as much as 50 records.
-        for partition in reader._possibly_at_end(self._open):
+        for partition in reader._positions.possibly_at_end(self._open):
             with self._rewriting_hints(reader):
-                position = yield from reader._do_position(*partition)
+                position = yield from reader._positions.position(*partition)
             if position >= self._ends[partition]:
                 reached[partition] = position
         movable = {one: self._ends[one] for one in reached if not self._has_explicit_end(one)}
         if may_extend and movable:
-            extended = yield from reader._do_extend_ends(movable)
+            extended = yield from reader._lookups.extend_ends(movable)
             self._ends |= extended
             self._open |= extended
         for partition, position in reached.items():
@@ -154,7 +155,7 @@ class Replay:
 
         Finished partitions are included, because an omitted one would be read from its beginning.
         """
-        places = reader._known_positions().items()
+        places = reader._positions.known().items()
         return {one.partition: min(at, self._ends[one]) for one, at in sorted(places)}
 
     def _check_partitions(self, count: int) -> None:
@@ -183,7 +184,7 @@ class Replay:
         if bound is None:
             return dict(missing)
         if isinstance(bound, int):
-            found = yield from reader._do_find_times(dict.fromkeys(partitions, bound))
+            found = yield from reader._lookups.find_times(dict.fromkeys(partitions, bound))
             return {one: missing[one] if at is None else at for one, at in found.items()}
         rest = unnamed or missing
         return {one: bound.get(one.partition, rest[one]) for one in partitions}

@@ -200,7 +200,7 @@ class Consumer(ConsumerCore):
                 the subscription. An existing member keeps its previous one.
             NoBrokerReachable, DeadlineExceeded, ClientClosed, ClientForked.
         """
-        self._run(self._do_subscribe(subscription(topics, pattern), on_assign, on_revoke))
+        self._run(self._assignment.subscribe(subscription(topics, pattern), on_assign, on_revoke))
 
     def assign(self, partitions: Iterable[TopicPartition]) -> None:
         """Read exactly `partitions`. Those that were already assigned keep their position.
@@ -210,7 +210,7 @@ class Consumer(ConsumerCore):
             UnknownTopic: A topic does not exist. The assignment is unchanged.
             UnknownPartition, NoBrokerReachable, DeadlineExceeded, ClientClosed, ClientForked.
         """
-        self._run(self._do_assign(partitions))
+        self._run(self._assignment.assign(partitions))
 
     # -- Reading -----------------------------------------------------------------------------
 
@@ -381,36 +381,36 @@ class Consumer(ConsumerCore):
             UnknownPartition: A partition is not assigned, or the group has none for this member.
             DeadlineExceeded: The group assigned no partitions within `request_timeout_ms`.
         """
-        self._run(self._do_seek_to(partitions, EARLIEST))
+        self._run(self._positions.seek_to(partitions, EARLIEST))
 
     def seek_to_end(self, *partitions: TopicPartition) -> None:
         """Seek to the end of `partitions` (default: all, as in `seek_to_beginning`)."""
-        self._run(self._do_seek_to(partitions, LATEST))
+        self._run(self._positions.seek_to(partitions, LATEST))
 
     def seek_to_timestamp(self, timestamp_ms: int, *partitions: TopicPartition) -> None:
         """Seek to the first record at or after `timestamp_ms`, or to the end if there is none.
 
         A timestamp before 1974 is probably in seconds or an offset, and logs a warning once.
         """
-        self._run(self._do_seek_time(timestamp_ms, partitions))
+        self._run(self._positions.seek_time(timestamp_ms, partitions))
 
     def position(self, topic: str | TopicPartition, partition: int | None = None) -> int:
         """Return the offset of the next record to be delivered, waiting until it is known."""
-        return self._run(self._do_position(topic, partition))
+        return self._run(self._positions.position(topic, partition))
 
     def beginning_offsets(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
         """Return the log start offset of each partition."""
-        return self._run(self._do_find_each(partitions, EARLIEST))
+        return self._run(self._lookups.find_each(partitions, EARLIEST))
 
     def end_offsets(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
         """Return each partition's high watermark, which is the offset after its last record."""
-        return self._run(self._do_find_each(partitions, LATEST))
+        return self._run(self._lookups.find_each(partitions, LATEST))
 
     def offsets_for_times(
         self, times: Mapping[TopicPartition, int]
     ) -> dict[TopicPartition, int | None]:
         """Return each partition's first offset at or after its timestamp (ms), or None."""
-        return self._run(self._do_find_times(times))
+        return self._run(self._lookups.find_times(times))
 
     def lag(self) -> dict[TopicPartition, int]:
         """Return the number of records between each position and the end of its partition.
@@ -426,7 +426,7 @@ class Consumer(ConsumerCore):
                 leader did not report its end offset. `Admin.describe_group` reports the available
                 partitions without waiting.
         """
-        return self._run(self._do_lag())
+        return self._run(self._positions.lag())
 
     # -- Committed offsets -------------------------------------------------------------------
 

@@ -60,8 +60,8 @@ class VirtualLoop(asyncio.BaseEventLoop):
             time_ns=lambda: self.bench.wall_ms * 10**6,
         )
         patch.setattr("ringlog.client.network.engine.time", clock)
-        patch.setattr("ringlog.client.consumer.core.new_rng", seeded)
-        patch.setattr("ringlog.client.consumer.core.GroupCore", ScannedCore)
+        patch.setattr("ringlog.client.consumer.parts.new_rng", seeded)
+        patch.setattr("ringlog.client.consumer.parts.GroupCore", ScannedCore)
         patch.setattr("ringlog.client.aio.consumer.AsyncClient", partial(MemoryClient, self))
 
     def time(self) -> float:

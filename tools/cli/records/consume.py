@@ -399,7 +399,7 @@ def _polls_to_end(
         checked = list(read & ends.keys() if read else ends)
         reached = {one: ends[one] for one in checked if consumer.position(*one) >= ends[one]}
         if may_extend and reached:
-            ends |= consumer._run(consumer._do_extend_ends(reached))  # noqa: SLF001 as in `replay`
+            ends |= consumer._run(consumer._lookups.extend_ends(reached))  # noqa: SLF001 as in `replay`
         records = [
             record
             for record in polled

@@ -67,7 +67,6 @@ class _Consumer(ConsumerCore):
         )
         ranges = config.ranges_fetcher(client.config, rng)
         self._prefetched = PrefetchQueue()
-        self._known_topics, self._topic_uuids = {}, {}
         member = Member(
             group.group_id,
             client.name,

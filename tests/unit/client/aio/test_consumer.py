@@ -61,13 +61,13 @@ def offsets(records: list[Record]) -> list[int]:
 def counted(consumer: AsyncConsumer) -> list[str]:
     """Return a list that records the consumer's future subscriptions."""
     subscribed: list[str] = []
-    real = consumer._do_subscribe
+    real = consumer._assignment.subscribe
 
     def noted(topics: tuple[str, ...], *functions: None) -> Operation[None]:
         subscribed.extend(topics)
         return real(topics, *functions)
 
-    consumer._do_subscribe = noted  # type: ignore[method-assign, assignment]  # spy
+    consumer._assignment.subscribe = noted  # type: ignore[method-assign, assignment]  # spy
     return subscribed
 
 

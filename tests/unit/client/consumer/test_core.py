@@ -192,7 +192,7 @@ def test_health_reports_that_no_broker_is_connected(
     with world.broker, world.consumer() as consumer:
         assert consumer.poll(FAR_S)
         # Fetch health takes precedence, so a late fetch response would be reported instead.
-        monkeypatch.setattr("ringlog.client.consumer.core.LEADER_CHECK_MS", 3_600_000)
+        monkeypatch.setattr("ringlog.client.consumer.status.LEADER_CHECK_MS", 3_600_000)
         monkeypatch.setattr(NetworkClient, "unreachable_error", NoBrokerReachable("all are gone"))
         health = consumer.health()
     assert (health.state, health.why) == ("waiting", "all are gone")

@@ -7,6 +7,7 @@ from unittest.mock import patch
 import pytest
 
 from ringlog.client import Consumer, TopicPartition
+from ringlog.client.consumer.positions import Positions
 from ringlog.client.errors import InvalidArgument, UnknownPartition
 from ringlog.client.runtime.signal_safe import Monitor
 from tests.unit.client.group.consumer_world import FAR_S, World
@@ -131,10 +132,10 @@ def test_replay_looks_up_positions_only_at_partition_ends() -> None:
     with ScriptedBroker({"t": partitions}) as broker:
         for number in range(partitions):
             broker.fill("t", number, 1_000)
-        real = Consumer._do_position
+        real = Positions.position
         with (
             Consumer(bootstrap_servers=broker.address) as reader,
-            patch.object(Consumer, "_do_position", autospec=True, side_effect=real) as asked,
+            patch.object(Positions, "position", autospec=True, side_effect=real) as asked,
         ):
             assert sum(1 for _ in reader.replay("t")) == partitions * 1_000
     assert asked.call_count <= 2 * partitions

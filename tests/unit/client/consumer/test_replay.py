@@ -32,6 +32,7 @@ class ListReader:
     """The number of records appended after the replay started."""
 
     def __init__(self) -> None:
+        self._lookups = self._positions = self._assignment = self
         self.positions = list(self.starts)
         self.paused: set[int] = set()
         self.polls = 0
@@ -44,25 +45,25 @@ class ListReader:
     def __exit__(self, *_: object) -> None:
         self.closed = True
 
-    def _fetch_partitions(self, topics: list[str]) -> Operation[list[TopicPartition]]:
+    def partitions_of(self, topics: list[str]) -> Operation[list[TopicPartition]]:
         yield from ()
         assert topics == ["t"]
         return [TopicPartition("t", 1), TopicPartition("t", 0)]
 
-    def _do_assign(self, _partitions: object) -> Operation[None]:
+    def assign(self, _partitions: object) -> Operation[None]:
         yield from ()
 
-    def _known_positions(self) -> dict[TopicPartition, int]:
+    def known(self) -> dict[TopicPartition, int]:
         return {TopicPartition("t", number): at for number, at in enumerate(self.positions)}
 
-    def _do_find_each(
+    def find_each(
         self, partitions: Iterable[TopicPartition], target: int
     ) -> Operation[dict[TopicPartition, int]]:
         yield from ()
         found = self.tops if target == LATEST else self.starts
         return {one: found[one.partition] for one in partitions}
 
-    def _do_find_times(
+    def find_times(
         self, times: Mapping[TopicPartition, int]
     ) -> Operation[dict[TopicPartition, int | None]]:
         yield from ()
@@ -75,15 +76,15 @@ class ListReader:
     def seek(self, _topic: str, partition: int, offset: int) -> None:
         self.positions[partition] = offset
 
-    def _do_position(self, _topic: str, partition: int) -> Operation[int]:
+    def position(self, _topic: str, partition: int) -> Operation[int]:
         yield from ()
         return self.positions[partition]
 
-    def _do_extend_ends(self, ends):
+    def extend_ends(self, ends):
         yield from ()
         return ends
 
-    def _possibly_at_end(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
+    def possibly_at_end(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
         return list(ends)
 
     def pause(self, partition: TopicPartition) -> None:
@@ -176,7 +177,7 @@ def test_empty_range_does_not_wait() -> None:
     assert reader.polls == 0
 
 
-@pytest.mark.parametrize("call", ["_do_poll", "_do_position"])
+@pytest.mark.parametrize("call", ["_do_poll", "position"])
 def test_deleted_start_offset_raises(monkeypatch: pytest.MonkeyPatch, call: str) -> None:
     """The first call after the broker's response raises the error, whichever call that is."""
 

@@ -82,7 +82,11 @@ class FakeConsumer:
     def seek(self, topic: str, partition: int, offset: int) -> None:
         self.at[TopicPartition(topic, partition)] = offset
 
-    def _do_extend_ends(self, ends):
+    @property
+    def _lookups(self):
+        return self
+
+    def extend_ends(self, ends):
         return ends
 
     def _run(self, result):
