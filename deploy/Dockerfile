@@ -2,7 +2,7 @@
 # The slim image has no compiler for the C extension.
 FROM python:3.11 AS build
 COPY . /source
-RUN python -m venv /opt/ringlog && /opt/ringlog/bin/pip install --no-cache-dir "/source[console,schemas]"
+RUN python -m venv /opt/ringlog && /opt/ringlog/bin/pip install --no-cache-dir "/source[console,s3,schemas]"
 
 FROM python:3.11-slim
 COPY --from=build /opt/ringlog /opt/ringlog

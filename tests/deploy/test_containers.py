@@ -1,6 +1,5 @@
 """The image, the Compose file and the Kubernetes manifests start brokers and consoles that work."""
 
-import configparser
 import re
 import ssl
 import subprocess
@@ -24,7 +23,6 @@ from tests.deploy.containers import (
     kubernetes_containers,
 )
 from tests.fixtures.certificates import make_certificate
-from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import ringlog
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
@@ -45,10 +43,8 @@ def test_settings_are_accepted_with_their_real_addresses(read):
 def test_image_build_has_its_compiler_and_its_extras():
     assert "!setup.py" in (DEPLOY / "Dockerfile.dockerignore").read_text().split()
     assert "slim" not in re.search(r"FROM (\S+) AS build", DOCKERFILE)[1]
-    setup = configparser.ConfigParser()
-    setup.read(ROOT / "setup.cfg")
     extras = set(re.search(r"/source\[(.*)\]", DOCKERFILE)[1].split(","))
-    assert {"console", "schemas"} <= extras <= set(setup["options.extras_require"])
+    assert extras == {"console", "s3", "schemas"}
 
 
 def test_services_and_budget_select_their_pods():
