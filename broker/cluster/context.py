@@ -9,6 +9,7 @@ from ringlog.broker.network.internal_client import InternalClient
 from ringlog.broker.runtime.audit import AuditLog
 from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.links import Links
+from ringlog.broker.runtime.missing_topics import MissingTopics
 from ringlog.broker.runtime.quotas import Quotas
 from ringlog.broker.security.authorizer import Authorizer
 from ringlog.broker.security.keys import KeyRing
@@ -56,10 +57,12 @@ class Context:
     """None if the broker does not require keys, in which case everyone may do everything."""
     audit: AuditLog = dataclasses.field(init=False)
     quotas: Quotas = dataclasses.field(init=False)
+    missing_topics: MissingTopics = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
         object.__setattr__(self, "audit", AuditLog(self.runtime.monotonic_ms))
         object.__setattr__(self, "quotas", Quotas(self.runtime, self._quota_of))
+        object.__setattr__(self, "missing_topics", MissingTopics(self.runtime.monotonic_ms))
         authorizer = None
         if self.keys is not None and self.config.require_keys:
             auto_create = self.config.auto_create_topics

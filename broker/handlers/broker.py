@@ -152,5 +152,8 @@ class BrokerHandlers:
                 reserve_inodes=partitions.space.reserve_inodes,
                 file_system=self._file_system,
                 certificate_expiry_ms=dict(context.certificate_expiry),
+                missing_topics=tuple(
+                    context.missing_topics.warnings(context.registry.view().topics)
+                ),
             )
         )

@@ -87,6 +87,7 @@ class ClusterHandlers:
             *self._re_replication_warnings(view),
             *self._damage_warnings(view, leaders),
             *filter(None, risks),
+            *self._context.missing_topics.warnings(view.topics),
             *(text for topic in view.topics.values() for text in warnings_of(topic)),
         ]
         reply.send(

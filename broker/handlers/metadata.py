@@ -93,6 +93,9 @@ class MetadataHandlers:
                 f"the request names {len(names)} topics",
                 hint=f"request at most {MAX_NAMES} at a time",
             )
+        if names and request.purpose == "write" and not self._context.config.auto_create_topics:
+            known = self._context.registry.view().topics
+            self._context.missing_topics.note(name for name in names if name not in known)
         request = MetadataRequest(names, request.for_use)
         if names is not None and self._context.config.auto_create_topics:
             known = self._context.registry.view().topics

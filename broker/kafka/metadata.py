@@ -78,6 +78,8 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
         refused |= call.refused_topics(Operation.CREATE, missing)
         with suppress(BrokerError):  # the topics are then reported as unknown
             await call.native(native.MetadataRequest(missing), native.MetadataResponse)
+    elif missing and request.allow_auto_topic_creation:
+        context.missing_topics.note(missing)
     nodes = nodes_of(gateway)
     live = {broker.broker_id for broker in gateway.core.cluster.routing.brokers()}
     rows = [_topic(call, name, nodes, live, refused) for name in names]

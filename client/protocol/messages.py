@@ -510,6 +510,8 @@ class DescribeBrokerResponse(Message):
     """The type of the data directory's file system, such as `ext4`, or empty if unknown."""
     certificate_expiry_ms: dict[str, Int64] = {}  # noqa: RUF012  msgspec copies the default
     """When each of the broker's TLS certificates expires, by the name of its setting."""
+    missing_topics: tuple[str, ...] = ()
+    """A warning for each missing topic that clients keep asking this broker for."""
 
 
 class Api(NamedTuple):

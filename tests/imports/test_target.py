@@ -10,6 +10,7 @@ from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.imports.target import Batch, Chunk, ImportRefused, Target, Topic
 from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.mirror import Pair
 
 TOPIC = Topic("t", "somewhere", 1, {"retention.ms": "-1"})
 KEY = ("t", 0)
@@ -80,15 +81,6 @@ def test_an_open_topic_takes_no_producer_and_no_other_source(broker):
 
 
 @pytest.mark.full
-def test_a_batch_may_be_larger_than_a_frame(broker):
-    value = bytes(12 << 20)
-    with target_of(broker) as target:
-        target.open([TOPIC._replace(config={"max.message.bytes": str(20 << 20)})])
-        target.write({KEY: Chunk([batch(0, value)], 1)})
-    assert stored(broker) == [(0, value)]
-
-
-@pytest.mark.full
 def test_a_group_that_runs_on_the_target_keeps_its_offsets(broker):
     with target_of(broker) as target:
         target.open([TOPIC])
@@ -97,3 +89,14 @@ def test_a_group_that_runs_on_the_target_keeps_its_offsets(broker):
             assert member.poll(timeout=30)
             row = GroupProgress("g", GroupSettings(), "t", b"", 0, 2, "", [])
             assert "already read these topics" in str(target.write_groups([row])["g"])
+
+
+@pytest.mark.full
+def test_the_mirror_copies_a_batch_that_is_larger_than_a_frame(tmp_path):
+    value = bytes(200_000)
+    with Pair(tmp_path, max_message_bytes=1 << 16) as pair, target_of(pair.first) as target:
+        target.open([TOPIC])
+        target.write({KEY: Chunk([batch(0, value)], 1)})
+        target.finish()
+        pair.copy("t")
+        assert stored(pair.second) == [(0, value)]

@@ -79,3 +79,11 @@ def test_a_topic_may_take_larger_batches_than_the_default(broker):
         assert wire.produce(large).error_code == 0
         assert bytes(wire.fetch().records)[16:] == large[16:]
     assert len(timestamps(broker)) == 1
+
+
+def test_a_default_value_does_not_end_the_rollback_of_an_upgrade(broker, monkeypatch):
+    monkeypatch.setattr("ringlog.broker.kafka.configs.version_and_level", lambda _: ("0.2.0", 2))
+    with broker.wire() as wire, Admin(broker.address) as admin:
+        assert alter(wire, "message.timestamp.type", "CreateTime").error_code == 0
+        assert alter(wire, "min.insync.replicas", "1").error_code == 0
+        assert admin.cluster_status().feature_level < 3

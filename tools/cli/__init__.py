@@ -36,6 +36,7 @@ COMMANDS = {
     "acl": "security.acl",
     "quota": "security.quota",
     "mirror": "mirror",
+    "import": "records.imports",
     "console": "console",
     "schema-registry": "schema_registry",
     "top": "top",

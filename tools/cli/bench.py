@@ -315,6 +315,21 @@ def _mirror(data_dir: Path | None, **sizes: int) -> Outcome:
     return Outcome(found, [spreads(title, *rates, ("mirror / producer", found.ratio, 2))])
 
 
+@scenario("import", _records(5_000_000), _batch_records, _partitions(6, 1000), _runs)
+def _import(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Measure `ringlog import kafka` beside a confluent-kafka consumer, and its memory.
+
+    Starts Apache Kafka, which needs Java and Maven. The records are log lines.
+    """
+    require_extra("this benchmark", "bench,kafka", "confluent_kafka", "kafka")
+    from ringlog.tools.bench.peers import kafka_import
+
+    found = kafka_import.measure(data_dir, **sizes)
+    title = f"peak memory of the import: {_mib(found.peak_rss_bytes)} MiB"
+    rates = ("consumer, records/s", found.consumer, 0), ("import, records/s", found.imported, 0)
+    return Outcome(found, [spreads(title, *rates, ("import / consumer", found.ratio, 2))])
+
+
 @scenario("cluster", _records(1_000_000), _batch_records, _replication_factor, *_RATES)
 def _cluster(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure producer throughput on a three-broker cluster.

@@ -252,6 +252,8 @@ class Monitor:
                 for name, row in topics.items()
                 if (count := row.unavailable)
             ]
+        else:
+            gaps += _missing_topics(admin, status)
         history, acls = list(self._history), self._own_acls or ()
         balancer = balancer_of(admin, status) if status else None
         return Overview(
@@ -425,6 +427,20 @@ def diagnose(group: GroupInfo, stalled_s: float = 0) -> tuple[str, Finding | Non
             hint = f"It is waiting to retry {plural(retrying, 'failed record')}."
         return "stalled", Finding("warn", text, hint, group_id=name)
     return "consuming", None
+
+
+def _missing_topics(admin: Admin, status: ClusterStatus) -> list[Finding]:
+    """Ask the other brokers too, since each knows only the requests that it got."""
+    others = [
+        row.broker_id
+        for row in status.brokers
+        if broker_state(row) == "up" and row.broker_id != status.broker_id
+    ]
+    found = in_parallel(admin.describe_broker, others).values()
+    texts = {
+        text for one in found if not isinstance(one, RinglogError) for text in one.missing_topics
+    }
+    return [Finding("warn", text) for text in sorted(texts - set(status.warnings))]
 
 
 def _cluster_findings(status: ClusterStatus) -> Iterator[Finding]:

@@ -1,0 +1,110 @@
+"""`ringlog bench import`: compare `ringlog import kafka` with a consumer that reads the same data.
+
+Both read from one Apache Kafka, in alternation. The import is timed as a whole command, with its
+start and its comparison, and writes to a broker that flushes before it acknowledges. The consumer
+is timed from its creation, takes 10,000 records per call, and does nothing with them.
+"""
+
+import subprocess
+import time
+from contextlib import ExitStack, closing, suppress
+from itertools import cycle, islice
+from pathlib import Path
+
+import confluent_kafka
+import msgspec
+from confluent_kafka.admin import AdminClient
+from confluent_kafka.cimpl import NewTopic
+
+from ringlog.client import Admin
+from ringlog.client.errors import RinglogError
+from ringlog.tools.bench.cluster_processes import running_broker
+from ringlog.tools.bench.peers import records as sample
+from ringlog.tools.bench.process_usage import peak_rss_bytes
+from ringlog.tools.bench.stats import Spread, spread
+from ringlog.tools.bench.workdir import working_directory
+from ringlog.tools.launch import peer_servers
+from ringlog.tools.launch.broker_process import PROGRAM
+
+TOPIC = "bench"
+TIMEOUT_S = 60
+DISTINCT_RECORDS = 100_000
+
+
+class ImportFigures(msgspec.Struct):
+    """Rates in records per second over all runs, and the import's memory."""
+
+    consumer: Spread
+    imported: Spread
+    ratio: Spread
+    """The import's rate divided by the consumer's in the same run."""
+    peak_rss_bytes: int
+
+
+def measure(
+    folder: Path | None, *, records: int, batch_records: int, partitions: int, runs: int
+) -> ImportFigures:
+    """Write `records` log lines to Kafka, and read and import them `runs` times."""
+    rows, rates, peak = sample.real(min(records, DISTINCT_RECORDS)), [], 0
+    size_bytes = 2 * sample.total_value_bytes(rows) * records // len(rows)
+    with ExitStack() as stack:
+        workdir = stack.enter_context(working_directory(folder, 2 * size_bytes))
+        (workdir / "kafka").mkdir()
+        source = stack.enter_context(peer_servers.kafka(workdir / "kafka")).address
+        target = stack.enter_context(running_broker(workdir / "target"))
+        admin = stack.enter_context(Admin(target))
+        _fill(source, rows, records, batch_records, partitions)
+        _consume(source, records, partitions)  # warms up the JVM
+        for _ in range(runs):
+            consumed = records / _consume(source, records, partitions)
+            took_s, rss_bytes = _import(source, target)
+            if sum(row.high_watermark for row in admin.describe_topic(TOPIC).partitions) != records:
+                raise RinglogError("the import did not copy all records")
+            admin.delete_topic(TOPIC)
+            rates.append((consumed, records / took_s))
+            peak = max(peak, rss_bytes)
+    return ImportFigures(
+        spread([consumed for consumed, _ in rates]),
+        spread([copied for _, copied in rates]),
+        spread([copied / consumed for consumed, copied in rates]),
+        peak,
+    )
+
+
+def _fill(address: str, rows: list[sample.Row], count: int, batch: int, partitions: int) -> None:
+    admin = AdminClient({"bootstrap.servers": address, "log_level": 0})
+    admin.create_topics([NewTopic(TOPIC, partitions)])[TOPIC].result(TIMEOUT_S)
+    settings = {"batch.num.messages": batch, "linger.ms": 100, "enable.idempotence": True}
+    producer = confluent_kafka.Producer({"bootstrap.servers": address, "log_level": 0, **settings})
+    for number, (value, key, headers) in enumerate(islice(cycle(rows), count)):
+        producer.produce(TOPIC, value, key, headers=list((headers or {}).items()))
+        if number % 50_000 == 0:
+            producer.flush(TIMEOUT_S)
+    producer.flush(TIMEOUT_S)
+
+
+def _consume(address: str, count: int, partitions: int) -> float:
+    start = time.perf_counter()
+    # By default the consumer stops fetching for a second whenever its queue is full.
+    settings = {"group.id": "bench", "enable.auto.commit": False, "fetch.queue.backoff.ms": 10}
+    with closing(confluent_kafka.Consumer({"bootstrap.servers": address, **settings})) as consumer:
+        consumer.assign([confluent_kafka.TopicPartition(TOPIC, n, 0) for n in range(partitions)])
+        while count:
+            if not (messages := consumer.consume(min(count, 10_000), TIMEOUT_S)):
+                raise RinglogError("the consumer did not get all records")
+            count -= len(messages)
+        return time.perf_counter() - start
+
+
+def _import(source: str, target: str) -> tuple[float, int]:
+    """Run the command, and return its seconds and its peak memory."""
+    command = [*PROGRAM, "import", "kafka", "--source", source, "--target", target]
+    start, peak = time.perf_counter(), 0
+    with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
+        while process.poll() is None:
+            with suppress(OSError, IndexError):  # it has just exited
+                peak = peak_rss_bytes(process.pid)
+            time.sleep(0.01)
+    if process.returncode:
+        raise RinglogError(f"the import exited with code {process.returncode}")
+    return time.perf_counter() - start, peak
