@@ -18,6 +18,7 @@ from ringlog.broker.cluster.site import SiteGuard
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.service import GroupService
 from ringlog.broker.handlers.access import access_handlers
+from ringlog.broker.handlers.backup import backup_handler
 from ringlog.broker.handlers.broker import BrokerHandlers
 from ringlog.broker.handlers.cluster import ClusterHandlers
 from ringlog.broker.handlers.compact import CompactHandler
@@ -219,6 +220,7 @@ class BrokerCore:
             ApiKey.CANCEL_PLAN: plans.cancel,
             ApiKey.DESCRIBE_BALANCER: plans.describe_balancer,
             ApiKey.PAUSE_BALANCER: plans.pause_balancer,
+            ApiKey.BACKUP: backup_handler(self._context, self.cluster.routing),
             ApiKey.REPUBLISH: cluster.republish,
             ApiKey.TRANSFER_LEADER: self._transfer_leader.handle,
             ApiKey.PREPARE_GROUP: topics.prepare_group,

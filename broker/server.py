@@ -79,6 +79,7 @@ from ringlog.storage.state.data_directory import DataDirectory, random_uuid
 from ringlog.storage.state.durable_marks import DurableMarks
 
 if TYPE_CHECKING:
+    from ringlog.broker.backup.agent import BackupAgent
     from ringlog.broker.kafka.listener import KafkaListener
     from ringlog.broker.metrics.listener import MetricsListener
 
@@ -150,6 +151,7 @@ class Server:
         self._dispatcher: Dispatcher | None = None
         self._metrics: MetricsListener | None = None
         self._kafka: KafkaListener | None = None
+        self._backup: BackupAgent | None = None
         self._reactor = Reactor(config)
         self._workers = Workers(self._reactor.post, threads=config.worker_threads)
         self.failure: Exception | None = None
@@ -295,6 +297,7 @@ class Server:
         if self._kafka is not None:
             self._kafka.attach(context, self._core)
         self._export_metrics(context)
+        self._prepare_backup(context)
         self._core.start(self._core_started)
 
     def _internal_client(
@@ -334,6 +337,12 @@ class Server:
             from ringlog.broker.metrics.collector import BrokerCollector
 
             self._metrics.export(BrokerCollector(context, core, dispatcher, flusher))
+
+    def _prepare_backup(self, context: Context) -> None:
+        if self._config.object_store:
+            from ringlog.broker.backup.agent import BackupAgent
+
+            self._backup = BackupAgent(context)
 
     def _state(self) -> str:
         if self._stopping or self._ended or self._stop_requested.is_set():
@@ -431,6 +440,9 @@ class Server:
             self._announce(f"Kafka clients can connect to {self._kafka.description}")
         if self._metrics is not None:
             self._announce(f"metrics on http://{self._metrics.endpoint}/metrics")
+        if self._backup is not None:
+            self._backup.start()
+            self._announce(f"backup to {self._config.object_store}")
         self._announce(f"listening on {self.endpoint}")
         self._ready_file.announce(str(self.endpoint))
         self._ready.set()
@@ -477,6 +489,8 @@ class Server:
         assert self._dispatcher is not None
         assert self._core is not None
         self._dispatcher.stopping = True
+        if self._backup is not None:
+            self._backup.stop()
         if self._kafka is not None:
             self._kafka.begin_stop()
         self._core.stop(self._send_last_replies)
@@ -553,7 +567,8 @@ class Server:
         if self._data is not None:  # without the lock, the file may belong to another broker
             with contextlib.suppress(StorageError):
                 self._ready_file.remove()
-        for part in (self._kafka, self._metrics, self._workers, self._registry, self._peers):
+        users = (self._backup, self._kafka, self._metrics)
+        for part in (*users, self._workers, self._registry, self._peers):
             if part is not None:
                 part.close()
         if self._flusher is not None:

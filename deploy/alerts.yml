@@ -84,8 +84,17 @@ groups:
           summary: "Commits on broker {{ $labels.instance }} take {{ $value | humanizeDuration }}"
           description: "If flushes are slow too, check the disks. Otherwise check the network and the CPU."
 
-  - name: ringlog-mirror
+  - name: ringlog-recovery
     rules:
+      - alert: RinglogBackupTooOld
+        expr: >-
+          max by (job) (ringlog_backup_interval_seconds) unless on (job)
+          (min by (job) (ringlog_backup_age_seconds) < 3 * max by (job) (ringlog_backup_interval_seconds))
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "The backup has had no complete checkpoint for three intervals"
+          description: "Run ringlog backup status, which gives the reason."
       - alert: RinglogReplicasNotMoving
         expr: max by (job) (ringlog_healing_stuck + ringlog_stuck_moves) > 0
         for: 10m
@@ -93,6 +102,9 @@ groups:
         annotations:
           summary: "Replicas cannot be rebuilt or moved"
           description: "Run ringlog cluster status, which gives the reason."
+
+  - name: ringlog-mirror
+    rules:
       - alert: RinglogMirrorDiffers
         expr: max by (job) (ringlog_mirror_differences) > 0
         for: 5m

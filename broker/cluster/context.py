@@ -7,6 +7,7 @@ from collections.abc import Callable
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.network.internal_client import InternalClient
 from ringlog.broker.runtime.audit import AuditLog
+from ringlog.broker.runtime.backup_state import BackupState
 from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.links import Links
 from ringlog.broker.runtime.missing_topics import MissingTopics
@@ -53,6 +54,7 @@ class Context:
     keys: KeyRing | None = None
     certificate_expiry: dict[str, int] = dataclasses.field(default_factory=dict)
     """The Unix time in ms at which each TLS certificate expires, by the name of its setting."""
+    backup: BackupState = dataclasses.field(default_factory=BackupState)
     authorizer: Authorizer | None = dataclasses.field(init=False)
     """None if the broker does not require keys, in which case everyone may do everything."""
     audit: AuditLog = dataclasses.field(init=False)

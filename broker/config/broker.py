@@ -27,6 +27,7 @@ from ringlog.broker.config.endpoint import (
     parse_endpoint,
     parse_zookeeper,
 )
+from ringlog.broker.config.object_store import URL_HINT, parse_store_url
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.registry.model import MAX_WEIGHT
@@ -323,6 +324,23 @@ class BrokerConfig:
         "gets its share after this time too, or after 5 minutes if that is shorter.",
         limits=(1_000, 2**40),
     )
+    object_store: str = setting(
+        "",
+        "Where the controller keeps a continuous backup: `file:///directory` or "
+        "`s3://bucket/prefix`. Empty for no backup. Give every broker the same one.",
+        longest=2_000,
+    )
+    backup_interval_ms: int = setting(
+        300_000, "Time between the checkpoints of the backup.", limits=(1_000, 86_400_000)
+    )
+    backup_retention_ms: int = setting(
+        7 * 86_400_000,
+        "How far back the backup can be restored. The newest checkpoint is always kept.",
+        limits=(1_000, 2**45),
+    )
+    backup_bytes_per_second: int = setting(
+        64 * MIB, "Maximum rate at which records are uploaded.", limits=(64 << 10, 2**40)
+    )
     replica_copy_bytes_per_second: int = setting(
         32 * MIB,
         "Maximum total rate at which this broker copies logs to new replicas. Applies "
@@ -544,6 +562,11 @@ class BrokerConfig:
                 "(--metrics-allow-remote) if only your monitoring can reach it",
             )
         self._check_kafka_listener()
+        try:
+            if self.object_store:
+                parse_store_url(self.object_store)
+        except ValueError as error:
+            raise ConfigError(f"object_store is invalid: {error}", hint=URL_HINT) from None
         for name, other, reason in _AT_LEAST:
             if (value := getattr(self, name)) < (minimum := getattr(self, other)):
                 raise ConfigError(

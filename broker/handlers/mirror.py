@@ -196,7 +196,8 @@ class MirrorHandlers:
     ) -> None:
         del frames, now_ms
         context = self._coordinator(request.partition).context
-        export = partial(export_groups, context, self._guard.lineage, request.group_ids)
+        is_included = bool if request.all_topics else self._guard.lineage
+        export = partial(export_groups, context, is_included, request.group_ids)
         context.reply_to_read(reply, export)
 
     def _import_groups(

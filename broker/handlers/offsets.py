@@ -29,6 +29,7 @@ from ringlog.client.errors import BrokerError, InvalidRequest, OffsetNotAvailabl
 from ringlog.client.protocol.messages import (
     COMPACTED,
     EARLIEST,
+    HORIZON,
     LATEST,
     MAX_TIMESTAMP,
     DeleteRecordsRequest,
@@ -44,7 +45,7 @@ from ringlog.storage.types import NO_TIMESTAMP, Offset
 MAX_TIMEOUT_MS = 600_000
 MAX_SEARCHES = 4
 SEARCHES_PER_JOB = 16
-_SPECIAL = frozenset({EARLIEST, LATEST, MAX_TIMESTAMP, COMPACTED})
+_SPECIAL = frozenset({EARLIEST, LATEST, MAX_TIMESTAMP, COMPACTED, HORIZON})
 
 CONFIRM_TIMEOUT_MS = 2_000
 """Timeout of a leadership confirmation.
@@ -87,10 +88,10 @@ class ListOffsetsHandler:
                 continue
             if target.timestamp_ms == EARLIEST:
                 response.put(index, ListOffsetsResult(partition.log.log_start, NO_TIMESTAMP))
-            elif target.timestamp_ms == COMPACTED:
-                response.put(
-                    index, ListOffsetsResult(partition.log.compaction.target, NO_TIMESTAMP)
-                )
+            elif target.timestamp_ms in {COMPACTED, HORIZON}:
+                state = partition.log.compaction
+                offset = state.horizon if target.timestamp_ms == HORIZON else state.target
+                response.put(index, ListOffsetsResult(offset, NO_TIMESTAMP))
             elif target.timestamp_ms == LATEST:
                 latest.setdefault(partition, []).append(index)
             else:

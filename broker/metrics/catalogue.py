@@ -111,13 +111,17 @@ METRICS = {
     "zookeeper_connected": Definition(
         "1 while the ZooKeeper session is usable. Absent on a standalone broker."
     ),
-    # Mirror. These are absent unless the cluster is part of a pair.
-    "mirror_writable": Definition("1 if this broker accepts writes to mirrored topics."),
-    "mirror_failover_ready": Definition("1 if the standby may take over automatically."),
+    # Moving replicas.
     "healing_stuck": Definition(
         "1 on the controller if it cannot rebuild a lost broker's replicas."
     ),
     "stuck_moves": Definition("Replica moves that make no progress. Only the controller has it."),
+    # Backup. These are absent without the setting `object_store`.
+    "backup_interval_seconds": Definition("The setting backup_interval_ms."),
+    "backup_age_seconds": Definition("On the controller, the age of the last complete checkpoint."),
+    # Mirror. These are absent unless the cluster is part of a pair.
+    "mirror_writable": Definition("1 if this broker accepts writes to mirrored topics."),
+    "mirror_failover_ready": Definition("1 if the standby may take over automatically."),
     "mirror_differences": Definition("Differences from the primary that copying does not remove."),
     "mirror_lag_records": Definition("Source records that this broker has yet to get.", _TOPIC),
     "mirror_lag_seconds": Definition("Time since the copy was last complete.", _TOPIC),

@@ -8,6 +8,7 @@ from prometheus_client.registry import Collector
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.core import BrokerCore
+from ringlog.broker.metrics.backup import backup_samples
 from ringlog.broker.metrics.balance import balance_samples
 from ringlog.broker.metrics.catalogue import Sample, families
 from ringlog.broker.metrics.groups import GroupSampler
@@ -42,6 +43,7 @@ class BrokerCollector(Collector):
                 *self._groups.samples(),
                 *self._reactor.scan(mirror_samples(self._context, self._core)),
                 *self._reactor.scan(balance_samples(self._context, self._core)),
+                *self._reactor.scan(backup_samples(self._context)),
                 *self._reactor.scan(self._request_samples()),
                 *self._reactor.scan(self._user_samples()),
             ]

@@ -29,6 +29,7 @@ from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import mirror as mi
 from ringlog.client.protocol import replicas as r
+from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.registry.access import Operation, Resource
 from ringlog.storage.types import Buffer
@@ -188,6 +189,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     c.DescribeBalancerRequest: INSPECT,
     c.PauseBalancerRequest: ADMINISTER,
     c.RepublishRequest: ADMINISTER,
+    BackupRequest: Permission([lambda one: [Need(ALTER if one.wanted_ms else DESCRIBE, CLUSTER)]]),
     r.TransferLeaderRequest: ADMINISTER,
     r.DigestReplicaRequest: Permission([cluster(DESCRIBE), topic(READ)]),
     r.RefetchReplicaRequest: ADMINISTER,

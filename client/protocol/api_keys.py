@@ -56,4 +56,5 @@ class ApiKey(enum.IntEnum):
     DESCRIBE_ACCESS = 48
     DESCRIBE_BALANCER = 50
     PAUSE_BALANCER = 51
+    BACKUP = 52
     COMPACT = 55

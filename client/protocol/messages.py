@@ -21,6 +21,7 @@ from ringlog.client.protocol.access import (
     RemoveUserRequest,
 )
 from ringlog.client.protocol.api_keys import ApiKey as ApiKey
+from ringlog.client.protocol.backup import BackupRequest, BackupStatus
 from ringlog.client.protocol.cluster import (
     ApplyPlanRequest,
     CancelPlanRequest,
@@ -102,6 +103,9 @@ MAX_TIMESTAMP = -3
 
 COMPACTED = -100
 """The ListOffsets timestamp that selects the offset up to which the log is being compacted."""
+
+HORIZON = -101
+"""The ListOffsets timestamp that selects the offset below which tombstones may be gone."""
 
 MAX_NAMES = 20_000
 """The maximum number of topics that a Metadata request may name."""
@@ -422,8 +426,8 @@ class FetchResponse(Message):
 class ListOffsetsPartition(Message):
     """Find the first record at or after `timestamp_ms`. -1 is latest, and -2 is earliest.
 
-    -3 is the first record with the largest timestamp, and -100 the offset up to which the log is
-    being compacted. Brokers before 0.3.0 refuse both.
+    -3 is the first record with the largest timestamp, -100 the offset up to which the log is being
+    compacted, and -101 that below which tombstones may be gone. Brokers before 0.3.0 refuse these.
     """
 
     topic: str
@@ -574,5 +578,6 @@ APIS: dict[ApiKey, Api] = {
     ApiKey.DESCRIBE_ACCESS: Api(DescribeAccessRequest, DescribeAccessResponse),
     ApiKey.DESCRIBE_BALANCER: Api(DescribeBalancerRequest, DescribeBalancerResponse),
     ApiKey.PAUSE_BALANCER: Api(PauseBalancerRequest, Done),
+    ApiKey.BACKUP: Api(BackupRequest, BackupStatus),
     ApiKey.COMPACT: Api(CompactRequest, CompactResponse),
 }

@@ -311,6 +311,8 @@ class ExportGroupsRequest(Message):
     partition: Int64
     group_ids: list[str] | None = None
     """The groups to export, or None for all."""
+    all_topics: bool = False
+    """Include the topics that are not mirrored. Needs feature level 3."""
 
 
 class ExportGroupsResponse(Message):

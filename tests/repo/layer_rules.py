@@ -32,7 +32,7 @@ PACKAGE_ORDER = {
     ),
     "broker": (
         *("config", "runtime", "security", "network", "peers", "replicas"),
-        *("cluster", "groups.state", "groups", "handlers", "kafka", "metrics"),
+        *("cluster", "groups.state", "groups", "backup", "handlers", "kafka", "metrics"),
     ),
     "tools": (
         *("launch", "history", "simulator", "soak", "mirror", "imports"),
@@ -62,7 +62,14 @@ LIBRARY_HOMES = {
     "lz4": ("storage/", "tools/stubs/", "tests/"),
     "cramjam": ("storage/", "tests/"),
     "backports": ("storage/", "tests/"),
-    "crc32c": ("storage/", "client/protocol/framing.py", "replication/messages.py", "tests/"),
+    "crc32c": (
+        "storage/",
+        "client/protocol/framing.py",
+        "replication/messages.py",
+        "broker/backup/formats.py",
+        "tests/",
+    ),
+    "obstore": ("broker/backup/stores.py", "tests/"),
     "re2": ("broker/kafka/groups/", "tools/stubs/"),
     "prometheus_client": ("broker/metrics/", "tests/"),
     "opentelemetry": ("client/tracing.py", "tests/"),
@@ -76,7 +83,7 @@ LIBRARY_HOMES = {
 
 FILE_HOMES = (
     *("storage/fs/interface.py", "storage/fs/local.py", "storage/fs/descriptors.py"),
-    "storage/portable.py",
+    *("storage/fs/object_folder.py", "storage/portable.py"),
 )
 STREAM_HOME = "broker/runtime/stdio.py"
 """The module that writes to stdout and stderr. It uses file calls but opens no files."""
@@ -192,6 +199,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "broker/kafka/listener.py": ("selectors socket", "accepts and polls Kafka connections"),
     "broker/kafka/connection.py": ("selectors socket", "reads and writes one Kafka connection"),
     "broker/cluster/arbiter_lease.py": ("threading", "the thread that renews the lease"),
+    "broker/backup/agent.py": ("threading time", "the thread that uploads the backup"),
     "broker/server.py": ("*", "composition root and life cycle"),
     "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),
     "broker/runtime/workers.py": ("*", "threads for calls that may block on the disk"),

@@ -16,6 +16,7 @@ from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import mirror as mi
 from ringlog.client.protocol import replicas as r
+from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.storage.records.codec import encode_batch
 from tests.fixtures.secured import SecuredBroker
@@ -59,6 +60,7 @@ CASES = [
     Case(c.CancelPlanRequest("1", WAIT), ALTER, "NEEDS_CLUSTER"),
     Case(c.DescribeBalancerRequest(WAIT), DESCRIBE, "NEEDS_CLUSTER"),
     Case(c.PauseBalancerRequest(True, WAIT), ALTER, "NEEDS_CLUSTER"),
+    Case(BackupRequest(), DESCRIBE),
     Case(c.RepublishRequest(WAIT), ALTER, "NEEDS_CLUSTER"),
     Case(r.TransferLeaderRequest("t", b"", 0, 0, WAIT), ALTER),
     Case(r.DigestReplicaRequest("t", b"", 0, -1, 0, 1000), f"{DESCRIBE} topic:t:read"),

@@ -37,6 +37,8 @@ COMMANDS = {
     "quota": "security.quota",
     "mirror": "mirror",
     "import": "records.imports",
+    "backup": "records.backup",
+    "restore": "records.restore",
     "console": "console",
     "schema-registry": "schema_registry",
     "top": "top",

@@ -24,6 +24,7 @@ from ringlog.tools.bench.plot import Chart
 from ringlog.tools.bench.report import page
 from ringlog.tools.bench.report import run as report_run
 from ringlog.tools.bench.scenarios import (
+    backup,
     batches,
     cluster,
     compaction,
@@ -552,6 +553,16 @@ def _schemas(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure the start time and memory of a schema registry that has many schemas."""
     require_extra("this benchmark", "schemas", "fastavro", "avro", "jsonschema", "grpc_tools")
     return of_grids(schemas.measure(data_dir, **sizes))
+
+
+@scenario(
+    "backup",
+    _count("--megabytes", 100, "Size of the smaller of two backups."),
+    *(_records(200_000), _logs, _count("--runs", 3, "Runs of the producer on each side.")),
+)
+def _backup(data_dir: Path | None, logs: Path | None, records: int, **sizes: int) -> Outcome:
+    """Measure uploads to a directory, what they cost a producer, and restores."""
+    return of_grids(backup.measure(data_dir, rows=samples.real(records, logs), **sizes))
 
 
 @scenario("scale", _records(100_000), _partitions(6, 100), _runs)

@@ -28,7 +28,7 @@ from ringlog.client.errors import (
 from ringlog.client.group.offset_ranges import pairs
 from ringlog.client.network.engine import RequestSpec
 from ringlog.client.network.io_thread import Client
-from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, AtLeader, Response
+from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, AtLeader, Response, Route
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import mirror as mi
@@ -253,7 +253,9 @@ class Target:
         """
         groups: dict[str, list[mi.GroupProgress]] = defaultdict(list)
         for row in rows:
-            if (end := self.ends.get((row.topic, row.partition))) is not None:
+            if not row.topic:  # only the group's settings
+                groups[row.group_id].append(row)
+            elif (end := self.ends.get((row.topic, row.partition))) is not None:
                 kept = [
                     n
                     for low, high in pairs(row.settled)
@@ -296,6 +298,10 @@ class Target:
             marks = {mi.IMPORT_SOURCE: None, mi.IMPORT_FINISHED: f"{topic.origin} {total}"}
             self.admin.alter_topic(name, marks)
         self.topics, self.ends = {}, {}
+
+    def call(self, route: Route, request: m.Message) -> Response:
+        """Send any other request."""
+        return self._client.call(route, request, timeout_ms=TIMEOUT_MS)
 
     def _call_all(self, requests: Sequence[RequestSpec]) -> list[Response]:
         return [

@@ -1,0 +1,157 @@
+"""The objects of a backup, format 1. Field names and orders are a stored format.
+
+    <cluster id>/checkpoints/<number>          what can be restored, and from which packs
+    <cluster id>/topics/<UUID>/<span>-<index>  a pack: record batches of one topic
+
+Each object begins with `RLBK`, the format, and a CRC-32C of its key and the rest. In a checkpoint
+the rest is compressed MessagePack. In a pack it is the size of the list of extents, that list in
+MessagePack, and the batches of each extent.
+"""
+
+import struct
+import zlib
+from collections.abc import Iterator, Sequence
+
+import msgspec
+from crc32c import crc32c
+
+from ringlog.client.protocol.mirror import GroupProgress
+from ringlog.registry.access import AccessState
+from ringlog.storage.errors import DamagedState, StorageError
+from ringlog.storage.types import Buffer
+
+FORMAT = 1
+_MAGIC = b"RLBK"
+_HEADER = struct.Struct(">4sHI")
+_SIZE = struct.Struct(">I")
+
+REPAIR_HINT = (
+    "restore the other topics with --topics, or an earlier state with --at; if the cluster is "
+    "still running, ringlog backup now --full makes a new copy"
+)
+
+
+class Extent(msgspec.Struct, frozen=True, array_like=True):
+    """The result of one fetch in a pack: a partition's batches up to the offset `end`."""
+
+    partition: int
+    end: int
+    size_bytes: int
+
+
+class Span(msgspec.Struct, frozen=True, array_like=True):
+    """Consecutive packs of a topic, which one process wrote. They expire together."""
+
+    name: str
+    """The number of the first checkpoint that could list it, a hyphen and a random part."""
+    began_ms: int
+    packs: int = 0
+    size_bytes: int = 0
+    ends: dict[int, int] = {}
+    """For each partition that has batches in it, the offset after the last one."""
+
+
+class PartitionCopy(msgspec.Struct, frozen=True, array_like=True):
+    """The offsets of a partition that a copy holds."""
+
+    start: int = 0
+    end: int = 0
+    mark: int = 0
+    """Identifies the batch before `end`, or is 0."""
+    horizon: int = 0
+    """The copy needs no tombstone below this offset: it has them, or began after their removal."""
+
+
+class Copy(msgspec.Struct, frozen=True):
+    """The packs that hold a topic. A copy grows until it is replaced by a new generation."""
+
+    generation: str
+    began_ms: int
+    partitions: tuple[PartitionCopy, ...] = ()
+    spans: tuple[Span, ...] = ()
+    first_bytes: int = 0
+    """Its size when it was first complete."""
+    complete_ms: int = 0
+    """It has every record that was acknowledged before this time."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of all packs."""
+        return sum(span.size_bytes for span in self.spans)
+
+
+class TopicBackup(msgspec.Struct, frozen=True):
+    """A topic's settings and records."""
+
+    name: str
+    topic_uuid: bytes
+    replication_factor: int
+    """0 on a standalone broker."""
+    config: dict[str, str]
+    done: Copy | None = None
+    """The copy to restore."""
+    building: Copy | None = None
+    """An unfinished upload, which the next round continues."""
+
+
+class Checkpoint(msgspec.Struct, frozen=True):
+    """A restorable state. No group in it is ahead of its topics or their dead letters."""
+
+    number: int = 0
+    time_ms: int = 0
+    complete_ms: int = 0
+    """It has everything that was acknowledged before this time. `time_ms` if nothing failed."""
+    topics: tuple[TopicBackup, ...] = ()
+    groups: tuple[GroupProgress, ...] = ()
+    access: AccessState = msgspec.field(default_factory=AccessState)
+    problems: tuple[str, ...] = ()
+    """Why some parts are older than `time_ms`, or missing."""
+
+
+def encode_checkpoint(key: str, checkpoint: Checkpoint) -> bytes:
+    """Return the object for a checkpoint."""
+    return _seal(key, [zlib.compress(msgspec.msgpack.encode(checkpoint))])
+
+
+def decode_checkpoint(key: str, data: Buffer) -> Checkpoint:
+    """Return the checkpoint in an object. Raises DamagedState."""
+    return msgspec.msgpack.decode(zlib.decompress(_unseal(key, data)), type=Checkpoint)
+
+
+def encode_pack(key: str, parts: Sequence[tuple[Extent, Buffer]]) -> bytes:
+    """Return the object for extents and their batches."""
+    extents = msgspec.msgpack.encode([extent for extent, _ in parts])
+    return _seal(key, [_SIZE.pack(len(extents)), extents, *(data for _, data in parts)])
+
+
+def decode_pack(key: str, data: Buffer) -> Iterator[tuple[Extent, memoryview]]:
+    """Yield the extents of a pack with their batches. Raises DamagedState."""
+    body = _unseal(key, data)
+    position = _SIZE.size + _SIZE.unpack_from(body)[0]
+    for extent in msgspec.msgpack.decode(body[_SIZE.size : position], type=list[Extent]):
+        yield extent, body[position : position + extent.size_bytes]
+        position += extent.size_bytes
+
+
+def _checksum(key: str, version: int, parts: Sequence[Buffer]) -> int:
+    value = crc32c(f"{version} {key}".encode())
+    for part in parts:
+        value = crc32c(part, value)
+    return value
+
+
+def _seal(key: str, parts: Sequence[Buffer]) -> bytes:
+    return b"".join([_HEADER.pack(_MAGIC, FORMAT, _checksum(key, FORMAT, parts)), *parts])
+
+
+def _unseal(key: str, data: Buffer) -> memoryview:
+    body = memoryview(data)[_HEADER.size :]
+    magic, version, checksum = _HEADER.unpack_from(data) if body else (b"", 0, 0)
+    if magic != _MAGIC or checksum != _checksum(key, version, [body]):
+        raise DamagedState("the object is corrupt", path=key, hint=REPAIR_HINT)
+    if version > FORMAT:
+        raise StorageError(
+            f"the object {key} has format {version}, but this release reads only up to {FORMAT}",
+            hint="upgrade ringlog",
+        )
+    return body

@@ -1,0 +1,148 @@
+"""One round of the backup: read the groups, then copy the topics, and describe the result.
+
+The groups' progress is read before the topics' ends, so no group is ahead of the records that it
+has read, of its dead letters, or of what it has produced. A topic that cannot be copied keeps its
+earlier copy, and the groups that depend on it keep their earlier progress.
+"""
+
+from collections.abc import Callable, Iterator, Mapping
+from typing import Protocol
+
+from msgspec.structs import replace
+
+from ringlog.broker.backup.archive import StoreFailed
+from ringlog.broker.backup.formats import Checkpoint, Copy, TopicBackup
+from ringlog.broker.backup.source import Bounds
+from ringlog.broker.backup.uploader import Upload, Writer
+from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
+from ringlog.broker.config.broker import BrokerConfig
+from ringlog.broker.groups.internal_topics import owner_of
+from ringlog.client.admin.dead_letter_topic import redrive_group_of
+from ringlog.client.errors import RinglogError
+from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
+from ringlog.client.protocol.mirror import GroupProgress
+from ringlog.registry.model import RegistryState, TopicInfo, TopicState
+from ringlog.storage.errors import CorruptBatch
+
+MAX_PROBLEMS = 20
+
+
+class Pace(Protocol):
+    """The clock and the rate limit of a round."""
+
+    def now_ms(self) -> int:
+        """Return the Unix time."""
+
+    def allowance(self) -> Callable[[int], bool]:
+        """Start a topic's turn, and return the `may_go_on` function of `Upload.run`."""
+
+
+class Round:
+    """Makes the checkpoint that follows `last`. Its packs are stored when `run` returns."""
+
+    def __init__(self, config: BrokerConfig, writer: Writer, last: Checkpoint, pace: Pace) -> None:
+        self.has_backlog = False
+        """Whether a topic has used up its time, so that the next round should follow at once."""
+        self._config = config
+        self._writer = writer
+        self._last = last
+        self._pace = pace
+        self._now_ms = pace.now_ms()
+        self._problems: list[str] = []
+        self._store_error: StoreFailed | None = None
+
+    def run(
+        self, view: Callable[[], RegistryState], is_spoiled: Callable[[Copy], bool]
+    ) -> Checkpoint:
+        """Return the checkpoint. A copy for which `is_spoiled` is true is made anew."""
+        exported = list(self._writer.source.groups()) if GROUPS_TOPIC in view().topics else []
+        state = view()
+        topics = [
+            topic
+            for _, topic in sorted(state.topics.items())
+            if topic.state is TopicState.ONLINE and not topic.is_internal
+        ]
+        # All ends are read first, so that they are close to one instant.
+        bounds = [self._bounds(topic) for topic in topics]
+        before = {one.topic_uuid: one for one in self._last.topics}
+        saved = tuple(
+            self._save(topic, found, before.get(topic.topic_uuid), is_spoiled)
+            for topic, found in zip(topics, bounds, strict=True)
+        )
+        late = {one.name for one in saved if not one.done or one.done.complete_ms != self._now_ms}
+        groups = tuple(self._groups(exported, late, state.topics))
+        if state.access.error:
+            self._problems.append(f"users and ACLs: {state.access.error}")
+        if len(self._problems) > MAX_PROBLEMS:
+            self._problems[MAX_PROBLEMS:] = [f"and {len(self._problems) - MAX_PROBLEMS} more"]
+        complete_ms = self._last.complete_ms if self._problems else self._now_ms
+        return Checkpoint(
+            *(self._writer.number, self._now_ms, complete_ms, saved, groups, state.access),
+            problems=tuple(self._problems),
+        )
+
+    def _bounds(self, topic: TopicInfo) -> dict[int, Bounds] | RinglogError:
+        numbers = range(sum(not row.creating for row in topic.partitions))
+        if topic.config.get("storage") == "memory":  # only its settings are kept
+            return dict.fromkeys(numbers, Bounds(0, 0, 0, 0, 0))
+        try:
+            return self._writer.source.bounds(topic, numbers)
+        except RinglogError as error:
+            return error
+
+    def _save(
+        self,
+        topic: TopicInfo,
+        bounds: dict[int, Bounds] | RinglogError,
+        before: TopicBackup | None,
+        is_spoiled: Callable[[Copy], bool],
+    ) -> TopicBackup:
+        factor = replication_factor_of(topic) if self._config.zookeeper else 0
+        done, building = (before.done, before.building) if before else (None, None)
+        saved = TopicBackup(topic.name, topic.topic_uuid, factor, topic.config, done, building)
+        if isinstance(bounds, RinglogError):
+            self._problems.append(f"topic {topic.name!r}: {bounds.cause}")
+            return saved
+        if self._store_error is not None:  # each further attempt would wait for its own timeout
+            return saved
+        copy = building or done
+        upload = Upload(
+            self._writer, topic, None if copy and is_spoiled(copy) else copy, self._now_ms
+        )
+        expired_ms = self._now_ms - self._config.backup_retention_ms
+        try:
+            if upload.run(bounds, expired_ms, self._pace.allowance()):
+                return replace(saved, done=upload.copy, building=None)
+            self.has_backlog = True
+            self._problems.append(f"topic {topic.name!r} is still being copied")
+        except StoreFailed as error:
+            self._store_error = error
+            self._problems.insert(0, error.cause)
+        except (RinglogError, CorruptBatch) as error:
+            self._problems.append(f"topic {topic.name!r}: {getattr(error, 'cause', error)}")
+        return replace(saved, building=upload.copy)
+
+    def _groups(
+        self,
+        exported: list[list[GroupProgress] | RinglogError],
+        late: set[str],
+        topics: Mapping[str, TopicInfo],
+    ) -> Iterator[GroupProgress]:
+        """Yield each group's new rows, or its earlier ones if it depends on a late topic."""
+        failed, rows = set[int](), list[GroupProgress]()
+        for number, found in enumerate(exported):
+            if isinstance(found, RinglogError):
+                failed.add(number)
+                self._problems.append(f"the groups of {GROUPS_TOPIC}-{number}: {found.cause}")
+            else:
+                rows += found
+        held = {row.group_id for row in rows if row.topic in late}
+        late_sources = {topics[name].topic_uuid.hex() for name in late}
+        for topic in topics.values():
+            source, _, group_id = owner_of(topic).partition(":")
+            if source and (topic.name in late or source in late_sources):
+                held |= {group_id, redrive_group_of(group_id)}
+        yield from (row for row in rows if row.group_id not in held)
+        for row in self._last.groups:
+            if row.group_id in held or coordinator_partition(row.group_id) in failed:
+                yield row

@@ -1,0 +1,208 @@
+"""Brings the copy of one topic up to date.
+
+A copy only grows. It is replaced by a new generation, which starts from the log start, if:
+
+- the log no longer continues it, as after an unsafe recovery or a restored data directory;
+- compaction may have removed a tombstone before it was copied; or
+- compaction has made it wasteful, or it is older than the retention of the backup. Erased keys
+  thereby leave the backup too.
+"""
+
+import logging
+import zlib
+from collections import deque
+from collections.abc import Callable, Mapping
+from random import Random
+
+from msgspec.structs import replace
+
+from ringlog.broker.backup.archive import Archive
+from ringlog.broker.backup.formats import Copy, Extent, PartitionCopy, Span
+from ringlog.broker.backup.source import Bounds, Source
+from ringlog.broker.config.topic import max_batch_bytes_of
+from ringlog.registry.model import TopicInfo
+from ringlog.storage.records.batch import BatchHeader, check_batch, iter_batches, read_header
+from ringlog.storage.types import Buffer
+
+PACK_BYTES = 8 << 20
+FETCH_BYTES = 512 << 10
+FETCHES_AT_ONCE = 8
+SPAN_PACKS = 64
+SPAN_MS = 86_400_000
+WASTE_BYTES = 64 << 20
+
+_log = logging.getLogger(__name__)
+
+
+class Writer:
+    """What the uploads of one controller share, for as long as its checkpoint is the newest."""
+
+    def __init__(self, archive: Archive, source: Source, rng: Random) -> None:
+        self.archive = archive
+        self.source = source
+        self.number = 0
+        """The number of the checkpoint that is being made."""
+        self.own_spans: dict[bytes, str] = {}
+        """For each topic, the span that may get further packs."""
+        self.epochs: dict[tuple[str, int], int] = {}
+        """By generation and partition, the leader epoch in which the log continued the copy."""
+        self._rng = rng
+
+    def new_name(self) -> str:
+        """Return a unique name for a span or a generation."""
+        return f"{self.number}-{self._rng.getrandbits(64):016x}"
+
+
+class Upload:
+    """One round's work on a topic. `copy` always describes packs that are stored."""
+
+    def __init__(self, writer: Writer, topic: TopicInfo, copy: Copy | None, now_ms: int) -> None:
+        self.copy = copy or Copy(writer.new_name(), now_ms)
+        self._writer = writer
+        self._topic = topic
+        self._now_ms = now_ms
+        self._read = list(self.copy.partitions)
+        self._parts: list[tuple[Extent, Buffer]] = []
+        self._pending_bytes = 0
+        self._overlaps = False
+        self._at_once = min(FETCHES_AT_ONCE, 1 + PACK_BYTES // max_batch_bytes_of(topic.config))
+
+    def run(
+        self, bounds: dict[int, Bounds], expired_ms: int, may_go_on: Callable[[int], bool]
+    ) -> bool:
+        """Copy up to `bounds`, and return True if the copy is then complete.
+
+        Args:
+            bounds: The offsets of all partitions, from the time `now_ms` or later.
+            expired_ms: The start of the backup's retention period.
+            may_go_on: Called with each number of bytes read. It waits to limit the rate, and
+                returns False if the topic has used up its time.
+        """
+        if self._is_broken(bounds) or self._is_wasteful(bounds, expired_ms):
+            self._start_over()
+        numbers = range(len(self._read), len(bounds))
+        self._read += [PartitionCopy(horizon=bounds[number].horizon) for number in numbers]
+        due, has_time = bounds, True
+        while has_time and (due := {n: one for n, one in due.items() if self._is_behind(n, one)}):
+            has_time = self._copy(due, may_go_on)
+            after = self._writer.source.bounds(self._topic, list(due))
+            if self._is_broken(after):
+                self._start_over()
+                return False
+            for number in due:
+                one = self._read[number]
+                self._read[number] = replace(one, horizon=max(one.horizon, one.end))
+            due = {n: one for n, one in after.items() if self._needs_more(n, due[n], one)}
+        self._upload()
+        if not due:
+            first_bytes = self.copy.first_bytes or self.copy.size_bytes
+            self.copy = replace(self.copy, first_bytes=first_bytes, complete_ms=self._now_ms)
+        return not due
+
+    def _is_behind(self, number: int, bounds: Bounds) -> bool:
+        """Note a partition's log start, and return True if it has records to copy."""
+        one = self._read[number]
+        if one.end < bounds.start == bounds.end:
+            one = replace(one, end=bounds.end, mark=0)
+        self._read[number] = replace(one, start=max(one.start, bounds.start))
+        return one.end < bounds.end
+
+    def _needs_more(self, number: int, before: Bounds, after: Bounds) -> bool:
+        """Return True if records were removed before they were read, in favour of later ones."""
+        end = self._read[number].end
+        is_new_leader = after.leader_epoch != before.leader_epoch
+        is_compacted = after.compacted or "compact" in self._topic.config.get("cleanup.policy", "")
+        return end < max(before.end, after.compacted) or bool(is_new_leader and is_compacted)
+
+    def _copy(self, goals: Mapping[int, Bounds], may_go_on: Callable[[int], bool]) -> bool:
+        """Read the partitions in turn, up to their goals. Return False if the time runs out."""
+        waiting, read, has_time = deque(goals), self._read, True
+        while waiting and has_time and not self._overlaps:
+            numbers = [waiting.popleft() for _ in range(min(len(waiting), self._at_once))]
+            offsets = {n: max(read[n].start, read[n].end) for n in numbers}
+            size_bytes, share = 0, FETCH_BYTES * min(4, FETCHES_AT_ONCE // len(numbers))
+            for number, data in self._writer.source.fetch(self._topic, offsets, share):
+                if data:
+                    self._add(number, data)
+                    size_bytes += len(data)
+                    waiting += [number] * (read[number].end < goals[number].end)
+            if self._pending_bytes >= PACK_BYTES and not self._overlaps:
+                self._upload()
+            has_time = may_go_on(size_bytes)
+        return has_time
+
+    def _add(self, number: int, data: Buffer) -> None:
+        last = read_header(data)
+        self._overlaps |= not last.is_empty and last.base_offset < self._read[number].end
+        for position, last in iter_batches(data):
+            check_batch(data, position, max_bytes=len(data), header=last)
+        self._read[number] = replace(self._read[number], end=last.next_offset, mark=_mark(last))
+        self._parts.append((Extent(number, last.next_offset, len(data)), data))
+        self._pending_bytes += len(data)
+
+    def _upload(self) -> None:
+        """Store what has been read, and forget the spans that hold only deleted records."""
+        writer, uuid, spans = self._writer, self._topic.topic_uuid, list(self.copy.spans)
+        if self._parts:
+            own = writer.own_spans.pop(uuid, "")  # a write that fails may still take the next key
+            if spans and spans[-1].name == own and self._has_room(spans[-1]):
+                span = spans.pop()
+            else:
+                span = Span(writer.new_name(), self._now_ms)
+            size_bytes = span.size_bytes + writer.archive.add_pack(uuid, span, self._parts)
+            ends = span.ends | {extent.partition: extent.end for extent, _ in self._parts}
+            spans.append(replace(span, packs=span.packs + 1, size_bytes=size_bytes, ends=ends))
+            writer.own_spans[uuid], self._parts, self._pending_bytes = span.name, [], 0
+        read = tuple(self._read)
+        kept = (one for one in spans if any(read[n].start < end for n, end in one.ends.items()))
+        self.copy = replace(self.copy, partitions=read, spans=tuple(kept))
+
+    def _has_room(self, span: Span) -> bool:
+        return span.packs < SPAN_PACKS and self._now_ms < span.began_ms + SPAN_MS
+
+    def _start_over(self) -> None:
+        self.copy = Copy(self._writer.new_name(), self._now_ms)
+        self._read, self._parts, self._pending_bytes = [], [], 0
+
+    def _is_broken(self, bounds: Mapping[int, Bounds]) -> bool:
+        """Return True if appending the rest of the logs would not give a true copy."""
+        pairs = {n: (one, bounds[n]) for n, one in enumerate(self._read) if n in bounds}
+        if any(found.horizon > one.horizon for one, found in pairs.values()):
+            return True
+        epochs, generation = self._writer.epochs, self.copy.generation
+        unchecked = [
+            number
+            for number, (one, found) in pairs.items()
+            if one.mark and epochs.get((generation, number)) != found.leader_epoch
+        ]
+        is_short = any(found.end < one.end for one, found in pairs.values())
+        if self._overlaps or is_short or self._has_other_batch(unchecked):
+            _log.warning(
+                "topic %s has lost or replaced records that are in the backup; it is copied "
+                "again, and earlier checkpoints keep them",
+                self._topic.name,
+            )
+            return True
+        epochs.update({(generation, n): one.leader_epoch for n, one in bounds.items()})
+        return False
+
+    def _has_other_batch(self, numbers: list[int]) -> bool:
+        """Return True if the last batch that was read from a partition has been replaced."""
+        for at in range(0, len(numbers), self._at_once):
+            offsets = {n: self._read[n].end - 1 for n in numbers[at : at + self._at_once]}
+            for number, data in self._writer.source.fetch(self._topic, offsets, 1):
+                if data and _mark(read_header(data)) not in {0, self._read[number].mark}:
+                    return True
+        return False
+
+    def _is_wasteful(self, bounds: Mapping[int, Bounds], expired_ms: int) -> bool:
+        copy = self.copy
+        is_large = copy.size_bytes > 2 * copy.first_bytes + WASTE_BYTES
+        is_due = bool(copy.complete_ms) and (is_large or copy.began_ms < expired_ms)
+        return is_due and any(one.compacted for one in bounds.values())
+
+
+def _mark(header: BatchHeader) -> int:
+    """Return a hash of the fields of a batch that compaction keeps, or 0 for an empty batch."""
+    fields = (header.base_offset, header.next_offset, header.base_timestamp, header.producer_id)
+    return 0 if header.is_empty else zlib.crc32(" ".join(map(str, fields)).encode())

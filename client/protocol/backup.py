@@ -1,0 +1,30 @@
+"""Wire messages for the backup. The field order is the wire format."""
+
+from ringlog.client.protocol.struct import Int64, Message
+
+
+class BackupRequest(Message):
+    """Get the state of the backup, and perhaps ask for a checkpoint. Sent to the controller."""
+
+    wanted_ms: Int64 = 0
+    """If not 0, make a checkpoint that is complete up to this time of the controller's clock."""
+    is_full: bool = False
+    """Copy everything again, instead of continuing the copies that began before `wanted_ms`."""
+
+
+class BackupStatus(Message):
+    """The newest checkpoint that the controller knows. Times are in Unix milliseconds, or 0."""
+
+    object_store: str = ""
+    """Empty if the controller has none."""
+    cluster_id: str = ""
+    now_ms: Int64 = 0
+    interval_ms: Int64 = 0
+    checkpoint: Int64 = 0
+    time_ms: Int64 = 0
+    complete_ms: Int64 = 0
+    """It has everything that was acknowledged before this time."""
+    topics: Int64 = 0
+    size_bytes: Int64 = 0
+    problems: tuple[str, ...] = ()
+    """What failed in the last attempt."""

@@ -1,0 +1,70 @@
+"""A directory as an object store. Objects are created durably and atomically, and never changed."""
+
+import os
+import tempfile
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from ringlog.storage.types import Buffer
+
+
+class ObjectFolder:
+    """Stores each object as the file that its key names. Methods raise OSError."""
+
+    def __init__(self, path: str) -> None:
+        self._root = Path(path)
+
+    def create(self, key: str, data: Buffer) -> bool:
+        """Store an object. Return False, and change nothing, if the key is taken."""
+        path = self._root / key
+        _make_directory(path.parent)
+        with tempfile.NamedTemporaryFile(prefix=f"{path.name}.", dir=path.parent) as file:
+            file.write(data)
+            file.flush()
+            os.fsync(file.fileno())
+            try:
+                os.link(file.name, path)
+            except FileExistsError:
+                return False
+        _sync(path.parent)
+        return True
+
+    def read(self, key: str) -> Buffer:
+        """Return an object, or raise FileNotFoundError."""
+        return (self._root / key).read_bytes()
+
+    def under(self, prefix: str) -> Iterator[str]:
+        """Yield the keys below a folder, including those of files that a crash has left."""
+        with suppress(FileNotFoundError), os.scandir(self._root / prefix) as entries:
+            for entry in entries:
+                key = f"{prefix}/{entry.name}"
+                yield from self.under(key) if entry.is_dir(follow_symlinks=False) else [key]
+
+    def folders(self) -> list[str]:
+        """Return the names of the top folders."""
+        return [path.name for path in self._root.iterdir() if path.is_dir()]
+
+    def delete(self, keys: Sequence[str]) -> None:
+        """Delete objects, and the folders that become empty."""
+        for key in keys:
+            (self._root / key).unlink(missing_ok=True)
+        for folder in {(self._root / key).parent for key in keys}:
+            _sync(folder)
+            with suppress(OSError):
+                folder.rmdir()
+
+
+def _make_directory(path: Path) -> None:
+    if not path.is_dir():
+        _make_directory(path.parent)
+        path.mkdir(0o700, exist_ok=True)
+        _sync(path.parent)
+
+
+def _sync(folder: Path) -> None:
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,61 @@
+"""A broker with a backup in a directory, and an empty one to restore onto."""
+
+import json
+
+import pytest
+
+from ringlog.client import Admin, Consumer
+from ringlog.tools.cli import main
+from tests.fixtures.broker import InProcessBroker
+
+
+class Site:
+    """Runs the commands, and returns their exit code and their output."""
+
+    def __init__(self, folder, capfd):
+        self.folder, self.store, self._capfd = folder, folder / "the store", capfd
+        self.url = self.store.as_uri()
+
+    def source(self, kind=InProcessBroker, **settings):
+        return kind(self.folder / "source", object_store=self.url, **settings)
+
+    def target(self, name="target", kind=InProcessBroker):
+        return kind(self.folder / name)
+
+    def run(self, *words):
+        self._capfd.readouterr()
+        code = main(list(map(str, words)))
+        return code, "".join(self._capfd.readouterr())
+
+    def now(self, broker, *options):
+        self._capfd.readouterr()
+        words = ["backup", "now", "-b", broker.address, "--json", "--timeout", "60", *options]
+        assert main(list(map(str, words))) == 0
+        return json.loads(self._capfd.readouterr().out)
+
+    def restore(self, broker, *options, code=0):
+        found, text = self.run("restore", "--from", self.url, "--target", broker.address, *options)
+        assert found == code, text
+        return " ".join(text.split())
+
+    def packs(self):
+        return sorted(self.store.glob("*/topics/*/*"))
+
+
+@pytest.fixture
+def site(tmp_path, capfd):
+    return Site(tmp_path, capfd)
+
+
+def contents(broker, topic="t", **options):
+    """Return every record of a topic, and each partition's first and next offset."""
+    with (
+        Consumer(bootstrap_servers=broker.address, **options) as consumer,
+        Admin(broker.address, **options) as admin,
+    ):
+        records = [
+            (one.partition, one.offset, one.timestamp, one.key, one.value, one.headers)
+            for one in consumer.replay(topic)
+        ]
+        rows = admin.describe_topic(topic).partitions
+        return sorted(records), [(row.log_start, row.log_end) for row in rows]

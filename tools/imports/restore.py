@@ -1,0 +1,234 @@
+"""Restores topics, groups and users from a checkpoint. It only reads the backup."""
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import astuple
+
+from ringlog.broker.backup.archive import Archive
+from ringlog.broker.backup.formats import Checkpoint, Copy, TopicBackup
+from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DELETED_SOURCE
+from ringlog.client.errors import UnknownTopic, UserExists
+from ringlog.client.network.requests import AT_CONTROLLER
+from ringlog.client.protocol import access as a
+from ringlog.client.protocol import groups as g
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.chunking import chunk_slices
+from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.records.gaps import clip_gap
+from ringlog.tools.imports.backups import Pack, matching, read_packs, time_of
+from ringlog.tools.imports.target import TIMEOUT_MS, Batch, Chunk, ImportRefused, Key, Target, Topic
+
+
+class Choice(NamedTuple):
+    """What to restore, and how."""
+
+    pattern: str | None
+    """Selects topics. None selects all, and the users too."""
+    suffix: str
+    """Added to the names. Such topics get no groups and no dead letters."""
+    config: Mapping[str, str]
+
+
+class Restored(NamedTuple):
+    """A restored topic."""
+
+    topic: str
+    partitions: int
+    offsets: int
+    groups: int
+    up_to: str
+
+
+class _Item(NamedTuple):
+    saved: TopicBackup
+    copy: Copy
+    topic: Topic
+    source: str
+    """For a dead-letter topic, the name of its source topic."""
+
+
+class Restore:
+    """One run. If it is interrupted, the next run continues from what the target has."""
+
+    def __init__(
+        self,
+        archive: Archive,
+        checkpoint: Checkpoint,
+        target: Target,
+        choice: Choice,
+        warn: Callable[[str], None],
+    ) -> None:
+        self.problems: list[str] = []
+        """What could not be restored."""
+        self._archive = archive
+        self._checkpoint = checkpoint
+        self._target = target
+        self._choice = choice
+        self._warn = warn
+        self._brokers = len(target.admin.describe_cluster().brokers)
+        self._by_name = {one.name: one for one in checkpoint.topics}
+        self._by_uuid = {one.topic_uuid.hex(): one for one in checkpoint.topics}
+
+    def run(self, on_progress: Callable[[int, int], None]) -> list[Restored]:
+        """Restore, and open the topics to producers. Raises ImportRefused before any change."""
+        self._target.max_batch_bytes()  # refuses brokers that are too old
+        items = list(self._items())
+        self._open(items)
+        self._write(items, on_progress)
+        chosen = {} if self._choice.suffix else {one.saved.topic_uuid: one for one in items}
+        is_whole = self._choice.pattern is None and not self._choice.suffix
+        rows = [
+            row
+            for row in self._checkpoint.groups
+            if row.topic_uuid in chosen or (is_whole and not row.topic)
+        ]
+        refused = self._target.write_groups(rows)
+        self.problems += [
+            f"{error.cause}, so it keeps its offsets; stop it, and run the restore again"
+            for error in refused.values()
+        ]
+        if is_whole:
+            self._add_users()
+        self._target.finish()
+        groups = defaultdict[bytes, set[str]](set)
+        for row in rows:
+            groups[row.topic_uuid] |= {row.group_id} - refused.keys()
+        return [
+            Restored(
+                *(topic.name, topic.partitions, sum(p.end - p.start for p in copy.partitions)),
+                *(len(groups[saved.topic_uuid]), time_of(copy.complete_ms)),
+            )
+            for saved, copy, topic, _ in items
+        ]
+
+    def _items(self) -> Iterator[_Item]:
+        """Yield the chosen topics, and their dead-letter topics unless the target has them."""
+        chosen = {one.name for one in matching(self._checkpoint, self._choice.pattern)}
+        for saved in self._checkpoint.topics:
+            source = None if self._choice.suffix else self._source_of(saved)
+            if saved.name not in chosen and (source is None or source.name not in chosen):
+                continue
+            if saved.done is None:
+                self.problems.append(f"topic {saved.name!r} was not yet completely in the backup")
+                continue
+            item = self._item(saved, saved.done, source)
+            if saved.name in chosen or not self._target.conflict(item.topic):
+                yield item
+
+    def _source_of(self, saved: TopicBackup) -> TopicBackup | None:
+        uuid = saved.config.get(DEAD_LETTER_OF, "").partition(":")[0]
+        return self._by_uuid.get(uuid) or self._by_name.get(saved.config.get(DELETED_SOURCE, ""))
+
+    def _item(self, saved: TopicBackup, copy: Copy, source: TopicBackup | None) -> _Item:
+        own = {k: v for k, v in saved.config.items() if not k.startswith(("import.", "ringlog."))}
+        config = {**own, **self._choice.config}
+        # A dead-letter topic is created with as many partitions as its source.
+        partitions = max(
+            len(copy.partitions), len(source.done.partitions) if source and source.done else 0
+        )
+        topic = Topic(
+            saved.name + self._choice.suffix,
+            f"backup {saved.topic_uuid.hex()} {copy.generation}",
+            partitions,
+            config,
+            min(saved.replication_factor, self._brokers) or None,
+        )
+        return _Item(saved, copy, topic, source.name if source else "")
+
+    def _open(self, items: Sequence[_Item]) -> None:
+        target = self._target
+        if conflicts := [why for one in items if (why := self._conflict(one))]:
+            more = f"; and {len(conflicts) - 10} more" if len(conflicts) > 10 else ""
+            raise ImportRefused(
+                "; ".join(conflicts[:10]) + more,
+                hint="nothing was changed; choose other topics with --topics, restore under "
+                "other names with --suffix, or delete these on the target",
+            )
+        target.open(one.topic for one in items if not one.source)
+        existing = {*target.topics, *target.admin.list_topics()}
+        for saved, _, topic, source in items:
+            group_id = saved.config.get(DEAD_LETTER_OF, "").partition(":")[2]
+            if source in existing:
+                body = g.PrepareGroupRequest(group_id, [source], topic.name, TIMEOUT_MS)
+                target.call(AT_CONTROLLER, body).expect(g.PrepareGroupResponse)
+            elif group_id and not self._choice.suffix:
+                self._warn(f"{topic.name!r} becomes an ordinary topic, as its source is missing")
+        target.open(one.topic for one in items)
+        for one in items:
+            kept_ms = int(target.admin.describe_topic(one.topic.name).config["retention.ms"])
+            if 0 <= kept_ms < 2 * (time.time() * 1000 - one.copy.complete_ms):
+                self._warn(
+                    f"most records of {one.topic.name!r} are older than its retention.ms and will "
+                    "be deleted; to keep them, delete the topic and add --config retention.ms=-1"
+                )
+
+    def _conflict(self, item: _Item) -> str:
+        try:
+            rows = self._target.admin.describe_topic(item.topic.name).partitions
+        except UnknownTopic:
+            return ""
+        pairs = zip(rows, item.copy.partitions, strict=False)
+        is_ahead = any(row.log_end > one.end for row, one in pairs)
+        why = f"topic {item.topic.name!r} on the target was restored from a later checkpoint"
+        return self._target.conflict(item.topic) or (why if is_ahead else "")
+
+    def _write(self, items: Sequence[_Item], on_progress: Callable[[int, int], None]) -> None:
+        target, by_uuid = self._target, {one.saved.topic_uuid: one for one in items}
+        spans = [
+            (saved, span)
+            for saved, copy, topic, _ in items
+            for span in copy.spans
+            if any(target.ends[topic.name, n] < end for n, end in span.ends.items())
+        ]
+        done, total = 0, sum(span.size_bytes for _, span in spans)
+        for saved, size_bytes, pack in read_packs(self._archive, spans):
+            target.write(self._chunks(by_uuid[saved.topic_uuid], pack.result()))
+            on_progress(done := done + size_bytes, total)
+        rows = {(one.topic.name, n): p for one in items for n, p in enumerate(one.copy.partitions)}
+        target.write({key: Chunk([], one.end) for key, one in rows.items()})
+        target.trim({key: one.start for key, one in rows.items()})
+
+    def _chunks(self, item: _Item, pack: Pack) -> dict[Key, Chunk]:
+        """Return the batches that the target lacks, without those that had been deleted."""
+        batches, ends = defaultdict[Key, list[Batch]](list), dict[Key, int]()
+        for extent, data in pack:
+            key, start = (
+                (item.topic.name, extent.partition),
+                item.copy.partitions[extent.partition].start,
+            )
+            offset = ends.get(key, self._target.ends[key])
+            for at, header in iter_batches(data):
+                begin, end = header.base_offset, header.next_offset
+                if end <= max(start, offset):
+                    continue
+                if not header.is_empty:
+                    batches[key].append(Batch(begin, end, data[at : at + header.size_bytes]))
+                elif header.is_lost:  # compaction merges empty batches, so they can overlap
+                    first = max(begin, offset)
+                    batches[key].append(Batch(first, end, clip_gap(header, first, end)))
+            ends[key] = max(offset, extent.end)
+        return {key: Chunk(batches[key], end) for key, end in ends.items() if batches[key]}
+
+    def _add_users(self) -> None:
+        """Add the users with their ACLs. One that differs on the target is left as it is."""
+        access, added = self._checkpoint.access, set()
+        for name, user in access.users.items():
+            scram = [a.ScramVerifier(*astuple(one)) for one in user.scram]
+            body = a.AlterUserRequest(name, create=True, timeout_ms=TIMEOUT_MS, quota=user.quota)
+            body.public_keys, body.scram = list(user.public_keys), scram
+            try:
+                self._target.call(AT_CONTROLLER, body).expect(m.Done)
+                added.add(name)
+            except UserExists:
+                self._warn(
+                    f"user {name!r} differs on the target, and keeps its keys and ACLs there"
+                )
+        # The denials come first, so that no user ever has more rights than it had.
+        rules = sorted(access.rules, key=lambda rule: rule.effect == "allow")
+        acls = [a.Acl(*map(str, astuple(rule))) for rule in rules if rule.user in added]
+        for part in chunk_slices(acls) if acls else ():
+            change = a.AlterAclsRequest(acls[part], [], TIMEOUT_MS)
+            self._target.call(AT_CONTROLLER, change).expect(m.Done)
