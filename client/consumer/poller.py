@@ -24,7 +24,6 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from operator import attrgetter
-from typing import Protocol
 
 from ringlog.client.consumer.config import Deserializer
 from ringlog.client.consumer.record_decoder import RecordDecoder
@@ -34,6 +33,7 @@ from ringlog.client.fetch.fetcher import BeyondEnd, Fetcher, Lost
 from ringlog.client.fetch.io_driver import Callback, FetchAgent
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.failure_pause import FailurePause
+from ringlog.client.group.io_driver import GroupAgent
 from ringlog.client.group_info import for_group
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.operations import Operation, WaitUntil, is_interruption, run_callback
@@ -53,33 +53,6 @@ _is_fetching = attrgetter("fetching")
 def never() -> bool:
     """Return False. This is the default stop condition."""
     return False
-
-
-class GroupHooks(Protocol):
-    """The part of a group member that the poller uses."""
-
-    @property
-    def has_events(self) -> bool:
-        """Whether the group has an event for the polling thread to handle."""
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether the member has no subscription and no event left to report."""
-
-    def steps_soon(self, now_ms: int) -> bool:
-        """Return True if the I/O thread will notice new deliveries soon. Requires the lock."""
-
-    def take_event(self, prefetched: PrefetchQueue, *, again: bool) -> Operation[None]:
-        """Take one event under the lock, and return an operation to run without the lock.
-
-        If `again` is True, the event is requeued when its callback is interrupted.
-        """
-
-    def note_request(self) -> None:
-        """Note that the application is waiting for records, and wake the I/O thread if useful."""
-
-    def waited(self, time_ms: int) -> None:
-        """Note that a call waited `time_ms` and received no records."""
 
 
 class Poller:
@@ -127,7 +100,7 @@ class Poller:
             deserializing=self.deserializing,
         )
         self._sources = [(agent.fetcher, self._make_decoder(agent.fetcher))]
-        self.group: GroupHooks | None = None
+        self.group: GroupAgent | None = None
         self.pause = FailurePause()
         self._group_id = "GROUP"
         self._liveness: AbstractContextManager[None] = nullcontext()
@@ -165,7 +138,7 @@ class Poller:
 
     def join(
         self,
-        group: "GroupHooks",
+        group: GroupAgent,
         group_id: str,
         ranges: Fetcher,
         liveness: AbstractContextManager[None],

@@ -24,7 +24,7 @@ from ringlog.client.network.requests import Request, Response
 
 
 class GroupAgent:
-    """Connects `GroupCore` to the I/O thread and, as a `GroupHooks`, to the poller."""
+    """Connects `GroupCore` to the I/O thread and to the poller."""
 
     def __init__(self, client: Host, agent: FetchAgent, core: GroupCore) -> None:
         self.core = core
@@ -97,7 +97,10 @@ class GroupAgent:
         self.core.backlog.waited(time_ms)
 
     def take_event(self, prefetched: PrefetchQueue, *, again: bool = True) -> Operation[None]:
-        """Take the next group event, and return the operation that runs its callbacks."""
+        """Take the next group event, and return the operation to run without the lock.
+
+        If `again` is True, the event is requeued when its callback is interrupted.
+        """
         return self._run_callbacks(
             self.core.take_notice(prefetched), self.callbacks.active(), again=again
         )

@@ -8,10 +8,11 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from ringlog.client.consumer.poller import GroupHooks, Poller
+from ringlog.client.consumer.poller import Poller
 from ringlog.client.consumer.record_decoder import Sink
 from ringlog.client.errors import ClientClosed, DeserializationFailed, PartitionDamaged
 from ringlog.client.fetch.fetcher import BeyondEnd, Lost
+from ringlog.client.group.io_driver import GroupAgent
 from ringlog.client.network.io_thread import monotonic_ms
 from ringlog.client.runtime.signal_safe import Monitor
 from ringlog.storage.types import TopicPartition
@@ -53,7 +54,7 @@ def test_buffered_records_return_at_once_and_a_timeout_returns_none() -> None:
 
 def test_group_learns_how_long_an_empty_poll_waited() -> None:
     world = PollerWorld()
-    group = world.poller.group = create_autospec(GroupHooks, instance=True)
+    group = world.poller.group = create_autospec(GroupAgent, instance=True)
     group.has_events = group.is_idle = False
     assert world.poll()
     group.waited.assert_not_called()
