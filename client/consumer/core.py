@@ -30,6 +30,7 @@ from ringlog.client.errors import ClientClosed, InvalidArgument
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.fetch.prefetch import stored_bytes
 from ringlog.client.group.failure_reasons import Reason, text_of
+from ringlog.client.group.in_flight import InFlightOwner, InFlightRecords
 from ringlog.client.group.in_flight_blocks import ACKED, Block
 from ringlog.client.health import Health
 from ringlog.client.metrics import ConsumerMetrics
@@ -54,7 +55,7 @@ CLOSE_TIMEOUT_S = 5.0
 """The default timeout of `close`."""
 
 
-class ConsumerCore(NotCopyable):
+class ConsumerCore(NotCopyable, InFlightOwner):
     """The base class of the blocking and asyncio consumers."""
 
     _client: Driver
@@ -272,7 +273,7 @@ class ConsumerCore(NotCopyable):
 
     # -- Acknowledgements --------------------------------------------------------------------
 
-    @speedups.with_fast_path(speedups.make_ack(Record, Block))
+    @speedups.with_fast_path(speedups.make_ack(Record, Block, InFlightRecords, InFlightOwner))
     def ack(self, record: Record) -> bool:
         """Mark a record as processed, so that the group does not receive it again.
 

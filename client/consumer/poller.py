@@ -182,6 +182,8 @@ class Poller:
             sources = self._sources[::-1] if self._was_filled_by_retries else self._sources
             self._was_filled_by_retries = False
             for fetcher, decoder in sources:
+                if not fetcher.states:
+                    continue
                 count += decoder.take(most - count, sink, raises=not count, until_ms=until_ms)
                 self.was_slow = monotonic_ms() >= until_ms
                 if count and (self.was_slow or count >= most):

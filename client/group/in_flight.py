@@ -42,6 +42,8 @@ _NO_BLOCK = Block(
 class InFlightRecords:
     """The in-flight records of one consumer, across all of its partitions."""
 
+    __slots__ = ("__dict__", "last")  # the compiled `ack` reads slots without a lookup
+
     def __init__(self) -> None:
         self.partitions: dict[TopicPartition, PartitionDeliveries] = {}
         self._busy: dict[TopicPartition, PartitionDeliveries] = {}
@@ -459,3 +461,11 @@ class InFlightRecords:
                 self.timeouts.note_ack()
         self.timeouts.check(busy, now_ms, timeout_ms, longest_ms, is_requested=self.is_requested)
         return has_acks
+
+
+class InFlightOwner:
+    """A base class that gives a consumer the slot from which the compiled `ack` starts."""
+
+    __slots__ = ("_in_flight",)
+
+    _in_flight: InFlightRecords

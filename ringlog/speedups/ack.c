@@ -9,8 +9,8 @@ enum { OPEN, ACKED }; /* as in `client.group.in_flight_blocks` */
 enum { TOPIC, PARTITION, OFFSET, ATTEMPT };
 enum { BLOCK_TOPIC, BLOCK_NUMBER, BLOCK_BASE, BLOCK_MARKS };
 
-static Layout records, blocks;
-static PyObject *in_flight_name, *last_name, *one;
+static Layout records, blocks, in_flight, owners;
+static PyObject *one;
 
 static inline bool is_same_number(PyObject *left, PyObject *right)
 {
@@ -44,26 +44,23 @@ static inline bool mark(PyObject *block, PyObject *record)
 static PyObject *ack(PyObject *unused, PyObject *const *args, Py_ssize_t nargs, PyObject *keywords)
 {
     (void)unused;
-    if (nargs != 2 || keywords != NULL)
+    if (nargs != 2 || keywords != NULL || !PyObject_TypeCheck(args[0], owners.type))
         return decline();
-    PyObject *in_flight = PyObject_GetAttr(args[0], in_flight_name);
-    PyObject *block = in_flight ? PyObject_GetAttr(in_flight, last_name) : NULL;
-    bool is_marked = block != NULL && mark(block, args[1]);
-    Py_XDECREF(block);
-    Py_XDECREF(in_flight);
+    PyObject *held = *(PyObject **)((char *)args[0] + owners.offsets[0]); /* of a subclass */
+    bool is_marked = held != NULL && mark(slot_of(&in_flight, held, 0), args[1]);
     return is_marked ? Py_NewRef(Py_True) : decline();
 }
 
-/* make_ack(Record, Block) */
+/* make_ack(Record, Block, InFlightRecords, InFlightOwner) */
 PyObject *ringlog_make_ack(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
 {
     static PyMethodDef definition = {"ack", FASTCALL(ack) | METH_KEYWORDS, NULL};
     (void)module;
-    if (!check_argument_count(nargs, 2) ||
+    if (!check_argument_count(nargs, 4) ||
         !FIND_SLOTS(&records, args[0], "topic", "partition", "offset", "attempt") ||
         !FIND_SLOTS(&blocks, args[1], "topic", "number", "base", "marks") ||
-        !(in_flight_name = PyUnicode_InternFromString("_in_flight")) ||
-        !(last_name = PyUnicode_InternFromString("last")) || !(one = PyLong_FromLong(1)))
+        !FIND_SLOTS(&in_flight, args[2], "last") || !FIND_SLOTS(&owners, args[3], "_in_flight") ||
+        !(one = PyLong_FromLong(1)))
         return NULL;
     return PyCFunction_NewEx(&definition, NULL, NULL);
 }

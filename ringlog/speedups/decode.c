@@ -70,9 +70,19 @@ static inline bool read_field(Input *in, Field *field)
     return true;
 }
 
+/* Compare without a call: header names are short, and headers mostly differ at their end. */
 static inline bool are_equal(Field one, Field other)
 {
-    return one.size == other.size && memcmp(one.data, other.data, (size_t)one.size) == 0;
+    Py_ssize_t left = one.size;
+    if (left != other.size)
+        return false;
+    for (; left >= 8; left -= 8)
+        if (memcmp(one.data + left - 8, other.data + left - 8, 8) != 0)
+            return false;
+    while (left-- > 0)
+        if (one.data[left] != other.data[left])
+            return false;
+    return true;
 }
 
 static inline PyObject *new_bytes(Field field)

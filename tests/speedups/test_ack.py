@@ -9,10 +9,11 @@ from hypothesis import strategies as st
 from ringlog import speedups
 from ringlog.client import Consumer, Record
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.group.in_flight import InFlightOwner, InFlightRecords
 from ringlog.client.group.in_flight_blocks import ACKED, OPEN, Block
 from ringlog.storage.types import TopicPartition
 
-fast_ack = speedups.make_ack(Record, Block)
+fast_ack = speedups.make_ack(Record, Block, InFlightRecords, InFlightOwner)
 
 records = st.builds(
     Record,
@@ -28,11 +29,15 @@ def consumer_with_block(marks=bytes(4)):
     where = TopicPartition("orders", 300)
     block = Block(where, 1000, 4, attempt=1, serial=1, poll_batch=None, from_range_reader=False)
     block.marks[:] = marks
-    return SimpleNamespace(_in_flight=SimpleNamespace(last=block), _in_group=refuse), block
+    consumer = Owner()
+    consumer._in_flight = InFlightRecords()
+    consumer._in_flight.last = block
+    return consumer, block
 
 
-def refuse(_call):
-    raise InvalidArgument("needs the lock")
+class Owner(InFlightOwner):
+    def _in_group(self, _call):
+        raise InvalidArgument("needs the lock")
 
 
 def python_ack(consumer, record):
@@ -65,7 +70,12 @@ def test_anything_but_an_ordinary_record_is_declined(other):
     assert not any(block.marks)
 
 
+@pytest.mark.parametrize("other", [None, SimpleNamespace(_in_flight=None), Owner()])
+def test_anything_but_a_complete_consumer_is_declined(other):
+    assert fast_ack(other, Record("orders", 300, 1002)) is None
+
+
 @pytest.mark.parametrize("other", [SimpleNamespace, TopicPartition, Block, None])
 def test_class_without_the_expected_slots_is_refused(other):
     with pytest.raises(TypeError, match="has no slot named"):
-        speedups.make_ack(other, Block)
+        speedups.make_ack(other, Block, InFlightRecords, InFlightOwner)
