@@ -115,6 +115,11 @@ Add a standalone broker to a cluster, keeping its topics:
     help="Allow a --metrics-listen address that other machines can reach.",
 )
 @click.option(
+    "--object-store",
+    metavar="URL",
+    help="Keep a continuous backup in file:///directory or s3://bucket/prefix. Default: none.",
+)
+@click.option(
     "--log-format", metavar="text|json", help="With json, log one object per line. Default: text."
 )
 @click.option(

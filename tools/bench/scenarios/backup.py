@@ -28,7 +28,7 @@ from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.broker_process import PROGRAM, BrokerProcess
 
 TOPIC = "bench"
-_SETTINGS = ("--backup-interval-ms", "86400000", "--backup-retention-ms", "1000")
+_SETTINGS = "backup_interval_ms = 86_400_000\nbackup_retention_ms = 1_000\n"
 _SIZES = {
     "upload_s": "Upload, s",
     "added_mib": "Added to the broker, MiB",
@@ -72,8 +72,10 @@ def measure(folder: Path | None, *, rows: list[Row], megabytes: int, runs: int) 
     """Return the grids `sizes` and `produce`."""
     with working_directory(folder, 40 * megabytes * 10**6) as workdir:
         url, sizes = (workdir / "store").absolute().as_uri(), {}
+        (workdir / "backup.toml").write_text(_SETTINGS)
+        options = ("--object-store", url, "--config", str(workdir.absolute() / "backup.toml"))
         with (
-            running_process(BrokerProcess(workdir, ("--object-store", url, *_SETTINGS))) as broker,
+            running_process(BrokerProcess(workdir, options)) as broker,
             closing(Client(ClientConfig((broker.address,)))) as client,
             closing(RinglogDriver(broker.address)) as driver,
             Admin(broker.address) as admin,
