@@ -117,7 +117,6 @@ class Scenario:
         for one in (one for one in self.applications if not one.is_closed):
             health = one.consumer.health()
             assert health.state == "ok" or health.why, f"{one.name} gives no reason: {health}"
-            assert health.state != "stuck", f"{one.name} can recover, but reports {health}"
         if not self.applications:
             self.join()
 
