@@ -171,6 +171,8 @@ class Poller:
         self._taking = threading.RLock()
 
     def _take(self, most: int, sink: Callable[[list[Record]], object]) -> int:
+        if self.deserializing.resume_ms and self.deserializing.resume_ms <= monotonic_ms():
+            self.deserializing.resume_ms = 0
         if not (most := min(most, self.pause.allowance)):
             return 0
         count, until_ms = (
@@ -223,8 +225,10 @@ class Poller:
                 self._check_open()
                 if self.group is not None:
                     self.group.note_request()
+                resume_ms = self.deserializing.resume_ms
+                may_take = self.pause.allowance > 0 and not resume_ms
                 has_more = self._has_events or (
-                    self.pause.allowance > 0 and any(one.has_records for one, _ in self._sources)
+                    may_take and any(one.has_records for one, _ in self._sources)
                 )
                 if not has_more:
                     self._raise_error()
@@ -234,7 +238,8 @@ class Poller:
                     if self.group is not None and not has_more:
                         self.group.waited(now_ms - began_ms)
                     return
-                yield WaitUntil(now_ms + SKIP_PAUSE_MS if has_more else until_ms)
+                wake_ms = min(until_ms, resume_ms or until_ms)
+                yield WaitUntil(now_ms + SKIP_PAUSE_MS if has_more else wake_ms)
 
     def _on_progress(self, *, has_freed_space: bool) -> None:
         """Note that records were taken or skipped, and wake the I/O thread if needed."""

@@ -15,6 +15,7 @@ while a batch is decoded or a deserializer runs.
   about. If their records were lost to damage, that is reported before any later record.
 - Other threads can see which deserializer is running on which record. If they give up on a hung
   call, its result is discarded.
+- A record that its deserializer postpones stays where it is, and uses up no attempt.
 - Once the time of a `take` is up, no further record is deserialized, but at least one always is.
 
 `buffer_memory` counts batches at their stored size, so decoded data has its own limits:
@@ -39,7 +40,13 @@ from msgspec import structs
 
 from ringlog.client.consumer.dead_letters import is_for_other_group
 from ringlog.client.errors import CorruptRecord, DeserializationFailed, InvalidArgument
-from ringlog.client.fetch.deserializing import Deserializer, DeserializerMonitor, from_json
+from ringlog.client.fetch.deserializing import (
+    Deserializer,
+    DeserializerMonitor,
+    Postponed,
+    from_json,
+    may_postpone,
+)
 from ringlog.client.fetch.fetcher import Fetcher, Lost
 from ringlog.client.fetch.partition_state import CORRUPT_HINT, NO_OFFSET, Chunk
 from ringlog.client.fetch.prefetch import stored_bytes
@@ -138,7 +145,7 @@ class RecordDecoder:
     def _take(self, max_records: int, sink: Sink, until_ms: int, *, raises: bool) -> int:
         count = passed = self._unpacked_bytes = 0
         while count < max_records and not (passed and self._is_over_budget(until_ms)):
-            chunk = self._next_chunk()
+            chunk = None if self._deserializing.resume_ms else self._next_chunk()
             if chunk is None:
                 break
             if chunk.gap_end is not None:
@@ -375,10 +382,14 @@ class RecordDecoder:
             return _Deserialized([], len(records), [(one, "") for one in records], None)
         if self._key is None and self._value is None:
             return _Deserialized(records, len(records), [], None)
+        shown, token = self._deserializing, may_postpone.set(True)
         try:
             return self._deserialize_each(chunk, records, until_ms)
         finally:
-            self._deserializing.current = None
+            shown.current = None
+            may_postpone.reset(token)
+            if not shown.resume_ms:
+                shown.postponement = None
 
     def _deserialize_each(
         self, chunk: Chunk, records: list[Record], until_ms: int
@@ -398,6 +409,9 @@ class RecordDecoder:
                 if self._value is not None:
                     shown.current = "value_deserializer", record, now_ms, hand_up_to
                     value = self._value(value)
+            except Postponed as why:
+                shown.postpone(str(why), monotonic_ms())
+                return _Deserialized(done, count, undecodable, None)
             except Exception as cause:  # noqa: BLE001 a deserializer can raise anything
                 error = _failed(record, cause, hint)
                 if self._fails:
@@ -409,9 +423,8 @@ class RecordDecoder:
                 undecodable.append((record, error.cause))
             else:
                 # A coroutine is a programming error, so do not skip or dead-letter the record.
-                if isinstance(key, CoroutineType):
+                if isinstance(key, CoroutineType) or isinstance(value, CoroutineType):
                     check_callback_result("key_deserializer", key)
-                if isinstance(value, CoroutineType):
                     check_callback_result("value_deserializer", value)
                 done.append(structs.replace(record, key=key, value=value))
         return _Deserialized(done, len(records), undecodable, None)

@@ -5,6 +5,7 @@ The call is published with a single assignment, so reading and writing it needs 
 
 import json
 from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Literal, NamedTuple
 
 from ringlog.client.health import Health
@@ -21,6 +22,19 @@ HINT = (
     "find out what the deserializer is waiting for and restart the process; move slow work "
     "to the handler"
 )
+
+POSTPONE_MS = 1_000
+
+may_postpone = ContextVar("may_postpone", default=False)
+"""True while a consumer runs a deserializer, which may then raise `Postponed`."""
+
+
+class Postponed(BaseException):
+    """The record is not at fault, and the consumer must try it again after `POSTPONE_MS`.
+
+    It is not an `Exception`, so that code around the deserializer does not take it for a failure.
+    """
+
 
 MarkInFlight = Callable[[Record], list[Record]]
 """Marks the records up to a given one as in flight, without passing them to the application."""
@@ -61,6 +75,10 @@ class DeserializerMonitor:
         """Counts the gaps passed, and the records not delivered because a deserializer raised."""
         self.current: tuple[str, Record, int, MarkInFlight] | None = None
         """The running call's fields. A plain tuple is cheapest to create for every record."""
+        self.resume_ms = 0
+        """When to try a postponed record again, or 0. No record is taken until then."""
+        self.postponement: Health | None = None
+        """Why, until a later attempt gets through."""
 
     @property
     def call(self) -> DeserializerCall | None:
@@ -79,4 +97,12 @@ class DeserializerMonitor:
         if call is not None and now_ms - call.since_ms >= LEADER_CHECK_MS and others.state == "ok":
             hint = "no other records are delivered until the deserializer returns"
             return Health("waiting", call.since_ms, call.describe(LEADER_CHECK_MS), hint)
-        return others
+        is_postponed = self.resume_ms and others.state == "ok"
+        return self.postponement if is_postponed and self.postponement else others
+
+    def postpone(self, why: str, now_ms: int) -> None:
+        """Note that a deserializer raised `Postponed`."""
+        since_ms = self.postponement.since_ms if self.postponement else now_ms
+        hint = "no records are delivered until the deserializer is ready"
+        self.postponement = Health("waiting", since_ms, why, hint)
+        self.resume_ms = now_ms + POSTPONE_MS

@@ -1,5 +1,6 @@
 """Converts the JSON of a codec to Avro and back, if `schema_registry_url` is set."""
 
+import logging
 from collections.abc import Callable
 from typing import Any
 
@@ -12,6 +13,10 @@ from ringlog.pubsub.errors import LoginRefused, MissingExtra, SchemaError
 from ringlog.pubsub.names import Topic
 
 BACKENDS = ("ringlog", "kafka")
+_FETCH_WAIT_S = 1.0
+"""How long a consumer blocks for a schema. Other consumers may share its thread."""
+
+log = logging.getLogger("ringlog.pubsub")
 
 
 class SchemaUnavailable(ConnectionError):
@@ -38,7 +43,7 @@ class Avro:
             return codec.encode
         from ringlog.schemas import SchemaRefused, derivation, wire
 
-        derived = derivation.Derivation(codec.schema, all_nullable=codec.keeps_none)
+        derived = derivation.Derivation(codec.schema, all_nullable=not codec.checks_types)
         try:
             writer = wire.Writer(self._registry, f"{topic.flat}-value", derived)
         except SchemaRefused as error:
@@ -47,12 +52,20 @@ class Avro:
         except ConnectionError as error:
             raise SchemaUnavailable(f"Cannot register {codec.schema.__name__}: {error}") from error
 
+        has_warned = False
+
         def encode(message: object) -> bytes:
-            data = msgspec.json.decode(codec.encode(message))
+            nonlocal has_warned
+            text = codec.encode(message)
             try:
-                return writer.write(data)
-            except (ValueError, RecursionError) as error:
-                raise SchemaError(f"Cannot send the message as Avro: {error}") from error
+                return writer.write(msgspec.json.decode(text))
+            except (ValueError, msgspec.DecodeError, OverflowError, RecursionError) as error:
+                if codec.checks_types:
+                    raise SchemaError(f"Cannot send the message as Avro: {error}") from error
+                if not has_warned:
+                    has_warned = True
+                    log.warning("Some messages to %s stay JSON: %s", topic.flat, error)
+                return text
 
         return encode
 
@@ -63,7 +76,7 @@ class Avro:
         if self._reader is None:
             raise SchemaError("The message is not JSON. To read Avro, set schema_registry_url.")
         try:
-            text = self._reader.read_json(body)
+            text = self._reader.read_json(body, _FETCH_WAIT_S)
         except ValueError as error:
             raise SchemaError(f"Cannot read the message: {error}") from error
         except RinglogError as error:

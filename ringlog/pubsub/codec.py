@@ -21,8 +21,8 @@ _BINARY = (bytes, bytearray)
 class Codec(Generic[T]):
     """Encodes and decodes the messages of one schema. The schema `bytes` passes them unchanged."""
 
-    keeps_none = False
-    """Whether any field may be None, whatever its type."""
+    checks_types = True
+    """If False, a field can hold None or any other value, whatever its declared type."""
 
     def __init__(self, schema: type[T], *, convert_text: bool = False) -> None:
         self._convert_text = convert_text

@@ -25,7 +25,7 @@ _WITHOUT_BYTES = frozenset({str, int, float, bool, types.NoneType})
 class TrustGraphCodec(Codec[T]):
     """Keeps None, and checks no types. `serializer` is TrustGraph's module for the conversion."""
 
-    keeps_none = True
+    checks_types = False
 
     def __init__(self, schema: type[T], serializer: types.ModuleType) -> None:
         self.schema = schema

@@ -4,6 +4,7 @@ Values are converted from their JSON form, in which bytes are base64 and times a
 That lets one conversion serve dataclasses, structs, and the codecs of the pub/sub layer.
 """
 
+import math
 import re
 from contextlib import suppress
 from datetime import UTC, date, datetime, timedelta
@@ -14,6 +15,8 @@ from msgspec import inspect
 
 JSON_TYPE = "ringlog-json"
 """The logical type of a string that holds JSON, for what Avro has no type for, such as `Any`."""
+SPARSE_TYPE, OMITTED_IF_NULL = "ringlog-sparse", "omittedIfNull"
+"""The logical type of a record in which null stands for a missing field, and their list."""
 
 _JSON = {"type": "string", "logicalType": JSON_TYPE}
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -54,6 +57,7 @@ class Derivation:
         self._all_nullable = all_nullable
         self._names: dict[type, str] = {}
         self._records: dict[str, dict[str, Any]] = {}
+        self._fields: dict[str, tuple[inspect.Field, ...]] = {}
         self.schema = self._derive(inspect.type_info(value_type))
 
     def datum(self, value: object) -> object:
@@ -88,13 +92,16 @@ class Derivation:
         self._names[info.cls] = name
         record = self._records[name] = {"type": "record", "name": name, "fields": []}
         record["fields"] = [self._field(one) for one in info.fields]
+        self._fields[name] = info.fields
+        omitted = [one.encode_name for one in info.fields if _is_omitted_if_null(one)]
+        if omitted and not self._all_nullable:
+            record |= {"logicalType": SPARSE_TYPE, OMITTED_IF_NULL: omitted}
         return record
 
     def _field(self, field: inspect.Field) -> dict[str, Any]:
         schema, default = self._derive(field.type), field.default
         default = _EMPTY.get(field.default_factory, default)
-        is_absent = default is field.default_factory is msgspec.NODEFAULT and not field.required
-        if self._all_nullable or is_absent or default is None:
+        if self._all_nullable or _may_be_absent(field):
             schema = _union([schema, "null"])
         branches = schema if isinstance(schema, list) else [schema]
         if default is msgspec.NODEFAULT and ("null" in branches or schema == _JSON):
@@ -102,7 +109,8 @@ class Derivation:
         with suppress(TypeError, ValueError):  # there is no default, or Avro cannot express it
             plain = msgspec.to_builtins(default)
             first = self._branch(branches, plain, "")
-            if not plain or not isinstance(plain, list | tuple | dict):
+            is_finite = not isinstance(plain, float) or math.isfinite(plain)
+            if is_finite and not (plain and isinstance(plain, list | tuple | dict)):
                 stored = self._convert(first, plain, "")
                 stored = stored.decode("latin-1") if isinstance(stored, bytes) else stored
                 # Avro takes a default to be of the first type of a union.
@@ -113,7 +121,7 @@ class Derivation:
     def _kind(self, schema: Any) -> str:
         if isinstance(schema, str):
             return "record" if schema in self._records else schema
-        return str(schema.get("logicalType", schema["type"]))
+        return "record" if "fields" in schema else str(schema.get("logicalType", schema["type"]))
 
     def _branch(self, branches: list[Any], value: object, path: str) -> Any:
         kinds = {self._kind(one): one for one in branches}
@@ -129,12 +137,11 @@ class Derivation:
         name = branch if isinstance(branch, str) else branch.get("name", branch["type"])
         match kind := self._kind(branch):
             case "record":
-                value = {
-                    one["name"]: self._convert(
-                        one["type"], value.get(one["name"]), f"{path}.{one['name']}"
-                    )
-                    for one in self._records[name]["fields"]
-                }
+                given, value = value, {}
+                pairs = zip(self._records[name]["fields"], self._fields.get(name, ()), strict=True)
+                for one, field in pairs:
+                    item = given[key] if (key := one["name"]) in given else _default(field)
+                    value[key] = self._convert(one["type"], item, f"{path}.{key}")
             case "array":
                 items = enumerate(value)
                 value = [self._convert(branch["items"], one, f"{path}[{n}]") for n, one in items]
@@ -147,6 +154,26 @@ class Derivation:
                 except ValueError as error:
                     raise ValueError(f"{error} - at `{path}`") from None
         return (name, value) if isinstance(schema, list) else value
+
+
+def _may_be_absent(field: inspect.Field) -> bool:
+    has_no_default = field.default is field.default_factory is msgspec.NODEFAULT
+    return field.default is None or (has_no_default and not field.required)
+
+
+def _is_omitted_if_null(field: inspect.Field) -> bool:
+    """Return whether a field can be missing, and its type does not allow None."""
+    info = field.type.type if isinstance(field.type, inspect.Metadata) else field.type
+    options = info.types if isinstance(info, inspect.UnionType) else (info,)
+    allows_none = any(isinstance(one, inspect.NoneType | inspect.AnyType) for one in options)
+    return _may_be_absent(field) and not allows_none
+
+
+def _default(field: inspect.Field) -> object:
+    """Return what a reader of JSON would give an omitted field, in JSON form."""
+    factory = field.default_factory
+    default = field.default if factory is msgspec.NODEFAULT else factory()
+    return None if default is msgspec.NODEFAULT else msgspec.to_builtins(default, str_keys=True)
 
 
 def _union(schemas: list[Any]) -> Any:

@@ -7,6 +7,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
+from ringlog.client.fetch.deserializing import DESERIALIZE_SLICE_MS, Postponed, may_postpone
 from ringlog.schemas.derivation import Derivation
 from ringlog.schemas.registry import SchemaRefused, SchemaRegistry, SchemaRegistryUnavailable
 from ringlog.schemas.wire import Reader, Writer, schema_id
@@ -14,7 +15,7 @@ from ringlog.schemas.wire import Reader, Writer, schema_id
 T = TypeVar("T")
 
 RETRY_S = 1.0
-_WARN_EVERY = 30
+_WARN_EVERY_S = 30
 
 log = logging.getLogger("ringlog.schemas")
 
@@ -35,6 +36,7 @@ class AvroSerializer(Generic[T]):
     """
 
     def __init__(self, registry: SchemaRegistry | str, subject: str, value_type: type[T]) -> None:
+        msgspec.json.Decoder(value_type)  # refuses what cannot be read back, such as `str | bytes`
         self._writer = Writer(_registry(registry), subject, Derivation(value_type))
 
     def __call__(self, value: object) -> bytes | None:
@@ -48,7 +50,7 @@ class AvroDeserializer(Generic[T]):
     """A `value_deserializer` or `key_deserializer` that reads Avro, JSON Schema and plain JSON.
 
     It fetches each schema once. While it cannot, it waits, so that an outage of the registry does
-    not make records fail.
+    not make records fail. In a consumer, polls then return nothing instead of blocking.
 
     Args:
         registry: The registry, or its URL.
@@ -67,6 +69,7 @@ class AvroDeserializer(Generic[T]):
         self._reader = Reader(_registry(registry))
         self._type: Any = value_type or Any
         self._timeout = math.inf if timeout is None else timeout
+        self._warn_at_s = 0.0
 
     def __call__(self, data: bytes | None) -> T | None:
         """Decode a value. Raises ValueError if it is malformed or does not have the type."""
@@ -77,16 +80,20 @@ class AvroDeserializer(Generic[T]):
         return converted
 
     def _read(self, data: bytes) -> object:
-        until_s, failures = time.monotonic() + self._timeout, 0
+        until_s = time.monotonic() + self._timeout
+        postpones = until_s == math.inf and may_postpone.get()
         while True:
             try:
-                return self._reader.read(data)
+                return self._reader.read(data, DESERIALIZE_SLICE_MS / 1000 if postpones else None)
             except (SchemaRefused, SchemaRegistryUnavailable) as error:
                 if time.monotonic() + RETRY_S > until_s:
                     raise
-                if failures % _WARN_EVERY == 0:
-                    log.warning("waiting for schema %s: %s", schema_id(data), error)
-            failures += 1
+                why = f"waiting for schema {schema_id(data)}: {error}"
+            if time.monotonic() >= self._warn_at_s:
+                self._warn_at_s = time.monotonic() + _WARN_EVERY_S
+                log.warning("%s", why)
+            if postpones:
+                raise Postponed(why)
             time.sleep(RETRY_S)
 
 

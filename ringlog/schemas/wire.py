@@ -3,8 +3,10 @@
 import io
 import math
 import struct
+import threading
 from collections.abc import Callable
-from functools import lru_cache, partial
+from concurrent import futures
+from functools import partial
 from typing import Any
 
 import fastavro
@@ -12,14 +14,23 @@ import msgspec
 from fastavro import _read_py
 from fastavro.read import LOGICAL_READERS
 
-from ringlog.schemas.derivation import JSON_TYPE, Derivation
-from ringlog.schemas.registry import SchemaRefused, SchemaRegistry
+from ringlog.schemas.derivation import JSON_TYPE, OMITTED_IF_NULL, SPARSE_TYPE, Derivation
+from ringlog.schemas.registry import SchemaRefused, SchemaRegistry, SchemaRegistryUnavailable
 
 MAX_REFERENCES = 100
 _HEADER = struct.Struct(">bi")
 _CACHED_SCHEMAS = 1_000
+_NOT_FOUND = frozenset({40401, 40402, 40403})
+"""The only refusals that say something about a record. A plain 404 means that the URL is wrong."""
+
+_Decoder = Callable[[bytes], object]
 
 LOGICAL_READERS[f"string-{JSON_TYPE}"] = lambda text, *_: msgspec.json.decode(text)
+LOGICAL_READERS[f"record-{SPARSE_TYPE}"] = lambda fields, schema, *_: {
+    name: one
+    for name, one in fields.items()
+    if one is not None or name not in schema[OMITTED_IF_NULL]
+}
 
 
 def schema_id(data: bytes | None) -> int | None:
@@ -50,10 +61,13 @@ class Reader:
 
     def __init__(self, registry: SchemaRegistry) -> None:
         self._registry = registry
-        self._decoder = lru_cache(_CACHED_SCHEMAS)(self._load)
+        self._decoders: dict[int, _Decoder] = {}
+        self._loading: dict[int, futures.Future[_Decoder]] = {}
 
-    def read(self, data: bytes) -> object:
+    def read(self, data: bytes, wait_s: float | None = None) -> object:
         """Return a value in JSON form, except that a float can be infinite or NaN.
+
+        With `wait_s`, a fetch that takes longer continues in the background, for a later call.
 
         Raises:
             ValueError: The data is malformed, or its schema does not exist or is Protobuf.
@@ -61,23 +75,43 @@ class Reader:
         """
         if (number := schema_id(data)) is None:
             raise ValueError("it does not start with the id of a schema")
-        decode = self._decoder(number)
+        if (decode := self._decoders.get(number)) is None:
+            decode = self._load(number) if wait_s is None else self._load_within(number, wait_s)
+            if len(self._decoders) >= _CACHED_SCHEMAS:
+                self._decoders = {}
+            self._decoders[number] = decode
         try:
             return decode(data[_HEADER.size :])
         except Exception as error:  # fastavro raises many types for malformed data
             why = str(error) or type(error).__name__
             raise ValueError(f"it cannot be decoded with schema {number}: {why}") from error
 
-    def read_json(self, data: bytes) -> bytes:
+    def read_json(self, data: bytes, wait_s: float | None = None) -> bytes:
         """Like `read`, but return JSON. What JSON has no number for becomes a string."""
         try:
-            return msgspec.json.encode(_finite(self.read(data)))
+            return msgspec.json.encode(_finite(self.read(data, wait_s)))
         except RecursionError:
             raise ValueError("it is nested too deeply") from None
 
-    def _load(self, number: int) -> Callable[[bytes], object]:
+    def _load_within(self, number: int, wait_s: float) -> _Decoder:
+        def load() -> None:
+            try:
+                new.set_result(self._load(number))
+            except Exception as error:  # noqa: BLE001 `result` raises it
+                new.set_exception(error)
+
+        new: futures.Future[_Decoder] = futures.Future()
+        if (loading := self._loading.setdefault(number, new)) is new:
+            threading.Thread(target=load, name="ringlog-schemas", daemon=True).start()
+            futures.wait([new], wait_s)
+        if not loading.done():
+            raise SchemaRegistryUnavailable("the schema registry has not answered yet")
+        self._loading.pop(number, None)
+        return loading.result()
+
+    def _load(self, number: int) -> _Decoder:
         try:
-            found = self._registry.call("GET", "schemas", "ids", number)
+            found = self._schema("schemas", "ids", number)
             match found.get("schemaType", "AVRO"):
                 case "JSON":
                     return msgspec.json.decode
@@ -86,11 +120,18 @@ class Reader:
                 case other:
                     return partial(_refuse, f"only Avro and JSON Schema are supported, not {other}")
         except SchemaRefused as error:
-            if error.is_denied:
+            if error.error_code not in _NOT_FOUND:
                 raise
             raise ValueError(f"its schema {number} cannot be loaded: {error.cause}") from error
 
-    def _avro_decoder(self, found: dict[str, Any]) -> Callable[[bytes], object]:
+    def _schema(self, *path: object, query: str = "") -> dict[str, Any]:
+        found = self._registry.call("GET", *path, query=query)
+        if not (isinstance(found, dict) and isinstance(found.get("schema"), str)):
+            hint = "check the URL of the schema registry"
+            raise SchemaRegistryUnavailable("the answer holds no schema", hint=hint)
+        return found
+
+    def _avro_decoder(self, found: dict[str, Any]) -> _Decoder:
         texts: dict[tuple[str, int], str] = {}
         self._fetch_references(found, texts, set())
         named: dict[str, Any] = {}
@@ -123,7 +164,7 @@ class Reader:
             if key not in seen and len(seen) < MAX_REFERENCES:
                 seen.add(key)
                 path = ("subjects", key[0], "versions", key[1])
-                other = self._registry.call("GET", *path, query="deleted=true")
+                other = self._schema(*path, query="deleted=true")
                 self._fetch_references(other, texts, seen)
                 texts[key] = other["schema"]
 

@@ -5,26 +5,32 @@ import enum
 import json
 import math
 import re
+import socket
 import struct
-from dataclasses import dataclass, field
+import time
+from dataclasses import asdict, dataclass, field
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, Literal
+from types import SimpleNamespace
+from typing import Any, Literal, NotRequired, TypedDict
 from uuid import UUID, uuid4
 
+import msgspec
 import pytest
 
 from ringlog.client import BatchProducer
 from ringlog.pubsub import Publisher, SchemaError, dead_letter_topic, get_async_pubsub, get_pubsub
+from ringlog.pubsub.trustgraph_codec import TrustGraphCodec
 from ringlog.schemas import AvroDeserializer, AvroSerializer, SchemaRefused, avro_schema
 from ringlog.schemas import SchemaRegistryUnavailable as Unavailable
 from ringlog.tools.cli import main
 from ringlog.tools.launch.ports import free_port
 from tests.console.conftest import Browser
-from tests.fixtures.clients import make_topic
+from tests.fixtures.clients import make_topic, read
 from tests.fixtures.console import MARKUP, console_for
 from tests.fixtures.schema_registry import Rest, record, registry_for
+from tests.fixtures.waiting import until
 
 pytestmark = pytest.mark.full
 
@@ -84,6 +90,86 @@ def test_values_of_every_type_return_unchanged(url):
         encode(Everything(at.replace(tzinfo=None), None, Decimal(1), tree))
     with pytest.raises(ValueError, match=r"got int - at `\$\.tree\.children\[0\]\.name`"):
         encode(Everything(at, None, Decimal(1), Node("a", [Node(7)])))
+
+
+class Sparse(TypedDict):
+    size: NotRequired[int]
+
+
+class Terse(msgspec.Struct, omit_defaults=True):
+    name: str = "none"
+    retries: int | None = 3
+    unset: int | msgspec.UnsetType = msgspec.UNSET
+
+
+@dataclass
+class Loose:
+    sparse: Sparse
+    terse: Terse
+    note: str = None
+    limit: float = math.inf
+
+
+def test_omitted_fields_return_as_they_were(url):
+    encode, decode = AvroSerializer(url, "s", Loose), AvroDeserializer(url, Loose)
+    for value in (Loose({}, Terse()), Loose({"size": 0}, Terse("a", None, 0), "", 1.5)):
+        assert decode(encode(value)) == value
+    with pytest.raises(TypeError, match="union"):  # the bytes would return as base64 text
+        AvroSerializer(url, "t", str | bytes)
+
+
+def test_pubsub_gives_none_the_default_as_with_json(broker, url, tmp_path):
+    settings = {"ringlog_bootstrap_servers": broker.address, "pubsub_state_dir": str(tmp_path)}
+    with get_pubsub(schema_registry_url=url, **settings) as pubsub:
+        pubsub.create_producer(FLOW, Order).send(Order("tea", None))
+        consumer = pubsub.create_consumer(FLOW, "s", Order, "earliest")
+        assert consumer.receive(30_000).value() == Order("tea", 1)
+
+
+def test_what_trustgraph_sends_against_its_types_stays_json(broker, url, tmp_path):
+    serializer = SimpleNamespace(
+        dataclass_to_dict=asdict, dict_to_dataclass=lambda data, cls: cls(**data)
+    )
+    codec, sent = TrustGraphCodec(Order, serializer), [Order(None), Order(7), Order("a", math.inf)]
+    settings = {"ringlog_bootstrap_servers": broker.address, "pubsub_state_dir": str(tmp_path)}
+    with get_pubsub(schema_registry_url=url, **settings) as pubsub:
+        typed, raw = pubsub.subscribe(FLOW, codec), pubsub.subscribe(FLOW, bytes)
+        for message in sent:
+            pubsub.create_producer(FLOW, codec).send(message)
+        assert [typed.receive(30_000).value() for _ in sent] == sent
+        assert [raw.receive(30_000).value()[:1] for _ in sent] == [b"\0", b"{", b"{"]
+
+
+@pytest.mark.parametrize("mode", ["ordered", pytest.param("shared", marks=pytest.mark.long)])
+def test_a_long_outage_blocks_no_poll_and_dead_letters_nothing(broker, clients, mode):
+    make_topic(broker.address, "orders")
+    with registry_for(broker.address) as url, BatchProducer(broker.address) as producer:
+        producer.send("orders", AvroSerializer(url, "s", Order)(Order("tea")))
+    port, decode = int(url.rpartition(":")[2]), AvroDeserializer(url, Order)
+    with clients.consumer(
+        broker.address,
+        "orders",
+        group_id="g",
+        group_mode=mode,
+        auto_offset_reset="earliest",
+        value_deserializer=lambda data: decode(data).item,
+        deserialization_errors="dead-letter",
+        max_processing_ms=1_000,
+        max_attempts=1,
+    ) as consumer:
+        with socket.create_server(("127.0.0.1", port)):  # it never answers
+            until(lambda: consumer.poll(0.1) or "for schema 1" in consumer.health().why)
+            end_s = time.monotonic() + 1.2
+            while time.monotonic() < end_s:
+                assert not consumer.poll(0.1)
+        with registry_for(broker.address, port=port):
+            assert [(one.value, one.attempt) for one in read(consumer, 1)] == [("tea", 1)]
+
+
+def test_a_wrong_url_is_not_the_fault_of_a_record(url):
+    data = AvroSerializer(url, "s", Order)(Order("tea"))
+    with pytest.raises(SchemaRefused):  # a ValueError would dead-letter it
+        AvroDeserializer(f"{url}/api", timeout=0)(data)
 
 
 def test_older_data_references_and_json_are_read(url, rest):

@@ -147,6 +147,17 @@ def test_ids_are_not_reused_after_records_are_lost(broker, rest):
         assert again.register("C", record("C"))["id"] == 3
 
 
+def test_compaction_and_more_partitions_lose_no_schema(broker, rest):
+    with Admin(broker.address) as admin, BatchProducer(broker.address) as producer:
+        admin.add_partitions(TOPIC, 4)
+        admin.alter_topic(TOPIC, {"cleanup.policy": "compact"})
+        producer.send(TOPIC, "not an entry", key="other", partition=1)
+    with registry_for(broker.address) as url, Rest(url) as second:
+        for number in range(1, 9):
+            assert second.register(f"s{number}", record(f"R{number}"))["id"] == number
+    assert len(rest.get("/subjects").json()) == 8
+
+
 def test_a_topic_that_would_lose_schemas_is_refused(broker):
     with Admin(broker.address) as admin:
         admin.create_topic(TOPIC)
@@ -165,6 +176,18 @@ def test_a_standby_reads_and_after_a_failover_skips_the_ids_that_it_missed(tmp_p
             assert standby.register("c", record("New"))["error_code"] == 42205
             pair.lose_first()
             assert standby.register("c", record("New"))["id"] == 1002
+
+
+def test_a_standby_waits_for_a_schema_that_is_being_copied(tmp_path, monkeypatch):
+    monkeypatch.setattr("ringlog.tools.schema_registry.store.MIRROR_WAIT_S", 30)
+    with Pair(tmp_path) as pair, registry_for(pair.first.address) as url, Rest(url) as primary:
+        primary.register("a", ORDER)
+        pair.copy(TOPIC)
+        primary.register("b", record("Late"))
+        with registry_for(pair.second.address) as other, ThreadPoolExecutor(1) as pool:
+            asked = pool.submit(SchemaRegistry(other, timeout=60).call, "GET", "schemas", "ids", 2)
+            pair.copy(TOPIC)
+            assert "Late" in asked.result()["schema"]
 
 
 def test_a_subject_follows_the_rights_of_its_topic(tmp_path, monkeypatch):

@@ -98,9 +98,10 @@ def _answer(store: Store, request: Request, rights: Rights, body: bytes) -> obje
     def handle(state: State) -> object:
         return operation(Call(state, rights, request.query_params, body, subject, number))
 
-    is_known = number.isascii() and number.isdecimal() and int(number[:11]) in store.state.schemas
-    if operation is schema_by_id and is_known:
+    if operation is schema_by_id and number.isascii() and number.isdecimal():
         with suppress(ApiError, KeyError):  # the state may be out of date, or changing
+            if (schema_id := int(number[:11])) not in store.state.schemas:
+                store.wait_for_copy(schema_id)
             return handle(store.state)
     result = store.run(handle)
     if request.method in {"PUT", "DELETE"}:

@@ -2,6 +2,8 @@
 
 import logging
 import threading
+import time
+import uuid
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any, NamedTuple
@@ -16,7 +18,10 @@ from ringlog.tools.schema_registry.state import FORMAT, Change, Entry, State
 
 TIMEOUT_MS = 10_000
 ATTEMPTS = 100
-_SETTINGS = {"retention.ms": "-1", "retention.bytes": "-1", "cleanup.policy": "delete"}
+MIRROR_WAIT_S = 3.0
+_NEXT_IDS = 100
+_POLL_S = 0.1
+_SETTINGS = {"retention.ms": "-1", "retention.bytes": "-1"}
 
 log = logging.getLogger("ringlog.schema_registry")
 
@@ -45,6 +50,7 @@ class Store:
         }
         self.state = State()
         self._topic, self._topic_uuid = topic, b""
+        self._is_mirrored = False
         self._lock = threading.Lock()
         settings = self.settings | {"credentials": credentials}
         with ExitStack() as stack:
@@ -68,14 +74,24 @@ class Store:
                 if not isinstance(result, Write):
                     return result
                 entry = Entry(FORMAT, state.position, state.site_epoch, result.change)
-                offset = (
-                    self._producer.send(self._topic, msgspec.json.encode(entry)).result().offset
-                )
+                # With a key of its own, an entry is kept even if someone turns on compaction.
+                value, key = msgspec.json.encode(entry), uuid.uuid4().hex
+                offset = self._producer.send(self._topic, value, key, partition=0).result().offset
                 if offset > state.position:
                     self._read(offset)
                 if offset == state.position and state.apply(offset, entry):
                     return result.response
         raise Busy("other instances keep changing the schemas", hint="try again")
+
+    def wait_for_copy(self, schema_id: int) -> None:
+        """Wait briefly if an id is one of the next, since a mirror can copy its records first."""
+
+        def is_due(state: State) -> bool:
+            return self._is_mirrored and 0 <= schema_id - state.next_id() < _NEXT_IDS
+
+        until_s = time.monotonic() + MIRROR_WAIT_S
+        while self.run(is_due) and time.monotonic() < until_s:
+            time.sleep(_POLL_S)
 
     @contextmanager
     def _turn(self) -> Iterator[None]:
@@ -86,14 +102,22 @@ class Store:
         finally:
             self._lock.release()
 
+    def _described(self) -> TopicInfo:
+        """Describe the topic. Wait during an election, so that losing a broker fails no request."""
+        until_s = time.monotonic() + TIMEOUT_MS / 1000
+        while (topic := self.admin.describe_topic(self._topic)).partitions[0].high_watermark < 0:
+            if time.monotonic() > until_s:
+                error = topic.partitions[0].error
+                raise error or Busy(f"topic {topic.name!r} has no leader", hint="try again")
+            time.sleep(_POLL_S)
+        return topic
+
     def _catch_up(self) -> None:
-        topic = self.admin.describe_topic(self._topic)
-        _check(topic)
+        _check(topic := self._described())
         row = topic.partitions[0]
-        if row.high_watermark < 0:
-            raise row.error or Busy(f"topic {topic.name!r} has no leader", hint="try again")
         if topic.topic_uuid != self._topic_uuid or row.high_watermark < self.state.position:
             self.state, self._topic_uuid = State(), topic.topic_uuid  # as after a failback
+        self._is_mirrored = topic.lineage is not None
         promotions = topic.lineage.promotions if topic.lineage else ()
         self.state.site_epoch = max((one.epoch for one in promotions), default=1)
         if row.high_watermark > self.state.position:
@@ -103,6 +127,8 @@ class Store:
         state = self.state
         start = {0: max(log_start, state.position)}
         for record in self._consumer.replay(self._topic, start, {0: end}):
+            if record.partition:
+                continue  # someone has added partitions
             self._note_gap(record.offset)
             state.apply(record.offset, self._entry(record.offset, record.value))
         if state.position < end:
