@@ -34,6 +34,7 @@ from ringlog.broker.handlers.quotas import ThrottledHandlers
 from ringlog.broker.handlers.read_only import guard_changes, guard_produce
 from ringlog.broker.handlers.record_checks import RecordChecker
 from ringlog.broker.handlers.replica_recovery import replica_handlers
+from ringlog.broker.handlers.schedule import prepare_schedule_handler
 from ringlog.broker.handlers.topics import TopicHandlers
 from ringlog.broker.handlers.transfer_leader import TransferLeaderHandler
 from ringlog.broker.peers.raft_transport import RaftTransport
@@ -48,6 +49,7 @@ from ringlog.broker.replicas.scrubber import Scrubber
 from ringlog.broker.runtime.fair_queue import FairQueue
 from ringlog.broker.runtime.interface import Handler, Timer
 from ringlog.broker.runtime.metrics import CoreMetrics
+from ringlog.broker.scheduled.service import ScheduleService
 from ringlog.client.errors import BrokerError, BrokerStopping, RequestTimedOut
 from ringlog.client.protocol.messages import ApiKey
 from ringlog.storage.fs.interface import Inodes
@@ -117,6 +119,7 @@ class BrokerCore:
         self._cleaner = self._make_cleaner()
         self._groups = GroupService(context, self.partitions, cluster.routing, clock, self.site)
         self.group_contexts = self._groups.contexts
+        self.schedules = self._make_schedules()
         self._timers: dict[str, Timer] = {}
         self._stopped = False
 
@@ -173,6 +176,21 @@ class BrokerCore:
         self.partitions.on_opened = cleaner.register
         return cleaner
 
+    def _make_schedules(self) -> ScheduleService:
+        partitions, produce = self.partitions, self._produce
+        schedules = ScheduleService(
+            self._context, partitions, self.site, self._retention_clock, produce.append_copy
+        )
+        produce.produce_scheduled = schedules.produce
+        for_groups = partitions.on_term
+
+        def on_term(partition: Partition) -> None:
+            for_groups(partition)
+            schedules.on_term(partition)
+
+        partitions.on_term = on_term
+        return schedules
+
     def _make_scrubber(self) -> Scrubber:
         context = self._context
         return Scrubber(
@@ -223,6 +241,7 @@ class BrokerCore:
             ApiKey.BACKUP: backup_handler(self._context, self.cluster.routing),
             ApiKey.REPUBLISH: cluster.republish,
             ApiKey.TRANSFER_LEADER: self._transfer_leader.handle,
+            ApiKey.PREPARE_SCHEDULE: prepare_schedule_handler(self._context, topics, self.site),
             ApiKey.PREPARE_GROUP: topics.prepare_group,
             **replica_handlers(self._context, self.partitions, self.cluster, self._fair_queue),
             **access_handlers(self._context, self.cluster.routing, self.site),
@@ -297,6 +316,7 @@ class BrokerCore:
         self._leadership.stop()
         self._scrubber.stop()
         self._cleaner.stop()
+        self.schedules.stop()
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()

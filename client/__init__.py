@@ -11,10 +11,11 @@ from ringlog._moved import MOVED
 
 if TYPE_CHECKING:
     from ringlog.client.admin.compaction import CompactedPartition
+    from ringlog.client.admin.scheduled import ScheduledRecord
     from ringlog.client.admin.sync import Admin
     from ringlog.client.aio.admin import AsyncAdmin
     from ringlog.client.aio.consumer import AsyncConsumer
-    from ringlog.client.aio.delivery import AsyncDelivery
+    from ringlog.client.aio.delivery import AsyncDelivery, AsyncScheduledDelivery
     from ringlog.client.aio.producer import AsyncBatchProducer
     from ringlog.client.consumer.sync import Consumer
     from ringlog.client.errors import (
@@ -89,7 +90,7 @@ if TYPE_CHECKING:
     )
     from ringlog.client.health import Health
     from ringlog.client.metrics import ConsumerMetrics, ProducerMetrics
-    from ringlog.client.producer.delivery import Delivery, RecordMetadata
+    from ringlog.client.producer.delivery import Delivery, RecordMetadata, ScheduledDelivery
     from ringlog.client.producer.sync import BatchProducer
     from ringlog.client.record import Record
     from ringlog.client.runtime.credentials import Credentials
@@ -101,6 +102,7 @@ __all__ = [
     "AsyncBatchProducer",
     "AsyncConsumer",
     "AsyncDelivery",
+    "AsyncScheduledDelivery",
     "AuthenticationFailed",
     "BatchProducer",
     "BatchTooLarge",
@@ -167,6 +169,8 @@ __all__ = [
     "RegistryUnavailable",
     "RequestTimedOut",
     "RinglogError",
+    "ScheduledDelivery",
+    "ScheduledRecord",
     "SerializationFailed",
     "StaleTopic",
     "StorageFailed",
@@ -190,12 +194,15 @@ _MODULES = {
     "AsyncBatchProducer": "aio.producer",
     "AsyncConsumer": "aio.consumer",
     "AsyncDelivery": "aio.delivery",
+    "AsyncScheduledDelivery": "aio.delivery",
     "BatchProducer": "producer.sync",
     "CompactedPartition": "admin.compaction",
     "Consumer": "consumer.sync",
     "ConsumerMetrics": "metrics",
     "Credentials": "runtime.credentials",
     "Delivery": "producer.delivery",
+    "ScheduledDelivery": "producer.delivery",
+    "ScheduledRecord": "admin.scheduled",
     "Health": "health",
     "ProducerMetrics": "metrics",
     "Record": "record",

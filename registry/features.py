@@ -58,6 +58,7 @@ TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as 
     "max.compaction.lag.ms=*": Feature(3, "set max.compaction.lag.ms"),
     "min.cleanable.dirty.ratio=*": Feature(2, "set min.cleanable.dirty.ratio"),
     **{f"segment.ms={'?' * n}": Feature(3, "set segment.ms below 1000") for n in (1, 2, 3)},
+    "ringlog.scheduled_for=*": Feature(3, "schedule records"),
     "import.*": Feature(3, "import topics"),
     **{
         f"{names}=*": Feature(3, f"set {names}")

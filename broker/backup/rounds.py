@@ -21,6 +21,7 @@ from ringlog.client.admin.dead_letter_topic import redrive_group_of
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
 from ringlog.client.protocol.mirror import GroupProgress
+from ringlog.client.protocol.scheduled import SUFFIX, target_of
 from ringlog.registry.model import RegistryState, TopicInfo, TopicState
 from ringlog.storage.errors import CorruptBatch
 
@@ -62,14 +63,22 @@ class Round:
             for _, topic in sorted(state.topics.items())
             if topic.state is TopicState.ONLINE and not topic.is_internal
         ]
-        # All ends are read first, so that they are close to one instant.
-        bounds = [self._bounds(topic) for topic in topics]
         before = {one.topic_uuid: one for one in self._last.topics}
-        saved = tuple(
-            self._save(topic, found, before.get(topic.topic_uuid), is_spoiled)
-            for topic, found in zip(topics, bounds, strict=True)
-        )
-        late = {one.name for one in saved if not one.done or one.done.complete_ms != self._now_ms}
+        copies: dict[str, TopicBackup] = {}
+        # A companion may say that a record was delivered, so it is copied before its topic.
+        for is_companion in (True, False):
+            some = [one for one in topics if bool(target_of(one.name, one.config)) == is_companion]
+            # All ends are read first, so that they are close to one instant.
+            for topic, found in [(topic, self._bounds(topic)) for topic in some]:
+                earlier = before.get(topic.topic_uuid)
+                copies[topic.name] = self._save(topic, found, earlier, is_spoiled)
+        late = {
+            n for n, one in copies.items() if not one.done or one.done.complete_ms != self._now_ms
+        }
+        for one in filter(None, [copies.get(name + SUFFIX) for name in late]):
+            done = before[one.topic_uuid].done if one.topic_uuid in before else None
+            copies[one.name] = replace(one, done=done, building=one.building or one.done)
+        saved = tuple(copies[topic.name] for topic in topics)
         groups = tuple(self._groups(exported, late, state.topics))
         if state.access.error:
             self._problems.append(f"users and ACLs: {state.access.error}")

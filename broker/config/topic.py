@@ -25,6 +25,7 @@ from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DELETED_SOURC
 from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.protocol.mirror import IMPORT_FINISHED, IMPORT_SOURCE, MIRROR_SETTINGS
+from ringlog.client.protocol.scheduled import SCHEDULED_FOR
 from ringlog.client.runtime.units import parse_integer
 from ringlog.storage.log.config import CompactionConfig, FlushPolicy, LogConfig
 from ringlog.storage.records.batch import DEFAULT_MAX_FUTURE_MS
@@ -254,6 +255,7 @@ class TopicSettings:
     max_future_ms: int = DEFAULT_MAX_FUTURE_MS
     max_past_ms: int = _LARGEST
     import_source: str = ""
+    scheduled_for: str = ""
 
     @property
     def is_compacted(self) -> bool:
@@ -273,7 +275,9 @@ def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> 
         InvalidConfig: A name is unknown, a value is invalid, or the storage or flush policy is not
             allowed with this replication factor.
     """
-    reject_unknown(overrides.keys() - {DEAD_LETTER_OF, DELETED_SOURCE, *MIRROR_SETTINGS})
+    reject_unknown(
+        overrides.keys() - {DEAD_LETTER_OF, DELETED_SOURCE, SCHEDULED_FOR, *MIRROR_SETTINGS}
+    )
     values = {
         name: _canonical(name, setting, overrides.get(name, setting.default))
         for name, setting in SETTINGS.items()
@@ -292,7 +296,14 @@ def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> 
         future_ms,
         past_ms,
         values.get(IMPORT_SOURCE, ""),
+        overrides.get(SCHEDULED_FOR, ""),
     )
+    keeps_all = values["cleanup.policy"] == "compact" and not settings.can_lose_records
+    if settings.scheduled_for and not keeps_all:
+        raise InvalidConfig(
+            "a topic of scheduled records needs cleanup.policy=compact and flush.policy=majority",
+            hint="to drop pending records, cancel them or delete this topic",
+        )
     for name in ("flush.messages", "flush.ms") if settings.can_lose_records else ():
         if int(values.get(name, _LARGEST)) != _LARGEST:
             raise InvalidConfig(

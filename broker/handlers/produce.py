@@ -19,6 +19,7 @@
   appended earlier still commit.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 
 import msgspec
@@ -164,6 +165,9 @@ class _BatchWait(msgspec.Struct):
 class ProduceHandler:
     """Handles the Produce requests that `RecordChecker` passes on."""
 
+    produce_scheduled: Callable[[Partition, CheckResult, int], Produced]
+    """Appends to a companion topic. The core sets it."""
+
     def __init__(
         self,
         shell: Runtime,
@@ -253,7 +257,10 @@ class ProduceHandler:
         self._check_limits(partition, size_bytes)
         if partition.log.config.compaction is not None:
             self._check_feature_level(checked.batch)
-        produced = partition.produce(checked.batch, now_ms, checked)
+        if partition.settings.scheduled_for:
+            produced = self.produce_scheduled(partition, checked, now_ms)
+        else:
+            produced = partition.produce(checked.batch, now_ms, checked)
         if produced.is_duplicate:
             self._metrics.duplicate_batches += 1
             return produced
@@ -281,7 +288,7 @@ class ProduceHandler:
     def append_copy(
         self, partition: Partition, batch: memoryview, header: BatchHeader, now_ms: int
     ) -> None:
-        """Append a batch for the mirror, within the same limits as a produced one."""
+        """Append a batch for the mirror or a scheduler, within the limits of a produced one."""
         if self._partitions.closing is not None:
             raise self._partitions.closing
         self._check_limits(partition, header.size_bytes)

@@ -47,6 +47,7 @@ from ringlog.broker.groups.internal_topics import (
 from ringlog.broker.replicas.manager import PartitionManager, unknown_topic
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Timer
+from ringlog.broker.scheduled.companions import companion_of
 from ringlog.client.admin.dead_letter_topic import DELETED_SOURCE
 from ringlog.client.errors import (
     BrokerError,
@@ -68,6 +69,7 @@ from ringlog.client.protocol.messages import (
     Message,
 )
 from ringlog.client.protocol.mirror import deletion_mark, lineage_of
+from ringlog.client.protocol.scheduled import SCHEDULED_FOR
 from ringlog.registry.errors import RegistryError, TopicMissing
 from ringlog.registry.features import DEAD_LETTER_OWNERS
 from ringlog.registry.model import Assignment, BrokerInfo, TopicInfo, TopicState
@@ -276,13 +278,30 @@ class TopicHandlers:
 
         Its name is first stored in its dead-letter topics, which keep following its ACLs. That is
         skipped while 0.1.0 brokers may join, because they reject the setting. The primary of a
-        mirrored pair also records the deletion first.
+        mirrored pair also records the deletion first. Its scheduled records are deleted before it.
         """
         del frames, now_ms
         self.require_controller()
         reject_internal_name(request.name)
-        mark = self._deletion_mark(request)
+        mark, view = self._deletion_mark(request), self._context.registry.view()
+        topic, companion = view.topics.get(request.name), companion_of(request.name, view.topics)
+        is_copy = (site := site_in(view)) is not None and site.role == "standby"
+        is_meant = topic is not None and request.topic_uuid in {b"", topic.topic_uuid}
         ended = self.respond_when_done(reply, request.timeout_ms, "deleting")
+
+        def then(_topic: TopicInfo | None = None, error: Exception | None = None) -> None:
+            if error is None or isinstance(error, TopicMissing):
+                self._delete(request, mark, ended)
+            else:
+                ended(None, error)
+
+        if companion is None or is_copy or not is_meant:
+            then()
+        else:
+            first = DeleteTopicRequest(companion.name, companion.topic_uuid, request.timeout_ms)
+            self._delete(first, self._deletion_mark(first), then)
+
+    def _delete(self, request: DeleteTopicRequest, mark: str | None, ended: OnComplete) -> None:
         registry = self._context.registry
         topics, left = registry.view().topics, []
         level = registry.membership().feature_level
@@ -345,6 +364,8 @@ class TopicHandlers:
         reject_internal_name(request.name)
         topic = self._online(request.name)
         count = len(topic.partitions)
+        if SCHEDULED_FOR in topic.config:
+            raise InvalidPartitions("a topic of scheduled records has exactly one partition")
         grows = any(assignment.creating for assignment in topic.partitions)
         if request.total < count or (request.total == count and not grows):
             raise InvalidPartitions(
@@ -475,7 +496,11 @@ class TopicHandlers:
 
     def respond_when_done(self, reply: Reply, timeout_ms: int, what: str) -> OnComplete:
         """Return the callback for a controller operation that is answered with `Done`."""
-        return self._pending_response(reply, timeout_ms, what).on_complete(lambda _topic: Done())
+        return self.respond_with(Done(), reply, timeout_ms, what)
+
+    def respond_with(self, body: Message, reply: Reply, timeout_ms: int, what: str) -> OnComplete:
+        """Return the callback for a controller operation that is answered with `body`."""
+        return self._pending_response(reply, timeout_ms, what).on_complete(lambda _topic: body)
 
     def require_controller(self) -> None:
         """Raise an error that names the controller, unless it is this broker."""

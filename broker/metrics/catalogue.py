@@ -111,6 +111,9 @@ METRICS = {
     "zookeeper_connected": Definition(
         "1 while the ZooKeeper session is usable. Absent on a standalone broker."
     ),
+    # Scheduled delivery.
+    "scheduled_pending": Definition("Scheduled records that wait for delivery.", _TOPIC),
+    "scheduled_late_seconds": Definition("How long the oldest of them has been due.", _TOPIC),
     # Moving replicas.
     "healing_stuck": Definition(
         "1 on the controller if it cannot rebuild a lost broker's replicas."

@@ -52,6 +52,7 @@ WRITING_APIS = frozenset(
         ApiKey.APPLY_PLAN,
         ApiKey.CANCEL_PLAN,
         ApiKey.PAUSE_BALANCER,
+        ApiKey.PREPARE_SCHEDULE,
         ApiKey.TRANSFER_LEADER,
         ApiKey.REFETCH_REPLICA,
         ApiKey.FORCE_REPLICA,

@@ -12,6 +12,7 @@ import msgspec
 
 from ringlog.broker.runtime.log_throttle import LimitedLog
 from ringlog.client.consumer.dead_letters import DEAD_LETTER_SUFFIX
+from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import check_topic_name, is_internal_name
 
@@ -73,7 +74,7 @@ def _can_be_created(name: str) -> bool:
         check_topic_name(name)
     except BadTopicName:
         return False
-    return not (is_internal_name(name) or name.endswith(DEAD_LETTER_SUFFIX))
+    return not (is_internal_name(name) or name.endswith((DEAD_LETTER_SUFFIX, SUFFIX)))
 
 
 def _warning(name: str) -> str:

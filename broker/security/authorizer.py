@@ -27,6 +27,7 @@ from ringlog.client.admin.dead_letter_topic import (
 )
 from ringlog.client.errors import NotAuthorized
 from ringlog.client.protocol.groups import GROUPS_TOPIC
+from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.registry.access import (
     SUPERUSERS,
     UNREADABLE_HINT,
@@ -196,6 +197,8 @@ class Authorizer:
         topic = self._state.topics.get(name) if resource is Resource.TOPIC else None
         if topic is not None and DEAD_LETTER_OF in topic.config:
             return self._missing_for_dead_letters(user, need, topic)
+        if resource is Resource.TOPIC and name.endswith(SUFFIX) and name.count(SUFFIX) == 1:
+            return self._missing(user, need._replace(name=name.removesuffix(SUFFIX)))
         if resource is Resource.GROUP and name.endswith(REDRIVE_SUFFIX):
             return self._missing_for_redrives(user, need)
         return None if self._is_allowed(user, need) else need

@@ -31,6 +31,7 @@ from ringlog.client.protocol import mirror as mi
 from ringlog.client.protocol import replicas as r
 from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.protocol.compaction import CompactRequest
+from ringlog.client.protocol.scheduled import PrepareScheduleRequest
 from ringlog.registry.access import Operation, Resource
 from ringlog.storage.types import Buffer
 
@@ -166,6 +167,9 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     m.DeleteRecordsRequest: Permission([topic(DELETE)], changes=True),
     CompactRequest: Permission([topic(ALTER)], changes=True),
     # Groups.
+    PrepareScheduleRequest: Permission(
+        [lambda one: [Need(WRITE if one.create else DESCRIBE, TOPIC, one.topic)]]
+    ),
     g.PrepareGroupRequest: Permission(
         [group(READ), topics(READ), _dead_letter_topic], changes=True
     ),

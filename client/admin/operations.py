@@ -20,6 +20,7 @@ from ringlog.client.admin.compaction import (
     compact_partitions,
     moved_keys_warning,
 )
+from ringlog.client.admin.scheduled import ScheduledRecord, list_scheduled
 from ringlog.client.cluster_info import (
     PLAN_KINDS,
     BalancerStatus,
@@ -100,7 +101,7 @@ from ringlog.client.protocol.replicas import (
     ForceReplicaResponse,
     RefetchReplicaRequest,
 )
-from ringlog.client.runtime.arguments import check_mapping, topic_name
+from ringlog.client.runtime.arguments import check_mapping, existing_topic, topic_name
 from ringlog.client.runtime.config import check_functions, check_number, check_text, parse_address
 from ringlog.client.topic_info import CreatedTopic, TopicInfo
 
@@ -497,6 +498,11 @@ class AdminCalls(AccessCalls):
         """Implement `Admin.cancel_plan`."""
         body = CancelPlanRequest(plan_id, self._timeout_ms)
         return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
+
+    def list_scheduled(self, topic: str, max_records: int = 100) -> Steps[list[ScheduledRecord]]:
+        """Implement `Admin.list_scheduled`."""
+        most = check_number("max_records", max_records, 1, 2**31 - 1)
+        return list_scheduled(existing_topic(topic), most, self._timeout_ms)
 
     def describe_balancer(self) -> Steps[BalancerStatus]:
         """Implement `Admin.describe_balancer`."""

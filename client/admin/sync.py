@@ -14,6 +14,7 @@ from typing import Self, TypeVar
 from ringlog.client.admin.compaction import CompactedPartition
 from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.admin.operations import AdminCalls
+from ringlog.client.admin.scheduled import ScheduledRecord
 from ringlog.client.cluster_info import BalancerStatus, ClusterInfo, ClusterStatus, Plan
 from ringlog.client.group_info import DeadLetter, GroupInfo, GroupListing, RedriveResult
 from ringlog.client.network import operations
@@ -369,6 +370,10 @@ class Admin(NotCopyable):
             NeedsCluster, RegistryUnavailable.
         """
         return self._run(self._calls.cancel_plan(plan_id))
+
+    def list_scheduled(self, topic: str, max_records: int = 100) -> list[ScheduledRecord]:
+        """Return the scheduled records of a topic that are due first. This reads them all."""
+        return self._run(self._calls.list_scheduled(topic, max_records))
 
     def describe_balancer(self) -> BalancerStatus:
         """Return what the balancer does, will do, or cannot do. Raises NeedsCluster."""

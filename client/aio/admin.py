@@ -132,6 +132,7 @@ class AsyncAdmin(NotCopyable):
     make_replication_plan = _async_method(Admin.make_replication_plan)
     apply_plan = _async_method(Admin.apply_plan)
     cancel_plan = _async_method(Admin.cancel_plan)
+    list_scheduled = _async_method(Admin.list_scheduled)
     describe_balancer = _async_method(Admin.describe_balancer)
     pause_balancer = _async_method(Admin.pause_balancer)
     resume_balancer = _async_method(Admin.resume_balancer)

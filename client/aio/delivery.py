@@ -90,3 +90,10 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
             check_callback_result("callback", context.run(callback, self))
 
         call_at_end(self.batch, call if self.batch.done else partial(run_callback, call))
+
+
+class AsyncScheduledDelivery(AsyncDelivery, gc=False, eq=False):
+    """The result of `schedule`. It succeeds when the record is stored, not when it is due."""
+
+    id: str
+    """The id with which the record can be replaced or cancelled."""

@@ -20,10 +20,12 @@ import sys
 import types
 import weakref
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from typing import Self
 
+from ringlog.client.aio import operations
 from ringlog.client.aio import shutdown as at_loop_end
-from ringlog.client.aio.delivery import AsyncDelivery
+from ringlog.client.aio.delivery import AsyncDelivery, AsyncScheduledDelivery
 from ringlog.client.aio.io_loop import AsyncClient
 from ringlog.client.aio.waiting import (
     YIELD_INTERVAL_S,
@@ -43,8 +45,10 @@ from ringlog.client.producer.buffer_pool import Ticket
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
 from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
+from ringlog.client.producer.scheduling import Scheduling, cancellation
 from ringlog.client.producer.send_path import SendPath, closed_error, flush_timeout_error
 from ringlog.client.producer.serializers import HeadersLike, Serializer
+from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.client.runtime.arguments import existing_topic, optional_timeout
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.runtime.no_copy import NotCopyable
@@ -141,6 +145,7 @@ class AsyncBatchProducer(NotCopyable):
         """
         self._have_waited: weakref.WeakSet[asyncio.Task[object]] = weakref.WeakSet()
         """Tasks that have waited for buffer space. One that waits again is sending in a loop."""
+        self._scheduling = Scheduling(send_path, wall_ms)
         self._closed = False
         self._client.attach(self._agent)
         batches = self._client.pending_work = self._accumulator.live
@@ -259,6 +264,10 @@ class AsyncBatchProducer(NotCopyable):
         record = send_path.try_append(topic, value, key, headers, partition, timestamp_ms)
         if isinstance(record, Delivery):
             return AsyncDelivery(record.batch, record.index)
+        return await self._add(topic, record, partition)
+
+    async def _add(self, topic: str, record: Record, partition: int | None) -> AsyncDelivery:
+        send_path = self._send_path
         # Only the task that opened the batches yields. Any other task has just been scheduled, and
         # yielding would let later tasks overtake it.
         if self._opened >= self._batches_per_yield and self._opener() is asyncio.current_task():
@@ -275,6 +284,38 @@ class AsyncBatchProducer(NotCopyable):
             self._opened = self._opened + 1 if self._opener() is task else 1
             self._opener = weakref.ref(task)
         return AsyncDelivery(delivery.batch, delivery.index)
+
+    async def schedule(
+        self,
+        topic: str,
+        value: object,
+        key: object = None,
+        headers: HeadersLike | None = None,
+        partition: int | None = None,
+        *,
+        delay_ms: int | None = None,
+        deliver_at: datetime | int | None = None,
+        id: str | None = None,  # noqa: A002 the usual word
+    ) -> AsyncScheduledDelivery:
+        """See `BatchProducer.schedule`."""
+        scheduling, send_path = self._scheduling, self._send_path
+        draft = scheduling.draft((value, key, headers), delay_ms, deliver_at, id)
+        await self._prepare(topic)
+        cached = send_path.cached_topic(topic, draft.record, partition)
+        cached = cached or await self._look_up(topic, draft.record, partition)
+        delivery = await self._add(topic + SUFFIX, scheduling.record(cached, draft, partition), 0)
+        return AsyncScheduledDelivery(delivery.batch, delivery.index, draft.id)
+
+    async def cancel_scheduled(self, topic: str, id: str) -> AsyncDelivery:  # noqa: A002 as above
+        """See `BatchProducer.cancel_scheduled`."""
+        record = cancellation(id)
+        await self._prepare(topic)
+        return await self._add(topic + SUFFIX, record, 0)
+
+    async def _prepare(self, topic: str) -> None:
+        self._client.check_loop()
+        if not self._scheduling.is_prepared(topic):
+            await operations.run(self._client, None, self._scheduling.prepare(topic))
 
     async def _maybe_yield(self) -> None:
         """Yield to the event loop if the same task was sending at the previous check.

@@ -15,6 +15,7 @@ from ringlog.client.group.member import GroupCore
 from ringlog.client.network.engine import Host
 from ringlog.client.network.requests import ANY_BROKER, Request, Response
 from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse, TopicMetadata
+from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.client.runtime.arguments import topic_names
 
 WATCH_MS = 3_000
@@ -45,10 +46,12 @@ def subscription(topics: Topics | None, pattern: object = None) -> Topics:
 def matching(pattern: re.Pattern[str], metadata: MetadataResponse) -> list[TopicMetadata]:
     """Return the online topics that match, by name.
 
-    Dead-letter topics never match, or a group would consume its own failures.
+    Dead-letter topics never match, or a group would consume its own failures. Neither do the
+    companion topics of scheduled records.
     """
     usable = (one for one in metadata.topics if one.error is None and not one.dead_letter_of)
-    return sorted((one for one in usable if pattern.fullmatch(one.name)), key=lambda one: one.name)
+    found = (one for one in usable if pattern.fullmatch(one.name) and not one.name.endswith(SUFFIX))
+    return sorted(found, key=lambda one: one.name)
 
 
 class TopicWatcher:

@@ -48,7 +48,7 @@ class GroupConfig:
     """Pause after this many nacks in a row, which suggest an outage rather than bad records.
 
     A paused consumer delivers one record at a time, with backoff, and failures use up no attempts.
-    The first ack ends the pause. With None, the consumer never pauses.
+    The first ack ends the pause. A nack with `delay_ms` does not count. None never pauses.
     """
     max_pause_ms: int = MAX_PAUSE_MS
     """The longest pause. After it, failures count again and no pause starts until the next ack."""

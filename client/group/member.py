@@ -233,7 +233,8 @@ class GroupCore:
         if kind == NACK and self.pause.after is not None and self.in_flight.is_open(record):
             self._collect(now_ms)  # an ack since the last failure ends the series
             settings = self.member.group_settings
-            if self.pause.on_failure(reason, settings, now_ms):
+            is_postponed = delay_ms >= 0 and not self.pause.why  # which is no sign of an outage
+            if not is_postponed and self.pause.on_failure(reason, settings, now_ms):
                 self._partitions_to_take_back.update(self.partitions)
                 self.needs_wakeup = self.has_events = True
             if self.pause.why:

@@ -154,3 +154,10 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         """
         check_function("callback", callback)
         call_at_end(self.batch, lambda: check_callback_result("callback", callback(self)))
+
+
+class ScheduledDelivery(Delivery, gc=False, eq=False):
+    """The result of `schedule`. It succeeds when the record is stored, not when it is due."""
+
+    id: str
+    """The id with which the record can be replaced or cancelled."""

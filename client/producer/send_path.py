@@ -223,6 +223,11 @@ class SendPath:
             self._raise_too_large(topic, record)
         return record
 
+    def serialize(self, value: object, key: object) -> tuple[bytes | None, bytes | None]:
+        """Apply the serializers to a value and a key."""
+        encoded = to_bytes("value", value, self._value_serializer)
+        return encoded, to_bytes("key", key, self._key_serializer)
+
     def _checked_timestamp(self, given: int) -> int:
         timestamp_ms = check_number("timestamp_ms", as_int(given), 0, MAX_TIMESTAMP)
         if is_too_early(timestamp_ms) and not self._has_warned_of_timestamp:

@@ -16,25 +16,28 @@ import os
 import sys
 import types
 from collections.abc import Callable, Sequence
+from datetime import datetime
 from typing import Self
 
 from ringlog import speedups
 from ringlog.client.errors import ClientClosed, ClientForked, DeadlineExceeded, RinglogError
 from ringlog.client.health import Health
 from ringlog.client.metrics import ProducerMetrics
-from ringlog.client.network import shutdown
+from ringlog.client.network import operations, shutdown
 from ringlog.client.network.engine import new_rng, wall_ms
 from ringlog.client.network.io_thread import Client, forked_error, monotonic_ms
 from ringlog.client.producer.accumulator import Record, Topic
 from ringlog.client.producer.batch import NO_BATCH, Batch
 from ringlog.client.producer.callback_watch import POLL_INTERVAL_MS, callback_timeout_error
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
-from ringlog.client.producer.delivery import Delivery
+from ringlog.client.producer.delivery import Delivery, ScheduledDelivery
 from ringlog.client.producer.lone_sender import LoneSender
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
+from ringlog.client.producer.scheduling import Scheduling, cancellation
 from ringlog.client.producer.send_path import SendPath, closed_error, flush_timeout_error
 from ringlog.client.producer.serializers import HeadersLike, Serializer
 from ringlog.client.protocol.messages import ACKS_ALL
+from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.client.runtime.arguments import existing_topic, optional_timeout
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.runtime.no_copy import NotCopyable
@@ -118,6 +121,7 @@ class BatchProducer(NotCopyable):
         self._sticky = self._accumulator.sticky
         self._plain_type = send_path.plain_type
         self._append = send_path.append  # called by `speedups.send`
+        self._scheduling = Scheduling(send_path, wall_ms)
         self._closed = False
         self._client.attach(self._agent)
         shutdown.producers.add(self)
@@ -223,12 +227,67 @@ class BatchProducer(NotCopyable):
         record = send_path.try_append(topic, value, key, headers, partition, timestamp_ms)
         if isinstance(record, Delivery):
             return record
+        return self._add(topic, record, partition)
+
+    def _add(self, topic: str, record: Record, partition: int | None) -> Delivery:
+        send_path = self._send_path
         cached = send_path.cached_topic(topic, record, partition) or self._look_up(
             topic, record, partition
         )
         return self._accumulator.add(
             cached, send_path.choose_partition(cached, record, partition), record
         )
+
+    def schedule(
+        self,
+        topic: str,
+        value: object,
+        key: object = None,
+        headers: HeadersLike | None = None,
+        partition: int | None = None,
+        *,
+        delay_ms: int | None = None,
+        deliver_at: datetime | int | None = None,
+        id: str | None = None,  # noqa: A002 the usual word
+    ) -> ScheduledDelivery:
+        """Have the broker append a record to `topic` later, once and never early.
+
+        The first call for a topic waits until it is ready for that, for up to `max_block_ms`.
+
+        Args:
+            topic: The topic name.
+            value: As for `send`, but not None.
+            key: As for `send`.
+            headers: As for `send`.
+            partition: As for `send`. It is chosen now.
+            delay_ms: The time until the record is due.
+            deliver_at: Instead, the due time: a `datetime` with a time zone, or Unix milliseconds.
+                A time in the past means now.
+            id: Up to 255 bytes. It replaces a pending record with that id. The default is random.
+
+        Raises:
+            RinglogError: As for `send`.
+        """
+        scheduling, send_path = self._scheduling, self._send_path
+        draft = scheduling.draft((value, key, headers), delay_ms, deliver_at, id)
+        self._prepare(topic)
+        cached = send_path.cached_topic(topic, draft.record, partition)
+        cached = cached or self._look_up(topic, draft.record, partition)
+        delivery = self._add(topic + SUFFIX, scheduling.record(cached, draft, partition), 0)
+        return ScheduledDelivery(delivery.batch, delivery.index, draft.id)
+
+    def cancel_scheduled(self, topic: str, id: str) -> Delivery:  # noqa: A002 as in `schedule`
+        """Cancel a scheduled record. That is certain if this succeeds before the due time.
+
+        An id that is not pending is ignored.
+        """
+        record = cancellation(id)
+        self._prepare(topic)
+        return self._add(topic + SUFFIX, record, 0)
+
+    def _prepare(self, topic: str) -> None:
+        if not self._scheduling.is_prepared(topic):
+            operations.run(self._client, None, self._scheduling.prepare(topic))
 
     def _look_up(self, name: str, record: Record, partition: int | None) -> Topic:
         existing_topic(name)

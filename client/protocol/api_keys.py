@@ -57,4 +57,5 @@ class ApiKey(enum.IntEnum):
     DESCRIBE_BALANCER = 50
     PAUSE_BALANCER = 51
     BACKUP = 52
+    PREPARE_SCHEDULE = 53
     COMPACT = 55

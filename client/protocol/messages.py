@@ -89,6 +89,7 @@ from ringlog.client.protocol.replicas import (
     WatchEndsResponse,
 )
 from ringlog.client.protocol.replicas import TransferLeaderRequest as TransferLeaderRequest
+from ringlog.client.protocol.scheduled import PrepareScheduleRequest, PrepareScheduleResponse
 from ringlog.client.protocol.struct import Int64
 from ringlog.client.protocol.struct import Message as Message
 
@@ -579,5 +580,6 @@ APIS: dict[ApiKey, Api] = {
     ApiKey.DESCRIBE_BALANCER: Api(DescribeBalancerRequest, DescribeBalancerResponse),
     ApiKey.PAUSE_BALANCER: Api(PauseBalancerRequest, Done),
     ApiKey.BACKUP: Api(BackupRequest, BackupStatus),
+    ApiKey.PREPARE_SCHEDULE: Api(PrepareScheduleRequest, PrepareScheduleResponse),
     ApiKey.COMPACT: Api(CompactRequest, CompactResponse),
 }

@@ -32,7 +32,16 @@ PACKAGE_ORDER = {
     ),
     "broker": (
         *("config", "runtime", "security", "network", "peers", "replicas"),
-        *("cluster", "groups.state", "groups", "backup", "handlers", "kafka", "metrics"),
+        *(
+            "cluster",
+            "groups.state",
+            "groups",
+            "scheduled",
+            "backup",
+            "handlers",
+            "kafka",
+            "metrics",
+        ),
     ),
     "tools": (
         *("launch", "history", "simulator", "soak", "mirror", "imports"),
@@ -69,6 +78,7 @@ LIBRARY_HOMES = {
         "broker/backup/formats.py",
         "tests/",
     ),
+    "sqlite3": ("broker/scheduled/", "ringlog/", "tools/", "tests/", "examples/"),
     "obstore": ("broker/backup/stores.py", "tests/"),
     "re2": ("broker/kafka/groups/", "tools/stubs/"),
     "prometheus_client": ("broker/metrics/", "tests/"),
@@ -175,6 +185,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/producer/sync.py": ("*", "public API that blocks with a timeout"),
     "client/consumer/sync.py": ("*", "public API that blocks with a timeout"),
     "client/consumer/poller.py": ("threading", "only one thread may poll at a time"),
+    "client/producer/scheduling.py": ("secrets", "ids must differ between forked processes"),
     "client/protocol/passwords.py": ("secrets", "a salt must not be predictable"),
     "client/admin/sync.py": ("*", "public API that blocks with a timeout"),
     "client/network/zmq_transport.py": (

@@ -18,6 +18,7 @@ from ringlog.client.protocol import mirror as mi
 from ringlog.client.protocol import replicas as r
 from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.protocol.compaction import CompactRequest
+from ringlog.client.protocol.scheduled import PrepareScheduleRequest
 from ringlog.storage.records.codec import encode_batch
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
@@ -61,6 +62,7 @@ CASES = [
     Case(c.DescribeBalancerRequest(WAIT), DESCRIBE, "NEEDS_CLUSTER"),
     Case(c.PauseBalancerRequest(True, WAIT), ALTER, "NEEDS_CLUSTER"),
     Case(BackupRequest(), DESCRIBE),
+    Case(PrepareScheduleRequest("t", False, WAIT), "topic:t:describe"),
     Case(c.RepublishRequest(WAIT), ALTER, "NEEDS_CLUSTER"),
     Case(r.TransferLeaderRequest("t", b"", 0, 0, WAIT), ALTER),
     Case(r.DigestReplicaRequest("t", b"", 0, -1, 0, 1000), f"{DESCRIBE} topic:t:read"),

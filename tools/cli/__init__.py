@@ -31,6 +31,7 @@ COMMANDS = {
     "consume": "records.consume",
     "group": "group",
     "dlq": "dlq",
+    "scheduled": "records.scheduled",
     "keys": "security.keys",
     "user": "security.user",
     "acl": "security.acl",

@@ -40,6 +40,7 @@ from ringlog.tools.bench.scenarios import (
     record_shapes,
     replay,
     scale,
+    scheduled,
     schemas,
     services,
     small_requests,
@@ -563,6 +564,17 @@ def _schemas(data_dir: Path | None, **sizes: int) -> Outcome:
 def _backup(data_dir: Path | None, logs: Path | None, records: int, **sizes: int) -> Outcome:
     """Measure uploads to a directory, what they cost a producer, and restores."""
     return of_grids(backup.measure(data_dir, rows=samples.real(records, logs), **sizes))
+
+
+@scenario(
+    "scheduled",
+    _count("--pending", 1_000_000, "Records that stay scheduled."),
+    _count("--rate", 5_000, "Records that are due each second."),
+    *(_count("--seconds", 5, "How long they keep coming."), _logs),
+)
+def _scheduled(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
+    """Measure the lateness, the rate and the memory of scheduled delivery."""
+    return of_grids(scheduled.measure(data_dir, rows=samples.real(10_000, logs), **sizes))
 
 
 @scenario("scale", _records(100_000), _partitions(6, 100), _runs)

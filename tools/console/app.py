@@ -74,6 +74,7 @@ _ROUTES: tuple[tuple[str, View, Action | None], ...] = (
     ("/topics/{topic}/search", search.form, None),
     ("/topics/{topic}/search/events", search.events, None),
     ("/topics/{topic}/send", records.send_form, records.send),
+    ("/topics/{topic}/scheduled", topics.scheduled, None),
     ("/topics/{topic}/partitions", topics.partitions, topics.add_partitions),
     ("/topics/{topic}/settings", topics.settings, topics.alter),
     ("/topics/{topic}/delete", topics.delete_form, topics.delete),

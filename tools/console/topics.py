@@ -8,6 +8,8 @@ from ringlog.client.admin.compaction import moved_keys_warning
 from ringlog.tools.console.overview import TopicRow, in_parallel, plural, topic_row
 from ringlog.tools.console.visit import Outcome, Visit, url
 
+SCHEDULED_SHOWN = 200
+
 
 def described(visit: Visit) -> TopicRow:
     """Describe the topic that the address names."""
@@ -39,6 +41,13 @@ def create(visit: Visit) -> Outcome:
     )
     text = f"Created topic {made.name} with {plural(made.partitions, 'partition')}."
     return Outcome(text, url("topics", made.name), made.warnings)
+
+
+def scheduled(visit: Visit) -> Response:
+    """Show the scheduled records that are due first."""
+    topic = described(visit)
+    found = visit.admin.list_scheduled(topic.info.name, SCHEDULED_SHOWN)
+    return visit.render("scheduled", topic=topic, page=visit.page(found), most=SCHEDULED_SHOWN)
 
 
 def partitions(visit: Visit) -> Response:

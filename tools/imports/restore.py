@@ -16,6 +16,11 @@ from ringlog.client.protocol import access as a
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.chunking import chunk_slices
+from ringlog.client.protocol.scheduled import (
+    PrepareScheduleRequest,
+    PrepareScheduleResponse,
+    target_of,
+)
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.gaps import clip_gap
 from ringlog.tools.imports.backups import Pack, matching, read_packs, time_of
@@ -47,7 +52,7 @@ class _Item(NamedTuple):
     copy: Copy
     topic: Topic
     source: str
-    """For a dead-letter topic, the name of its source topic."""
+    """For a dead-letter topic or a companion, the name of its source topic."""
 
 
 class Restore:
@@ -120,15 +125,15 @@ class Restore:
 
     def _source_of(self, saved: TopicBackup) -> TopicBackup | None:
         uuid = saved.config.get(DEAD_LETTER_OF, "").partition(":")[0]
-        return self._by_uuid.get(uuid) or self._by_name.get(saved.config.get(DELETED_SOURCE, ""))
+        name = saved.config.get(DELETED_SOURCE) or target_of(saved.name, saved.config)
+        return self._by_uuid.get(uuid) or self._by_name.get(name)
 
     def _item(self, saved: TopicBackup, copy: Copy, source: TopicBackup | None) -> _Item:
         own = {k: v for k, v in saved.config.items() if not k.startswith(("import.", "ringlog."))}
         config = {**own, **self._choice.config}
         # A dead-letter topic is created with as many partitions as its source.
-        partitions = max(
-            len(copy.partitions), len(source.done.partitions) if source and source.done else 0
-        )
+        like = source.done if source and DEAD_LETTER_OF in saved.config else None
+        partitions = max(len(copy.partitions), len(like.partitions) if like else 0)
         topic = Topic(
             saved.name + self._choice.suffix,
             f"backup {saved.topic_uuid.hex()} {copy.generation}",
@@ -151,7 +156,10 @@ class Restore:
         existing = {*target.topics, *target.admin.list_topics()}
         for saved, _, topic, source in items:
             group_id = saved.config.get(DEAD_LETTER_OF, "").partition(":")[2]
-            if source in existing:
+            if source in existing and not group_id:
+                asked = PrepareScheduleRequest(source, create=True, timeout_ms=TIMEOUT_MS)
+                target.call(AT_CONTROLLER, asked).expect(PrepareScheduleResponse)
+            elif source in existing:
                 body = g.PrepareGroupRequest(group_id, [source], topic.name, TIMEOUT_MS)
                 target.call(AT_CONTROLLER, body).expect(g.PrepareGroupResponse)
             elif group_id and not self._choice.suffix:

@@ -35,6 +35,7 @@ from ringlog.client.protocol.mirror import (
     SiteTopic,
     cut_into_frames,
 )
+from ringlog.client.protocol.scheduled import target_of
 from ringlog.storage.records.batch import BatchHeader, iter_batches
 from ringlog.storage.types import Buffer
 from ringlog.tools.mirror.comparison import (
@@ -44,6 +45,7 @@ from ringlog.tools.mirror.comparison import (
     differ,
     header_in,
 )
+from ringlog.tools.mirror.scheduled import ready_companions
 from ringlog.tools.mirror.sites import Problems, SiteClient, Survey, TimedResponse, log
 
 BUFFER_BYTES = 6 << 20
@@ -87,6 +89,8 @@ class _Pair(NamedTuple):
     origin: str
     start: int
     end: int
+    after: int = 0
+    """For a companion, the number of partitions of the topic that must be copied before it."""
 
 
 @dataclass(slots=True)
@@ -147,12 +151,14 @@ class Copier:
         wanted: dict[tuple[int, int], list[_Pair]] = defaultdict(list)
         for one, copy, origin, starts, ends in routes:
             names = (one.name, one.topic_uuid, copy.name, copy.topic_uuid)
+            owner = source.topics.get(target_of(copy.name, one.config))
+            after = owner.partitions if owner and not ends else 0
             for number in range(min(one.partitions, copy.partitions)):
                 here = source.leaders.get((one.name, number))
                 there = target.leaders.get((copy.name, number))
                 if here is not None and there is not None:
                     start, end = starts[number] if starts else 0, ends[number] if ends else UNKNOWN
-                    wanted[here, there].append(_Pair(*names, number, origin, start, end))
+                    wanted[here, there].append(_Pair(*names, number, origin, start, end, after))
         lanes: dict[tuple[int, ...], _Lane] = {}
         for (here, there, share), partitions in _spread(wanted).items():
             for first in range(0, len(partitions), LANE_PARTITIONS):
@@ -211,12 +217,20 @@ class _Lane:
         self._check([one for one in remote if one.offset != UNKNOWN and not one.is_checked])
         self._append([_Fetched(one) for one in local[:MIN_LANES]])
         if fetch := self._ahead or self._start_fetch(remote, []):
-            fetched = self._finish_fetch(fetch)
+            fetched = self._in_order(self._finish_fetch(fetch))
             self._ahead = self._start_fetch(remote, fetched)
             while fetched and not self.stopped.is_set():
                 fetched = self._append(fetched)
         elif not local:
             self.stopped.wait(RETRY_MS / 1000)
+
+    def _in_order(self, fetched: list[_Fetched]) -> list[_Fetched]:
+        """Leave out the batches of companions whose topics are still behind, after a wait."""
+        pairs = (one.cursor.pair for one in fetched if one.data)
+        if not (waiting := {pair.source: pair.after for pair in pairs if pair.after}):
+            return fetched
+        ready = ready_companions(self._copier.source, self._copier.target, waiting, self.stopped)
+        return [one for one in fetched if one.cursor.pair.source not in waiting.keys() - ready]
 
     def _start_fetch(self, cursors: list[_Cursor], before: list[_Fetched]) -> _Fetch | None:
         """Fetch what follows the batches in `before`, or else the target's log end."""
@@ -369,5 +383,7 @@ def _spread(wanted: dict[tuple[int, int], list[_Pair]]) -> dict[tuple[int, int, 
     for (here, there), partitions in wanted.items():
         count = ceil(MIN_LANES / len(wanted))
         for one in partitions:
-            shares[here, there, (sum(one.source_uuid) + one.partition) % count].append(one)
+            # Companions wait for other partitions, so they cannot share a lane with them.
+            share = -1 if one.after else (sum(one.source_uuid) + one.partition) % count
+            shares[here, there, share].append(one)
     return shares

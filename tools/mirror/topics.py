@@ -39,6 +39,7 @@ from ringlog.client.protocol.mirror import (
     as_setting,
     lineage_of,
 )
+from ringlog.client.protocol.scheduled import target_of
 from ringlog.tools.mirror.records import Route
 from ringlog.tools.mirror.sites import CHANGE_TIMEOUT_MS, SiteClient, Survey, log
 
@@ -77,13 +78,15 @@ def owner_of(topic: SiteTopic, survey: Survey) -> tuple[SiteTopic | None, str]:
 
 
 def selected(source: Survey, pattern: str) -> Iterator[SiteTopic]:
-    """Yield the topics that match or are mirrored already, and their dead-letter topics."""
+    """Yield the topics that match or are mirrored already, with the topics that they own."""
 
     def is_selected(topic: SiteTopic | None) -> bool:
         if topic is None:
             return False
         if (lineage := lineage_of(topic.config)) is not None:
             return lineage.state != "saved"
+        if name := target_of(topic.name, topic.config):
+            return is_selected(source.topics.get(name))
         return bool(re.fullmatch(pattern, topic.name)) or is_selected(owner_of(topic, source)[0])
 
     return filter(is_selected, source.topics.values())

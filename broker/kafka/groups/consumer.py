@@ -39,6 +39,7 @@ from ringlog.client.protocol.groups import (
     GroupHeartbeatResponse,
     PartitionSet,
 )
+from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.registry.access import Operation, Resource
 from ringlog.registry.model import is_internal_name
 
@@ -145,7 +146,8 @@ def _matching(pattern: str, names: tuple[str, ...]) -> list[str]:
     except re2.error as error:
         message = f"the subscription is not a valid RE2 pattern, or is too large: {error}"
         raise Refused(Code.INVALID_REGULAR_EXPRESSION, message[:500]) from None
-    return [one for one in names if compiled.fullmatch(one) and not is_internal_name(one)]
+    usable = (one for one in names if not (is_internal_name(one) or one.endswith(SUFFIX)))
+    return [one for one in usable if compiled.fullmatch(one)]
 
 
 def _join(heartbeats: HeartbeatHandler, joined: MemberJoined) -> None:

@@ -47,6 +47,7 @@ STEPS = {
     ),
     "schemas": Step("schemas", "--schemas 20 --runs 1"),
     "backup": Step("backup", f"{_FEW} --megabytes 1", limit_s=200, takes_logs=True),
+    "scheduled": Step("scheduled", "--pending 9 --rate 9 --seconds 1", 200, takes_logs=True),
     "keys": Step("keys --runs 5", _FEW, takes_logs=True),
     "metrics": Step("metrics --batches 1000 --runs 5", "--batches 5 --runs 1"),
     "dead-letters": Step("dead-letters --records 20000 --runs 3", _FEW),

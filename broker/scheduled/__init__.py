@@ -1,0 +1,1 @@
+"""Scheduled delivery: records that wait in a companion topic until they are due."""

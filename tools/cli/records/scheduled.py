@@ -1,0 +1,98 @@
+"""`ringlog scheduled`: add, list and cancel records that are delivered later."""
+
+import os
+
+import click
+
+from ringlog.client import BatchProducer
+from ringlog.tools.cli.options import (
+    BOOTSTRAP_TIMEOUT_MS,
+    bootstrap_option,
+    json_option,
+    open_admin,
+    time_ms,
+)
+from ringlog.tools.cli.output import escape_text, print_json, print_table, say, timestamp_text
+
+SHOWN_BYTES = 200
+
+
+@click.group(name="scheduled")
+def command() -> None:
+    """Add, list and cancel records that are delivered later."""
+
+
+def _producer(servers: str | None) -> BatchProducer:
+    return BatchProducer(servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS)
+
+
+@command.command()
+@click.argument("topic")
+@click.argument("value")
+@click.option(
+    "--at",
+    required=True,
+    type=time_ms,
+    metavar="TIME",
+    help="When to deliver it, such as +15m or 2026-01-31T08:00.",
+)
+@click.option("--key", help="The delivered record's key.")
+@click.option("--id", "record_id", help="Replaces a pending record with this id. Default: random.")
+@bootstrap_option
+def add(
+    topic: str,
+    value: str,
+    at: int,
+    *,
+    key: str | None,
+    record_id: str | None,
+    bootstrap_servers: str | None,
+) -> None:
+    """Schedule one record, and print its id."""
+    with _producer(bootstrap_servers) as producer:
+        content = os.fsencode(value), None if key is None else os.fsencode(key)
+        delivery = producer.schedule(topic, *content, deliver_at=at, id=record_id)
+        delivery.result()
+    click.echo(escape_text(delivery.id))
+
+
+@command.command(name="list")
+@click.argument("topic")
+@click.option("--max", "most", type=click.IntRange(min=1), default=100, show_default=True)
+@bootstrap_option
+@json_option
+def list_all(topic: str, most: int, bootstrap_servers: str | None, *, as_json: bool) -> None:
+    """List the pending records that are due first."""
+    with open_admin(bootstrap_servers) as admin:
+        found = admin.list_scheduled(topic, most)
+    if as_json:
+        for one in found:
+            content = {"key": _text(one.key), "value": _text(one.value)}
+            print_json({"id": one.id, "deliver_at_ms": one.deliver_at_ms, **content})
+        return
+    rows = [
+        (
+            one.id,
+            timestamp_text(one.deliver_at_ms),
+            _text(one.key) or "",
+            _text(one.value[:SHOWN_BYTES]),
+        )
+        for one in found
+    ]
+    print_table(("id", "due", "key", "value"), rows)
+
+
+def _text(data: bytes | None) -> str | None:
+    return None if data is None else data.decode(errors="backslashreplace")
+
+
+@command.command()
+@click.argument("topic")
+@click.argument("ids", nargs=-1, required=True, metavar="ID...")
+@bootstrap_option
+def cancel(topic: str, ids: tuple[str, ...], bootstrap_servers: str | None) -> None:
+    """Cancel records. An id that is not pending is ignored."""
+    with _producer(bootstrap_servers) as producer:
+        for delivery in [producer.cancel_scheduled(topic, one) for one in ids]:
+            delivery.result()
+    say("cancelled, unless already due")
