@@ -95,8 +95,14 @@ class Config:
         return cls(**values)
 
 
+def _variable(field: dataclasses.Field[Any]) -> str:
+    # Other software reads SCHEMA_REGISTRY_URL, and that must not change the format of messages.
+    prefix = "RINGLOG_" if field.name == "schema_registry_url" else ""
+    return prefix + field.name.upper()
+
+
 def _default(field: dataclasses.Field[Any]) -> Any:
-    return os.environ.get(field.name.upper()) or field.default
+    return os.environ.get(_variable(field)) or field.default
 
 
 def add_args(parser: argparse.ArgumentParser) -> None:
@@ -108,5 +114,5 @@ def add_args(parser: argparse.ArgumentParser) -> None:
             type=int if field.type is int else lambda text: text,  # `str` would unmark a default
             choices=list(BACKENDS) if field.name == "pubsub_backend" else None,
             default=_default(field),
-            help=f"{field.metadata['help']} (env: {field.name.upper()}{shown})",
+            help=f"{field.metadata['help']} (env: {_variable(field)}{shown})",
         )
