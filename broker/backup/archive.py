@@ -12,7 +12,7 @@ from itertools import islice
 from ringlog.broker.backup import formats
 from ringlog.broker.backup.formats import Checkpoint, Extent, Span
 from ringlog.broker.backup.stores import ObjectStore
-from ringlog.client.errors import ClientError
+from ringlog.client.errors import RinglogError
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.types import Buffer
 
@@ -20,7 +20,7 @@ _PACK = re.compile(r"(?P<span>(?P<number>\d+)-[0-9a-f]+)-(?P<index>\d+)(?P<unfin
 _DELETED_AT_ONCE = 1_000
 
 
-class StoreFailed(ClientError):
+class StoreFailed(RinglogError):
     """The object store is unreachable, or has refused a request."""
 
 
