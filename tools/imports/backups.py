@@ -9,10 +9,13 @@ from datetime import UTC, datetime
 from ringlog.broker.backup.archive import Archive
 from ringlog.broker.backup.formats import Checkpoint, Extent, Span, TopicBackup
 from ringlog.broker.backup.stores import open_store
+from ringlog.client.protocol.mirror import IMPORT_SOURCE
 from ringlog.storage.errors import DamagedState
 from ringlog.tools.imports.target import ImportRefused
 
 READ_AHEAD = 3
+ORIGIN = "backup "
+"""The start of `import.source` in a topic that is being restored."""
 
 Pack = list[tuple[Extent, memoryview]]
 
@@ -47,7 +50,11 @@ def time_of(ms: int) -> str:
 def find_checkpoint(
     archive: Archive, at_ms: int | None, pattern: str | None, warn: Callable[[str], None]
 ) -> Checkpoint:
-    """Return the newest checkpoint up to `at_ms` that has a topic that matches `pattern`."""
+    """Return the newest checkpoint up to `at_ms` that has a topic that matches `pattern`.
+
+    A cluster also backs up a topic that is being restored into it. Such a partial copy must not
+    hide the complete one when the restore is run again.
+    """
 
     def on_damage(error: DamagedState) -> None:
         if at_ms is None:
@@ -59,7 +66,9 @@ def find_checkpoint(
     for checkpoint in archive.checkpoints(on_damage):
         oldest_ms = checkpoint.time_ms
         is_in_time = at_ms is None or checkpoint.time_ms <= at_ms
-        if is_in_time and (pattern is None or matching(checkpoint, pattern)):
+        sources = [one.config.get(IMPORT_SOURCE, "") for one in matching(checkpoint, pattern)]
+        has_topics = sources and not any(one.startswith(ORIGIN) for one in sources)
+        if is_in_time and (pattern is None or has_topics):
             return checkpoint
     what = "" if pattern is None else f" with a topic that matches {pattern!r}"
     when = "" if at_ms is None else f" up to {time_of(at_ms)}"

@@ -5,26 +5,30 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from msgspec.structs import astuple
+from msgspec.structs import astuple, replace
 
 from ringlog.broker.backup.archive import Archive
 from ringlog.broker.backup.formats import Checkpoint, Copy, TopicBackup
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DELETED_SOURCE
-from ringlog.client.errors import UnknownTopic, UserExists
+from ringlog.client.errors import GroupNotEmpty, UnknownGroup, UnknownTopic, UserExists
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.chunking import chunk_slices
+from ringlog.client.protocol.mirror import IMPORT_SOURCE, GroupProgress
 from ringlog.client.protocol.scheduled import (
     PrepareScheduleRequest,
     PrepareScheduleResponse,
     target_of,
 )
-from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.records.batch import HEADER_SIZE, BatchHeader, iter_batches, pack_header
 from ringlog.storage.records.gaps import clip_gap
-from ringlog.tools.imports.backups import Pack, matching, read_packs, time_of
+from ringlog.storage.types import NO_PRODUCER_ID, Buffer
+from ringlog.tools.imports.backups import ORIGIN, Pack, matching, read_packs, time_of
 from ringlog.tools.imports.target import TIMEOUT_MS, Batch, Chunk, ImportRefused, Key, Target, Topic
+
+_MIN_INSYNC = "min.insync.replicas"
 
 
 class Choice(NamedTuple):
@@ -78,11 +82,9 @@ class Restore:
         self._by_uuid = {one.topic_uuid.hex(): one for one in checkpoint.topics}
 
     def run(self, on_progress: Callable[[int, int], None]) -> list[Restored]:
-        """Restore, and open the topics to producers. Raises ImportRefused before any change."""
+        """Restore, and open the topics to producers. Raises ImportRefused."""
         self._target.max_batch_bytes()  # refuses brokers that are too old
         items = list(self._items())
-        self._open(items)
-        self._write(items, on_progress)
         chosen = {} if self._choice.suffix else {one.saved.topic_uuid: one for one in items}
         is_whole = self._choice.pattern is None and not self._choice.suffix
         rows = [
@@ -90,13 +92,16 @@ class Restore:
             for row in self._checkpoint.groups
             if row.topic_uuid in chosen or (is_whole and not row.topic)
         ]
+        self._check(items, rows)
+        self._open(items)
+        self._write(items, on_progress)
         refused = self._target.write_groups(rows)
-        self.problems += [
-            f"{error.cause}, so it keeps its offsets; stop it, and run the restore again"
-            for error in refused.values()
-        ]
         if is_whole:
             self._add_users()
+        if running := [name for name, why in refused.items() if isinstance(why, GroupNotEmpty)]:
+            # Once a producer has written, no later run could give these groups their progress.
+            raise _consumers_run(running, "the topics stay closed to producers")
+        self.problems += [f"a group was left out: {error.cause}" for error in refused.values()]
         self._target.finish()
         groups = defaultdict[bytes, set[str]](set)
         for row in rows:
@@ -119,6 +124,8 @@ class Restore:
             if saved.done is None:
                 self.problems.append(f"topic {saved.name!r} was not yet completely in the backup")
                 continue
+            if saved.config.get(IMPORT_SOURCE):
+                self._warn(f"topic {saved.name!r} was still being imported, so it may lack records")
             item = self._item(saved, saved.done, source)
             if saved.name in chosen or not self._target.conflict(item.topic):
                 yield item
@@ -134,24 +141,51 @@ class Restore:
         # A dead-letter topic is created with as many partitions as its source.
         like = source.done if source and DEAD_LETTER_OF in saved.config else None
         partitions = max(len(copy.partitions), len(like.partitions) if like else 0)
+        factor = min(saved.replication_factor, self._brokers)
+        replicas, wanted = factor or min(self._brokers, 3), int(own.get(_MIN_INSYNC, 1))
+        if min(wanted, replicas) > replicas // 2 + 1 and _MIN_INSYNC not in self._choice.config:
+            config[_MIN_INSYNC] = str(replicas // 2 + 1)  # brokers refuse more than a majority
         topic = Topic(
             saved.name + self._choice.suffix,
-            f"backup {saved.topic_uuid.hex()} {copy.generation}",
+            f"{ORIGIN}{saved.topic_uuid.hex()} {copy.generation}",
             partitions,
             config,
-            min(saved.replication_factor, self._brokers) or None,
+            factor or None,
         )
         return _Item(saved, copy, topic, source.name if source else "")
 
-    def _open(self, items: Sequence[_Item]) -> None:
-        target = self._target
+    def _check(self, items: Sequence[_Item], rows: Sequence[GroupProgress]) -> None:
+        """Refuse a target that is not ready, before anything is changed."""
         if conflicts := [why for one in items if (why := self._conflict(one))]:
             more = f"; and {len(conflicts) - 10} more" if len(conflicts) > 10 else ""
             raise ImportRefused(
                 "; ".join(conflicts[:10]) + more,
                 hint="nothing was changed; choose other topics with --topics, restore under "
-                "other names with --suffix, or delete these on the target",
+                "other names with --suffix, or delete these on the target; for a topic that was "
+                "created again, add --at with a time before its deletion",
             )
+        topics = defaultdict[str, set[str]](set)
+        for row in rows:
+            topics[row.group_id].add(row.topic)
+        if running := [name for name, read in topics.items() if self._is_reading(name, read)]:
+            raise _consumers_run(running, "nothing was changed")
+        if fewer := [
+            one.topic.name for one in items if one.saved.replication_factor > self._brokers
+        ]:
+            self._warn(
+                f"the target has only {self._brokers} running broker(s), so {len(fewer)} topic(s), "
+                f"such as {fewer[0]!r}, get fewer replicas than they had"
+            )
+
+    def _is_reading(self, group_id: str, topics: set[str]) -> bool:
+        try:
+            members = self._target.admin.describe_group(group_id).members
+        except UnknownGroup:
+            return False
+        return any(topics.intersection(one.topics) for one in members)
+
+    def _open(self, items: Sequence[_Item]) -> None:
+        target = self._target
         target.open(one.topic for one in items if not one.source)
         existing = {*target.topics, *target.admin.list_topics()}
         for saved, _, topic, source in items:
@@ -213,7 +247,8 @@ class Restore:
                 if end <= max(start, offset):
                     continue
                 if not header.is_empty:
-                    batches[key].append(Batch(begin, end, data[at : at + header.size_bytes]))
+                    batch = _without_producer(header, data[at : at + header.size_bytes])
+                    batches[key].append(Batch(begin, end, batch))
                 elif header.is_lost:  # compaction merges empty batches, so they can overlap
                     first = max(begin, offset)
                     batches[key].append(Batch(first, end, clip_gap(header, first, end)))
@@ -240,3 +275,23 @@ class Restore:
         for part in chunk_slices(acls) if acls else ():
             change = a.AlterAclsRequest(acls[part], [], TIMEOUT_MS)
             self._target.call(AT_CONTROLLER, change).expect(m.Done)
+
+
+def _consumers_run(groups: Sequence[str], state: str) -> ImportRefused:
+    return ImportRefused(
+        "the progress of these groups cannot be restored while their consumers run: "
+        + ", ".join(groups[:10]),
+        hint=f"{state}; stop the consumers, and run the restore again",
+    )
+
+
+def _without_producer(header: BatchHeader, batch: memoryview) -> Buffer:
+    """Remove a batch's producer id, since its producer may have gone on after the checkpoint.
+
+    The broker would reject that producer's next batch as out of sequence, which ends a Kafka
+    producer. If the producer has begun at 0 again, the broker could take it for a duplicate.
+    """
+    if header.producer_id == NO_PRODUCER_ID:
+        return batch
+    plain = replace(header, producer_id=NO_PRODUCER_ID, producer_epoch=-1, base_sequence=-1)
+    return pack_header(plain, batch[HEADER_SIZE:]) + batch[HEADER_SIZE:]
