@@ -44,7 +44,8 @@ from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.runtime.credentials import CURVE_BYTES
 from ringlog.storage.types import Buffer
 
-MAX_PEER_CONNECTIONS = 128
+MAX_PEER_CONNECTIONS = 320
+"""Two for each other broker in a cluster of 128, and some for brokers that reconnect."""
 SEND_QUEUE = 64
 BULK_SEND_QUEUE = 4
 """Send queue length of a bulk link. Each message is about 1 MiB, or a single larger batch."""

@@ -27,7 +27,7 @@ RESERVED_FILES = 128
 """File descriptors reserved for sockets, pipes, directories, state files and excess connections."""
 
 PEER_FILES = 192
-"""File descriptors reserved for the connections and socket monitors of up to 64 other brokers."""
+"""File descriptors reserved for other brokers, which take 10 each. More need a higher limit."""
 
 ARENAS = 2
 _M_ARENA_MAX = -8  # from malloc.h
