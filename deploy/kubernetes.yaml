@@ -80,8 +80,12 @@ spec:
             - {name: RINGLOG_KAFKA_TLS_CERTIFICATE, value: /etc/ringlog/tls/tls.crt}
             - {name: RINGLOG_KAFKA_TLS_KEY, value: /etc/ringlog/tls/tls.key}
             - {name: RINGLOG_AUTO_BALANCE, value: full}
+            # For a continuous backup, enable the next line and `envFrom`.
+            # - {name: RINGLOG_OBJECT_STORE, value: "s3://bucket/ringlog?region=eu-west-1"}
             - {name: RINGLOG_METRICS_LISTEN, value: "0.0.0.0:9555"}
             - {name: RINGLOG_METRICS_ALLOW_REMOTE, value: "true"}
+          # This Secret holds AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+          # envFrom: [{secretRef: {name: ringlog-backup}}]
           ports:
             - {name: clients, containerPort: 5555}
             - {name: peers, containerPort: 5556}

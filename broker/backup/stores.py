@@ -2,6 +2,7 @@
 
 import importlib.util
 import os
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from datetime import timedelta
@@ -13,6 +14,8 @@ from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.storage.types import Buffer
 
 _KEY_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
+_VARYING = re.compile(r" in [\d.]+.?s\b|<(RequestId|HostId)>.*?</\1>")
+"""Parts of an error that differ with each attempt, so that it would be reported again and again."""
 
 
 class ObjectStore(Protocol):
@@ -109,4 +112,5 @@ def _as_os_error() -> Iterator[None]:
         yield
     except (BaseError, FileNotFoundError) as error:
         kind = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
-        raise kind(" ".join(str(error).partition("\n\nDebug source")[0].split())[:600]) from None
+        text = " ".join(str(error).partition("\n\nDebug source")[0].split())
+        raise kind(_VARYING.sub("", text)[:600]) from None

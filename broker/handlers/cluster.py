@@ -65,7 +65,7 @@ class ClusterHandlers:
         now_ms: int,
     ) -> None:
         """Handle DescribeCluster: report the brokers, their replica counts and any problems."""
-        del request, frames, now_ms
+        del request, frames
         view, members = self._registry.view(), self._registry.membership()
         leaders = {
             topic.name: self._routing.leaders(topic)
@@ -87,6 +87,7 @@ class ClusterHandlers:
             *self._re_replication_warnings(view),
             *self._damage_warnings(view, leaders),
             *filter(None, risks),
+            *self._context.backup.warnings(now_ms, self._context.config.backup_interval_ms),
             *self._context.missing_topics.warnings(view.topics),
             *(text for topic in view.topics.values() for text in warnings_of(topic)),
         ]

@@ -3,7 +3,7 @@
 import dataclasses
 from collections.abc import Callable
 
-from ringlog.client.protocol.backup import BackupStatus
+from ringlog.client.protocol.backup import OVERDUE_INTERVALS, BackupStatus
 
 
 @dataclasses.dataclass(slots=True)
@@ -16,3 +16,10 @@ class BackupState:
     renew_ms: int = 0
     """A client has asked to replace the copies that began before this time."""
     wake: Callable[[], None] = lambda: None
+
+    def warnings(self, now_ms: int, interval_ms: int) -> list[str]:
+        """Return a warning if this broker makes the backup, and that is overdue."""
+        is_known = self.status.complete_ms or self.status.problems
+        if is_known and now_ms - self.status.complete_ms > OVERDUE_INTERVALS * interval_ms:
+            return ["the backup has no recent complete checkpoint; run ringlog backup status"]
+        return []

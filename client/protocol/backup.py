@@ -2,6 +2,9 @@
 
 from ringlog.client.protocol.struct import Int64, Message
 
+OVERDUE_INTERVALS = 3
+"""A backup is overdue if no checkpoint was complete for this many intervals."""
+
 
 class BackupRequest(Message):
     """Get the state of the backup, and perhaps ask for a checkpoint. Sent to the controller."""

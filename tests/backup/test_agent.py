@@ -1,5 +1,6 @@
 """How the broker keeps its backup right when the log, the store or the settings are not."""
 
+import re
 import shutil
 
 import pytest
@@ -9,10 +10,12 @@ from ringlog.broker.backup.formats import Checkpoint
 from ringlog.broker.backup.stores import open_store
 from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.client import Admin
+from ringlog.tools.launch.ports import HOST, free_port
 from tests.backup.conftest import contents
 from tests.backup.test_restore import work
 from tests.fixtures import gaps
 from tests.fixtures.clients import fill, make_topic
+from tests.fixtures.seaweedfs import KEYS
 from tests.fixtures.waiting import until
 from tests.metrics.scraping import get
 
@@ -76,8 +79,10 @@ def test_producers_do_not_wait_for_a_broken_store(site):
         metrics = str(source.server.metrics_endpoint)
         assert "ringlog_backup_interval_seconds 300" in get(metrics, "/metrics")[1]
         assert "\nringlog_backup_age_seconds" not in get(metrics, "/metrics")[1]
+        assert "ringlog backup status" in site.run("doctor", "-b", source.address)[1]
         site.store.unlink()
         site.now(source)
+        assert "backup" not in site.run("cluster", "status", "-b", source.address)[1]
         assert "\nringlog_backup_age_seconds" in get(metrics, "/metrics")[1]
         shutil.rmtree(site.store)
         site.now(source)
@@ -145,3 +150,12 @@ def test_deleted_records_leave_the_store_and_a_lost_object_is_replaced(site):
             site.restore(target)
             assert contents(target) == contents(source)
             assert contents(target, "trimmed") == ([], [(2, 2)])
+
+
+@full
+def test_an_unreachable_bucket_gives_the_same_error_each_time(monkeypatch):
+    for name, value in KEYS.items():
+        monkeypatch.setenv(name, value)
+    with pytest.raises(OSError, match="error sending request") as found:
+        open_store(f"s3://bucket?endpoint=http://{HOST}:{free_port()}").folders()
+    assert not re.search(r" in \d", str(found.value))

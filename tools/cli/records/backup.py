@@ -15,7 +15,7 @@ from ringlog.broker.backup.formats import REPAIR_HINT
 from ringlog.client.errors import DeadlineExceeded, InvalidConfig
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
-from ringlog.client.protocol.backup import BackupRequest, BackupStatus
+from ringlog.client.protocol.backup import OVERDUE_INTERVALS, BackupRequest, BackupStatus
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.credentials import credentials_from
 from ringlog.client.runtime.units import DURATION
@@ -36,7 +36,6 @@ R = TypeVar("R")
 
 POLL_S = 0.1
 PROGRESS_INTERVAL_S = 5
-OVERDUE_INTERVALS = 3
 
 
 @click.group(name="backup")
