@@ -107,7 +107,8 @@ SETTINGS: dict[str, Setting] = {
         str(10 << 20),
         "Largest record batch that the topic accepts. It may exceed the broker's "
         "`max_message_bytes`, up to half of `max_session_bytes` and `max_session_outbound_bytes`. "
-        "ringlog's own producers and dead letters stay within `max_message_bytes`.",
+        "ringlog's own producers stay within `max_message_bytes`. A larger dead letter waits until "
+        "that is raised, and its group is reported as stuck.",
         limits=(1 << 10, MAX_FRAME_BYTES),
     ),
     "flush.policy": Setting(

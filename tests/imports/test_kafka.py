@@ -7,6 +7,7 @@ import subprocess
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.testing import LocalCluster
 from ringlog.tools.cli import main
 from ringlog.tools.imports.kafka_settings import SourceSetting, carry_over
 from ringlog.tools.launch.broker_process import PROGRAM
@@ -141,6 +142,32 @@ def test_following_survives_a_kill_and_ends_with_a_cut_over(source, target):
             assert run.wait() == code, run.stderr.read()
     assert records(target.address) == records(source.address)
     send(target.address, 1)
+
+
+@pytest.mark.long
+def test_the_copy_of_a_deleted_topic_becomes_writable_at_the_cut_over(source, target):
+    source.create_topic("gone")
+    command = [*PROGRAM, "import", "kafka", "--source", source.kafka, "--target", target.address]
+    with subprocess.Popen([*command, "--follow"], stderr=subprocess.PIPE, text=True) as run:
+        try:
+            assert "caught up" in run.stderr.readline()
+            with Admin(source.address) as admin:
+                admin.delete_topic("gone")
+        finally:
+            run.terminate()
+        assert run.wait() == 0, run.stderr.read()
+    with Admin(target.address) as admin:
+        assert "import.source" not in admin.describe_topic("gone").overrides
+
+
+@pytest.mark.long
+def test_a_broker_that_is_down_still_counts_for_the_replicas(run_import):
+    with LocalCluster(3) as cluster, Admin(cluster.address) as admin:
+        cluster.create_topic("t")
+        cluster.kill(3)
+        until(lambda: len(admin.describe_cluster().brokers) == 2)
+        _, report, _ = run_import(cluster.kafka_address, cluster.address, "--dry-run")
+    assert report["warnings"] == []
 
 
 @pytest.mark.full

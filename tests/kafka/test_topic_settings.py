@@ -9,7 +9,8 @@ from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import admin as kafka
 from ringlog.client import Admin, BatchProducer, Consumer, InvalidTimestamp
 from ringlog.storage.records.codec import encode_batch
-from tests.kafka.wire import batch
+from tests.fixtures.waiting import until
+from tests.kafka.wire import KafkaBroker, batch
 
 DAY_MS = 86_400_000
 
@@ -79,6 +80,20 @@ def test_a_topic_may_take_larger_batches_than_the_default(broker):
         assert wire.produce(large).error_code == 0
         assert bytes(wire.fetch().records)[16:] == large[16:]
     assert len(timestamps(broker)) == 1
+
+
+@pytest.mark.full
+def test_a_dead_letter_above_the_brokers_limit_waits_until_that_is_raised(tmp_path):
+    value = os.urandom(200 << 10)
+    with KafkaBroker(tmp_path, max_message_bytes=64 << 10) as broker, broker.wire() as wire:
+        broker.create_topic("t")
+        assert wire.produce(batch(value)).error_code == 0
+        with Consumer("t", group_id="g", bootstrap_servers=broker.address) as member:
+            member.reject(*until(lambda: member.poll(timeout=1)))
+        with Admin(broker.address) as admin:
+            until(lambda: "increase max_message_bytes" in admin.describe_group("g").hint)
+    with KafkaBroker(tmp_path) as broker, Consumer(bootstrap_servers=broker.address) as consumer:
+        until(lambda: [one.value for one in consumer.replay("t.g.dlq")] == [value])
 
 
 def test_a_default_value_does_not_end_the_rollback_of_an_upgrade(broker, monkeypatch):

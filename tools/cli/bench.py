@@ -317,7 +317,14 @@ def _mirror(data_dir: Path | None, **sizes: int) -> Outcome:
     return Outcome(found, [spreads(title, *rates, ("mirror / producer", found.ratio, 2))])
 
 
-@scenario("import", _records(5_000_000), _batch_records, _partitions(6, 1000), _runs)
+@scenario(
+    "import",
+    _records(5_000_000),
+    _batch_records,
+    _count("--single-records", 5_000_000, "Records of a second topic, one per batch.", 5_000_000),
+    _partitions(6, 1000),
+    _runs,
+)
 def _import(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure `ringlog import kafka` beside a confluent-kafka consumer, and its memory.
 
@@ -327,9 +334,16 @@ def _import(data_dir: Path | None, **sizes: int) -> Outcome:
     from ringlog.tools.bench.peers import kafka_import
 
     found = kafka_import.measure(data_dir, **sizes)
-    title = f"peak memory of the import: {_mib(found.peak_rss_bytes)} MiB"
-    rates = ("consumer, records/s", found.consumer, 0), ("import, records/s", found.imported, 0)
-    return Outcome(found, [spreads(title, *rates, ("import / consumer", found.ratio, 2))])
+    tables = [
+        spreads(
+            f"{shape} records; peak memory of the import: {_mib(one.peak_rss_bytes)} MiB",
+            ("consumer, records/s", one.consumer, 0),
+            ("import, records/s", one.imported, 0),
+            ("import / consumer", one.ratio, 2),
+        )
+        for shape, one in found.items()
+    ]
+    return Outcome(found, tables)
 
 
 @scenario("cluster", _records(1_000_000), _batch_records, _replication_factor, *_RATES)

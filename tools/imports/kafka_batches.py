@@ -1,11 +1,13 @@
 """Turns what a Kafka fetch returns into batches that ringlog stores.
 
-The records are copied byte for byte. Aborted records and transaction markers are left out, so their
-offsets become gaps. Committed batches lose their transactional flag and producer.
+Small batches are merged, and others are copied byte for byte. Aborted records and transaction
+markers are left out, so their offsets become gaps. Committed batches lose their transactional flag
+and producer.
 """
 
 import struct
-from collections.abc import Iterable
+from collections.abc import Sequence
+from contextlib import suppress
 
 from msgspec.structs import replace
 
@@ -22,6 +24,7 @@ from ringlog.storage.records.batch import (
     pack_header,
 )
 from ringlog.storage.records.codec import decode_records
+from ringlog.storage.records.merge import merge_small
 from ringlog.storage.records.validation import check_some
 from ringlog.storage.types import NO_PRODUCER_ID
 from ringlog.tools.imports.target import Batch, Chunk, ImportRefused, Key
@@ -34,12 +37,18 @@ _ABORT = struct.pack(">h", 0)
 
 
 def committed_chunk(
-    key: Key, data: bytes, offset: int, aborted: Iterable[tuple[int, int]]
+    key: Key, data: bytes, offset: int, aborted: Sequence[tuple[int, int]]
 ) -> Chunk:
     """Return the committed batches of a fetch from `offset`.
 
     `aborted` has the first offset and the producer id of each aborted transaction in the range.
     """
+    with suppress(ValueError, ImportRefused):  # the error must name a batch of the source
+        return _committed(key, merge_small(data, offset), offset, aborted)
+    return _committed(key, data, offset, aborted)
+
+
+def _committed(key: Key, data: bytes, offset: int, aborted: Sequence[tuple[int, int]]) -> Chunk:
     view, pending = memoryview(data), sorted(aborted, reverse=True)
     headers, kept, aborting, end = list[BatchHeader](), list[memoryview](), set[int](), offset
     try:

@@ -56,7 +56,8 @@ class KafkaImport:
         self._source, self._target, self._group_pattern = source, target, groups
         self._warn, self._on_progress = warn, on_progress
         self._max_batch_bytes = target.max_batch_bytes()
-        self._brokers = len(target.admin.describe_cluster().brokers)
+        known = target.admin.cluster_status().brokers  # also those that are down
+        self._brokers = sum(bool(one.registered or one.replicas) for one in known)
         self._topics: list[Topic] = []
         self._groups: list[GroupProgress] = []
         self._starts: dict[Key, int] = {}

@@ -233,4 +233,4 @@ def _chunk(key: Key, row: Any, offset: int) -> Chunk | None:  # noqa: ANN401  ka
         return None
     check(row.error_code, f"{key[0]}-{key[1]}")
     aborted = [(one.first_offset, one.producer_id) for one in row.aborted_transactions or ()]
-    return committed_chunk(key, row.records or b"", offset, aborted)
+    return committed_chunk(key, bytes(row.records or b""), offset, aborted)

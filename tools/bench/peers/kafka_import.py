@@ -7,6 +7,7 @@ is timed from its creation, takes 10,000 records per call, and does nothing with
 
 import subprocess
 import time
+from collections.abc import Iterable
 from contextlib import ExitStack, closing, suppress
 from itertools import cycle, islice
 from pathlib import Path
@@ -18,6 +19,9 @@ from confluent_kafka.cimpl import NewTopic
 
 from ringlog.client import Admin
 from ringlog.client.errors import RinglogError
+from ringlog.storage.records.batch import assign
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.types import LeaderEpoch, Offset
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.peers import records as sample
 from ringlog.tools.bench.process_usage import peak_rss_bytes
@@ -26,7 +30,7 @@ from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch import peer_servers
 from ringlog.tools.launch.broker_process import PROGRAM
 
-TOPIC = "bench"
+BATCHED, SINGLE = "batched", "single"
 TIMEOUT_S = 60
 DISTINCT_RECORDS = 100_000
 
@@ -42,25 +46,45 @@ class ImportFigures(msgspec.Struct):
 
 
 def measure(
-    folder: Path | None, *, records: int, batch_records: int, partitions: int, runs: int
-) -> ImportFigures:
-    """Write `records` log lines to Kafka, and read and import them `runs` times."""
-    rows, rates, peak = sample.real(min(records, DISTINCT_RECORDS)), [], 0
-    size_bytes = 2 * sample.total_value_bytes(rows) * records // len(rows)
+    folder: Path | None,
+    *,
+    records: int,
+    batch_records: int,
+    single_records: int,
+    partitions: int,
+    runs: int,
+) -> dict[str, ImportFigures]:
+    """Write log lines to Kafka, in batches and one by one. Read and import them `runs` times."""
+    counts = {BATCHED: records, SINGLE: single_records}
+    rows = sample.real(min(max(counts.values()), DISTINCT_RECORDS))
+    size_bytes = 2 * sample.total_value_bytes(rows) * sum(counts.values()) // len(rows)
     with ExitStack() as stack:
         workdir = stack.enter_context(working_directory(folder, 2 * size_bytes))
         (workdir / "kafka").mkdir()
-        source = stack.enter_context(peer_servers.kafka(workdir / "kafka")).address
+        kafka = stack.enter_context(peer_servers.kafka(workdir / "kafka"))
         target = stack.enter_context(running_broker(workdir / "target"))
-        admin = stack.enter_context(Admin(target))
-        _fill(source, rows, records, batch_records, partitions)
-        _consume(source, records, partitions)  # warms up the JVM
+        _create(kafka.address, list(counts), partitions)
+        _produce(kafka.address, islice(cycle(rows), records), batch_records)
+        with kafka.stopped():
+            _write_segments(workdir / "kafka" / "data", rows, single_records, partitions)
+        return {
+            topic: _compare(kafka.address, target, topic, count, partitions, runs)
+            for topic, count in counts.items()
+        }
+
+
+def _compare(
+    source: str, target: str, topic: str, records: int, partitions: int, runs: int
+) -> ImportFigures:
+    rates, peak = [], 0
+    _consume(source, topic, records, partitions)  # warms up the JVM
+    with Admin(target) as admin:
         for _ in range(runs):
-            consumed = records / _consume(source, records, partitions)
-            took_s, rss_bytes = _import(source, target)
-            if sum(row.high_watermark for row in admin.describe_topic(TOPIC).partitions) != records:
+            consumed = records / _consume(source, topic, records, partitions)
+            took_s, rss_bytes = _import(source, target, topic)
+            if sum(row.high_watermark for row in admin.describe_topic(topic).partitions) != records:
                 raise RinglogError("the import did not copy all records")
-            admin.delete_topic(TOPIC)
+            admin.delete_topic(topic)
             rates.append((consumed, records / took_s))
             peak = max(peak, rss_bytes)
     return ImportFigures(
@@ -71,24 +95,48 @@ def measure(
     )
 
 
-def _fill(address: str, rows: list[sample.Row], count: int, batch: int, partitions: int) -> None:
+def _create(address: str, topics: list[str], partitions: int) -> None:
     admin = AdminClient({"bootstrap.servers": address, "log_level": 0})
-    admin.create_topics([NewTopic(TOPIC, partitions)])[TOPIC].result(TIMEOUT_S)
+    for made in admin.create_topics([NewTopic(one, partitions) for one in topics]).values():
+        made.result(TIMEOUT_S)
+
+
+def _write_segments(folder: Path, rows: list[sample.Row], count: int, partitions: int) -> None:
+    """Write a stopped Kafka's segments, because a request for each record would take too long."""
+    now_ms = int(time.time() * 1000)
+    batches = cycle(
+        encode_batch(
+            [value],
+            keys=[key],
+            headers=[[(name, text.encode()) for name, text in (headers or {}).items()]],
+            timestamps=now_ms + n // 10,
+        )
+        for n, (value, key, headers) in enumerate(rows)
+    )
+    for number in range(partitions):
+        segment = folder / f"{SINGLE}-{number}" / f"{0:020}.log"
+        segment.with_suffix(".index").unlink()  # Kafka then rebuilds the indexes
+        with segment.open("wb") as file:
+            for offset, batch in enumerate(islice(batches, len(range(number, count, partitions)))):
+                file.write(assign(Offset(offset), LeaderEpoch(0), len(batch)) + batch[16:])
+
+
+def _produce(address: str, rows: Iterable[sample.Row], batch: int) -> None:
     settings = {"batch.num.messages": batch, "linger.ms": 100, "enable.idempotence": True}
     producer = confluent_kafka.Producer({"bootstrap.servers": address, "log_level": 0, **settings})
-    for number, (value, key, headers) in enumerate(islice(cycle(rows), count)):
-        producer.produce(TOPIC, value, key, headers=list((headers or {}).items()))
+    for number, (value, key, headers) in enumerate(rows):
+        producer.produce(BATCHED, value, key, headers=list((headers or {}).items()))
         if number % 50_000 == 0:
             producer.flush(TIMEOUT_S)
     producer.flush(TIMEOUT_S)
 
 
-def _consume(address: str, count: int, partitions: int) -> float:
+def _consume(address: str, topic: str, count: int, partitions: int) -> float:
     start = time.perf_counter()
     # By default the consumer stops fetching for a second whenever its queue is full.
     settings = {"group.id": "bench", "enable.auto.commit": False, "fetch.queue.backoff.ms": 10}
     with closing(confluent_kafka.Consumer({"bootstrap.servers": address, **settings})) as consumer:
-        consumer.assign([confluent_kafka.TopicPartition(TOPIC, n, 0) for n in range(partitions)])
+        consumer.assign([confluent_kafka.TopicPartition(topic, n, 0) for n in range(partitions)])
         while count:
             if not (messages := consumer.consume(min(count, 10_000), TIMEOUT_S)):
                 raise RinglogError("the consumer did not get all records")
@@ -96,9 +144,19 @@ def _consume(address: str, count: int, partitions: int) -> float:
         return time.perf_counter() - start
 
 
-def _import(source: str, target: str) -> tuple[float, int]:
+def _import(source: str, target: str, topic: str) -> tuple[float, int]:
     """Run the command, and return its seconds and its peak memory."""
-    command = [*PROGRAM, "import", "kafka", "--source", source, "--target", target]
+    command = [
+        *PROGRAM,
+        "import",
+        "kafka",
+        "--source",
+        source,
+        "--target",
+        target,
+        "--topics",
+        topic,
+    ]
     start, peak = time.perf_counter(), 0
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
         while process.poll() is None:

@@ -19,7 +19,7 @@ from ringlog.client.runtime.credentials import credentials_from
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, json_option, require_extra
 from ringlog.tools.cli.output import print_json, print_table, say
-from ringlog.tools.imports.target import Target
+from ringlog.tools.imports.target import Target, Topic
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
 
 if TYPE_CHECKING:
@@ -112,8 +112,7 @@ def kafka(
 
     servers = bootstrap_addresses(source, {}, "--source")
     connect = partial(_connected, servers, source_config, config, patterns, warn)
-    if follow and not dry_run:
-        _follow(connect)
+    followed = _follow(connect) if follow and not dry_run else {}
     with connect(is_patient=False) as (run, written):
         if not dry_run:
             run.copy_once()
@@ -130,7 +129,7 @@ def kafka(
             else:
                 warn(f"{text}; run the import again before anything writes to the copies")
         if not dry_run and not problems:
-            written.finish()
+            _finish(written, followed)
     _report(topics, list(notes), problems, dry_run=dry_run, as_json=as_json)
     return Exit.FAILED if problems else Exit.DONE
 
@@ -163,15 +162,27 @@ def _connected(
         yield run, target
 
 
-def _follow(connect: Callable[..., AbstractContextManager[tuple["KafkaImport", Target]]]) -> None:
-    """Copy until an interrupt. The connections are not used after it."""
-    with suppress(KeyboardInterrupt), connect(is_patient=True) as (run, _):
+def _follow(
+    connect: Callable[..., AbstractContextManager[tuple["KafkaImport", Target]]],
+) -> dict[str, Topic]:
+    """Copy until an interrupt, and return the open topics. The connections are not reused."""
+    topics: dict[str, Topic] = {}
+    with suppress(KeyboardInterrupt), connect(is_patient=True) as (run, target):
+        topics = target.topics
         run.copy_once()
         say("caught up, and following. To cut over, stop Kafka's clients and press Ctrl-C")
         while True:
             time.sleep(PASS_INTERVAL_S)
             run.copy_once()
     say("cutting over: copying the rest")
+    return topics
+
+
+def _finish(target: Target, followed: Mapping[str, Topic]) -> None:
+    """Make the copies writable, also those of topics that the source has deleted meanwhile."""
+    left = (followed.keys() - target.topics.keys()) & set(target.admin.list_topics())
+    target.open(followed[name] for name in left)
+    target.finish()
 
 
 def _progress() -> Callable[[int, int], None]:
