@@ -17,11 +17,13 @@ import msgspec
 from ringlog.client.errors import DeserializationFailed, InvalidArgument, SerializationFailed
 from ringlog.client.producer.serializers import Headers, to_headers
 from ringlog.client.record import Record
+from ringlog.client.runtime.typed_values import convert, dump_model, json_decoder
 
 _SPEC_VERSION = "1.0"
 _REQUIRED = ("ce_specversion", "ce_id", "ce_source", "ce_type")
 _RESERVED = frozenset({*_REQUIRED, "ce_time", "ce_dataversion"})
 _CONTENT_TYPE, _JSON, _BINARY = "content-type", "application/json", "application/octet-stream"
+_ENCODER = msgspec.json.Encoder(enc_hook=dump_model)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 _END_OF_9999_MS = 253_402_300_800_000
@@ -57,7 +59,7 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
     version: str = "v1"
     """The version of the payload's schema."""
     payload: Any = None
-    """Bytes, which are sent unchanged, or any value that msgspec can encode as JSON."""
+    """Bytes, which are sent unchanged, a pydantic model, or any value that msgspec can encode."""
     headers: dict[str, str | int | bytes | None] = msgspec.field(default_factory=dict)
     """Further record headers, such as `trace_id`. An integer is sent and received as text."""
 
@@ -117,11 +119,11 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
             )
         is_binary = isinstance(self.payload, bytes | bytearray | memoryview)
         try:
-            value = bytes(self.payload) if is_binary else msgspec.json.encode(self.payload)
+            value = bytes(self.payload) if is_binary else _ENCODER.encode(self.payload)
         except (TypeError, ValueError) as error:
             raise SerializationFailed(
                 f"the payload cannot be encoded as JSON: {error}",
-                hint="use dicts, lists, strings, numbers and dataclasses, or pass bytes",
+                hint="use dicts, lists, strings, numbers, dataclasses and models, or pass bytes",
             ) from error
         headers = {
             "ce_specversion": _SPEC_VERSION,
@@ -198,15 +200,15 @@ def _parse_time(text: str) -> float:
     raise ValueError(f"ce_time is {text!r}, not an RFC 3339 time")
 
 
-def _parse_payload(value: object, content_type: str, payload_type: Any) -> object:  # noqa: ANN401 any type annotation
+def _parse_payload(value: object, content_type: str, payload_type: object) -> object:
     """Decode a JSON value. Other bytes, and the result of a deserializer, are only validated."""
     if isinstance(value, bytes):
         if content_type.partition(";")[0].strip().lower().endswith(("/json", "+json")):
-            return msgspec.json.decode(value, type=payload_type)
+            return json_decoder(payload_type)(value)
         if not content_type and payload_type is not bytes:
             with suppress(msgspec.DecodeError, UnicodeDecodeError):  # some SDKs omit it for JSON
                 value = msgspec.json.decode(value)
-    return msgspec.convert(value, payload_type)
+    return convert(value, payload_type)
 
 
 def _text_if_utf8(value: bytes | None) -> str | bytes | None:

@@ -24,7 +24,7 @@ import types
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from functools import partial
-from typing import Self, TypeVar, cast
+from typing import Generic, Self, TypeVar, cast
 
 from ringlog.client.aio import operations as loop_waits
 from ringlog.client.aio import shutdown as at_loop_end
@@ -53,7 +53,7 @@ from ringlog.client.network.engine import monotonic_ms, wall_ms
 from ringlog.client.network.operations import Operation
 from ringlog.client.producer.topic_lookup import FRESH_MS
 from ringlog.client.protocol.messages import EARLIEST, LATEST
-from ringlog.client.record import Record
+from ringlog.client.record import Record, V_co
 from ringlog.client.runtime.arguments import check_timeout
 from ringlog.client.runtime.config import check_function, check_number
 from ringlog.client.runtime.credentials import CredentialsSource
@@ -116,7 +116,7 @@ def _after_fork_in_child() -> None:
 os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
-class AsyncConsumer(ConsumerCore):
+class AsyncConsumer(ConsumerCore, Generic[V_co]):
     """Asyncio consumer. It belongs to one event loop and supports `async with` and `async for`.
 
     Example::
@@ -163,6 +163,7 @@ class AsyncConsumer(ConsumerCore):
         buffer_memory: int = 64 * 1024 * 1024,
         key_deserializer: Deserializer | None = None,
         value_deserializer: Deserializer | None = None,
+        value_type: type[V_co] | types.UnionType | None = None,
         on_lost: Callable[[Lost], object] | None = None,
         request_timeout_ms: int = 30_000,
         standby_servers: str | Sequence[str] | None = None,
@@ -336,7 +337,7 @@ class AsyncConsumer(ConsumerCore):
 
     # -- Reading -----------------------------------------------------------------------------
 
-    async def poll(self, timeout: float = 0.0, max_records: int = 500) -> list[Record]:
+    async def poll(self, timeout: float = 0.0, max_records: int = 500) -> list[Record[V_co]]:
         """Return records as soon as any are available, or [] after `timeout` seconds.
 
         Raises the same errors as `Consumer.poll`. Cancelling loses no records: the next poll
@@ -346,7 +347,7 @@ class AsyncConsumer(ConsumerCore):
         await self._client.yield_to_loop()
         return await self._run(self._do_poll(timeout, max_records))
 
-    def __aiter__(self) -> AsyncIterator[Record]:
+    def __aiter__(self) -> AsyncIterator[Record[V_co]]:
         """Iterate over records until the consumer is closed.
 
         The iterator raises the same errors as `poll`. An error or a cancellation ends the
@@ -354,7 +355,7 @@ class AsyncConsumer(ConsumerCore):
         """
         return self._iterate() if self._config.group is None else self._iterate_in_group()
 
-    async def _iterate(self) -> AsyncIterator[Record]:
+    async def _iterate(self) -> AsyncIterator[Record[V_co]]:
         pop, next_yield_s = self._prefetched.pop, clock_s() + YIELD_INTERVAL_S
         while not self._closed:
             if clock_s() >= next_yield_s:
@@ -370,7 +371,7 @@ class AsyncConsumer(ConsumerCore):
             if not await self._fill():
                 return
 
-    async def _iterate_in_group(self) -> AsyncIterator[Record]:
+    async def _iterate_in_group(self) -> AsyncIterator[Record[V_co]]:
         group = self._group
         assert group is not None, "the consumer is in a group"
         pop, held, core = self._prefetched.pop, self._in_flight, group.core
@@ -407,13 +408,13 @@ class AsyncConsumer(ConsumerCore):
         topic: str,
         start: Mapping[int, int] | int | datetime | None = None,
         end: Mapping[int, int] | int | datetime | None = None,
-    ) -> AsyncIterator[Record]:
+    ) -> AsyncIterator[Record[V_co]]:
         """See `Consumer.replay`. Use the result in `async for`."""
         self._check_open()
         timeout_ms = self._client.config.request_timeout_ms
         return self._replay(Replay(topic, start, end, timeout_ms=timeout_ms))
 
-    async def _replay(self, replay: Replay) -> AsyncIterator[Record]:
+    async def _replay(self, replay: Replay) -> AsyncIterator[Record[V_co]]:
         async with self._reader() as reader:
             run, client = reader._run, reader._client  # noqa: SLF001 same class
             with self._track_replay(reader):
@@ -434,7 +435,11 @@ class AsyncConsumer(ConsumerCore):
         return reader
 
     async def run(
-        self, handler: Callable[[Record], object], concurrency: int = 1, *, until_end: bool = False
+        self,
+        handler: Callable[[Record[V_co]], object],
+        concurrency: int = 1,
+        *,
+        until_end: bool = False,
     ) -> None:
         """Await `handler(record)` for each record, in `concurrency` tasks, until closed.
 

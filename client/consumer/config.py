@@ -23,6 +23,7 @@ from ringlog.client.runtime.config import (
     standby_addresses,
 )
 from ringlog.client.runtime.credentials import credentials_from
+from ringlog.client.runtime.typed_values import typed_deserializer
 
 MIB = 1024 * 1024
 MEMBER_PING_MS = 1_000
@@ -94,6 +95,13 @@ class ConsumerConfig:
 
     "json" parses JSON and passes a tombstone through as None. By default values stay bytes.
     """
+    value_type: object = None
+    """The type of each value, such as a dataclass, a msgspec struct or a pydantic model.
+
+    Values are parsed as JSON, or by `value_deserializer`, and then validated. `bytes` and `str` are
+    not parsed. An invalid value is a deserialization error, and so is a tombstone unless the type
+    allows None.
+    """
     deserialization_errors: DeserializationErrors = "fail"
     """What to do when a deserializer raises.
 
@@ -128,11 +136,18 @@ class ConsumerConfig:
             )
         for name in ("key_deserializer", "value_deserializer"):
             function_or_json(name, getattr(self, name), deserializing.from_json)
+        self.full_value_deserializer()
         check_number("fetch_min_bytes", self.fetch_min_bytes, 1, 2**31 - 1)
         check_number("fetch_max_wait_ms", self.fetch_max_wait_ms, 10, 300_000)
         check_number("fetch_max_bytes", self.fetch_max_bytes, 1, 2**31 - 1)
         check_number("max_partition_fetch_bytes", self.max_partition_fetch_bytes, 1, 2**31 - 1)
         check_number("buffer_memory", self.buffer_memory, 1, 2**40)
+
+    def full_value_deserializer(self) -> Deserializer | None:
+        """Return `value_deserializer`, combined with the validation of `value_type`."""
+        if self.value_type is None:
+            return self.value_deserializer
+        return typed_deserializer(self.value_type, self.value_deserializer)
 
     @property
     def limits(self) -> FetchLimits:

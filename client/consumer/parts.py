@@ -50,7 +50,7 @@ class ConsumerParts:
         self.poller = Poller(
             self.agent,
             key=config.key_deserializer,
-            value=config.value_deserializer,
+            value=config.full_value_deserializer(),
             on_lost=on_lost,
             check_open=self.check_open,
             fails=config.deserialization_errors == "fail",

@@ -15,7 +15,7 @@ import threading
 import types
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime
-from typing import Self, TypeVar
+from typing import Generic, Self, TypeVar
 
 from ringlog.client.consumer.config import (
     GROUP_DEFAULT,
@@ -37,7 +37,7 @@ from ringlog.client.group.config import AckPolicy
 from ringlog.client.network import operations, shutdown
 from ringlog.client.network.io_thread import Client, monotonic_ms
 from ringlog.client.protocol.messages import EARLIEST, LATEST
-from ringlog.client.record import Record
+from ringlog.client.record import Record, V_co
 from ringlog.client.runtime.arguments import check_timeout
 from ringlog.client.runtime.config import check_function, check_number
 from ringlog.client.runtime.credentials import CredentialsSource
@@ -57,7 +57,7 @@ def _after_fork_in_child() -> None:
 os.register_at_fork(after_in_child=_after_fork_in_child)
 
 
-class Consumer(ConsumerCore):
+class Consumer(ConsumerCore, Generic[V_co]):
     """Reads records from topics, in offset order within each partition.
 
     A consumer is thread-safe, and can be used as a context manager and as an iterator::
@@ -102,6 +102,7 @@ class Consumer(ConsumerCore):
         buffer_memory: int = 64 * 1024 * 1024,
         key_deserializer: Deserializer | None = None,
         value_deserializer: Deserializer | None = None,
+        value_type: type[V_co] | types.UnionType | None = None,
         on_lost: Callable[[Lost], object] | None = None,
         request_timeout_ms: int = 30_000,
         standby_servers: str | Sequence[str] | None = None,
@@ -114,9 +115,8 @@ class Consumer(ConsumerCore):
         """Create a consumer and subscribe to `topics` (names or a compiled pattern), if given.
 
         The starting positions are resolved before the call returns. With `group_id`, the consumer
-        joins that group. `on_lost` is called with each `Lost` range of records that were deleted
-        by retention or lost to damage before they were read; without it, a warning is logged. The
-        other settings are in `ConsumerConfig` and, for groups, in docs/reference/consumer.md.
+        joins that group. `on_lost` is called, in place of a warning, with each `Lost` range that
+        retention or damage removed unread. The other settings are in docs/reference/consumer.md.
 
         Raises:
             InvalidArgument: An address or setting is invalid.
@@ -214,7 +214,7 @@ class Consumer(ConsumerCore):
 
     # -- Reading -----------------------------------------------------------------------------
 
-    def poll(self, timeout: float = 0.0, max_records: int = 500) -> list[Record]:
+    def poll(self, timeout: float = 0.0, max_records: int = 500) -> list[Record[V_co]]:
         """Return records as soon as any are available, or an empty list after `timeout` seconds.
 
         Raises:
@@ -235,14 +235,14 @@ class Consumer(ConsumerCore):
         """
         return self._run(self._do_poll(timeout, max_records))
 
-    def __iter__(self) -> Iterator[Record]:
+    def __iter__(self) -> Iterator[Record[V_co]]:
         """Yield records until the consumer is closed.
 
         Any error that `poll` would raise ends the iteration. Start a new one to continue.
         """
         return self._iterate() if self._group is None else self._iterate_in_group()
 
-    def _iterate(self) -> Iterator[Record]:
+    def _iterate(self) -> Iterator[Record[V_co]]:
         pop = self._prefetched.pop
         while not self._closed:
             try:
@@ -255,7 +255,7 @@ class Consumer(ConsumerCore):
             if not self._run(self._do_fill()):
                 return
 
-    def _iterate_in_group(self) -> Iterator[Record]:
+    def _iterate_in_group(self) -> Iterator[Record[V_co]]:
         group = self._group
         assert group is not None, "only called for a group member"
         pop, in_flight, core = self._prefetched.pop, self._in_flight, group.core
@@ -284,7 +284,7 @@ class Consumer(ConsumerCore):
         topic: str,
         start: Mapping[int, int] | int | datetime | None = None,
         end: Mapping[int, int] | int | datetime | None = None,
-    ) -> Iterator[Record]:
+    ) -> Iterator[Record[V_co]]:
         """Read a bounded range of `topic` without changing this consumer's positions.
 
         A replay never dead-letters, so `deserialization_errors="dead-letter"` acts as `"skip"`. Do
@@ -314,7 +314,7 @@ class Consumer(ConsumerCore):
         timeout_ms = self._client.config.request_timeout_ms
         return self._replay(Replay(topic, start, end, timeout_ms=timeout_ms))
 
-    def _replay(self, replay: Replay) -> Iterator[Record]:
+    def _replay(self, replay: Replay) -> Iterator[Record[V_co]]:
         with self._reader() as reader, self._track_replay(reader):
             run = reader._run  # noqa: SLF001 an instance of this class
             run(replay.begin(reader))
@@ -330,7 +330,11 @@ class Consumer(ConsumerCore):
         return reader
 
     def run(
-        self, handler: Callable[[Record], object], concurrency: int = 1, *, until_end: bool = False
+        self,
+        handler: Callable[[Record[V_co]], object],
+        concurrency: int = 1,
+        *,
+        until_end: bool = False,
     ) -> None:
         """Call `handler(record)` for each record on `concurrency` threads, until closed.
 

@@ -11,6 +11,7 @@ from typing import Literal
 
 from ringlog.client.errors import InvalidArgument, SerializationFailed
 from ringlog.client.runtime.config import check_callback_result
+from ringlog.client.runtime.typed_values import to_builtins
 
 SerializeFunction = Callable[[object], bytes | str | None]
 Serializer = SerializeFunction | Literal["json"]
@@ -20,12 +21,18 @@ HeadersLike = Mapping[str, HeaderValue] | Iterable[tuple[str, HeaderValue]]
 Headers = tuple[tuple[str, bytes | None], ...]
 
 
-_JSON = json.JSONEncoder(allow_nan=False)
+_JSON = json.JSONEncoder(allow_nan=False, default=to_builtins)
 
 
 def to_json(value: object) -> str | None:
     """The "json" serializer. None stays None, because `null` would not be a tombstone."""
-    return None if value is None else _JSON.encode(value)
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        # They are probably encoded already, and would be encoded again as base64.
+        raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
+    try:
+        return None if value is None else _JSON.encode(value)
+    except TypeError:  # `default` is not called for dict keys, such as UUIDs
+        return _JSON.encode(to_builtins(value))
 
 
 def to_bytes(what: str, value: object, serializer: SerializeFunction | None) -> bytes | None:

@@ -1,0 +1,170 @@
+"""Dataclasses, structs and pydantic models as values, in producers, consumers and envelopes."""
+
+import asyncio
+import enum
+import json
+import subprocess
+import sys
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+
+from ringlog.client import AsyncConsumer, BatchProducer, Consumer, Record
+from ringlog.client.errors import DeserializationFailed, InvalidArgument
+from ringlog.client.producer.serializers import to_json
+from ringlog.client.runtime.typed_values import typed_deserializer
+from ringlog.envelope import Envelope
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.clients import make_topic
+from tests.fixtures.paths import ROOT
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
+
+
+class Model(pydantic.BaseModel, strict=True):
+    order_id: UUID = pydantic.Field(alias="orderId")
+
+
+class Refund(pydantic.BaseModel):
+    total: pydantic.PositiveInt
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+class Struct(msgspec.Struct):
+    at: datetime
+    price: Decimal
+    colours: set[Colour]
+
+
+@dataclass
+class Order:
+    total: int
+    model: Model | None = None
+    parent: "Order | None" = None
+
+
+class Plain:
+    pass
+
+
+@dataclass
+class HoldsPlain:
+    plain: list[Plain]
+
+
+MODEL = Model(orderId=UUID(int=7))
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [
+        (Model, MODEL),
+        (list[Model | Refund], [Refund(total=1), MODEL]),
+        (Order, Order(1, MODEL, Order(2))),
+        (Struct, Struct(datetime(2026, 1, 31, tzinfo=UTC), Decimal("1.10"), {Colour.RED})),
+        (dict[UUID, Order], {UUID(int=1): Order(1)}),
+    ],
+)
+def test_value_survives_json_and_an_envelope(kind, value):
+    assert typed_deserializer(kind, None)(to_json(value).encode()) == value
+    message = Envelope(source="shop", type="order", payload=value).to_message()
+    assert Envelope.from_record(Record(**message), kind).payload == value
+
+
+def test_plain_values_are_encoded_as_by_the_json_module():
+    value = {"é": [1e22, 2**70, (None, True)], 1: "\ud800", None: 0}
+    assert to_json(value) == json.dumps(value)
+
+
+@pytest.mark.parametrize("value", [b"{}", Plain(), [Plain()], Order(float("nan"))])
+def test_value_without_a_json_form_is_refused(value):
+    with pytest.raises((TypeError, ValueError), match="JSON"):
+        to_json(value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "deserializer", "data", "value"),
+    [
+        (bytes, None, b"\xff", b"\xff"),
+        (str, None, b'"a"', '"a"'),
+        (str, "json", b'"a"', "a"),
+        (Order | None, None, None, None),
+        (Refund | None, None, None, None),
+        (Order, msgspec.msgpack.decode, b"\x81\xa5total\x01", Order(1)),
+        (Refund, msgspec.msgpack.decode, b"\x81\xa5total\x01", Refund(total=1)),
+    ],
+)
+def test_type_combines_with_the_deserializer(kind, deserializer, data, value):
+    assert typed_deserializer(kind, deserializer)(data) == value
+
+
+@pytest.mark.parametrize("kind", [Plain, HoldsPlain, "Order", 5, Order | Struct])
+def test_type_that_no_record_could_have_is_refused_at_once(kind):
+    with pytest.raises(InvalidArgument, match="unsupported value_type"):
+        Consumer(bootstrap_servers="127.0.0.1:1", value_type=kind)
+
+
+def test_invalid_model_in_an_envelope_is_a_deserialization_error():
+    message = Envelope(source="shop", type="refund", payload={"total": 0}).to_message()
+    with pytest.raises(DeserializationFailed, match="greater than 0"):
+        Envelope.from_record(Record(**message), Refund)
+
+
+def test_consumers_validate_values(tmp_path):
+    async def replay(address):
+        async with AsyncConsumer(
+            bootstrap_servers=address, value_type=Order | None, deserialization_errors="skip"
+        ) as consumer:
+            return [record.value async for record in consumer.replay("orders")]
+
+    with InProcessBroker(tmp_path) as broker:
+        make_topic(broker.address, "orders")
+        with BatchProducer(broker.address, value_serializer="json") as producer:
+            for value in ({"total": "many"}, None, Order(3)):
+                producer.send("orders", value)
+        with Consumer(
+            "orders", bootstrap_servers=broker.address, group_id="g", value_type=Order
+        ) as consumer:
+            for cause in (r"\$\.total", "tombstone"):
+                with pytest.raises(DeserializationFailed, match=cause):
+                    consumer.poll(WAIT_TIMEOUT_S)
+            assert [record.value for record in consumer.poll(WAIT_TIMEOUT_S)] == [Order(3)]
+        assert asyncio.run(replay(broker.address)) == [None, Order(3)]
+
+
+TYPED_PROGRAM = """
+from typing import Any, assert_type
+from ringlog.client import AsyncConsumer, Consumer, Record
+
+class Order: ...
+
+def bare(consumer: Consumer, record: Record) -> None:
+    assert_type(record.value, Any)
+    consumer.ack(record)
+
+async def main() -> None:
+    assert_type(Consumer("t").poll()[0].value, Any)
+    typed = Consumer("t", value_type=Order)
+    typed.run(lambda record: assert_type(record.value, Order))
+    for one in typed:
+        assert_type(one.value, Order)
+        bare(typed, one)
+    async for other in AsyncConsumer("t", value_type=list[Order]):
+        assert_type(other.value, list[Order])
+    optional = Consumer[Order | None]("t", value_type=Order | None)
+    assert_type(optional.poll()[0].value, Order | None)
+"""
+
+
+@pytest.mark.long
+def test_mypy_knows_the_type_of_values():
+    command = [sys.executable, "-m", "mypy", "-c", TYPED_PROGRAM]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout
