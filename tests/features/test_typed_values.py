@@ -164,7 +164,8 @@ async def main() -> None:
 
 
 @pytest.mark.long
-def test_mypy_knows_the_type_of_values():
-    command = [sys.executable, "-m", "mypy", "-c", TYPED_PROGRAM]
+def test_mypy_knows_the_type_of_values(tmp_path):
+    (program := tmp_path / "program.py").write_text(TYPED_PROGRAM)
+    command = [sys.executable, "-m", "mypy", program]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout

@@ -81,7 +81,7 @@ LIBRARY_HOMES = {
     "sqlite3": ("broker/scheduled/", "ringlog/", "tools/", "tests/", "examples/"),
     "obstore": ("broker/backup/stores.py", "tests/"),
     "re2": ("broker/kafka/groups/", "tools/stubs/"),
-    "prometheus_client": ("broker/metrics/", "tests/"),
+    "prometheus_client": ("broker/metrics/", "tools/cli/worker/metrics.py", "tests/"),
     "opentelemetry": ("client/tracing.py", "tests/"),
     "starlette": ("tools/console/", "tools/schema_registry/app.py", "tools/http_server.py"),
     "uvicorn": ("tools/http_server.py",),

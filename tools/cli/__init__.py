@@ -29,6 +29,7 @@ COMMANDS = {
     "cluster": "cluster",
     "produce": "records.produce",
     "consume": "records.consume",
+    "worker": "worker.command",
     "group": "group",
     "dlq": "dlq",
     "scheduled": "records.scheduled",

@@ -1,0 +1,263 @@
+"""`ringlog worker`, as a process."""
+
+import os
+import re
+import signal
+import sys
+from contextlib import contextmanager
+from http.client import HTTPConnection
+
+import pytest
+
+from ringlog.client import Admin, BatchProducer, Record
+from ringlog.client.errors import InvalidArgument
+from ringlog.envelope import Envelope
+from ringlog.tools.cli.worker.function import load
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.clients import make_topic
+from tests.fixtures.processes import environment, running
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, runs, until
+
+MODULE = """
+from __future__ import annotations
+import asyncio, functools, os, sys, time
+from dataclasses import dataclass
+from pathlib import Path
+from ringlog.client import Record
+from ringlog.envelope import Envelope
+
+HERE = Path(__file__).parent
+
+@dataclass
+class Order:
+    total: int
+
+def note(name, text=""):
+    with (HERE / name).open("a") as file:
+        file.write(f"{text}\\n")
+
+def charge(order: Order) -> OnlyForTypeCheckers:
+    note("started", os.getpid())
+    if (HERE / "down").exists():
+        raise ConnectionError("the database is down")
+    while (HERE / "hold").exists():
+        time.sleep(0.01)
+    note("done", order.total)
+
+async def charge_async(order: Order):
+    note("started", os.getpid())
+    while (HERE / "hold").exists():
+        await asyncio.sleep(0.01)
+    note("done", order.total)
+
+def leave(order): sys.exit(0)
+async def leave_async(order): sys.exit(0)
+def untyped(value): return value
+def raw(record: Record): return record.value
+def typed(record: Record[Order]): return record.offset
+async def enveloped(envelope: Envelope): note("done", envelope.payload)
+def two(first, second): ...
+def unknown(order: Missing): ...
+def generator(order): yield
+class Service:
+    async def __call__(self, order: Order, retries=1): ...
+service = Service()
+bound = functools.partial(charge_async)
+"""
+BOTH = pytest.mark.parametrize("function", ["charge", "charge_async"])
+
+
+@pytest.fixture(scope="module")
+def address(tmp_path_factory):
+    with InProcessBroker(tmp_path_factory.mktemp("broker")) as broker:
+        yield broker.address
+
+
+class Shop:
+    """A module of functions, with a topic and a group of its own."""
+
+    def __init__(self, folder, address):
+        self.folder, self.address, self.name = folder, address, folder.name
+        (folder / "shop.py").write_text(MODULE)
+
+    def send(self, *values):
+        make_topic(self.address, self.name)
+        with BatchProducer(self.address, value_serializer="json") as producer:
+            for value in values:
+                producer.send(self.name, value)
+
+    @contextmanager
+    def worker(self, function, *options):
+        names = ("--topic", self.name, "--group", self.name, "-b", self.address)
+        shell = environment(PYTHONPATH=str(self.folder))
+        with running("worker", f"shop:{function}", *names, *options, shell=shell) as process:
+            yield process
+
+    def lines(self, name):
+        path = self.folder / name
+        return path.read_text().split() if path.exists() else []
+
+    def dead_letters(self):
+        with Admin(self.address) as admin:
+            return sum(one.parked for one in admin.describe_group(self.name).partitions)
+
+
+@pytest.fixture
+def shop(tmp_path, address):
+    return Shop(tmp_path, address)
+
+
+def logged(process, pattern):
+    for line in process.stderr:
+        if found := re.search(pattern, line.decode()):
+            return found
+    raise AssertionError(f"the worker ended without logging {pattern!r}")
+
+
+@pytest.fixture
+def importable(tmp_path, monkeypatch):
+    (tmp_path / "shop.py").write_text(MODULE)
+    (tmp_path / "broken.py").write_text("import not_installed")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    yield
+    sys.modules.pop("shop", None)
+
+
+@pytest.mark.usefixtures("importable")
+def test_annotation_chooses_the_argument():
+    record = Record(value=b"x", offset=5)
+    for name, result in {"untyped": b"x", "raw": b"x", "typed": 5}.items():
+        assert load(f"shop:{name}").handler(None)(record) == result
+    assert load("shop:raw").value_type is None
+    for name in ("charge", "typed", "charge_async", "service", "bound"):
+        function = load(f"shop:{name}")
+        assert function.value_type is sys.modules["shop"].Order
+        assert function.is_async == (name not in {"charge", "typed"})
+
+
+@pytest.mark.usefixtures("importable")
+@pytest.mark.parametrize(
+    ("target", "message"),
+    [
+        ("shop", "MODULE:FUNCTION"),
+        ("nowhere.shop:charge", "no module 'nowhere.shop'"),
+        ("broken:charge", "importing broken raised .*not_installed"),
+        ("shop:nothing", "has no 'nothing'"),
+        ("shop:Order", "not a function"),
+        ("shop:two", "one argument"),
+        ("shop:unknown", "annotation 'Missing'"),
+        ("shop:generator", "generator"),
+    ],
+)
+def test_unusable_function_is_refused(target, message):
+    with pytest.raises(InvalidArgument, match=message):
+        load(target)
+
+
+@pytest.mark.full
+@BOTH
+def test_waits_for_the_topic_and_dead_letters_invalid_values(shop, function):
+    with shop.worker(function, "--metrics-listen", "127.0.0.1:0") as process:
+        port = int(logged(process, r":(\d+)/metrics")[1])
+        logged(process, "waiting: .* does not exist")
+        shop.send({"total": 1}, {"total": "many"}, {"total": 2})
+        until(lambda: shop.lines("done") == ["1", "2"] and shop.dead_letters() == 1)
+
+        def scrape():
+            connection = HTTPConnection("127.0.0.1", port)
+            connection.request("GET", "/metrics")
+            with connection.getresponse() as response:
+                return response.read().decode()
+
+        until(lambda: "ringlog_worker_records_acked_total 2.0" in scrape(), scrape)
+        (shop.folder / "hold").touch()
+        with BatchProducer(shop.address) as producer:
+            producer.send(shop.name, b'{"total": 3}')
+        until(lambda: len(shop.lines("started")) == 3)
+        process.terminate()
+        logged(process, "stopping")
+        (shop.folder / "hold").unlink()
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    with shop.worker(function, "--until-end") as process:
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    assert shop.lines("done") == ["1", "2", "3"]
+
+
+@pytest.mark.long
+@BOTH
+def test_call_that_outlasts_the_shutdown_timeout_is_redelivered(shop, function):
+    shop.send({"total": 1})
+    (shop.folder / "hold").touch()
+    with shop.worker(function, "--shutdown-timeout", "200ms") as process:
+        until(lambda: shop.lines("started"))
+        process.send_signal(signal.SIGINT)
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    (shop.folder / "hold").unlink()
+    with shop.worker(function, "--until-end", "--processes", "2") as process:
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    assert shop.lines("done") == ["1"]
+
+
+@pytest.mark.long
+def test_outage_uses_up_no_attempts(shop):
+    shop.send({"total": 1})
+    (shop.folder / "down").touch()
+    with shop.worker("charge", "--until-end", "--max-attempts", "1") as process:
+        logged(process, "the database is down")
+        until(lambda: len(shop.lines("started")) > 1)
+        (shop.folder / "down").unlink()
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    assert (shop.lines("done"), shop.dead_letters()) == (["1"], 0)
+
+
+@pytest.mark.long
+def test_crashed_child_is_restarted_and_stopped_with_its_parent(shop):
+    shop.send({"total": 1})
+    (shop.folder / "hold").touch()
+    with shop.worker("charge", "--processes", "1") as process:
+        os.kill(int(until(lambda: shop.lines("started"))[0]), signal.SIGKILL)
+        logged(process, "killed by signal 9; restarting")
+        until(lambda: len(shop.lines("started")) == 2, timeout_s=90)
+        process.terminate()
+        logged(process, "stopping")
+        (shop.folder / "hold").unlink()
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    assert shop.lines("done") == ["1"]
+    assert not runs(shop.lines("started")[1])
+
+
+@pytest.mark.long
+def test_record_that_is_no_envelope_is_dead_lettered(shop):
+    shop.send("plain")
+    with BatchProducer(shop.address) as producer:
+        producer.send(shop.name, **Envelope(source="a", type="b", payload=7).to_message())
+    with shop.worker("enveloped", "--until-end") as process:
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    assert (shop.lines("done"), shop.dead_letters()) == (["7"], 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("arguments", "code", "message"),
+    [
+        (["leave"], 1, "sys.exit"),
+        (["leave_async"], 1, "sys.exit"),
+        (["nothing", "--processes", "1"], 2, "has no 'nothing'"),
+    ],
+)
+def test_failure_has_an_exit_code(shop, arguments, code, message):
+    shop.send(1)
+    with shop.worker(*arguments) as process:
+        logged(process, message)
+        assert process.wait(WAIT_TIMEOUT_S) == code
+
+
+@pytest.mark.long
+def test_only_a_batch_job_gives_up_on_a_stopped_broker(tmp_path):
+    with InProcessBroker(tmp_path / "data") as broker:
+        shop = Shop(tmp_path, broker.address)
+    with shop.worker("charge_async") as waiting, shop.worker("charge", "--until-end") as batch:
+        logged(waiting, "waiting: ")
+        waiting.terminate()
+        assert (waiting.wait(WAIT_TIMEOUT_S), batch.wait(WAIT_TIMEOUT_S)) == (0, 4)

@@ -1,0 +1,1 @@
+"""`ringlog worker`, which runs a function for each record of a consumer group."""

@@ -1,0 +1,113 @@
+"""Import a worker's function, and derive its argument from the annotation."""
+
+import inspect
+import pkgutil
+import sys
+import traceback
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
+
+from ringlog.client import Record
+from ringlog.client.errors import DeserializationFailed, InvalidArgument
+from ringlog.envelope import Envelope
+
+_EXAMPLE = "for example billing:charge, for the function charge in billing.py"
+
+
+class Function(NamedTuple):
+    """The application's function."""
+
+    call: Callable[[Any], Any]
+    annotation: object
+    """That of its first parameter, or `Any` if it has none."""
+    is_async: bool
+
+    @property
+    def value_type(self) -> object:
+        """The consumer's `value_type`, which is None if values stay bytes."""
+        if get_origin(self.annotation) is Record:
+            return get_args(self.annotation)[0]
+        return None if self.annotation in (Record, Envelope) else self.annotation
+
+    def handler(self, reject: Callable[[Record, str], object]) -> Callable[[Record], object]:
+        """Return the handler for a consumer's `run`. `reject` dead-letters a record."""
+        call = self.call
+        if Record in (self.annotation, get_origin(self.annotation)):
+            return call
+        if self.annotation is not Envelope:
+            return lambda record: call(record.value)
+
+        def handle_envelope(record: Record) -> object:
+            try:
+                envelope = Envelope.from_record(record)
+            except DeserializationFailed as error:
+                return reject(record, error.cause)
+            return call(envelope)
+
+        return handle_envelope
+
+
+def load(target: str) -> Function:
+    """Import `module:function`, looking in the current directory first.
+
+    Raises:
+        InvalidArgument: It cannot be imported, or cannot be called with one argument.
+    """
+    call = _import(target)
+    if not callable(call) or inspect.isclass(call):
+        raise InvalidArgument(f"{target} is not a function", hint=_EXAMPLE)
+    inner = inspect.unwrap(call)
+    if inspect.isgeneratorfunction(inner) or inspect.isasyncgenfunction(inner):
+        raise InvalidArgument(f"{target} is a generator", hint="remove `yield` from it")
+    try:
+        signature = inspect.signature(call)
+        signature.bind(None)
+    except (TypeError, ValueError) as error:
+        raise InvalidArgument(
+            f"{target} cannot be called with one argument: {error}",
+            hint="define it like this: def charge(order: Order)",
+        ) from None
+    body = getattr(inner, "func", inner)  # of a `partial`
+    body = body if inspect.isroutine(body) else type(body).__call__
+    annotation = next(iter(signature.parameters.values())).annotation
+    is_async = inspect.iscoroutinefunction(call) or inspect.iscoroutinefunction(body)
+    return Function(call, _resolve(target, annotation, body), is_async)
+
+
+def _import(target: str) -> object:
+    module, _, name = target.partition(":")
+    if not all(part.isidentifier() for part in (*module.split("."), *name.split("."))):
+        raise InvalidArgument(f"{target!r} does not have the form MODULE:FUNCTION", hint=_EXAMPLE)
+    sys.path.insert(0, str(Path.cwd()))
+    try:
+        found = pkgutil.resolve_name(f"{module}:")
+    except (Exception, SystemExit) as error:
+        if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
+            hint = f"start the worker in its directory, or set PYTHONPATH; {_EXAMPLE}"
+            raise InvalidArgument(f"there is no module {module!r}", hint=hint) from None
+        traceback.print_exc()
+        raise InvalidArgument(
+            f"importing {module} raised {error!r}", hint="see the traceback above"
+        ) from error
+    try:
+        for part in name.split("."):
+            found = getattr(found, part)
+    except AttributeError:
+        raise InvalidArgument(f"module {module} has no {name!r}", hint=_EXAMPLE) from None
+    return found
+
+
+def _resolve(target: str, annotation: object, body: object) -> object:
+    """Evaluate one annotation. The others may name types that exist only for type checkers."""
+    if annotation is inspect.Parameter.empty:
+        return Any
+    holder = type("Holder", (), {"__annotations__": {"value": annotation}})
+    try:
+        names = getattr(body, "__globals__", {})
+        return get_type_hints(holder, names, include_extras=True)["value"]
+    except (NameError, AttributeError, SyntaxError, TypeError) as error:
+        raise InvalidArgument(
+            f"cannot evaluate the annotation {annotation!r} of {target}: {error}",
+            hint="import the type at the top of the module, outside `if TYPE_CHECKING`",
+        ) from None

@@ -1,0 +1,132 @@
+"""Run a function in this process until a signal arrives or, if asked, until the end of the log."""
+
+import asyncio
+import logging
+import signal
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from ringlog.client import AsyncConsumer, Consumer
+from ringlog.client.errors import (
+    ClientError,
+    DeadlineExceeded,
+    NoBrokerReachable,
+    UnknownTopic,
+)
+from ringlog.tools.cli.worker.function import Function
+from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
+
+RETRY_S = 1.0
+
+log = logging.getLogger("ringlog.worker")
+
+
+@dataclass
+class Worker:
+    """A function and the consumer that feeds it."""
+
+    function: Function
+    topics: tuple[str, ...]
+    settings: dict[str, Any]
+    """The consumer's arguments."""
+    concurrency: int
+    until_end: bool
+    shutdown_timeout_s: float
+    consumer: Consumer | AsyncConsumer | None = field(default=None, init=False)
+    """Set once it has joined the group."""
+    _waits_for: type | None = field(default=None, init=False)
+
+    def run(self) -> None:
+        """Return when the worker has left its group."""
+        try:
+            if self.function.is_async:
+                asyncio.run(self._run_async())
+            else:
+                self._run_blocking()
+        except SystemExit as error:  # `main` would take it for success
+            raise ClientError(
+                f"the function called sys.exit({error.code!r})",
+                hint="raise an exception to fail only one record",
+            ) from error
+
+    def _run_blocking(self) -> None:
+        consumer: Consumer = Consumer(**self.settings)
+        ended: Future[None] = Future()
+
+        def consume() -> None:
+            try:
+                while True:
+                    with self._joining(consumer):
+                        consumer.subscribe(self.topics)
+                    if self.consumer is not None:
+                        break
+                    time.sleep(RETRY_S)
+                handler = self.function.handler(consumer.reject)
+                consumer.run(handler, self.concurrency, until_end=self.until_end)
+            except BaseException as error:  # noqa: BLE001 raised again on the main thread
+                ended.set_exception(error)
+            else:
+                ended.set_result(None)
+
+        # `run` waits for its handlers even after `close`, so it must not hold up the exit.
+        try:
+            with suppress(KeyboardInterrupt):
+                threading.Thread(target=consume, name="ringlog-worker", daemon=True).start()
+                ended.result()
+        finally:
+            consumer.close(self._begin_shutdown())
+
+    async def _run_async(self) -> None:
+        consumer: AsyncConsumer = AsyncConsumer(**self.settings)
+        loop, stop = asyncio.get_running_loop(), asyncio.Event()
+
+        async def consume() -> BaseException | None:
+            try:
+                while True:
+                    with self._joining(consumer):
+                        await consumer.subscribe(self.topics)
+                    if self.consumer is not None:
+                        break
+                    await asyncio.sleep(RETRY_S)
+                handler = self.function.handler(consumer.reject)
+                await consumer.run(handler, self.concurrency, until_end=self.until_end)
+            except (Exception, SystemExit) as error:  # noqa: BLE001 raised again after closing
+                return error
+            finally:
+                stop.set()
+            return None
+
+        request_stop = partial(loop.call_soon_threadsafe, stop.set)
+        with interrupted_by(signal.SIGINT, *TERMINATION_SIGNALS, hear=request_stop):
+            task = asyncio.create_task(consume())
+            await stop.wait()
+            error = task.result() if task.done() else None
+            await consumer.close(self._begin_shutdown())
+        if error is not None:
+            raise error
+
+    @contextmanager
+    def _joining(self, consumer: Consumer | AsyncConsumer) -> Iterator[None]:
+        """Wrap one attempt to subscribe. Suppress an error that may pass, and log it once."""
+        try:
+            yield
+        except (UnknownTopic, NoBrokerReachable, DeadlineExceeded) as error:
+            if self.until_end and not isinstance(error, UnknownTopic):
+                raise  # a batch job must report an outage
+            if self._waits_for is not type(error):
+                self._waits_for = type(error)
+                log.warning("waiting: %s", error)
+        else:
+            self.consumer = consumer
+            log.info("reading %s in group %s", ", ".join(self.topics), self.settings["group_id"])
+
+    def _begin_shutdown(self) -> float:
+        """Return the timeout for `close`, which gives half of it to the handlers."""
+        log.info("stopping; running calls have %g s to finish", self.shutdown_timeout_s)
+        return 2 * self.shutdown_timeout_s

@@ -1,0 +1,97 @@
+"""Run worker processes, and restart those that end.
+
+Each child is a new interpreter that imports the function itself, so children share no connections.
+"""
+
+import logging
+import signal
+import subprocess
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from ringlog.tools.cli.exits import Exit
+from ringlog.tools.launch.broker_process import PROGRAM
+from ringlog.tools.launch.signals import (
+    TERMINATION_SIGNALS,
+    child_preexec_fn,
+    children_tied,
+    interrupted_by,
+    is_interrupted,
+)
+
+CHECK_S = 0.1
+MIN_DELAY_S, MAX_DELAY_S = 0.5, 30.0
+"""The delay before a restart doubles, until a child has run for `MAX_DELAY_S`."""
+EXIT_GRACE_S = 5.0
+"""The time that a child gets to leave its group after its shutdown timeout."""
+_NOT_CRASHES = {Exit.USAGE, Exit.REFUSED, Exit.UNREACHABLE}
+
+log = logging.getLogger("ringlog.worker")
+
+
+class _Child:
+    """One process, through its restarts."""
+
+    def __init__(self, arguments: Sequence[str]) -> None:
+        self._arguments = arguments
+        self._delay_s = 0.0
+        self._start_s = time.monotonic()
+        self.process: subprocess.Popen[bytes] | None = None
+
+    def check(self, *, until_end: bool) -> int | None:
+        """Start the process if it is due. Return its exit code if it will not be restarted."""
+        now_s = time.monotonic()
+        if self.process is None:
+            if now_s >= self._start_s:
+                self.process = subprocess.Popen(
+                    [*PROGRAM, *self._arguments],
+                    stdin=subprocess.DEVNULL,
+                    start_new_session=True,  # Ctrl-C must reach it only once
+                    preexec_fn=child_preexec_fn(),  # noqa: PLW1509 makes one system call
+                )
+            return None
+        if (code := self.process.poll()) is None:
+            return None
+        # A mistake in the arguments shows at the first start. Later, it may be a passing fault.
+        if (until_end and code == Exit.DONE) or (
+            code in _NOT_CRASHES and (until_end or not self._delay_s)
+        ):
+            return code
+        was_stable = now_s - self._start_s >= MAX_DELAY_S
+        delay_s = 0 if was_stable else 2 * self._delay_s
+        self._delay_s = min(max(delay_s, MIN_DELAY_S), MAX_DELAY_S)
+        how = f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"
+        log.warning("process %d %s; restarting it in %g s", self.process.pid, how, self._delay_s)
+        self.process, self._start_s = None, now_s + self._delay_s
+        return None
+
+
+def supervise(
+    commands: Sequence[Sequence[str]], shutdown_timeout_s: float, *, until_end: bool
+) -> int:
+    """Run `ringlog` once for each list of arguments, and return the exit code for all of them."""
+    children = [_Child(arguments) for arguments in commands]
+    with interrupted_by(signal.SIGINT, *TERMINATION_SIGNALS, hear=lambda: None), children_tied():
+        try:
+            while not is_interrupted():
+                codes = [child.check(until_end=until_end) for child in children]
+                if any(codes) or None not in codes:
+                    return max(code or 0 for code in codes)
+                time.sleep(CHECK_S)
+        finally:
+            _stop([child.process for child in children if child.process], shutdown_timeout_s)
+    return Exit.DONE
+
+
+def _stop(processes: Sequence["subprocess.Popen[bytes]"], shutdown_timeout_s: float) -> None:
+    until_s = time.monotonic() + shutdown_timeout_s + EXIT_GRACE_S
+    for process in processes:
+        process.terminate()
+    for process in processes:
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(max(0, until_s - time.monotonic()))
+        if process.poll() is None:
+            log.warning("killing process %d, which did not stop in time", process.pid)
+            process.kill()
+            process.wait()
