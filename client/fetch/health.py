@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable
 
-from ringlog.client.errors import DeadlineExceeded, RinglogError
-from ringlog.client.fetch.partition_state import FetchState, FetchStatus
+from ringlog.client.errors import DeadlineExceeded, LogDiverged, OffsetOutOfRange, RinglogError
+from ringlog.client.fetch.partition_state import DIVERGED_ATTEMPTS, FetchState, FetchStatus
 from ringlog.client.health import Health
 
 SLOW_LINK_HINT = (
@@ -35,12 +35,22 @@ def health_of(
             continue
         why = f"{state.partition}: {problem.cause}"
         begun_ms = state.last_success_ms or since_ms
-        is_lasting = state.current_error is not None and not state.current_error.retriable
-        if state.status is FetchStatus.HALTED or is_lasting:
-            hint = problem.hint or "seek to retry the partition"
-            return Health("stuck", begun_ms, why, hint, halted)
-        waiting = waiting or Health("waiting", begun_ms, why, problem.hint)
+        hint = problem.hint
+        if _is_being_repositioned(state):
+            hint = "the consumer finds its new position automatically"
+        elif state.status is FetchStatus.HALTED or state.has_non_retriable_error:
+            return Health("stuck", begun_ms, why, hint or "seek to retry the partition", halted)
+        waiting = waiting or Health("waiting", begun_ms, why, hint)
     return waiting or Health("ok", since_ms, "", "")
+
+
+def _is_being_repositioned(state: FetchState) -> bool:
+    """Return True if a lookup or the group coordinator is about to replace an invalid position."""
+    if isinstance(state.current_error, LogDiverged):
+        is_retried = state.status is not FetchStatus.HALTED and state.attempts <= DIVERGED_ATTEMPTS
+        return is_retried and state.epochs is not None
+    is_resolving = state.status is FetchStatus.RESOLVING
+    return is_resolving and isinstance(state.current_error, OffsetOutOfRange)
 
 
 def _error_may_be_stale(state: FetchState) -> bool:

@@ -1,9 +1,20 @@
 """A consumer's health is that of its least healthy partition."""
 
-from ringlog.client.errors import Busy, ClientClosed, PartitionDamaged, RinglogError
+import pytest
+
+from ringlog.client.errors import (
+    Busy,
+    ClientClosed,
+    LogDiverged,
+    OffsetOutOfRange,
+    PartitionDamaged,
+    RinglogError,
+)
 from ringlog.client.fetch.health import health_of
-from ringlog.client.fetch.partition_state import FetchState
+from ringlog.client.fetch.partition_state import DIVERGED_ATTEMPTS, FetchState
 from ringlog.client.health import Health
+from ringlog.client.protocol.leader_epochs import EpochsRead
+from ringlog.client.protocol.messages import EARLIEST
 from ringlog.storage.types import TopicPartition
 
 
@@ -53,3 +64,17 @@ def test_paused_partition_reports_only_persistent_errors() -> None:
     assert health_of([one], None, 5).state == "ok"
     one.back_off(PartitionDamaged("bad bytes"), 50)
     assert health_of([one], None, 5).state == "stuck"
+
+
+@pytest.mark.full
+def test_position_that_is_replaced_automatically_is_not_stuck() -> None:
+    deleted, diverged = slot(0), slot(1)
+    deleted.resolve(EARLIEST)
+    deleted.back_off(OffsetOutOfRange("deleted", hint="seek"), 50)
+    diverged.epochs = EpochsRead()
+    diverged.back_off(LogDiverged("replaced", hint="seek"), 50)
+    for one in (deleted, diverged):
+        health = health_of([one], None, 5)
+        assert (health.state, "seek" in health.hint) == ("waiting", False)
+    diverged.attempts = DIVERGED_ATTEMPTS + 1
+    assert health_of([diverged], None, 5).state == "stuck"
