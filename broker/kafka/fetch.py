@@ -130,8 +130,9 @@ async def _fetch_changes(
     named = list(response.partitions)
     found = await _past_gaps(call, request, named, response.results, reply.frames)
     for target, data in zip(named, found, strict=True):
+        # A row that failed its check was not added again, so these may be records of an old offset.
         if (target.topic, target.partition) in session.rows:  # it may have been forgotten
-            answers[target.topic, target.partition] = data
+            answers.setdefault((target.topic, target.partition), data)
     # A partition that got records goes last, so that a size limit starves none.
     session.due = dict.fromkeys(sorted(answers, key=lambda key: bool(answers[key].records)))
     session.epoch += 1

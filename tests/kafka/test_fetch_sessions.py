@@ -12,9 +12,9 @@ class Reader:
     def __init__(self, wire):
         self.wire, self.id, self.epoch = wire, 0, 0
 
-    def ask(self, offsets, forget=(), topic="wide", **fields):
+    def ask(self, offsets, forget=(), topic="wide", epoch=-1, **fields):
         rows = [
-            core.FetchPartition(n, -1, at, partition_max_bytes=9999) for n, at in offsets.items()
+            core.FetchPartition(n, epoch, at, partition_max_bytes=9999) for n, at in offsets.items()
         ]
         request = core.FetchRequest(
             **{"min_bytes": 1, "session_id": self.id, "session_epoch": self.epoch} | fields,
@@ -55,6 +55,16 @@ def test_only_new_and_changed_partitions_are_named(reader):
     reader.produce(0)
     assert reader.fetch({}) == {}
     assert reader.fetch({0: 1}) == {0: (2, True)}
+
+
+@pytest.mark.full
+def test_a_refused_seek_gets_no_records_from_the_old_offset(reader):
+    reader.produce(0)
+    reader.fetch({0: 1})
+    reader.produce(0)
+    (topic,) = reader.ask({0: 0}, epoch=0).responses
+    (row,) = topic.partitions
+    assert (row.error_code, bytes(row.records)) == (Code.FENCED_LEADER_EPOCH, b"")
 
 
 def test_a_size_limit_starves_no_partition(reader):
