@@ -303,6 +303,18 @@ class Raft:
         self._replica.role.on_peer(peer, is_up=is_up)
         return effects + self._replica.take_effects()
 
+    def has_timed_out(self, now_ms: int) -> bool:
+        """Return True if the election timeout has passed. Always False on the leader."""
+        replica = self._replica
+        is_timed = replica.role_name is not RoleName.LEADER and not replica.is_asleep
+        return is_timed and now_ms >= replica.election_ms
+
+    def wins_tie(self, rival: str, request: Vote) -> bool:
+        """Return True if a pre-vote matches this replica's own, and this replica should prevail."""
+        own = self.term + 1, self.view.last_term, self.view.end
+        is_tie = request.is_trial and (request.term, request.last_term, request.end) == own
+        return is_tie and self._replica.me < rival
+
     def wake_for(self, peer: str, now_ms: int) -> list[Effect]:
         """Wake this replica if it relies on the broker heartbeats of `peer`."""
         replica = self._at(now_ms)

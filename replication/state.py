@@ -364,9 +364,14 @@ class Replica:
             self.restart_election_timer()
         self.leader_seen_ms = self._contact_ms = self.now_ms
 
+    @property
+    def election_ms(self) -> int:
+        """The time at which the election timeout ends."""
+        return self._contact_ms + self._timeout_ms
+
     def election_is_due(self) -> bool:
         """Return True if an election should start now. Otherwise reschedule the deadline."""
-        due_ms = self._contact_ms + self._timeout_ms
+        due_ms = self.election_ms
         if self.now_ms < due_ms:
             # Align the check with idle heartbeats, so that a broker wakes once for all partitions.
             beat_ms = due_ms - due_ms % self.settings.quiet_heartbeat_ms

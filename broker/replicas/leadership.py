@@ -48,6 +48,8 @@ The partition accepts no records during an attempt.
 SHUTDOWN_TIMEOUT_MS = 10_000
 SHUTDOWN_POLL_MS = 20
 MAX_TRANSFERS_AT_ONCE = 64
+MAX_RETURNS_AT_ONCE = 16
+"""Limit on the transfers to preferred leaders, each of which is an election there."""
 MAX_TRANSFERS_PER_PARTITION = 2
 SHED_PAUSE_MS = 200
 SHUTDOWN_LINGER_MS = 250
@@ -86,6 +88,7 @@ class LeadershipManager:
         # leader that is being removed.
         self._preferred_due_ms: dict[Partition, int] = {}
         self._removal_due_ms: dict[Partition, int] = {}
+        self._returning: list[Partition] = []
         self._shed_timer: Timer | None = None
         self._stopped = False
         self.is_full: Callable[[int], bool] = lambda _broker_id: False
@@ -195,8 +198,17 @@ class LeadershipManager:
         self._preferred_due_ms[partition] = now_ms + self._interval_ms
         if directory is None or self.is_full(preferred):
             return
-        if partition.group.has_caught_up(directory):
+        if not partition.group.has_caught_up(directory):
+            return
+        self._returning = [
+            one for one in self._returning if one.group.is_transferring and one in self._slots
+        ]
+        if len(self._returning) < MAX_RETURNS_AT_ONCE:
+            self._returning.append(partition)
             _try_transfer(partition, directory)
+        else:
+            # The pause grows with the partitions, so that the checks do not overload the reactor.
+            self._preferred_due_ms[partition] = now_ms + MOVE_CHECK_MS + len(self._slots)
 
     def _transfer_before_removal(self, partition: Partition, directory: str) -> None:
         """Transfer leadership away from a replica that is being removed, with a rate limit."""

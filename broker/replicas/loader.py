@@ -26,6 +26,7 @@ from ringlog.broker.peers.raft_transport import RaftTransport
 from ringlog.broker.peers.throttle import CopyThrottle
 from ringlog.broker.replicas.directories import Opened, PartitionDirectories
 from ringlog.broker.replicas.disk_io import RuntimeDisk
+from ringlog.broker.replicas.elections import ElectionQueue
 from ringlog.broker.replicas.partition import Listener, Partition
 from ringlog.broker.replicas.raft_group import RaftGroup
 from ringlog.broker.replicas.slots import HostedTopic, ReplicaSlot
@@ -195,6 +196,7 @@ class PartitionLoader:
         self._topic_queues = TopicQueues(shell, threads=threads)
         self._clean_opens = SerialQueue(shell)
         self._cache_budget = CacheBudget()
+        self._elections = ElectionQueue(shell)
         self._when_ready: dict[Partition, OnDone] = {}
         self._working: dict[ReplicaSlot, list[Callable[[], None]]] = {}
         """Slots with a queued or running worker task, and the callbacks that wait for it."""
@@ -418,7 +420,9 @@ class PartitionLoader:
             last_run=LastRun.UNKNOWN if is_internal else opened.last_run,
             liveness=self._links.heartbeats,
         )  # fmt: skip
-        group = RaftGroup(slot.identity, raft, links=self._links, shell=self._runtime)
+        group = RaftGroup(
+            slot.identity, raft, links=self._links, shell=self._runtime, elections=self._elections
+        )
 
         def let(size_bytes: int, then: Callable[[], None]) -> None:
             self._throttle.acquire(size_bytes, lambda: slot.copy_bytes_per_second, then)

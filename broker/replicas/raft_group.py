@@ -12,13 +12,15 @@ from collections.abc import Callable, Container
 from typing import Protocol
 
 from ringlog.broker.peers.raft_transport import Replica
+from ringlog.broker.replicas.elections import ElectionQueue
 from ringlog.broker.runtime.error_codes import DAMAGE
 from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.client.errors import Busy, NotLeader, OffsetNotAvailable, PartitionDamaged
 from ringlog.replication.configuration import ChangeRefused, Configuration, MayNotVote
 from ringlog.replication.driver import Driver
 from ringlog.replication.effects import Effect
-from ringlog.replication.messages import Held, Message, Payload, RepairMessage, Wanted
+from ringlog.replication.messages import Held, Message, Payload, RepairMessage, Vote, Wanted
+from ringlog.replication.quorum import is_majority
 from ringlog.replication.raft import Raft
 from ringlog.replication.state import RoleName
 from ringlog.storage.state.partition_identity import PartitionIdentity
@@ -67,6 +69,7 @@ class RaftGroup:
 
     __slots__ = (
         "_driver",
+        "_elections",
         "_joined",
         "_key",
         "_leader",
@@ -87,8 +90,15 @@ class RaftGroup:
     )  # fmt: skip
 
     def __init__(
-        self, identity: PartitionIdentity, raft: Raft, *, links: Links, shell: Runtime
+        self,
+        identity: PartitionIdentity,
+        raft: Raft,
+        *,
+        links: Links,
+        shell: Runtime,
+        elections: ElectionQueue | None = None,
     ) -> None:
+        self._elections = elections
         self._topic_uuid = identity.topic_uuid.bytes
         self._key = identity.topic_partition
         self._raft = raft
@@ -143,6 +153,11 @@ class RaftGroup:
     def me(self) -> str:
         """Directory UUID of this replica."""
         return self._raft.me
+
+    @property
+    def role(self) -> RoleName | None:
+        """The Raft role, or None once the replica has left its group."""
+        return None if self._left else self._raft.role
 
     @property
     def is_leader(self) -> bool:
@@ -345,6 +360,13 @@ class RaftGroup:
 
     def on_message(self, sender: str, message: Message, payload: Payload) -> None:
         """Process a message from another replica. Raises BadMessage."""
+        if (
+            type(message) is Vote
+            and self._elections is not None
+            and self._elections.is_in_pre_vote(self)
+            and self._raft.wins_tie(sender, message)
+        ):
+            return  # two queues that reach the same partitions would split every vote
         if self._left:
             return
         if type(message) is Wanted or type(message) is Held:  # much faster than `isinstance`
@@ -420,6 +442,19 @@ class RaftGroup:
 
     def _tick(self) -> None:
         self._timer = None
+        if self._elections is not None and self._may_win_election():
+            self._elections.add(self, self._check_deadline)
+        else:
+            self._check_deadline()
+
+    def _may_win_election(self) -> bool:
+        """Return True if the election timeout has passed and a majority is reachable."""
+        if not self._raft.has_timed_out(self._runtime.monotonic_ms()):
+            return False
+        voters = self.configuration.voters
+        return is_majority({one for one in voters if self.is_up(one)}, voters)
+
+    def _check_deadline(self) -> None:
         due_ms = self._raft.next_deadline_ms()
         if due_ms is None:
             return
