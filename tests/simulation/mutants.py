@@ -295,8 +295,8 @@ MUTANTS = (
     Mutant(
         "a silent broker wakes no groups",
         "broker/peers/heartbeats.py",
-        "            del self._generations[peer]\n            self._wake(peer)\n",
-        "            del self._generations[peer]\n",
+        "            self._wake(self._generations.popitem(last=False)[0])\n",
+        "            self._generations.popitem(last=False)\n",
         seed=5,
     ),
     Mutant(
