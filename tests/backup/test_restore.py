@@ -196,3 +196,18 @@ def test_a_store_with_two_clusters_needs_a_choice(site):
         assert cluster_id in site.restore(target, code=3)
         site.restore(target, "--cluster", cluster_id, "--at", time.time_ns() // 10**6)
         assert contents(target)[1] == [(0, 2)]
+
+
+@full
+def test_a_record_that_was_redriven_for_one_group_stays_hidden_from_the_others(site):
+    with site.source() as source, site.target() as target, Admin(source.address) as admin:
+        make_topic(source.address, "t", 1)
+        work(source, 1, bad={b"0"})
+        until(lambda: admin.list_dead_letters("t", "g"))
+        assert admin.redrive("t", "g", only_this_group=True).redriven == 1
+        gaps.write(source.address, ["x"])
+        site.now(source)
+        site.restore(target)
+        with consumer_of(target.address, "t", group_id="other") as consumer:
+            assert [one.value for one in read(consumer, 2)] == [b"0", b"[x]"]
+        assert work(target, 2) == [b"0", b"[x]"]

@@ -24,6 +24,7 @@ from ringlog.client.protocol.scheduled import (
 )
 from ringlog.storage.records.batch import HEADER_SIZE, BatchHeader, iter_batches, pack_header
 from ringlog.storage.records.gaps import clip_gap
+from ringlog.storage.records.one_group import ONE_GROUP_EPOCH
 from ringlog.storage.types import NO_PRODUCER_ID, Buffer
 from ringlog.tools.imports.backups import ORIGIN, Pack, matching, read_packs, time_of
 from ringlog.tools.imports.target import TIMEOUT_MS, Batch, Chunk, ImportRefused, Key, Target, Topic
@@ -291,7 +292,8 @@ def _without_producer(header: BatchHeader, batch: memoryview) -> Buffer:
     The broker would reject that producer's next batch as out of sequence, which ends a Kafka
     producer. If the producer has begun at 0 again, the broker could take it for a duplicate.
     """
-    if header.producer_id == NO_PRODUCER_ID:
+    # The epoch of a copy that was redriven for one group is what hides it from the others.
+    if header.producer_id == NO_PRODUCER_ID or header.producer_epoch == ONE_GROUP_EPOCH:
         return batch
     plain = replace(header, producer_id=NO_PRODUCER_ID, producer_epoch=-1, base_sequence=-1)
     return pack_header(plain, batch[HEADER_SIZE:]) + batch[HEADER_SIZE:]
