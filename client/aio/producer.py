@@ -43,13 +43,19 @@ from ringlog.client.producer.accumulator import Record, Topic
 from ringlog.client.producer.batch import NO_BATCH
 from ringlog.client.producer.buffer_pool import Ticket
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
-from ringlog.client.producer.delivery import Delivery
+from ringlog.client.producer.delivery import Delivery, RecordMetadata
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer.scheduling import Scheduling, cancellation
-from ringlog.client.producer.send_path import SendPath, closed_error, flush_timeout_error
+from ringlog.client.producer.send_path import (
+    SendPath,
+    closed_error,
+    flush_timeout_error,
+    not_sent_error,
+    unconfirmed_error,
+)
 from ringlog.client.producer.serializers import HeadersLike, Serializer
 from ringlog.client.protocol.scheduled import SUFFIX
-from ringlog.client.runtime.arguments import existing_topic, optional_timeout
+from ringlog.client.runtime.arguments import check_timeout, existing_topic, optional_timeout
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.runtime.no_copy import NotCopyable
 
@@ -285,6 +291,31 @@ class AsyncBatchProducer(NotCopyable):
             self._opener = weakref.ref(task)
         return AsyncDelivery(delivery.batch, delivery.index)
 
+    async def send_and_wait(
+        self,
+        topic: str,
+        value: object,
+        key: object = None,
+        headers: HeadersLike | None = None,
+        partition: int | None = None,
+        *,
+        timeout: float,
+    ) -> RecordMetadata:
+        """See `BatchProducer.send_and_wait`."""
+        self._client.check_loop()
+        record, delivery = self._send_path.record_of(topic, value, key, headers), None
+        limit = asyncio.timeout(check_timeout(timeout))
+        try:
+            async with limit:
+                if not self._agent.is_connected:
+                    await self._look_up(topic, record, partition)
+                delivery = await self._add(existing_topic(topic), record, partition)
+                return await delivery
+        except TimeoutError:
+            if not limit.expired():
+                raise
+        raise (not_sent_error if delivery is None else unconfirmed_error)(timeout, self.health())
+
     async def schedule(
         self,
         topic: str,
@@ -299,7 +330,9 @@ class AsyncBatchProducer(NotCopyable):
     ) -> AsyncScheduledDelivery:
         """See `BatchProducer.schedule`."""
         scheduling, send_path = self._scheduling, self._send_path
-        draft = scheduling.draft((value, key, headers), delay_ms, deliver_at, id)
+        draft = scheduling.draft(
+            send_path.record_of(topic, value, key, headers), delay_ms, deliver_at, id
+        )
         await self._prepare(topic)
         cached = send_path.cached_topic(topic, draft.record, partition)
         cached = cached or await self._look_up(topic, draft.record, partition)

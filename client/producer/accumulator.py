@@ -198,7 +198,9 @@ class Accumulator:
         Raises:
             BufferFull: No space became free within `max_block_ms`. The record was not added.
         """
-        delivery = self.offer(topic, partition, record) or self._wait(topic, partition, record)
+        delivery = self.offer(topic, partition, record) or self.wait(
+            topic, partition, record, self._config.max_block_ms
+        )
         if (
             delivery.index == 0
             and len(self._unencoded) > MAX_UNENCODED_BATCHES
@@ -214,8 +216,9 @@ class Accumulator:
             self._caught_up.wait(min(CATCH_UP_S, self._config.max_block_ms / 1000))
             self._encodings_at_pause = encodings
 
-    def _wait(self, topic: Topic, partition: int, record: Record) -> Delivery:
-        until_ms = self._clock() + self._config.max_block_ms
+    def wait(self, topic: Topic, partition: int, record: Record, timeout_ms: float) -> Delivery:
+        """Add a record once there is space, or raise BufferFull after `timeout_ms`."""
+        until_ms = self._clock() + timeout_ms
         waiter = threading.Lock()
         waiter.acquire()
         ticket = Ticket(waiter)

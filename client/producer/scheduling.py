@@ -11,7 +11,7 @@ from ringlog.client.network.operations import Steps, send_request
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER
 from ringlog.client.producer.accumulator import ANY_PARTITION, Record, Topic
 from ringlog.client.producer.send_path import SendPath
-from ringlog.client.producer.serializers import Headers, HeadersLike, to_bytes, to_headers
+from ringlog.client.producer.serializers import Headers, to_bytes
 from ringlog.client.protocol import scheduled as s
 from ringlog.client.runtime.arguments import existing_topic, is_too_early
 from ringlog.client.runtime.config import as_int, check_number, check_text
@@ -38,12 +38,12 @@ class Scheduling:
 
     def draft(
         self,
-        content: tuple[object, object, HeadersLike | None],
+        record: Record,
         delay_ms: int | None,
         deliver_at: datetime | int | None,
         record_id: str | None,
     ) -> Draft:
-        """Check the arguments, and serialize the value, key and headers in `content`."""
+        """Check the arguments of `schedule`."""
         if (delay_ms is None) == (deliver_at is None):
             raise InvalidArgument("give exactly one of delay_ms and deliver_at")
         if deliver_at is None:
@@ -54,16 +54,14 @@ class Scheduling:
             )
         else:
             due_ms = _time_ms(deliver_at)
-        value, key = self._send_path.serialize(*content[:2])
-        if value is None:
+        if record.value is None:
             raise InvalidArgument(
                 "a tombstone cannot be scheduled", hint="to cancel a record, call cancel_scheduled"
             )
-        given = () if content[2] is None else to_headers(content[2])
-        headers = tuple(one for one in given if one[0] not in s.OWN_HEADERS)
+        headers = tuple(one for one in record.headers if one[0] not in s.OWN_HEADERS)
         name = secrets.token_hex(16) if record_id is None else record_id
         _id_bytes(name)
-        return Draft(name, due_ms, _record(value, key, headers))
+        return Draft(name, due_ms, _record(record.value, record.key, headers))
 
     def is_prepared(self, topic: str) -> bool:
         """Return False if `prepare` must run first."""

@@ -20,6 +20,8 @@ from ringlog import speedups
 from ringlog.client.errors import (
     ClientClosed,
     DeadlineExceeded,
+    DeliveryExpired,
+    DeliveryUnknown,
     DiskFull,
     InvalidArgument,
     NoBrokerReachable,
@@ -223,10 +225,17 @@ class SendPath:
             self._raise_too_large(topic, record)
         return record
 
-    def serialize(self, value: object, key: object) -> tuple[bytes | None, bytes | None]:
-        """Apply the serializers to a value and a key."""
-        encoded = to_bytes("value", value, self._value_serializer)
-        return encoded, to_bytes("key", key, self._key_serializer)
+    def record_of(
+        self, topic: str, value: object, key: object, headers: HeadersLike | None
+    ) -> Record:
+        """Serialize a record, without adding it to a batch."""
+        data = to_bytes("value", value, self._value_serializer)
+        name = to_bytes("key", key, self._key_serializer)
+        pairs = () if headers is None else to_headers(headers)
+        record = Record(data, name, pairs, NO_TIMESTAMP, record_size_bound(data, name, pairs))
+        if record.size_bytes > self._config.buffer_memory:
+            self._raise_too_large(topic, record)
+        return record
 
     def _checked_timestamp(self, given: int) -> int:
         timestamp_ms = check_number("timestamp_ms", as_int(given), 0, MAX_TIMESTAMP)
@@ -326,4 +335,22 @@ def flush_timeout_error(open_records: int, timeout: float | None) -> DeadlineExc
     return DeadlineExceeded(
         f"{open_records} deliveries are still pending{after}",
         hint="they continue in the background; call flush again, or check each delivery",
+    )
+
+
+def not_sent_error(timeout: float, health: Health) -> DeliveryExpired:
+    """Build the error for a `send_and_wait` whose record was never queued."""
+    why = health.why or "no broker has answered, or the buffer is full"
+    return DeliveryExpired(
+        f"the record was not sent within {timeout} s, and will not be stored: {why}",
+        hint="it is safe to send it again",
+    )
+
+
+def unconfirmed_error(timeout: float, health: Health) -> DeliveryUnknown:
+    """Build the error for a `send_and_wait` whose record is still being delivered."""
+    why = f": {health.why}" if health.why else ""
+    return DeliveryUnknown(
+        f"the record was not acknowledged within {timeout} s, and may still be stored{why}",
+        hint="sending it again may store it twice",
     )

@@ -12,15 +12,23 @@ the I/O thread sends and retries the batches.
   of all earlier records have run.
 """
 
+import contextlib
 import os
 import sys
 import types
 from collections.abc import Callable, Sequence
 from datetime import datetime
+from functools import partial
 from typing import Self
 
 from ringlog import speedups
-from ringlog.client.errors import ClientClosed, ClientForked, DeadlineExceeded, RinglogError
+from ringlog.client.errors import (
+    BufferFull,
+    ClientClosed,
+    ClientForked,
+    DeadlineExceeded,
+    RinglogError,
+)
 from ringlog.client.health import Health
 from ringlog.client.metrics import ProducerMetrics
 from ringlog.client.network import operations, shutdown
@@ -30,15 +38,22 @@ from ringlog.client.producer.accumulator import Record, Topic
 from ringlog.client.producer.batch import NO_BATCH, Batch
 from ringlog.client.producer.callback_watch import POLL_INTERVAL_MS, callback_timeout_error
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
-from ringlog.client.producer.delivery import Delivery, ScheduledDelivery
+from ringlog.client.producer.delivery import Delivery, RecordMetadata, ScheduledDelivery
 from ringlog.client.producer.lone_sender import LoneSender
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer.scheduling import Scheduling, cancellation
-from ringlog.client.producer.send_path import SendPath, closed_error, flush_timeout_error
+from ringlog.client.producer.send_path import (
+    SendPath,
+    closed_error,
+    flush_timeout_error,
+    not_sent_error,
+    unconfirmed_error,
+)
 from ringlog.client.producer.serializers import HeadersLike, Serializer
 from ringlog.client.protocol.messages import ACKS_ALL
 from ringlog.client.protocol.scheduled import SUFFIX
-from ringlog.client.runtime.arguments import existing_topic, optional_timeout
+from ringlog.client.runtime.arguments import check_timeout, existing_topic, optional_timeout
+from ringlog.client.runtime.config import ClientConfig
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.runtime.no_copy import NotCopyable
 
@@ -48,6 +63,8 @@ CLOSE_TIMEOUT_S = 5.0
 
 class BatchProducer(NotCopyable):
     """Sends records to topics in batches. Thread-safe and usable as a context manager.
+
+    In a forked child it makes its own connections, and leaves the parent's records to the parent.
 
     Example::
 
@@ -98,17 +115,23 @@ class BatchProducer(NotCopyable):
             InvalidArgument: An address or a setting is invalid.
         """
         config, connections = configure(locals())
-        self._client = Client(connections)
-        send_path = SendPath(
-            self._client,
-            config,
-            # Used only for jitter and sticky partitions, so it need not be cryptographic.
-            rng=new_rng(),
+        self._new_send_path = partial(
+            SendPath,
+            config=config,
             wall_ms=wall_ms,
             partitioner=partitioner,
             key_serializer=key_serializer,
             value_serializer=value_serializer,
         )
+        self._config = config
+        self._inherited: list[object] = []
+        """The state of the processes that this one was forked from. It must never be closed."""
+        self._open(connections)
+
+    def _open(self, connections: ClientConfig) -> None:
+        config, self._client = self._config, Client(connections)
+        # The generator is used only for jitter and sticky partitions.
+        send_path = self._new_send_path(self._client, rng=new_rng())
         self._assemble(send_path)
         is_plain = connections.credentials is None and not connections.standby_servers
         if is_plain and config.enable_idempotence and config.wire_acks == ACKS_ALL:
@@ -188,7 +211,7 @@ class BatchProducer(NotCopyable):
                 `max_block_ms`. The lookup continues in the background.
             UnknownTopic, UnknownPartition: The destination does not exist.
             RecordTooLarge, InvalidArgument, SerializationFailed: The record is invalid.
-            ClientClosed, ClientForked: The producer is closed or belongs to the parent process.
+            ClientClosed: The producer is closed.
         """
         # Keyword-only arguments would add 40 ns to every call, a sixth of its cost.
         if (
@@ -238,6 +261,49 @@ class BatchProducer(NotCopyable):
             cached, send_path.choose_partition(cached, record, partition), record
         )
 
+    def send_and_wait(
+        self,
+        topic: str,
+        value: object,
+        key: object = None,
+        headers: HeadersLike | None = None,
+        partition: int | None = None,
+        *,
+        timeout: float,
+    ) -> RecordMetadata:
+        """Send a record like `send`, and wait until it is stored, for `timeout` seconds in all.
+
+        Use this in a web request. While no broker is reachable, the record is not even queued.
+
+        Raises:
+            DeliveryExpired: The time ran out, and the record will not be stored.
+            DeliveryUnknown: The time ran out, and the record may be stored, now or later.
+            RinglogError: Any other error means that the record was not stored.
+        """
+        self._client.check_not_io_thread("send_and_wait()")
+        until_ms, send_path = monotonic_ms() + check_timeout(timeout) * 1000, self._send_path
+        record = send_path.record_of(topic, value, key, headers)
+        cached = send_path.cached_topic(existing_topic(topic), record, partition)
+        if cached is None or not self._agent.is_connected:
+            if self._closed:
+                raise closed_error()
+            lookup, _ = send_path.lookups.join(topic)
+            if not lookup.wait(timeout):
+                raise not_sent_error(timeout, self.health())
+            cached = send_path.lookups.topic_of(lookup)
+        chosen = send_path.choose_partition(cached, record, partition)
+        try:
+            delivery = self._accumulator.offer(cached, chosen, record) or self._accumulator.wait(
+                cached, chosen, record, until_ms - monotonic_ms()
+            )
+        except BufferFull:
+            raise not_sent_error(timeout, self.health()) from None
+        with contextlib.suppress(DeadlineExceeded):
+            delivery.exception(max(0, until_ms - monotonic_ms()) / 1000)
+        if not delivery.done():
+            raise unconfirmed_error(timeout, self.health())
+        return delivery.result()
+
     def schedule(
         self,
         topic: str,
@@ -269,7 +335,9 @@ class BatchProducer(NotCopyable):
             RinglogError: As for `send`.
         """
         scheduling, send_path = self._scheduling, self._send_path
-        draft = scheduling.draft((value, key, headers), delay_ms, deliver_at, id)
+        draft = scheduling.draft(
+            send_path.record_of(topic, value, key, headers), delay_ms, deliver_at, id
+        )
         self._prepare(topic)
         cached = send_path.cached_topic(topic, draft.record, partition)
         cached = cached or self._look_up(topic, draft.record, partition)
@@ -334,7 +402,6 @@ class BatchProducer(NotCopyable):
         Raises:
             DeadlineExceeded: Deliveries or callbacks are still pending. The message says how many.
             DeliveryFailed: With `raise_on_failure`, deliveries failed since the last such error.
-            ClientForked: The producer belongs to the parent process.
         """
         raised = self._agent.failures.raised
         self._flush(timeout)
@@ -460,10 +527,14 @@ class BatchProducer(NotCopyable):
             self._check_finished()
 
     def on_forked(self) -> None:
-        """Disable the producer in a forked child, unless it was still unused at the fork."""
+        """Start afresh in a forked child. The pending records are left to the parent."""
         if self._client.forked:
+            is_open = not self._closed and self._accumulator.closed_error is None
             self._agent.forked = True
             self._accumulator.on_forked(forked_error())
+            if is_open:
+                self._inherited += (self._client, self._send_path)
+                self._open(self._client.config)
 
 
 def _aborted_error(open_records: int, timeout: float | None) -> DeadlineExceeded:

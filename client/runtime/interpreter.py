@@ -29,7 +29,8 @@ def check_runtime() -> None:
         raise UnsupportedRuntime(
             f"{patched}, but ringlog needs real threads and would hang on its first call",
             hint="run without monkey-patching: use the asyncio clients, or real threads as "
-            "with gunicorn -k gthread or Celery -P threads",
+            "with gunicorn -k gthread or Celery -P threads; or keep it, and use kafka-python on "
+            "the broker's Kafka listener (--kafka-listen)",
         )
 
 

@@ -1,4 +1,4 @@
-"""After a fork, inherited clients raise in the child and keep working in the parent.
+"""After a fork, inherited clients keep working in the parent, and never act for it in the child.
 
 The child can create its own clients. The programs fork while the parent's clients are busy, as
 pre-forking servers do.
@@ -54,8 +54,8 @@ for _ in range(3):
     child = os.fork()
     if child == 0:
         delivery = unused.send(topic, b"child")
-        assert refused(lambda: producer.send(topic, b"x"), lambda: consumer.poll(1))
-        assert refused(producer.flush)
+        assert refused(lambda: consumer.poll(1))
+        producer.flush(0)  # nothing of the parent's is pending here
         delivery.result(30)
         producer.close()
         producer.close()

@@ -12,16 +12,12 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S
 FORKS = """
 import os, sys
 from ringlog.client import BatchProducer
-from ringlog.client.errors import ClientForked
 producer = BatchProducer(sys.argv[1])
 producer.send("w8", b"parent").result(60)
 child = os.fork()
 if child == 0:
-    try:
-        producer.send("w8", b"child")
-    except ClientForked:
-        os._exit(7)
-    os._exit(1)
+    producer.send("w8", b"child").result(60)
+    os._exit(7)
 assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 7
 producer.send("w8", b"parent").result(60)
 producer.close()
@@ -60,9 +56,9 @@ def test_producer_is_safe_across_a_fork_and_between_threads(
 ) -> None:
     broker_process.output_of("topic", "create", "w8")
     run(FORKS, broker_process)
-    assert broker_process.everything_in("w8") == b"parent\nparent\n"
+    assert broker_process.everything_in("w8") == b"parent\nchild\nparent\n"
     run(THREADS, broker_process)
-    lines = [line.split() for line in broker_process.everything_in("w8").splitlines()[2:]]
+    lines = [line.split() for line in broker_process.everything_in("w8").splitlines()[3:]]
     for name in range(8):
         of_one = [int(number) for thread, number in lines if int(thread) == name]
         assert of_one == list(range(500)), "each once, and in the order of its thread"

@@ -26,6 +26,7 @@ from ringlog.tools.bench.report import run as report_run
 from ringlog.tools.bench.scenarios import (
     backup,
     batches,
+    celery_tasks,
     cluster,
     compaction,
     consume,
@@ -51,6 +52,7 @@ from ringlog.tools.cli.exits import exit_of, one_line
 from ringlog.tools.cli.options import Amount, json_option, require_extra
 from ringlog.tools.cli.output import counted, print_json, print_table, say, show_info_messages
 from ringlog.tools.launch.errors import ProcessFailed
+from ringlog.tools.launch.peer_servers import find
 from ringlog.tools.launch.signals import children_tied, force_exit, is_interrupted
 
 Option = Callable[[Callable[..., None]], Callable[..., None]]
@@ -589,6 +591,16 @@ def _backup(data_dir: Path | None, logs: Path | None, records: int, **sizes: int
 def _scheduled(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
     """Measure the lateness, the rate and the memory of scheduled delivery."""
     return of_grids(scheduled.measure(data_dir, rows=samples.real(10_000, logs), **sizes))
+
+
+@scenario("celery", _records(3_000), _logs, _runs)
+def _celery(data_dir: Path | None, logs: Path | None, records: int, runs: int) -> Outcome:
+    """Compare Celery's tasks per second on ringlog and on Redis. Needs redis-server."""
+    require_extra("this benchmark", "bench,celery", "celery", "redis")
+    if find("redis-server") is None:
+        raise ProcessFailed("redis-server is not on PATH", hint="install redis-server")
+    rows = samples.real(records, logs)
+    return of_comparisons(celery_tasks.measure(data_dir, rows=rows, runs=runs))
 
 
 @scenario("scale", _records(100_000), _partitions(6, 100), _runs)

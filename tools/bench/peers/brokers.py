@@ -127,10 +127,15 @@ def _rabbitmq(folder: Path) -> AbstractContextManager[Running]:
 def _redis(folder: Path) -> AbstractContextManager[Running]:
     from ringlog.tools.bench.peers.redis_driver import RedisDriver
 
+    return _running("redis-server", RedisDriver, redis_server(folder))
+
+
+def redis_server(folder: Path) -> Server:
+    """Return a Redis that flushes every write, without starting it."""
     port = free_port()
     command = [find("redis-server"), "--bind", HOST, "--port", port, "--save", ""]
     command += ["--appendonly", "yes", "--appendfsync", "always"]
-    return _running("redis-server", RedisDriver, Server(folder, command, port))
+    return Server(folder, command, port)
 
 
 def _nats(folder: Path) -> AbstractContextManager[Running]:

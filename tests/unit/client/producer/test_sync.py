@@ -376,7 +376,7 @@ def test_new_partitions_and_a_deleted_topic_are_noticed(broker: ScriptedBroker) 
             producer.send("t", b"x")
 
 
-def test_forked_child_is_rejected_and_the_parent_continues(
+def test_forked_child_cannot_wait_for_the_parents_records(
     broker: ScriptedBroker,
 ) -> None:
     producer = BatchProducer(broker.address, linger_ms=60_000)
@@ -390,19 +390,13 @@ def test_forked_child_is_rejected_and_the_parent_continues(
     child = os.fork()
     if child == 0:
         refused = 0
-        for call in (
-            lambda: producer.send("t", b"x"),
-            lambda: producer.send("many", b"x"),
-            lambda: waiting.result(1),
-            lambda: waiting.add_done_callback(print),
-            producer.flush,
-        ):
+        for call in (lambda: waiting.result(1), lambda: waiting.add_done_callback(print)):
             try:
                 call()
             except ClientForked:
                 refused += 1
         producer.close(1)
-        os._exit(0 if refused == 5 else 1)
+        os._exit(0 if refused == 2 else 1)
     _, status = os.waitpid(child, 0)
     assert os.waitstatus_to_exitcode(status) == 0
     assert not waiting.done()

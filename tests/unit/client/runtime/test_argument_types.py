@@ -21,6 +21,7 @@ OTHERS = {
     "group_id": "g",
     "value": b"",
     "to": "earliest",
+    "timeout": 1,
 }
 """Values for the methods' other required arguments."""
 
