@@ -12,6 +12,7 @@ from ringlog.client.protocol.struct import Message
 CHANGED_IN_PLACE = {
     "AsyncDelivery", "CoreMetrics", "Delivery", "Drops", "FoundSegments", "Member",
     "PartitionReport", "RecoveryReport", "Session", "TimedCall",
+    "AsyncScheduledDelivery", "ScheduledDelivery",
 }  # fmt: skip
 """Public structs that hold mutable state. Protocol messages are also exempt."""
 

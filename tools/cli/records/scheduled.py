@@ -58,7 +58,14 @@ def add(
 
 @command.command(name="list")
 @click.argument("topic")
-@click.option("--max", "most", type=click.IntRange(min=1), default=100, show_default=True)
+@click.option(
+    "--max",
+    "most",
+    type=click.IntRange(min=1),
+    default=100,
+    show_default=True,
+    help="How many to list.",
+)
 @bootstrap_option
 @json_option
 def list_all(topic: str, most: int, bootstrap_servers: str | None, *, as_json: bool) -> None:
