@@ -510,8 +510,15 @@ class AdminCalls(AccessCalls):
         found = response.expect(DescribeBalancerResponse)
         return BalancerStatus(found.mode, found.is_paused, found.is_stuck, found.text)
 
-    def pause_balancer(self, *, is_paused: bool) -> Steps[None]:
-        """Implement `Admin.pause_balancer` and `Admin.resume_balancer`."""
+    def pause_balancer(self) -> Steps[None]:
+        """Implement `Admin.pause_balancer`."""
+        return self._set_balancer(is_paused=True)
+
+    def resume_balancer(self) -> Steps[None]:
+        """Implement `Admin.resume_balancer`."""
+        return self._set_balancer(is_paused=False)
+
+    def _set_balancer(self, *, is_paused: bool) -> Steps[None]:
         body = PauseBalancerRequest(is_paused, self._timeout_ms)
         (yield from self._ask(AT_CONTROLLER, body)).expect(Done)
 

@@ -381,11 +381,11 @@ class Admin(NotCopyable):
 
     def pause_balancer(self) -> None:
         """Keep the balancer from starting plans. One that is running continues."""
-        self._run(self._calls.pause_balancer(is_paused=True))
+        self._run(self._calls.pause_balancer())
 
     def resume_balancer(self) -> None:
         """End a pause of the balancer."""
-        self._run(self._calls.pause_balancer(is_paused=False))
+        self._run(self._calls.resume_balancer())
 
     def republish(self, broker: str | int) -> None:
         """Make a broker write its cached metadata to a registry that was wiped or restored.

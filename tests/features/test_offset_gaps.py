@@ -383,7 +383,15 @@ def test_console_pages_through_a_sparse_log(broker, backwards):
         partitions, keys = admin.describe_topic("t").partitions, []
         cursor = {0: partitions[0].high_watermark if backwards else 0}
         while cursor is not None:
-            page = read_page(consumer, "t", partitions, cursor, key=None, backwards=backwards)
+            page = read_page(
+                consumer,
+                "t",
+                partitions,
+                cursor,
+                key=None,
+                backwards=backwards,
+                readable=lambda one: one,
+            )
             keys, cursor = keys + [one.key for one in page.records], page.cursor
     assert keys[:: -1 if backwards else 1] == ["a", *dense, "x", "b"]
 

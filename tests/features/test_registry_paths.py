@@ -27,7 +27,7 @@ def test_registry_znode_layout(world: Registries) -> None:
         assert client.get_children("/") == ["ringlog"]
         assert set(client.get_children("/ringlog")) == {
             *("brokers", "cluster_id", "controller", "controller_epoch", "deleted"),
-            *("feature_level", "plans", "topics"),
+            *("balance", "feature_level", "plans", "topics"),
         }
         assert client.get_children("/ringlog/brokers") == ["ids"]
         assert client.get_children("/ringlog/brokers/ids") == ["1"]

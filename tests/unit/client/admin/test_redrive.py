@@ -20,7 +20,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.group_info import RedriveResult
 from ringlog.client.network.requests import AtLeader, Response
-from ringlog.client.protocol.groups import FetchCommittedRequest
+from ringlog.client.protocol.groups import CommitOffsetsRequest, FetchCommittedRequest
 from ringlog.client.protocol.messages import (
     FetchRequest,
     ProduceRequest,
@@ -409,7 +409,8 @@ def test_purge_during_a_redrive_stops_it_with_an_explanation() -> None:
     make_dead_letters(harness, 3)
 
     def purge(body: Message) -> bool:
-        if isinstance(body, FetchCommittedRequest) and not body.with_settled:  # during the join
+        last_two = list(map(type, harness.requests[-2:]))
+        if last_two == [FetchCommittedRequest, CommitOffsetsRequest]:  # the end of the join
             harness.bench.delete_records(2, topic=f"{TOPIC}.{GROUP}.dlq")
         return False
 
