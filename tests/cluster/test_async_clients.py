@@ -317,4 +317,4 @@ def test_member_can_be_closed_after_its_event_loop(
         member = loop.run_until_complete(work(broker.address))
         loop.close()
         asyncio.run(member.close())
-    assert "records may be redelivered" in caplog.text
+    assert "its last acknowledgements may be lost" in caplog.text

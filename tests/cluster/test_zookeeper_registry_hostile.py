@@ -207,6 +207,7 @@ def test_world_writable_znodes_are_rejected_when_credentials_are_set(world: Regi
         world.open(1, settings=settings)
     with world.client() as client:
         client.set_acls("/ringlog/topics/orders", closed)
+        client.set_acls("/ringlog/balance", closed)
     one = world.open(1, settings=settings)
     assert "orders" in controller_of(one).view().topics
 

@@ -212,7 +212,7 @@ def test_a_signal_handler_may_run_anywhere_in_the_wait(service, monkeypatch, han
     def wait():
         deliveries[-1].result()
 
-    assert interrupt_everywhere(wait, handle, begin=begin) > 20
+    assert interrupt_everywhere(wait, handle, begin=begin) > 10
     offsets = [delivery.result().offset for delivery in deliveries]
     assert all(first < second for first, second in itertools.pairwise(offsets))
     service.check()

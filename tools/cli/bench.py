@@ -220,7 +220,7 @@ def _chosen(text: str, known: Collection[str], noun: str, option: str) -> list[s
     type=click.Path(exists=True, dir_okay=False, writable=True, path_type=Path),
     help="Put the tables between the markers of this Markdown file, and the chart beside it.",
 )
-@_seconds(530, "Time for all steps together.")
+@_seconds(1_200, "Time for all steps together.")
 @click.option("--tiny", is_flag=True, help="Check that the steps work. The figures mean nothing.")
 @_logs
 @_data_dir

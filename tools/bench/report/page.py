@@ -97,6 +97,15 @@ def _compaction(found: Result) -> Iterator[Grid]:
     yield Grid("", columns, {f"{one['records']:,} records": one for one in found["sizes"]})
 
 
+def _import(found: Result) -> Iterator[Grid]:
+    rows = {
+        name: (one["imported"][1], one["ratio"][1], one["peak_rss_bytes"] / _MIB)
+        for name, one in found.items()
+        if isinstance(one, dict)
+    }
+    yield _grid(("Import, records/s", "Import / consumer", "Peak MiB"), rows)
+
+
 def _pubsub(found: Result) -> Iterator[Grid]:
     yield _rates({"Messages/s": found["sends"]})
     rows = {f"{one['name']}, {one['consumers']} consumers": one for one in found["consumers"]}
@@ -111,6 +120,8 @@ _GRIDS: dict[str, Callable[[Result], Iterator[Grid]]] = {
     "keys": _both_ways,
     "metrics": lambda found: iter([_rates({"Records/s": found})]),
     "dead-letters": lambda found: iter([_rates({"Records/s": found})]),
+    "celery": lambda found: iter([_rates({"Tasks/s": found})]),
+    "import": _import,
     "pubsub": _pubsub,
     "compaction": _compaction,
     "queue": lambda found: iter([_rates({f"`{w}`, records/s": found[w] for w in ("put", "get")})]),
