@@ -1,5 +1,6 @@
 """A restore onto brokers that have clients, or that differ from the source's."""
 
+import confluent_kafka as kafka
 import pytest
 
 from ringlog.client import Admin
@@ -14,7 +15,6 @@ from tests.fixtures.waiting import until
 
 @pytest.mark.full
 def test_a_kafka_producer_continues_in_a_restored_topic(site):
-    kafka = pytest.importorskip("confluent_kafka")
     address = f"{HOST}:{free_port()}"
     with site.source(kafka_listen=address) as source, Admin(source.address) as admin:
         make_topic(source.address, "t")

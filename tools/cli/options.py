@@ -80,6 +80,15 @@ def time_ms(text: str) -> int:
         raise click.BadParameter(str(error)) from None
 
 
+def pattern(text: str) -> str:
+    """Check a regular expression. Use it as the `type` of an option."""
+    try:
+        re.compile(text)
+    except (re.error, OverflowError, RecursionError) as error:
+        raise click.BadParameter(f"{text!r} is not a regular expression: {error}") from None
+    return text
+
+
 def bootstrap_option(command: Callable[P, R]) -> Callable[P, R]:
     """Add the `-b/--bootstrap-servers` option, and `--credentials` with it."""
     command = click.option(

@@ -1,7 +1,6 @@
 """`ringlog backup`: ask for a checkpoint, and show and check the backup."""
 
 import os
-import re
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -26,6 +25,7 @@ from ringlog.tools.cli.options import (
     FiniteRange,
     bootstrap_option,
     json_option,
+    pattern,
     time_ms,
 )
 from ringlog.tools.cli.output import bar_on_demand, counted, escape_text, print_json, say
@@ -128,14 +128,6 @@ def now(bootstrap_servers: str | None, timeout: float, *, full: bool, as_json: b
     _print_status(found, as_json=as_json)
 
 
-def _pattern(text: str) -> str:
-    try:
-        re.compile(text)
-    except (re.error, OverflowError, RecursionError) as error:
-        raise click.BadParameter(f"{text!r} is not a regular expression: {error}") from None
-    return text
-
-
 def checkpoint_options(function: Callable[P, R]) -> Callable[P, R]:
     """Add the options that choose a checkpoint and its topics, except for the store."""
     for option in (
@@ -150,7 +142,7 @@ def checkpoint_options(function: Callable[P, R]) -> Callable[P, R]:
         ),
         click.option(
             "--topics",
-            type=_pattern,
+            type=pattern,
             metavar="PATTERN",
             help="Only the topics whose whole name matches this regular expression, from the "
             "last checkpoint that has one.",

@@ -2,7 +2,6 @@
 
 import math
 import os
-import re
 import signal
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -17,7 +16,7 @@ from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.credentials import credentials_from
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, json_option, require_extra
+from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, json_option, pattern, require_extra
 from ringlog.tools.cli.output import print_json, print_table, say
 from ringlog.tools.imports.target import Target, Topic
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
@@ -29,14 +28,6 @@ PASS_INTERVAL_S = 1
 PROGRESS_INTERVAL_S = 2
 
 _ADDRESSES = "HOST:PORT[,...]"
-
-
-def _pattern(_context: click.Context, _option: click.Parameter, text: str) -> str:
-    try:
-        re.compile(text)
-    except re.error as error:
-        raise click.BadParameter(f"{text!r} is not a regular expression: {error}") from None
-    return text
 
 
 @click.group(name="import")
@@ -61,14 +52,14 @@ def command() -> None:
     "--topics",
     default=".*",
     metavar="PATTERN",
-    callback=_pattern,
+    type=pattern,
     help="Copy the topics whose whole name matches this regular expression. Default: all.",
 )
 @click.option(
     "--groups",
     default=".*",
     metavar="PATTERN",
-    callback=_pattern,
+    type=pattern,
     help="Copy the offsets of the groups that match, in those topics. Default: all.",
 )
 @click.option("--follow", is_flag=True, help="Keep copying. Ctrl-C or SIGTERM starts the cut-over.")
