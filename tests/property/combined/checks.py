@@ -1,5 +1,6 @@
 """Comparisons of the system with the model."""
 
+from ringlog.client.protocol.scheduled import DELIVER_AT
 from tests.property.combined.system import TOPIC, content_of
 
 
@@ -35,11 +36,20 @@ def check_replay(system, model):
         logs = [[] for _ in model.logs]
         for one in system.replay():
             logs[one.partition].append((one.offset, content_of(one)))
+            assert one.timestamp >= int(dict(one.headers).get(DELIVER_AT, 0)), f"{one} was early"
         for number, log in enumerate(model.logs):
             check_read(log, logs[number], f"a replay of partition {number}")
         if logs == check_logs(system, model):
             return
     raise AssertionError("the protocols keep reading different logs")
+
+
+def check_scheduled(system, model):
+    """The pending records are exactly those of the model."""
+    if model.scheduled is not None:
+        found = {one.id: (one.key, one.value) for one in system.admin.list_scheduled(TOPIC)}
+        expected = {name: (one.key, one.value) for name, one in model.scheduled.items()}
+        assert found == expected, f"the pending records are {found}, not {expected}"
 
 
 def check_deliveries(log, before, group, records):

@@ -110,9 +110,11 @@ class Model:
         self.policy = ""
         self.logs = []
         self.letters = defaultdict(list)
+        self.scheduled = None
+        """The content of each pending id, or None while the topic has no companion."""
 
     def create(self, policy, partitions, tombstones_expire):
-        self.policy = policy
+        self.policy, self.scheduled = policy, None
         self.logs = [Log("compact" in policy, tombstones_expire) for _ in range(partitions)]
 
     def add_partition(self):

@@ -21,7 +21,7 @@ from tests.fixtures.waiting import until
 from tests.property.combined import checks, steps
 from tests.property.combined.model import Content
 from tests.property.combined.steps import Run, step
-from tests.property.combined.system import TOPIC, System, content_of
+from tests.property.combined.system import COMPANION, TOPIC, System, content_of
 
 STEPS = dict(steps.STEPS)
 """The weight of each step, including those that need no standby."""
@@ -95,6 +95,8 @@ def _records(site, name, model):
             for_all = (r for r in found if not model.logs[r.partition].written[r.offset].only_for)
             latest = {(one.partition, one.key): one for one in for_all}
             found = [one for one in latest.values() if one.value is not None]
+    elif name == COMPANION:
+        found = [one for one in {r.key: r for r in found}.values() if one.value is not None]
     return {(r.partition, r.offset): (content_of(r), r.headers, r.timestamp) for r in found}
 
 

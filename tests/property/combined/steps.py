@@ -4,6 +4,7 @@ To add a step, write a function of a `Run` and decorate it with `@step`. It draw
 `run.rng` and describes them with `run.note`. `run.check` runs after every step.
 """
 
+import time
 from copy import copy
 from dataclasses import dataclass, field
 from random import Random
@@ -11,12 +12,15 @@ from random import Random
 from tests.fixtures.waiting import until
 from tests.property.combined import checks
 from tests.property.combined.model import GROUPS, Content, Letter, Model
-from tests.property.combined.system import CODECS, TOPIC, System
+from tests.property.combined.system import CODECS, COMPANION, TOPIC, System
 
 STEPS = {}
 """The weight of each step."""
 
 KEYS = [b"a", b"b", b"c", b"long" * 6]
+IDS = ["x", "y", "z", "é"]
+HOUR_MS = 3_600_000
+DELAYS_MS = [-1_000, 0, 40, HOUR_MS, HOUR_MS]
 FLOOD = 130
 """Enough rejects for the broker to start copying dead letters in batches."""
 
@@ -37,6 +41,7 @@ class Run:
 
     def check(self):
         checks.check_logs(self.system, self.model)
+        checks.check_scheduled(self.system, self.model)
 
     def partition(self):
         number = self.rng.randrange(len(self.model.logs))
@@ -101,6 +106,48 @@ def produce(run):
 def flood(run):
     _write(run, [b"%d" % number for number in range(FLOOD)], [b""] * FLOOD)
     consume(run, share=1)
+
+
+def _change_schedule(run, number, changes):
+    """Send (id, content, due time) changes through either protocol."""
+    system, model = run.system, run.model
+    send = run.rng.choice([system.schedule_native, system.schedule_kafka])
+    if model.scheduled is None:
+        send, model.scheduled = system.schedule_native, {}
+    run.note(send.__name__, f"for {number}", changes)
+    send(number, changes, run.rng.choice(CODECS))
+    for name, content, _ in changes:
+        model.scheduled.pop(name, None)
+        model.scheduled.update({name: content} if content else {})
+
+
+@step(weight=3)
+def schedule(run):
+    """Schedule ids, which may be pending already. Those that are due soon may meet a restart."""
+    rng, model, (number, log) = run.rng, run.model, run.partition()
+    keys = KEYS if "compact" in model.policy else [*KEYS, None]
+    now_ms, changes, soon = int(time.time() * 1000), [], []
+    names = rng.sample(IDS, rng.randint(1, len(IDS)))
+    for name, delay_ms in zip(names, sorted(rng.choices(DELAYS_MS, k=len(names))), strict=True):
+        content = Content(rng.choice(keys), rng.randbytes(3).hex().encode(), (("h", b"1"),))
+        changes.append((name, content, now_ms + delay_ms))
+        soon += [name] * (delay_ms < HOUR_MS)
+    _change_schedule(run, number, changes)
+    if soon and rng.random() < 0.3:
+        restart(run)
+    for name in soon:
+        log.append(model.scheduled.pop(name))
+    until(lambda: run.system.companion_keys() == model.scheduled.keys(), "the deliveries")
+
+
+@step(weight=1.5)
+def cancel_scheduled(run):
+    """Cancel a pending id, and one that may be unknown or delivered already."""
+    if not run.model.scheduled:
+        content = Content(KEYS[0], b"cancelled", ())
+        _change_schedule(run, 0, [(IDS[0], content, int(time.time() * 1000) + HOUR_MS)])
+    names = [run.rng.choice(sorted(run.model.scheduled)), run.rng.choice(IDS)]
+    _change_schedule(run, 0, [(name, None, None) for name in names])
 
 
 @step(weight=3)
@@ -183,6 +230,8 @@ def redrive(run):
 
 @step(weight=3)
 def compact(run):
+    if run.model.scheduled is not None:
+        run.system.admin.compact_topic(COMPANION)
     if "compact" in run.model.policy:
         run.system.admin.compact_topic(TOPIC)
         for log in run.model.logs:

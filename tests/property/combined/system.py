@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from ringlog.broker.kafka.messages import core
 from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.client.protocol import scheduled
 from ringlog.storage.records.batch import CONTROL_FLAG, iter_batches
 from ringlog.storage.records.codec import decode_records, encode_body, seal_batch
 from ringlog.storage.records.compression import try_compress
@@ -14,6 +15,7 @@ from tests.kafka.wire import KafkaBroker, fetch_request
 from tests.property.combined.model import Content
 
 TOPIC = "t"
+COMPANION = TOPIC + scheduled.SUFFIX
 CODECS = (None, "gzip", "snappy", "lz4", "zstd")
 
 
@@ -70,16 +72,43 @@ class System:
             ]
         return [one.result().offset for one in sent]
 
-    def write_kafka(self, partition, contents, codec):
+    def write_kafka(self, partition, contents, codec, topic=TOPIC):
         """Produce records in one batch and return their offsets."""
         keys, values, headers = zip(*contents, strict=True)
         body = encode_body(values, keys=keys, headers=headers, timestamps=int(time.time() * 1000))
         # Unlike ringlog's producer, Kafka clients compress as far as they can.
         if codec and (frame := try_compress(CODECS.index(codec), body.data)):
             body = replace(body, data=frame, codec=CODECS.index(codec))
-        result = self._wire.produce(seal_batch(body), partition=partition)
+        result = self._wire.produce(seal_batch(body), topic=topic, partition=partition)
         assert not result.error_code, result
         return list(range(result.base_offset, result.base_offset + len(contents)))
+
+    def schedule_native(self, partition, changes, codec):
+        """Apply (id, content, due time) changes in order. A content of None cancels the id."""
+        with BatchProducer(self.broker.address, compression=codec, raise_on_failure=True) as client:
+            for name, one, due_ms in changes:
+                if one is None:
+                    client.cancel_scheduled(TOPIC, name)
+                else:
+                    place = {"partition": partition, "deliver_at": due_ms, "id": name}
+                    client.schedule(TOPIC, one.value, one.key, one.headers, **place)
+
+    def schedule_kafka(self, partition, changes, codec):
+        """Like `schedule_native`, in one batch. The companion must exist."""
+
+        def record(name, one, due_ms):
+            if one is None:
+                return Content(name.encode(), None, ())
+            own = [(scheduled.DELIVER_AT, b"%d" % due_ms), (scheduled.KEY, one.key)]
+            own.append((scheduled.PARTITION, b"%d" % partition))
+            return Content(name.encode(), one.value, (*one.headers, *own))
+
+        self.write_kafka(0, [record(*change) for change in changes], codec, COMPANION)
+
+    def companion_keys(self):
+        """Return the keys that are live in the companion: pending ids and unfinished deliveries."""
+        latest = {one.key: one.value for one in self.replay(COMPANION)}
+        return {key.decode() for key, value in latest.items() if value is not None}
 
     def replay(self, topic=TOPIC):
         with self.consumer() as consumer:
