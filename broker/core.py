@@ -36,6 +36,7 @@ from ringlog.broker.handlers.record_checks import RecordChecker
 from ringlog.broker.handlers.replica_recovery import replica_handlers
 from ringlog.broker.handlers.schedule import prepare_schedule_handler
 from ringlog.broker.handlers.topics import TopicHandlers
+from ringlog.broker.handlers.transactional_batches import TransactionGate
 from ringlog.broker.handlers.transfer_leader import TransferLeaderHandler
 from ringlog.broker.peers.raft_transport import RaftTransport
 from ringlog.broker.replicas.cleaner import Cleaner
@@ -50,6 +51,7 @@ from ringlog.broker.runtime.fair_queue import FairQueue
 from ringlog.broker.runtime.interface import Handler, Timer
 from ringlog.broker.runtime.metrics import CoreMetrics
 from ringlog.broker.scheduled.service import ScheduleService
+from ringlog.broker.transactions.service import TransactionService
 from ringlog.client.errors import BrokerError, BrokerStopping, RequestTimedOut
 from ringlog.client.protocol.messages import ApiKey
 from ringlog.storage.fs.interface import Inodes
@@ -119,6 +121,7 @@ class BrokerCore:
         self._cleaner = self._make_cleaner()
         self._groups = GroupService(context, self.partitions, cluster.routing, clock, self.site)
         self.group_contexts = self._groups.contexts
+        self.transactions = TransactionService(context, self.partitions, self._groups, self.site)
         self.schedules = self._make_schedules()
         self._timers: dict[str, Timer] = {}
         self._stopped = False
@@ -187,6 +190,7 @@ class BrokerCore:
         def on_term(partition: Partition) -> None:
             for_groups(partition)
             schedules.on_term(partition)
+            self.transactions.on_term(partition)
 
         partitions.on_term = on_term
         return schedules
@@ -212,7 +216,9 @@ class BrokerCore:
         """Return the handler of each API except Versions, which the server handles itself."""
         topics, broker = self._topic_handlers, self._broker_handlers
         cluster, plans = self._cluster_handlers, self._plan_handlers
-        produce = self.checker.before(guard_produce(self._produce.handle, self.site))
+        append = guard_produce(self._produce.handle, self.site)
+        gate = TransactionGate(self._runtime, self.transactions.leaders, self.site, append)
+        produce = self.checker.before(gate.produce)
         fetch: Handler = self._fetch.handle
         if self._context.authorizer is not None:
             throttled = ThrottledHandlers(self._context, produce, self._fetch)
@@ -246,6 +252,7 @@ class BrokerCore:
             **replica_handlers(self._context, self.partitions, self.cluster, self._fair_queue),
             **access_handlers(self._context, self.cluster.routing, self.site),
             **self._groups.handlers(),
+            **self.transactions.handlers(),
             **self._mirror_handlers(),
         }
         return guard_changes(table, self.site)
@@ -317,6 +324,7 @@ class BrokerCore:
         self._scrubber.stop()
         self._cleaner.stop()
         self.schedules.stop()
+        self.transactions.stop()
         for timer in self._timers.values():
             timer.cancel()
         self._timers.clear()

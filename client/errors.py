@@ -74,6 +74,8 @@ class ErrorCode(enum.IntEnum):
     UNKNOWN_ACL = 124
     QUOTA_EXCEEDED = 130
     INVALID_RECORD = 141
+    TRANSACTION_ABORTED = 150
+    UNKNOWN_TRANSACTION = 151
 
 
 class ErrorInfo(msgspec.Struct, array_like=True, frozen=True):
@@ -248,7 +250,15 @@ class OutOfOrderSequence(BrokerError, wire=ErrorCode.OUT_OF_ORDER_SEQUENCE):
 
 
 class ProducerFenced(BrokerError, wire=ErrorCode.PRODUCER_FENCED):
-    """A newer epoch of the same producer id has written to the partition."""
+    """A newer producer has the same transactional id, or a newer epoch of the same producer id."""
+
+
+class TransactionAborted(BrokerError, wire=ErrorCode.TRANSACTION_ABORTED):
+    """None of the transaction's sends and acks took effect. The producer can begin another."""
+
+
+class UnknownTransaction(BrokerError, wire=ErrorCode.UNKNOWN_TRANSACTION):
+    """The transactional id has never been used on this cluster, or has expired."""
 
 
 class DiskFull(BrokerError, wire=ErrorCode.DISK_FULL, retriable=True):

@@ -48,6 +48,7 @@ CHOSEN_REPLICAS: Final = Feature(3, "choose the brokers of a partition")
 MIXED_GROUPS: Final = Feature(3, "mix classic and KIP-848 members in a group")
 USER_PATCHES: Final = Feature(3, "change users through Kafka's protocol")
 BACKUP: Final = Feature(3, "make a backup")
+TRANSACTIONS: Final = Feature(3, "use transactions")
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
     "cleanup.policy=*compact*": Feature(2, "use cleanup.policy=compact"),
     "ringlog.mirror.*": Feature(2, "mirror topics"),

@@ -51,6 +51,15 @@ TIERS: dict[str, dict[str, tuple[int, int]]] = {
         "ConsumerProtocolSubscription": (0, 3),
         "ConsumerProtocolAssignment": (0, 3),
     },
+    "transactions": {
+        # Later versions belong to KIP-890, in which every transaction has a new epoch.
+        "AddPartitionsToTxn": (0, 3),
+        "AddOffsetsToTxn": (0, 3),
+        "EndTxn": (0, 3),
+        "TxnOffsetCommit": (0, 3),
+        "DescribeTransactions": (0, 0),
+        "ListTransactions": (0, 1),
+    },
     "admin": {
         "CreateTopics": (2, 7),
         "DeleteTopics": (1, 6),

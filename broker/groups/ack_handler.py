@@ -23,6 +23,7 @@ from ringlog.broker.groups.lease_handler import LeaseHandler, isolating_ledgers
 from ringlog.broker.groups.state.acks import AckContext, acknowledged_end, first_unleased, settle
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import Command, ParkingStarted
+from ringlog.broker.groups.state.holds import check_failures, end_hold, hold_records
 from ringlog.broker.groups.state.lease_policy import (
     abandon_isolation,
     isolation_batch,
@@ -32,6 +33,7 @@ from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.truncation import TruncationHandler
 from ringlog.broker.runtime.interface import Reply, Timer
 from ringlog.client.errors import BrokerError, Busy, FencedMember, InvalidRequest
+from ringlog.client.group.offset_ranges import merged
 from ringlog.client.protocol.groups import (
     END_ISOLATION,
     END_ISOLATION_BATCH,
@@ -43,6 +45,7 @@ from ringlog.client.protocol.groups import (
     SettleResponse,
     SettleResult,
 )
+from ringlog.client.protocol.transactions import HoldAcksRequest
 
 HIGH_WATERMARK_WAIT_MS = 500
 """Maximum time that acknowledgements wait for the partition leader to report its high watermark.
@@ -138,6 +141,8 @@ class AckHandler:
         ledger = self.group.ledger(key)
         try:
             self._check_holder(request.member_id, request.member_epoch, ledger, row)
+            if ledger.holds:
+                check_failures(ledger, row.failed)
             end = self._context.known_end_offset(ledger)
             self._heartbeats.note_delivered(request.member_id, key, row.handed_end)
             if row.acked or row.failed:
@@ -232,6 +237,47 @@ class AckHandler:
             raise FencedMember(
                 f"member {member_id} does not hold a lease on offsets {start} to {end} (exclusive)",
                 hint="discard these records; they will be redelivered",
+            )
+
+    # -- transactions ----------------------------------------------------------------------
+
+    def hold(self, request: HoldAcksRequest, number: int) -> None:
+        """Hold all of a request's records for the producer's transaction, or none of them."""
+        member = request.member_id, request.member_epoch
+        rows = [
+            SettlePartition(one.topic_uuid, one.partition, [], [], 0, read=one.read)
+            for one in request.partitions
+        ]
+        if len({(row.topic_uuid, row.partition) for row in rows}) < len(rows):
+            raise InvalidRequest("a partition is listed twice", hint="list each partition once")
+        self._heartbeats.check(*member)
+        self._truncation.fence_stale_reader(*member, rows)
+        self._heartbeats.check(*member)
+        commands = []
+        for row, asked in zip(rows, request.partitions, strict=True):
+            key = (row.topic_uuid, row.partition)
+            ledger, name = self.group.ledger(key), self.group.name_of(key)
+            commands.append(hold_records(ledger, request.producer_id, number, asked.records, name))
+            row.acked = merged([edge for start, end, _ in asked.records for edge in (start, end)])
+            self._check_holder(*member, ledger, row)
+            if self._is_beyond_known_end(row):
+                raise Busy(
+                    f"the leader of {name} has not confirmed that it has these records",
+                    hint="the client retries automatically",
+                )
+        self._change(commands)
+
+    def end_holds(self, producer_id: int, number: int, *, commits: bool) -> None:
+        """Apply or drop what a transaction holds, and deliver what has waited for that."""
+        ledgers = self.group.held.values()
+        commands = [
+            one for each in ledgers for one in end_hold(each, producer_id, number, commits=commits)
+        ]
+        self._change(commands)
+        if commands:
+            self._heartbeats.step()
+            self.on_offsets_moved(
+                dict.fromkeys((one.topic_uuid, one.partition) for one in commands)
             )
 
     # -- leases ----------------------------------------------------------------------------

@@ -32,6 +32,7 @@ from ringlog.broker.groups.state.commands import (
     GroupEmptied,
     GroupMade,
     TopicForgotten,
+    TransactionForgotten,
 )
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.settings import AUTO, OFF, Settings, altered
@@ -345,6 +346,8 @@ class GroupCoordinator:
 
     def delete_group(self, group_id: str) -> None:
         """Delete a group, which must have no members."""
+        for ledger in self._group(group_id).held.values():
+            ledger.check_not_held()
         self.context.delete(group_id, [GroupDeleted()])
         self.context.dead_letter_writer.forget(group_id)
         handlers = self._handlers.pop(group_id, None)
@@ -364,6 +367,8 @@ class GroupCoordinator:
             for group_id in self.context.groups:
                 left = self._group(group_id).deleted_topics(self.context.is_deleted)
                 self.context.change(group_id, [TopicForgotten(topic_uuid) for topic_uuid in left])
+            for name in self.context.groups.transactions.expired(self._retention_clock.now_ms()):
+                self.context.change(name, [TransactionForgotten()])
         except BrokerError as error:
             # Leadership was lost or the log is busy. The next expiry check tries again.
             _log.debug("postponing group expiry: %s", error)
@@ -377,5 +382,5 @@ class GroupCoordinator:
                 continue
             is_parking = any(ledger.parking for ledger in group.ledgers.values())
             has_marks = group_id.endswith(REDRIVE_SUFFIX) and group.ledgers
-            if not is_parking and not has_marks:
+            if not is_parking and not has_marks and not group.held:
                 yield group_id

@@ -24,6 +24,7 @@ class Health(NamedTuple):
 
 
 HEALTHY = Health("ok", "", "")
+_TRANSACTION_HINT = "it ends at its timeout at the latest; see ringlog transaction list"
 
 
 def group_health(
@@ -66,8 +67,12 @@ def _topic_health(context: CoordinatorContext, names: list[str]) -> Health | Non
     waits = None
     for name in names:
         for number in range(topics[name].partitions):
-            error = context.ends.persistent_error((topics[name].topic_uuid, number))
+            key = (topics[name].topic_uuid, number)
+            error = context.ends.persistent_error(key)
             if error is None:
+                if waits is None and (blocker := context.ends.blocked_by(key)):
+                    why = f"{name}-{number} has records that wait for {blocker}"
+                    waits = Health("waiting", why, _TRANSACTION_HINT)
                 continue
             why = f"{name}-{number} cannot be read: {error.cause}"
             # An error without a code means that no leader responded.

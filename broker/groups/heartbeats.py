@@ -377,7 +377,7 @@ class HeartbeatHandler:
         context, reconciler = self._context, self.reconciler
         now_ms = context.runtime.monotonic_ms()
         reconciler.on_deadline(context.topics(), self.group.settings, now_ms)
-        context.change(self.group_id, reconciler.reconcile())
+        context.change(self.group_id, reconciler.reconcile(self.group.held))
         for member_id in sorted(reconciler.take_changed()):
             self._reply_to_waiting(member_id)
         if self._is_changed:

@@ -26,6 +26,7 @@ from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.holds import has_unleased_hold
 from ringlog.broker.groups.state.lease_policy import (
     acquire,
     count_available,
@@ -340,13 +341,15 @@ class LeaseHandler:
         found: list[Acquired] = []
 
         def give(key: PartitionKey, count: int) -> int:
+            if (end := self._end(key)) == NO_OFFSET and group.ledger(key).holds:
+                return 0
             batch_size = self._batch_sizer.size(member_id, now_ms, request.handlers)
             leased = acquire(
                 group.ledger(key),
                 member_id,
                 count,
                 is_idle=is_idle and not found,
-                high_watermark=self._end(key),
+                high_watermark=end,
                 settings=group.settings,
                 now_ms=self._context.log.now_ms(),
                 most_alone=min(batch_size, max(count, request.handlers)),
@@ -377,9 +380,11 @@ class LeaseHandler:
         return found
 
     def _end(self, key: PartitionKey) -> int:
-        """Return the partition's high watermark, or NO_OFFSET if it is unknown."""
-        ends = self._context.ends_for(self._group.ledger(key))
-        return NO_OFFSET if ends is None else ends.high_watermark
+        """Return the partition's high watermark, or NO_OFFSET if nothing may be leased."""
+        ledger = self._group.ledger(key)
+        ends = self._context.ends_for(ledger)
+        is_blocked = ledger.holds and has_unleased_hold(ledger)
+        return NO_OFFSET if ends is None or is_blocked else ends.high_watermark
 
     def _eligible_partitions(self, request: AcquireRequest, *, is_idle: bool) -> list[PartitionKey]:
         """Return the partitions that a member may lease from.

@@ -108,6 +108,7 @@ class _Watched:
     """The cached state of one watched partition."""
 
     __slots__ = (
+        "blocked_by",
         "ends",
         "epoch",
         "error",
@@ -137,6 +138,7 @@ class _Watched:
         self.error_ms = 0
         """Monotonic time since which `error` has been set."""
         self.lost: Sequence[LostRange] = ()
+        self.blocked_by = ""
         self.session: _Session | None = None
         """The session through which a leader reports this partition's changes."""
         self.reported_end: int | None = None
@@ -163,7 +165,7 @@ class _Session:
         self.leader = leader
         self.rows = rows
         self.with_lost = rows
-        """The rows that may have lost ranges, which every response repeats."""
+        """The rows that may have lost ranges or be blocked, which every response repeats."""
         self.is_outdated = False
         """Whether a partition has been forgotten or has moved, so that the session should end."""
 
@@ -221,6 +223,11 @@ class LogEndTracker:
         if row is None or self._clock.monotonic_ms() < row.error_ms + PERSISTENT_ERROR_MS:
             return None
         return row.error
+
+    def blocked_by(self, key: Key) -> str:
+        """Describe the long transaction that holds up a partition's readers, if there is one."""
+        row = self._watched.get(key)
+        return row.blocked_by if row is not None else ""
 
     def damage_at(self, key: Key, offset: int) -> ErrorInfo | None:
         """Return the damage error that a fetch from `offset` would get, or None."""
@@ -314,6 +321,8 @@ class LogEndTracker:
     ) -> None:
         """Ask the leaders for confirmed end offsets, bypassing the cache.
 
+        Unlike the cached offsets, these include open transactions.
+
         `asked` maps partitions, watched or not, to topic names. If `wait_for_election` is False, a
         partition without a leader fails quickly.
         """
@@ -348,7 +357,9 @@ class LogEndTracker:
             waits = wait_for_election or isinstance(who, int)
             self._client.request(
                 AtLeader(topic, keys[0][1]),
-                ListOffsetsRequest([ListOffsetsPartition(topic, *key, LATEST) for key in keys]),
+                ListOffsetsRequest(
+                    [ListOffsetsPartition(topic, *key, LATEST) for key in keys], uncommitted=True
+                ),
                 timeout_ms=FETCH_LATEST_TIMEOUT_MS if waits else LEADERLESS_TIMEOUT_MS,
                 on_done=partial(answered, topic, keys),
             )
@@ -461,7 +472,7 @@ class LogEndTracker:
         if is_first or body.has_session:  # otherwise the leader has not looked at any partition
             for row in session.with_lost:
                 if row.session is session:
-                    row.lost = ()
+                    row.lost, row.blocked_by = (), ""
             session.with_lost = []
         reported = {rows[one.index]: one for one in body.changed if 0 <= one.index < len(rows)}
         for row in rows if is_first else reported:
@@ -475,8 +486,8 @@ class LogEndTracker:
                 row.session = None
             elif self._update(row, found):
                 changed.append(row)
-            if found.lost:
-                row.lost = found.lost
+            if found.lost or found.blocked_by:
+                row.lost, row.blocked_by = found.lost, found.blocked_by
                 session.with_lost.append(row)
         return changed
 

@@ -21,6 +21,7 @@ from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.log_ends import LatestEnd, LatestEnds
 from ringlog.broker.groups.state.assignors import PartitionKey
+from ringlog.broker.groups.state.holds import hold_offset
 from ringlog.broker.groups.truncation import TruncationHandler
 from ringlog.broker.runtime.interface import Reply
 from ringlog.client.errors import (
@@ -48,6 +49,9 @@ from ringlog.client.protocol.messages import Done
 
 _NO_MEMBER = JOINING
 """The member epoch of a Kafka client's commit. A native commit with it fails its member check."""
+
+_Transaction = tuple[int, int]
+"""A producer id and the number of its transaction."""
 
 
 class OffsetCommitHandler:
@@ -79,11 +83,16 @@ class OffsetCommitHandler:
         self._with_ends(reply, asked, proceed, wait_for_election=request.only_first)
 
     def commit_for_kafka(
-        self, rows: list[CommitPartition], reply: Reply, check: Callable[[], None]
+        self,
+        rows: list[CommitPartition],
+        reply: Reply,
+        check: Callable[[], None],
+        transaction: _Transaction | None = None,
     ) -> None:
         """Commit offsets for a Kafka client, which need not own the partitions or be a member.
 
         `check` runs just before the offsets are stored, and may raise BrokerError to prevent that.
+        With a `transaction`, the offsets are held until it commits.
         """
         self._check_writable(row.topic for row in rows)
         request = CommitOffsetsRequest(self._heartbeats.group_id, "", _NO_MEMBER, rows)
@@ -93,7 +102,7 @@ class OffsetCommitHandler:
             check()
             for key in keys:
                 self._truncation.follow_epoch(key)
-            self._store(request, reply, ends)
+            self._store(request, reply, ends, transaction)
 
         def look_up_ends() -> None:
             self._with_ends(reply, self._ends_to_ask(request), store, wait_for_election=False)
@@ -201,14 +210,20 @@ class OffsetCommitHandler:
         self._heartbeats.check(request.member_id, request.member_epoch)
         self._store(request, reply, ends)
 
-    def _store(self, request: CommitOffsetsRequest, reply: Reply, ends: LatestEnds) -> None:
+    def _store(
+        self,
+        request: CommitOffsetsRequest,
+        reply: Reply,
+        ends: LatestEnds,
+        transaction: _Transaction | None = None,
+    ) -> None:
         if not request.only_first:
             # Nothing is stored yet, so it is safe to make the client retry the whole request.
             for row in request.partitions:
                 key = (row.topic_uuid, row.partition)
                 if not (self._has_usable_end(ends, key) or _damage_in(ends[key])):
                     raise _end_unknown_error(row.topic, row.partition, ends[key])
-        results = [self._commit_one(request, row, ends) for row in request.partitions]
+        results = [self._commit_one(request, row, ends, transaction) for row in request.partitions]
         self._context.reply_after_commit(reply, CommitOffsetsResponse(results))
         self._on_moved((row.topic_uuid, row.partition) for row in request.partitions)
 
@@ -230,7 +245,11 @@ class OffsetCommitHandler:
         return ledger.log_epoch if ledger.has_offset or known is None else known
 
     def _commit_one(
-        self, request: CommitOffsetsRequest, row: CommitPartition, ends: LatestEnds
+        self,
+        request: CommitOffsetsRequest,
+        row: CommitPartition,
+        ends: LatestEnds,
+        transaction: _Transaction | None,
     ) -> CommitResult:
         key = (row.topic_uuid, row.partition)
         ledger, epoch = self._group.ledger(key), self._epoch_of(ends, key)
@@ -244,6 +263,8 @@ class OffsetCommitHandler:
                 _check_within_log(row.topic, key, row.offset, ends)
             if request.only_first:
                 commands = ledger.begin(row.offset, row.leader_epoch, log_epoch=epoch)
+            elif transaction is not None:
+                commands = [hold_offset(*transaction, row, epoch)]
             else:
                 # Do not move the committed offset back into records that retention has deleted.
                 known = self._context.ends_for(ledger)

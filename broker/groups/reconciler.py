@@ -203,8 +203,11 @@ class Reconciler:
 
     # -- Reconciliation --------------------------------------------------------------------
 
-    def reconcile(self) -> list[MembershipCommand]:
-        """Return the grants and releases that are possible now. Apply them immediately."""
+    def reconcile(self, held: Collection[PartitionKey] = ()) -> list[MembershipCommand]:
+        """Return the grants and releases that are possible now. Apply them immediately.
+
+        Partitions in which a transaction has `held` records are not granted.
+        """
         if self._target is None:
             return []
         members, owners = self._membership.members, self._membership.owners
@@ -218,7 +221,7 @@ class Reconciler:
         ]
         grants: dict[str, list[PartitionKey]] = {}
         for key in self._unowned.union(self._membership.free):
-            member_id = self._target.get(key)
+            member_id = None if key in held else self._target.get(key)
             if member_id is not None and self._names[key[0]] in self._topics_of(member_id):
                 grants.setdefault(member_id, []).append(key)
         for member_id in sorted(grants):

@@ -5,7 +5,7 @@ broker that coordinates no groups opens no internal client and sends no requests
 """
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.deletions import records_deletions
@@ -81,6 +81,8 @@ class GroupService:
         """The topics at the last notification to coordinators. `topics()` may already be newer."""
         self._uuids: frozenset[bytes] = frozenset()
         """The UUIDs of all topics, including those that are not online."""
+        self.on_coordinator: Callable[[int, GroupCoordinator], None] = lambda *_: None
+        """Called with each new coordinator and its `__groups` partition number."""
         self._shards: CoordinatorShards[Groups] = CoordinatorShards(
             context.runtime, partitions, Groups, self._new_coordinator
         )
@@ -116,7 +118,6 @@ class GroupService:
         self._context.internal_client.close()
 
     def _new_coordinator(self, number: int, log: GroupLog, groups: Groups) -> GroupCoordinator:
-        del number
         context = self._context
         coordinator_context = CoordinatorContext(
             log,
@@ -134,11 +135,13 @@ class GroupService:
         coordinator_context.records_deletions = lambda: records_deletions(self._site.current())
         if context.authorizer is not None:
             coordinator_context.member_refusal = context.authorizer.member_refusal
-        return GroupCoordinator(
+        coordinator = GroupCoordinator(
             coordinator_context,
             self._retention_clock,
             offsets_retention_ms=context.config.group_offsets_retention_ms,
         )
+        self.on_coordinator(number, coordinator)
+        return coordinator
 
     def topics(self) -> Mapping[str, TopicShape]:
         """Return the online topics in the latest registry view, by name."""

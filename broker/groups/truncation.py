@@ -185,4 +185,7 @@ class TruncationHandler:
 def _state_end(ledger: Ledger) -> int:
     """Return the exclusive end of all offsets for which the ledger has any state."""
     parts = (ledger.settled, ledger.retries, ledger.parking, ledger.leases)
-    return max([ledger.committed, *(end for part in parts for end in part.flat()[-1:])])
+    held = [
+        one.commit.offset if one.commit else max([0, *one.ranges]) for one in ledger.holds.values()
+    ]
+    return max([ledger.committed, *held, *(end for part in parts for end in part.flat()[-1:])])

@@ -1,6 +1,7 @@
 """Handles WatchEnds, the long poll by which coordinators follow start and end offsets.
 
-- Offsets are reported only by the current leader, for its own term.
+- Offsets are reported only by the current leader, for its own term. The high watermark is that of
+  the committed view.
 - A request waits until its deadline, a change of high watermark or log start offset, or the loss of
   a partition. The limit on waiting fetches applies to it.
 - An event marks its partition, and only marked partitions are examined.
@@ -11,10 +12,11 @@
 - A new leader epoch is reported at once, with the start offset of each epoch. This holds even if
   the offsets are unchanged, because they may now refer to different records.
 - Ranges lost to damage are included in every response but do not end the wait. The request cannot
-  say which ranges it already knows, so the caller would otherwise poll in a tight loop.
+  say which ranges it already knows, so the caller would otherwise poll in a tight loop. The same
+  holds for a transaction that holds up readers.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 import msgspec
 
@@ -159,7 +161,7 @@ class WatchEndsHandler:
                 continue
             self._follow(row, partition)
             epoch = None if known.leader_epoch is None else partition.leader_epoch
-            ends = partition.log.log_start, partition.high_watermark
+            ends = partition.log.log_start, partition.stable_end
             if ends != (known.log_start, known.high_watermark) or epoch != known.leader_epoch:
                 found = PartitionEnds(row.number, *ends, None, partition.leader_epoch)
                 if epoch != known.leader_epoch:
@@ -186,7 +188,7 @@ class WatchEndsHandler:
         respond, watch.respond = watch.respond, None
         assert respond is not None
         self._waiting -= 1
-        self._add_lost_ranges(watch, changed)
+        self._add_problems(watch, changed)
         is_in_use = any(row.partition is not None for row in watch.rows)
         has_session = is_in_use and self._sessions.get(watch.sender) is watch
         if has_session:
@@ -195,7 +197,7 @@ class WatchEndsHandler:
             self._end(watch)
         respond(WatchEndsResponse(changed, has_session))
 
-    def _add_lost_ranges(self, watch: _Watch, changed: list[PartitionEnds]) -> None:
+    def _add_problems(self, watch: _Watch, changed: list[PartitionEnds]) -> None:
         damage = self._partitions.damage_handler
         for partition in damage.damaged_partitions():
             lost = tuple(
@@ -203,15 +205,26 @@ class WatchEndsHandler:
                 for error, answer in damage.permanent_errors(partition)
                 if isinstance(error, DamagedLog)
             )
-            for row in self._rows.get(partition, ()) if lost else ():
-                if row.watch is not watch:
-                    continue
-                found = next((one for one in changed if one.index == row.number), None)
-                if found is None:
-                    ends = row.known.log_start, row.known.high_watermark
-                    found = PartitionEnds(row.number, *ends, None, partition.leader_epoch)
-                    changed.append(found)
+            for found in self._entries_for(watch, partition, changed) if lost else ():
                 found.lost = lost
+        for partition, (first, text) in self._partitions.blocked.items():
+            is_blocked = partition.stable_end == first
+            for found in self._entries_for(watch, partition, changed) if is_blocked else ():
+                found.blocked_by = text
+
+    def _entries_for(
+        self, watch: _Watch, partition: Partition, changed: list[PartitionEnds]
+    ) -> Iterator[PartitionEnds]:
+        """Yield a partition's entries in a response, and add them if it has not changed."""
+        for row in self._rows.get(partition, ()):
+            if row.watch is not watch:
+                continue
+            found = next((one for one in changed if one.index == row.number), None)
+            if found is None:
+                ends = row.known.log_start, row.known.high_watermark
+                found = PartitionEnds(row.number, *ends, None, partition.leader_epoch)
+                changed.append(found)
+            yield found
 
     def _set_timer(self, watch: _Watch, delay_ms: int) -> None:
         if watch.timer is not None:

@@ -1,6 +1,8 @@
 """The Fetch handler: read several partitions, and wait if they have too few bytes.
 
 - All returned records are below the high watermark stated in their result.
+- Unless it asks for uncommitted records, a fetch reads the committed view, whose high watermark is
+  the last stable offset (see `storage.log.committed_view`).
 - A response holds at most the requested bytes, except that its first batch is always included.
 - A fetch waits only while it has no error and too few bytes, and never past its deadline. It does
   not wait if a size limit cut a read short, and it wakes if a partition becomes unavailable.
@@ -50,6 +52,7 @@ from ringlog.client.protocol.messages import (
     FetchResult,
 )
 from ringlog.storage.errors import StorageError
+from ringlog.storage.log.committed_view import committed_view
 from ringlog.storage.log.read import ReadPlan, ReadResult
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.types import LeaderEpoch, Offset
@@ -63,9 +66,14 @@ MAX_REPLANS = 3
 class _Read:
     """The read of one partition in one fetch attempt."""
 
-    __slots__ = ("data", "error", "failed_at", "is_at_end", "is_limited", "partition", "plan")
+    __slots__ = (
+        "data", "error", "failed_at", "is_at_end", "is_limited", "partition", "plan",
+        "uncommitted", "view",
+    )  # fmt: skip
 
-    def __init__(self) -> None:
+    def __init__(self, *, uncommitted: bool) -> None:
+        self.uncommitted = uncommitted
+        self.view: Callable[[ReadResult], ReadResult] | None = None
         self.is_at_end = False
         self.partition: Partition | None = None
         self.error: BrokerError | None = None
@@ -75,6 +83,16 @@ class _Read:
         self.data = b""
         self.is_limited = False
         """Whether a size limit ended the read although more records were available."""
+
+    def end(self, partition: Partition) -> Offset:
+        """Return the offset up to which the partition can be read."""
+        return partition.high_watermark if self.uncommitted else partition.stable_end
+
+    def run(self, *, cached_only: bool) -> ReadResult | None:
+        """Run the plan, on any thread."""
+        assert self.plan is not None
+        result = self.plan.run(cached_only=cached_only)
+        return result if result is None or self.view is None else self.view(result)
 
 
 _Outcomes = list[tuple[_Read, ReadResult | Exception | None]]
@@ -253,7 +271,7 @@ class _Fetch:
         cold: list[_Read] = []
         left = min(self._max_bytes, self._reply.available_bytes)
         for target, is_added in wanted:
-            read = _Read()
+            read = _Read(uncommitted=self._request.uncommitted)
             # Check for errors even with no budget left, so the fetch never waits on a missing
             # partition.
             self._read_one(target, read, left, reads_memory=reads_memory)
@@ -306,17 +324,20 @@ class _Fetch:
             )
             read.partition = partition
             _check_truncated(partition, target)
-            is_readable = partition.readable_from(Offset(target.offset))
+            is_readable = partition.readable_from(
+                Offset(target.offset), uncommitted=read.uncommitted
+            )
             _check_epoch(partition, target)
             read.is_at_end = not is_readable
             if not is_readable or left <= 0:
                 return
             max_bytes = max(1, min(left, target.max_bytes))
-            read.plan = partition.log.plan_read(
-                Offset(target.offset), max_bytes, end=partition.high_watermark
-            )
+            log = partition.log
+            read.plan = log.plan_read(Offset(target.offset), max_bytes, end=read.end(partition))
+            if log.markers is not None and not read.uncommitted:
+                read.view = partial(committed_view, offset=target.offset, state=log.transactions)
             if read.plan is not None and reads_memory:
-                self._store_result(read, read.plan.run(cached_only=True))
+                self._store_result(read, read.run(cached_only=True))
         except (BrokerError, StorageError) as error:
             self._failed(read, error)
 
@@ -326,11 +347,11 @@ class _Fetch:
             if not result.data:
                 read.plan = None
             elif read.partition is not None:
-                read.is_limited = result.next_offset < read.partition.high_watermark
+                read.is_limited = result.next_offset < read.end(read.partition)
 
     def _failed(self, read: _Read, error: Exception) -> None:
         partition = read.partition
-        read.failed_at = None if partition is None else partition.high_watermark
+        read.failed_at = None if partition is None else read.end(partition)
         if partition is not None and isinstance(error, DAMAGE):
             read.error = self._handler.partitions.damage(partition, error)
         else:
@@ -503,6 +524,8 @@ def _end_before_gaps(read: _Read) -> None:
             read.data, read.is_limited = read.data[:position], True
             if not position:
                 why = "were lost to damage" if header.is_lost else "were compacted"
+                if read.view is not None and not header.is_lost:
+                    why += " or skipped after a transaction"
                 read.error = UnsupportedVersion(
                     f"offsets {header.base_offset} to {header.next_offset} (exclusive) of "
                     f"{read.partition.key} {why}, and this client cannot read past such a gap",
@@ -516,7 +539,7 @@ def _result(read: _Read, frame: int) -> FetchResult:
     error = read.error.info() if read.error is not None else None
     if partition is None:
         return FetchResult(-1, -1, frame, error)
-    end = partition.high_watermark if read.failed_at is None else read.failed_at
+    end = read.end(partition) if read.failed_at is None else read.failed_at
     return FetchResult(end, partition.log.log_start, frame, error)
 
 
@@ -526,9 +549,8 @@ def _run_cold(cold: list[_Read], max_bytes: int) -> _Outcomes:
     for read in cold:
         if max_bytes <= 0:
             break
-        assert read.plan is not None
         try:
-            result = read.plan.run(cached_only=False)
+            result = read.run(cached_only=False)
             outcomes.append((read, result))
             max_bytes -= len(result.data) if result is not None else 0
         except StorageError as error:

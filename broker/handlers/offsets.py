@@ -17,6 +17,7 @@ See KIP-207 (OFFSET_NOT_AVAILABLE), section 8 of the Raft paper and section 6.4 
 
 from collections import Counter
 from functools import partial
+from operator import attrgetter
 from typing import NamedTuple
 
 from ringlog.broker.groups.internal_topics import reject_internal_name
@@ -80,9 +81,10 @@ class ListOffsetsHandler:
         response = _PendingResponse(self._partitions, reply, len(request.partitions))
         latest: dict[Partition, list[int]] = {}
         lookups: list[_Lookup] = []
+        end_of = attrgetter("high_watermark" if request.uncommitted else "stable_end")
         for index, target in enumerate(request.partitions):
             try:
-                partition = self._find(target)
+                partition = self._find(target, uncommitted=request.uncommitted)
             except BrokerError as error:
                 response.put(index, _failed(error))
                 continue
@@ -95,11 +97,10 @@ class ListOffsetsHandler:
             elif target.timestamp_ms == LATEST:
                 latest.setdefault(partition, []).append(index)
             else:
-                end = partition.high_watermark
-                lookups.append(_Lookup(index, partition, target.timestamp_ms, end))
+                lookups.append(_Lookup(index, partition, target.timestamp_ms, end_of(partition)))
         # All LATEST entries of a partition share one confirmation.
         for partition, indexes in latest.items():
-            response.confirm(partition, indexes)
+            response.confirm(partition, indexes, end_of(partition))
         for first in range(0, len(lookups), SEARCHES_PER_JOB):
             self._search(lookups[first : first + SEARCHES_PER_JOB], reply, response)
         if response.pending > 1:
@@ -109,10 +110,12 @@ class ListOffsetsHandler:
     def _search(self, lookups: list["_Lookup"], reply: Reply, response: "_PendingResponse") -> None:
         self._fair_queue.run(reply, lambda: partial(_look_up_all, lookups), response.looked_up)
 
-    def _find(self, target: ListOffsetsPartition) -> Partition:
+    def _find(self, target: ListOffsetsPartition, *, uncommitted: bool) -> Partition:
         partition = self._partitions.find(target.topic, target.topic_uuid, target.partition)
         if not partition.is_ready:
             raise partition.group.not_available()
+        if partition.log.markers is not None:  # raises while the last stable offset is unknown
+            partition.readable_from(partition.log.log_start, uncommitted=uncommitted)
         if target.timestamp_ms < 0 and target.timestamp_ms not in _SPECIAL:
             raise InvalidRequest(
                 f"timestamp_ms is {target.timestamp_ms}",
@@ -160,9 +163,8 @@ class _PendingResponse:
             # Every result is set by now. The filter only narrows the type.
             self._reply.send(ListOffsetsResponse([row for row in self._results if row]))
 
-    def confirm(self, partition: Partition, indexes: list[int]) -> None:
-        """Set the current high watermark as the result, once leadership is confirmed."""
-        end = partition.high_watermark
+    def confirm(self, partition: Partition, indexes: list[int], end: Offset) -> None:
+        """Set the current end offset as the result, once leadership is confirmed."""
         self._unconfirmed.update(dict.fromkeys(indexes, partition))
         try:
             partition.confirm(_Confirmation(self, partition, indexes, end))

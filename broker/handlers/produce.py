@@ -198,8 +198,8 @@ class ProduceHandler:
             key = (target.topic, target.partition)
             partition = None
             try:
-                if key in refused:
-                    raise refused[key]
+                if refusal := refused.get(key) or target.refusal:
+                    raise refusal
                 reject_internal_name(target.topic)
                 partition = self._partitions.find(target.topic, target.topic_uuid, target.partition)
                 produced = self._append(partition, target.checked, now_ms)

@@ -32,6 +32,8 @@ class CheckedPartition(ProducePartition):
     """A request's entry with the result of checking its batch. No client can send one."""
 
     checked: CheckResult
+    refusal: BrokerError | None = None
+    """Why the batch may not join its transaction."""
 
 
 class _Persistent(ObservedReply):

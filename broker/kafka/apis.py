@@ -3,7 +3,7 @@
 To serve more APIs, add a module with a `Handlers` mapping to `served_handlers`.
 """
 
-from ringlog.broker.kafka import configs, fetch, metadata, produce, topics
+from ringlog.broker.kafka import configs, fetch, metadata, produce, topics, transactions
 from ringlog.broker.kafka.admin import acls, reassignments, replicas, resources, users
 from ringlog.broker.kafka.calls import Call, Gateway, Handlers
 from ringlog.broker.kafka.errors import Code
@@ -27,6 +27,7 @@ def served_handlers(gateway: Gateway) -> Handlers:
         **classic.HANDLERS,
         **consumer.HANDLERS,
         **admin.HANDLERS,
+        **transactions.HANDLERS,
         **acls.HANDLERS,
         **users.HANDLERS,
         **resources.HANDLERS,

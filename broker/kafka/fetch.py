@@ -5,7 +5,7 @@
 - A fetch session (KIP-227) belongs to its connection and is served by a native session. A partition
   leaves that when a response names it, so the next request adds it again. A client that waits for
   more than one byte gets no session.
-- There are no transactions, so the last stable offset is the high watermark.
+- `read_committed` gets the committed view, so the list of aborted transactions is always empty.
 - Kafka's format cannot mark offsets as lost to damage, so they are sent as if they were compacted.
 - No response has nothing but empty batches, because KafkaJS would not move past it. A gap at the
   end of a log is sent with a control record at its last offset.
@@ -13,6 +13,7 @@
 """
 
 from collections.abc import Sequence
+from contextlib import suppress
 from itertools import groupby
 
 from msgspec.structs import replace
@@ -43,6 +44,8 @@ _NOT_READY_CODES: Codes = {
 
 _ALIASES = {-4: native.EARLIEST}
 """Without tiered storage, the earliest local offset (KIP-405) is the earliest offset."""
+
+READ_UNCOMMITTED = 0
 
 _SESSION = "fetch session"
 _Key = tuple[str, int]
@@ -156,8 +159,8 @@ def _offsets_only(call: Call, topic: str, number: int) -> kafka.PartitionData:
         partition = call.gateway.core.partitions.find(topic, b"", number)
     except BrokerError:
         return _no_records(number, Code.NONE)  # the next response has the error
-    end, start = partition.high_watermark, partition.log.log_start
-    return kafka.PartitionData(number, Code.NONE, end, end, start, (), -1, b"")
+    ends = partition.high_watermark, partition.stable_end, partition.log.log_start
+    return kafka.PartitionData(number, Code.NONE, *ends, (), -1, b"")
 
 
 async def _fetch_all(request: kafka.FetchRequest, call: Call) -> kafka.FetchResponse:
@@ -201,7 +204,9 @@ def _native_request(
     request: kafka.FetchRequest, targets: list[native.FetchPartition], wait_ms: int
 ) -> native.FetchRequest:
     return native.FetchRequest(
-        wait_ms, request.min_bytes, request.max_bytes, targets, reads_gaps=True
+        *(wait_ms, request.min_bytes, request.max_bytes, targets),
+        reads_gaps=True,
+        uncommitted=request.isolation_level == READ_UNCOMMITTED,
     )
 
 
@@ -257,16 +262,15 @@ def _fetched(
     end, records = result.high_watermark, frames[result.frame] if result.frame >= 0 else b""
     if records and call.gateway.core.site.is_handing_over(target.topic):
         return _no_records(partition, Code.NOT_LEADER_OR_FOLLOWER)
-    if records and _may_have_gaps(call, target):
+    ends, may_have_gaps = (end, end), True
+    with suppress(BrokerError):  # the partition may have changed its leader since the read
+        found = call.gateway.core.partitions.find(target.topic, b"", partition)
+        may_have_gaps = found.log.has_gaps
+        if found.log.markers is not None:
+            ends = max(end, found.high_watermark), min(end, found.stable_end)
+    if records and may_have_gaps:
         records = with_end_marker(without_lost_flags(records), end)
-    return kafka.PartitionData(partition, Code.NONE, end, end, result.log_start, (), -1, records)
-
-
-def _may_have_gaps(call: Call, target: native.FetchPartition) -> bool:
-    try:
-        return call.gateway.core.partitions.find(target.topic, b"", target.partition).log.has_gaps
-    except BrokerError:
-        return True  # the partition has changed its leader since the read
+    return kafka.PartitionData(partition, Code.NONE, *ends, result.log_start, (), -1, records)
 
 
 async def list_offsets(request: kafka.ListOffsetsRequest, call: Call) -> kafka.ListOffsetsResponse:
@@ -285,7 +289,10 @@ async def list_offsets(request: kafka.ListOffsetsRequest, call: Call) -> kafka.L
         if not code
     ]
     try:
-        reply = call.native(native.ListOffsetsRequest(targets), native.ListOffsetsResponse)
+        uncommitted = request.isolation_level == READ_UNCOMMITTED
+        reply = call.native(
+            native.ListOffsetsRequest(targets, uncommitted), native.ListOffsetsResponse
+        )
         results = iter((await reply).results)
     except BrokerError as error:
         results = iter([native.ListOffsetsResult(-1, -1, error.info())] * len(targets))

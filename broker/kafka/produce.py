@@ -1,4 +1,4 @@
-"""Produce and InitProducerId.
+"""Produce.
 
 A partition accepts any sequence number from a producer that it does not know, and Kafka clients
 send several batches without waiting. If the first were refused and the second stored, the retry of
@@ -252,22 +252,4 @@ def _knows_producer(batch: _Batch, header: BatchHeader, call: Call) -> bool:
     return log.knows_producers and header.producer_id in log.producers
 
 
-async def init_producer_id(
-    request: kafka.InitProducerIdRequest, call: Call
-) -> kafka.InitProducerIdResponse:
-    """Return a new producer id, even if the client already has one."""
-    # There are no transactions. Every client gives up at once on this code.
-    code = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-    if request.transactional_id is None:
-        try:
-            made = await call.native(native.InitProducerIdRequest(), native.InitProducerIdResponse)
-            return kafka.InitProducerIdResponse(0, Code.NONE, made.producer_id, made.producer_epoch)
-        except BrokerError:
-            code = Code.COORDINATOR_LOAD_IN_PROGRESS
-    return kafka.InitProducerIdResponse(error_code=code, producer_epoch=-1)
-
-
-HANDLERS: Handlers = {
-    kafka.ProduceRequest: produce,
-    kafka.InitProducerIdRequest: init_producer_id,
-}
+HANDLERS: Handlers = {kafka.ProduceRequest: produce}

@@ -80,7 +80,7 @@ class Cleaner:
         if log.config.compaction and partition.closed_by is None and partition.is_ready:
             followers = list(partition.group.followers_clean().values())
             log.set_compaction(
-                next_state(log, partition.high_watermark, followers, self._now_ms(), force=force)
+                next_state(log, partition.stable_end, followers, self._now_ms(), force=force)
             )
             partition.pump()
         self._schedule(partition)
@@ -108,10 +108,11 @@ class Cleaner:
                 continue
             if log.segments()[-1].base_offset < state.target <= log.end.offset:
                 partition.close_segment(self._runtime.now_ms())
-            if (planned := CompactionPass.plan(log, self._memory_bytes)) is not None:
+            is_decided = log.markers is None or partition.stable_end >= state.target
+            if is_decided and (planned := CompactionPass.plan(log, self._memory_bytes)):
                 self._running = partition, planned
                 self._continue(partition, planned)
-            elif state.target <= log.end.offset:  # the roll is still being written
+            elif state.target <= log.end.offset:  # the roll or a marker is still to come
                 due_ms = self._runtime.monotonic_ms() + 4 * SWAP_POLL_MS
                 self._runtime.call_at(due_ms, partial(self._schedule, partition))
 

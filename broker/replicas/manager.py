@@ -93,6 +93,8 @@ class PartitionManager:
         """Called when a partition's offsets or leader may have changed, or it is closed."""
         self.unserved: dict[Partition, BrokerError] = {}
         """Locally led `__groups` partitions that could not be replayed, with their errors."""
+        self.blocked: dict[Partition, tuple[Offset, str]] = {}
+        """The first offset and a description of a long transaction that holds up readers."""
         self.readers: ByteWaits[Any, WaitingFetch] = ByteWaits()
         """The waiting readers of each partition and of each fetch session."""
         self.step_downs = 0

@@ -5,7 +5,8 @@ be read and when a request may be answered.
 
 - A commit wait succeeds only if its position is committed during the same leadership. A duplicate
   batch waits for its original in the same way.
-- Nothing at or above the high watermark is readable.
+- Nothing at or above the high watermark is readable. Nothing at or above the last stable offset is
+  deleted, or shown to a reader of the committed view.
 - Waiting fetches are notified once records are both committed and written locally. A majority of
   followers can be faster than the local disk.
 - Deleting records succeeds only once the new log start offset is committed, applied and durable. A
@@ -29,7 +30,7 @@ from ringlog.broker.config.topic import TopicSettings
 from ringlog.broker.replicas.purgatory import CommitWaits
 from ringlog.broker.replicas.raft_group import RaftGroup
 from ringlog.broker.runtime.error_codes import broker_error
-from ringlog.client.errors import BrokerError, Busy, NotLeader, RequestTimedOut
+from ringlog.client.errors import BrokerError, Busy, NotLeader, OffsetNotAvailable, RequestTimedOut
 from ringlog.replication.driver import Driver
 from ringlog.storage.errors import (
     BadTimestamp,
@@ -51,6 +52,7 @@ from ringlog.storage.records.validation import CheckResult
 from ringlog.storage.types import Buffer, Offset, Position, TopicPartition
 
 MAX_TIME_MS = 1 << 62
+_ANY_AMOUNT_BYTES = 1 << 62
 
 
 class Wait(Protocol):
@@ -99,6 +101,15 @@ class Produced(msgspec.Struct, frozen=True):
     """The timestamp that the records were given, or -1. It is not known for a duplicate."""
 
 
+class Writer(msgspec.Struct, frozen=True):
+    """A producer whose transaction includes this partition, as its coordinator has confirmed."""
+
+    producer_epoch: int
+    user: str
+    number: int
+    """The coordinator's number for the transaction."""
+
+
 class Partition:
     """An open partition replica. Used only on the reactor thread.
 
@@ -106,12 +117,14 @@ class Partition:
         closed_by: The error for all requests once the partition is closed, else None.
         group: This replica's view of its Raft group.
         is_abandoned: Whether writing has stopped. An abandoned log is not marked as cleanly closed.
+        writers: The producers that may append transactional batches in this term, by id.
     """
 
     __slots__ = (
         "_commit_waits", "_confirm_waits", "_driver", "_listener", "_log_start_waits",
         "_proposed_log_start", "_retained_from", "_stored_waits", "_tickets", "_unreadable",
         "_was_leader", "closed_by", "group", "is_abandoned", "key", "log", "settings", "topic_uuid",
+        "writers",
     )  # fmt: skip
 
     def __init__(
@@ -132,6 +145,7 @@ class Partition:
         self.closed_by: BrokerError | None = None
         self.is_abandoned = False
         self.group = group
+        self.writers: dict[int, Writer] = {}
         self._driver = driver
         self._listener = listener
         self._was_leader = False
@@ -153,6 +167,12 @@ class Partition:
     def high_watermark(self) -> Offset:
         """The first uncommitted offset."""
         return self._driver.committed.offset
+
+    @property
+    def stable_end(self) -> Offset:
+        """The last stable offset, at which the committed view ends."""
+        end = self._driver.committed.offset
+        return end if self.log.markers is None else self.log.stable_end(end)
 
     @property
     def readable_end(self) -> Offset:
@@ -249,7 +269,7 @@ class Partition:
         )
 
     def append_copy(self, batch: Buffer, header: BatchHeader, now_ms: int) -> None:
-        """Append a validated batch from another site, without checking its sequence numbers."""
+        """Append a marker or a validated copy of a batch, without checking sequence numbers."""
         self.check_leads()
         self._driver.append(batch, header, now_ms)
         self._unreadable.append((self.log.end.offset, header.size_bytes))
@@ -299,8 +319,10 @@ class Partition:
 
     # -- read
 
-    def readable_from(self, offset: Offset) -> bool:
-        """Return True if the record at `offset` is committed, or False if a fetch must wait.
+    def readable_from(self, offset: Offset, *, uncommitted: bool = False) -> bool:
+        """Return True if the record at `offset` can be read, or False if a fetch must wait.
+
+        With `uncommitted`, the records of unfinished transactions can be read too.
 
         Raises:
             OffsetOutOfRange: The offset is below the log start or above the log end.
@@ -313,6 +335,13 @@ class Partition:
         if not self._driver.knows_commit or high_watermark < log_start:
             # After a restart, this replica does not yet know which offsets are committed.
             raise self.group.not_available()
+        if self.log.markers is not None and not uncommitted:
+            if not self.log.knows_producers:
+                raise OffsetNotAvailable(
+                    f"this broker is still loading the transactions of partition {self.key}",
+                    hint="try again in a moment",
+                )
+            high_watermark = self.stable_end
         if log_start <= offset < high_watermark:
             return True
         if offset < log_start or offset > self.log.end.offset:
@@ -365,6 +394,8 @@ class Partition:
     def delete_records(self, before_offset: Offset, wait: Wait) -> None:
         """Advance the log start to `before_offset`, then complete `wait`, possibly immediately.
 
+        The log start stops at the last stable offset.
+
         Raises:
             OffsetOutOfRange: The offset is negative or above the high watermark.
             NotLeader: This replica is not the leader, or cannot append now.
@@ -376,6 +407,7 @@ class Partition:
             raise OffsetOutOfRange(
                 before_offset, self.log.log_start, self.high_watermark, of=str(self.key), hint=hint
             )
+        before_offset = min(before_offset, self.stable_end)
         if before_offset <= self.log.log_start and len(self._log_start_waits) == 0:
             wait.on_complete(None)
             return
@@ -395,7 +427,7 @@ class Partition:
             self.log.roll(now_ms, if_due=True)
             log_start = self.log.proposed_log_start(now_ms)
             if log_start is not None and (not is_copy or self.settings.in_memory):
-                self._retained_from = min(log_start, self.high_watermark)
+                self._retained_from = min(log_start, self.stable_end)
                 self._propose_log_start(self._retained_from)
         self.pump()
 
@@ -474,7 +506,10 @@ class Partition:
     def on_committed(self, position: Position) -> None:
         """Complete the waits up to the new commit position, then wake fetches."""
         _complete_all(self._commit_waits.release(position))
-        self._listener.on_readable(self, self._new_bytes())
+        size_bytes, markers = self._new_bytes(), self.log.markers
+        if markers is not None and markers.release(position.offset):
+            size_bytes = _ANY_AMOUNT_BYTES  # earlier batches may have become stable
+        self._listener.on_readable(self, size_bytes)
 
     def _new_bytes(self) -> int:
         """Return the size of the batches that became readable since the last call."""
@@ -523,6 +558,7 @@ class Partition:
                 )
             )
         self._was_leader = self.is_leader
+        self.writers = {}
         self._proposed_log_start = self.log.log_start
         # An earlier leader's batches commit with the term-start entry, and no fetch can wait for
         # them before that.

@@ -29,9 +29,11 @@ from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import mirror as mi
 from ringlog.client.protocol import replicas as r
+from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
+from ringlog.client.runtime.credentials import BROKER
 from ringlog.registry.access import Operation, Resource
 from ringlog.storage.types import Buffer
 
@@ -65,6 +67,8 @@ class Permission(NamedTuple):
     """Whether the request can wait for records, and must be checked again afterwards."""
     changes: bool = False
     """Whether the request is an administrative action."""
+    is_internal: bool = False
+    """Whether only brokers may send the request."""
 
 
 def cluster(operation: Operation) -> Needs:
@@ -75,6 +79,11 @@ def cluster(operation: Operation) -> Needs:
 def group(operation: Operation) -> Needs:
     """Need a right on the request's `group_id`."""
     return lambda request: [Need(operation, GROUP, request.group_id)]
+
+
+def transactional_id(request: Any) -> list[Need]:  # noqa: ANN401  any request with that field
+    """Need the right to read the group that has the name of the request's `transactional_id`."""
+    return [Need(READ, GROUP, request.transactional_id)]
 
 
 def topic(operation: Operation, field: str = "topic") -> Needs:
@@ -127,6 +136,21 @@ def _visible_group(response: ga.DescribeGroupResponse, sees: Sees, _user: str) -
     ]
     rows = [row for row in response.partitions if sees(TOPIC, row.topic)]
     return replace(response, members=members, partitions=rows)
+
+
+def _visible_transactions(
+    response: tx.ListTransactionsResponse, sees: Sees, _user: str
+) -> m.Message:
+    rows = [
+        replace(
+            row,
+            partitions=[one for one in row.partitions if sees(TOPIC, one[0])],
+            groups=[name for name in row.groups if sees(GROUP, name)],
+        )
+        for row in response.transactions
+        if sees(GROUP, row.transactional_id)
+    ]
+    return replace(response, transactions=rows)
 
 
 def _visible_access(response: a.DescribeAccessResponse, sees: Sees, user: str) -> m.Message:
@@ -183,6 +207,15 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     ga.AlterGroupRequest: Permission([group(ALTER), _dead_letter_topic], changes=True),
     ga.ResetGroupRequest: Permission([group(READ), topic(READ)], changes=True),
     ga.DeleteGroupRequest: Permission([group(DELETE)], changes=True),
+    # Transactions. The coordinator also checks that a batch or an ack comes from the id's user.
+    tx.InitTransactionsRequest: Permission([transactional_id]),
+    tx.HoldAcksRequest: Permission([group(READ)]),
+    tx.EndTransactionRequest: Permission([transactional_id]),
+    tx.ListTransactionsRequest: Permission(visible=_visible_transactions),
+    tx.AbortTransactionRequest: Permission([transactional_id], changes=True),
+    tx.JoinTransactionRequest: Permission(is_internal=True),
+    tx.CheckTransactionRequest: Permission(is_internal=True),
+    tx.WriteMarkerRequest: Permission(is_internal=True),
     # The cluster.
     m.DescribeBrokerRequest: INSPECT,
     c.DescribeClusterRequest: INSPECT,
@@ -228,6 +261,8 @@ def check(authorizer: Authorizer, user: str, request: m.Message) -> Permission:
             f"no user may send a {type(request).__name__}, because it has no permission",
             hint="this is a bug of the broker, please report it",
         )
+    if permission.is_internal and user != BROKER:
+        raise NotAuthorized(f"only brokers may send a {type(request).__name__}")
     for needs in permission.needs:
         for need in needs(request):
             authorizer.require(user, *need)

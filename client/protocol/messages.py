@@ -13,6 +13,7 @@ fields with defaults, which older readers ignore. The docstrings become docs/ref
 from typing import NamedTuple
 
 from ringlog.client.errors import ErrorInfo
+from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.access import (
     AlterAclsRequest,
     AlterUserRequest,
@@ -403,6 +404,10 @@ class FetchRequest(Message):
     """
     session_epoch: Int64 = 0
     """The number of the request in its session. 0 opens the session and ends any other."""
+    uncommitted: bool = False
+    """Return the batches as they are stored, with markers and with aborted and open transactions.
+    Otherwise those are empty batches, and the high watermark is the last stable offset.
+    """
 
 
 class FetchResult(Message):
@@ -441,6 +446,8 @@ class ListOffsetsRequest(Message):
     """Look up offsets by timestamp."""
 
     partitions: list[ListOffsetsPartition]
+    uncommitted: bool = False
+    """Include open transactions. Otherwise the latest offset is the last stable offset."""
 
 
 class ListOffsetsResult(Message):
@@ -582,4 +589,12 @@ APIS: dict[ApiKey, Api] = {
     ApiKey.BACKUP: Api(BackupRequest, BackupStatus),
     ApiKey.PREPARE_SCHEDULE: Api(PrepareScheduleRequest, PrepareScheduleResponse),
     ApiKey.COMPACT: Api(CompactRequest, CompactResponse),
+    ApiKey.INIT_TRANSACTIONS: Api(tx.InitTransactionsRequest, tx.InitTransactionsResponse),
+    ApiKey.HOLD_ACKS: Api(tx.HoldAcksRequest, Done),
+    ApiKey.END_TRANSACTION: Api(tx.EndTransactionRequest, tx.EndTransactionResponse),
+    ApiKey.LIST_TRANSACTIONS: Api(tx.ListTransactionsRequest, tx.ListTransactionsResponse),
+    ApiKey.ABORT_TRANSACTION: Api(tx.AbortTransactionRequest, tx.AbortTransactionResponse),
+    ApiKey.JOIN_TRANSACTION: Api(tx.JoinTransactionRequest, tx.TransactionStatus),
+    ApiKey.CHECK_TRANSACTION: Api(tx.CheckTransactionRequest, tx.TransactionStatus),
+    ApiKey.WRITE_MARKER: Api(tx.WriteMarkerRequest, Done),
 }

@@ -146,6 +146,8 @@ class PartitionEnds(Message):
     """If the epoch changed, (epoch, first offset) for the log's newest epochs."""
     lost: tuple[LostRange, ...] = ()
     """Repeated in every response while they are unreadable."""
+    blocked_by: str = ""
+    """Describes a transaction that has held up readers for a while. Repeated like `lost`."""
 
 
 class WatchEndsResponse(Message):

@@ -14,6 +14,10 @@ A one-group copy (see `storage.records.one_group`) replaces no record, because o
 If its original is gone, as after a compaction by release 0.2.0, the copy loses its producer id and
 epoch. That makes it an ordinary record, which every group receives.
 
+The pass reads and writes the committed view, so an aborted value replaces nothing. Markers stay
+until they are below the horizon, like tombstones, because a replica that has not compacted their
+transactions still needs them.
+
 Every segment is checked against its seal as it is read. A batch that cannot be decoded is kept,
 and noted in the compaction state, so that the leader keeps the tombstones after it.
 """
@@ -26,17 +30,27 @@ from msgspec.structs import replace
 
 from ringlog.storage.compaction.key_map import KeyMap
 from ringlog.storage.errors import CorruptBatch, DamagedLog, FileMissing, ReadFailed
+from ringlog.storage.log.committed_view import without_flag
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.log.producer_replay import damaged_log
-from ringlog.storage.records.batch import KEEP_GIL, NO_EPOCH, NO_SEQUENCE, BatchHeader
+from ringlog.storage.records.batch import (
+    HEADER_SIZE,
+    KEEP_GIL,
+    NO_EPOCH,
+    NO_SEQUENCE,
+    BatchHeader,
+    pack_header,
+    read_header,
+)
 from ringlog.storage.records.codec import Record, decode_records
-from ringlog.storage.records.gaps import thin_batch
+from ringlog.storage.records.gaps import gap_batch, thin_batch
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, only_group
 from ringlog.storage.segments.index import MAX_RELATIVE_OFFSET
 from ringlog.storage.segments.rewrite import RewrittenSegment, SegmentWriter
 from ringlog.storage.segments.scan import BrokenChain, ScannedBatch, scan_batches
 from ringlog.storage.segments.segment import Segment, unreadable_error, verification_error
 from ringlog.storage.state.producer_state import ProducerTable
+from ringlog.storage.state.transaction_state import Outcomes, TransactionState
 from ringlog.storage.types import NO_PRODUCER_ID, Offset
 
 SLICE_BYTES: Final = 32 << 10
@@ -72,6 +86,8 @@ class CompactionPass:
         self._keys = KeyMap(memory_bytes)
         self._producers = ProducerTable()
         self._producers.restore(log.start_state.producers)
+        self._transactions = log.transactions if log.markers else TransactionState()
+        self._has_markers = False
         self._remembered: set[Offset] = set()
         self._undecodable: tuple[Offset, Offset] | None = None
         self._end = self._state.target
@@ -86,7 +102,10 @@ class CompactionPass:
 
     @classmethod
     def plan(cls, log: PartitionLog, memory_bytes: int) -> "CompactionPass | None":
-        """Return a pass, or None until the segments below the target are closed and written."""
+        """Return a pass, or None until the segments below the target are closed and written.
+
+        The log's last stable offset must have reached the target.
+        """
         if log.start_state is None or log.is_replacing or log.end.offset < log.compaction.target:
             return None
         segments = [one for one in log.segments() if one.base_offset < log.compaction.target]
@@ -112,7 +131,8 @@ class CompactionPass:
         if self._is_complete:
             self.is_done = True
             log.set_compaction(log.compaction.after_pass(
-                self._end, self._state.horizon, found_tombstones=self._keys.has_tombstones,
+                self._end, self._state.horizon,
+                found_tombstones=self._keys.has_tombstones or self._has_markers,
                 undecodable=self._undecodable, now_ms=now_ms,
             ))  # fmt: skip
 
@@ -162,6 +182,10 @@ class CompactionPass:
                 is_new = header.next_offset > clean
                 if is_new and not self._keys.has_room_for(header.record_count):
                     return header.base_offset
+                if header.is_control:
+                    self._has_markers |= is_new
+                    yield
+                    continue
                 if is_new or header.producer_epoch == ONE_GROUP_EPOCH:
                     for _start, part in self._parts(header, _decode(data, header)):
                         if _is_copy(header, part):
@@ -207,10 +231,11 @@ class CompactionPass:
 
     def _copy(self, header: BatchHeader, data: memoryview, writer: SegmentWriter) -> Iterator[None]:
         """Write what remains of one batch."""
-        if header.base_offset >= self._end or header.is_lost:
+        is_needed_marker = header.is_control and header.base_offset >= self._state.horizon
+        if header.base_offset >= self._end or header.is_lost or is_needed_marker:
             writer.add(data, header)
             return
-        records = _decode(data, header)
+        records = [] if header.is_control else _decode(data, header)
         kept: list[int] = []
         for start, part in self._parts(header, records):
             kept += [start + index for index in self._keys.survivors(part, self._state.horizon)]
@@ -223,7 +248,7 @@ class CompactionPass:
             drops_producer = not is_known
         if drops_producer or not is_copy:
             self._keys.note_originals(records[index] for index in kept)
-        if len(records) != header.record_count:
+        if len(records) != header.record_count and not header.is_control:
             if header.next_offset > self._log_start:
                 begin = self._undecodable[0] if self._undecodable else header.base_offset
                 self._undecodable = begin, header.next_offset
@@ -262,9 +287,12 @@ class CompactionPass:
 
     def _batches(self, segment: Segment) -> Iterator[ScannedBatch]:
         """Yield a segment's verified batches. Stop early if retention deletes the segment."""
+        outcomes = Outcomes(self._transactions, segment.base_offset, segment.next_offset)
         try:
-            if not self._is_deleted(segment):
-                yield from self._scan(segment)
+            for batch in () if self._is_deleted(segment) else self._scan(segment):
+                header = batch.header
+                is_decided = header.is_transactional and header.base_offset < self._end
+                yield _decided(batch, outcomes) if is_decided and not header.is_control else batch
         except DamagedLog:
             if not self._is_deleted(segment):
                 raise
@@ -304,6 +332,18 @@ def has_compacted_copies(log: PartitionLog) -> bool:
         and log.log_start <= row.batches[0].base_offset < clean
         for row in rows
     )
+
+
+def _decided(batch: ScannedBatch, outcomes: Outcomes) -> ScannedBatch:
+    """Return a transactional batch as an ordinary one, without records unless it has committed."""
+    header, outcome = without_flag(batch.header), outcomes.of(batch.header)
+    if outcome == "committed":
+        data = pack_header(header, batch.data[HEADER_SIZE:]) + batch.data[HEADER_SIZE:]
+    elif outcome == "aborted":
+        data = thin_batch(batch.data, header, (), ())
+    else:
+        data = gap_batch(header.base_offset, header.next_offset, header.leader_epoch, lost=True)
+    return ScannedBatch(read_header(data), batch.position, memoryview(data))
 
 
 def _is_copy(header: BatchHeader, records: list[Record]) -> bool:

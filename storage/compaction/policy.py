@@ -20,7 +20,7 @@ def next_state(
 
     Args:
         log: The leader's log, which must have compaction settings.
-        high_watermark: The first uncommitted offset.
+        high_watermark: The first offset that is uncommitted or in an unfinished transaction.
         followers_clean: The `clean` offset that each other member has reported, or 0.
         now_ms: The wall-clock time.
         force: Ignore `min_dirty_ratio`.

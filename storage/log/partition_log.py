@@ -23,6 +23,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from ringlog.storage.errors import LogDiscarded, OffsetOutOfRange
+from ringlog.storage.log.committed_view import UncommittedMarkers
 from ringlog.storage.log.config import LogConfig
 from ringlog.storage.log.partition_disk import PartitionDisk, mark_at
 from ringlog.storage.log.read import ReadPlan, ReadResult
@@ -44,7 +45,7 @@ from ringlog.storage.log.write_job import (
     WriteBatches,
     WriteControlEntries,
 )
-from ringlog.storage.records.batch import BatchHeader, assign
+from ringlog.storage.records.batch import TRANSACTIONAL_FLAG, BatchHeader, assign
 from ringlog.storage.segments.index import SparseIndex
 from ringlog.storage.segments.rewrite import RewrittenSegment
 from ringlog.storage.segments.segment import ClosedSegment, PartitionFiles, Segment
@@ -53,10 +54,12 @@ from ringlog.storage.state.compaction_state import CompactionState
 from ringlog.storage.state.producer_state import ProducerHistory, ProducerTable
 from ringlog.storage.state.raft_log import ControlEntry, EntryKind, RaftLog, encode_entry
 from ringlog.storage.state.start_state import StartState
+from ringlog.storage.state.transaction_state import TransactionState
 from ringlog.storage.state.voters import decode_voters
 from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Position
 
 _UNCOMPACTED = CompactionState()
+_NO_TRANSACTIONS = TransactionState()
 
 
 class PartitionLog:
@@ -73,6 +76,8 @@ class PartitionLog:
         changes: A counter incremented whenever data is removed, used to detect stale reads.
         compaction: The compaction progress, including changes that are not yet stored.
         has_gaps: True if the log has format 2, in which an offset need not have a record.
+        markers: The markers that may be uncommitted. None unless the log has format 3, in which it
+            may have transactions.
         rewrites: The number of segment replacements and resets so far.
         on_compaction_stored: Called when a new compaction state or segment has become durable.
     """
@@ -98,6 +103,7 @@ class PartitionLog:
         "has_gaps",
         "is_closed_on_disk",
         "log_start",
+        "markers",
         "on_compaction_stored",
         "raft_log",
         "rewrites",
@@ -131,6 +137,8 @@ class PartitionLog:
         self.rewrites = 0
         stored = disk.start.compaction if disk.start is not None else None
         self.compaction, self.has_gaps = stored or _UNCOMPACTED, bool(stored)
+        has_transactions = disk.start is not None and disk.start.producers.transactions
+        self.markers = UncommittedMarkers(self.end.offset) if has_transactions else None
         self.on_compaction_stored: Callable[[], None] | None = None
         self.is_closed_on_disk = False
         """Whether the files are still as a clean shutdown left them."""
@@ -203,6 +211,19 @@ class PartitionLog:
         return self._history.table
 
     @property
+    def transactions(self) -> TransactionState:
+        """The transactions at the log end. Only available if `knows_producers` is True."""
+        return self._history.table.transactions or _NO_TRANSACTIONS
+
+    def stable_end(self, high_watermark: Offset) -> Offset:
+        """Return the last stable offset (see `committed_view`), or 0 while it is unknown."""
+        if self.markers is None:
+            return high_watermark
+        if not self._history.is_known:
+            return Offset(0)
+        return self.markers.stable_end(self.transactions, high_watermark)
+
+    @property
     def size_bytes(self) -> int:
         """The total size of all retained batches."""
         return self._segments.size_bytes
@@ -235,6 +256,8 @@ class PartitionLog:
         assert leader_epoch == self.raft_log.last_term, f"wrong epoch {leader_epoch} at {self.end}"
         if header.record_count <= header.last_offset_delta:
             self._allow_gaps()
+        if header.attributes & TRANSACTIONAL_FLAG:
+            self._note_transactional(header)
         active = self._segments.active
         if active.size_bytes and must_roll(active, self.config, header.size_bytes, now_ms):
             active = self._roll(now_ms)
@@ -247,6 +270,19 @@ class PartitionLog:
         self._history.note(header, offset)
         self.end = Position(active.next_offset, self.end.own)
         return offset
+
+    def _note_transactional(self, header: BatchHeader) -> None:
+        if self.markers is None:
+            # The committed view has gaps.
+            self.markers, self.has_gaps = UncommittedMarkers(Offset(0)), True
+            self._pending.append(SaveCompaction(self.compaction, has_transactions=True))
+        if header.is_control:
+            ended = self.transactions.open.get(header.producer_id) if self.knows_producers else None
+            self.markers.add(self.end.offset, ended[0] if ended else Offset(0))
+
+    def _forget_transactions_below(self, offset: Offset) -> None:
+        if self.markers is not None and self.knows_producers:
+            self.producers.transactions = self.transactions.trimmed(offset)
 
     def append_own(self, kind: EntryKind, term: LeaderEpoch, body: bytes) -> Position:
         """Append a control entry and return its end position."""
@@ -505,6 +541,8 @@ class PartitionLog:
         if state != self.compaction:
             # A repair in progress may have fetched records that are now known to be removed.
             self.changes += state.clean != self.compaction.clean
+            if state.clean > self.compaction.clean:
+                self._forget_transactions_below(state.clean)
             self.compaction, self.has_gaps = state, True
             self._pending.append(SaveCompaction(state))
 
@@ -570,6 +608,7 @@ class PartitionLog:
         # This must follow the read above, which checks the first dropped batch's epoch.
         self.raft_log.truncate(position.own)
         self._history.truncate(offset)
+        self.markers = self.markers and UncommittedMarkers(offset)
         self._unwritten.cut(offset)
         self.end = position
         self.written, self.durable = min(self.written, position), min(self.durable, position)
@@ -631,6 +670,7 @@ class PartitionLog:
         dropped = self._segments.drop_below(offset) if drops else []
         before = self.raft_log.copy()
         if dropped:
+            self._forget_transactions_below(dropped[-1].next_offset)
             self.raft_log.trim(self.raft_log.lowest_at(dropped[-1].next_offset))
         stored = before.last_of(EntryKind.CONFIGURATION, before_own=self.base.own)
         self._pending.append(MoveLogStart(
@@ -657,6 +697,7 @@ class PartitionLog:
         active = self._new_segment(start.base_offset, now_ms)
         self._segments = SegmentList([active])
         self._history.restart(start.producers, start.base_offset)
+        self.markers = UncommittedMarkers(Offset(0)) if start.producers.transactions else None
         self._unwritten.cut(Offset(0))
         self.log_start = start.log_start
         self.end = self.written = self.durable = start.base

@@ -97,6 +97,7 @@ def producers_at(
         epoch_at: Returns the expected leader epoch for an offset.
         is_past_damage: Skip damaged segments, for when they cannot be repaired. Their sequence
             numbers are unknown, so only producers that wrote after the damage are remembered.
+            Transactions whose outcomes those segments may hold count as lost.
 
     Raises:
         DamagedLog: A batch that must be replayed is damaged.
@@ -113,10 +114,13 @@ def producers_at(
         if begin < segment.next_offset and segment.base_offset < offset:
             try:
                 replay_producers(table, files, segment, epoch_at, begin=begin, end=offset)
-            except DamagedLog:
+            except DamagedLog as error:
                 if not is_past_damage:
                     raise
-                table = ProducerTable()
+                known, table = table.transactions or start.producers.transactions, ProducerTable()
+                if known:
+                    first = max(begin, min(error.first_offset, segment.next_offset))
+                    table.transactions = known.after_loss(first, min(offset, segment.next_offset))
     return table.snapshot()
 
 

@@ -43,7 +43,7 @@ from ringlog.storage.state.producer_state import (
     share_rows,
 )
 from ringlog.storage.state.raft_log import RaftLog
-from ringlog.storage.state.start_state import StartState
+from ringlog.storage.state.start_state import StartState, allow_transactions
 from ringlog.storage.state.voters import Members
 from ringlog.storage.types import Buffer, Offset, Position
 
@@ -309,6 +309,7 @@ class MoveLogStart:
             # Damage must not block deletion. The latest sequence numbers are unknown, so forget all
             # producers. Those that have not written since may then use any sequence.
             table = ProducerTable()
+        table.transactions = old.producers.transactions or None
         return share_rows(table.snapshot(), self._producers)
 
 
@@ -331,18 +332,21 @@ class Reset:
 
 
 class SaveCompaction:
-    """A step that stores the compaction state in `start-state`, which then has format 2."""
+    """A step that stores the compaction state in `start-state`, which then has format 2 or 3."""
 
-    __slots__ = ("_state", "start")
+    __slots__ = ("_has_transactions", "_state", "start")
 
-    def __init__(self, state: CompactionState) -> None:
+    def __init__(self, state: CompactionState, *, has_transactions: bool = False) -> None:
         self._state = state
+        self._has_transactions = has_transactions
         self.start: StartState | None = None
 
     def run(self, disk: PartitionDisk) -> None:
         """Write and flush `start-state`."""
         assert disk.start is not None
         self.start = msgspec.structs.replace(disk.start, compaction=self._state)
+        if self._has_transactions:
+            self.start = allow_transactions(self.start)
         disk.save_start(self.start)
 
 

@@ -297,10 +297,10 @@ def check_for_append(
             position=header.size_bytes,
             hint="send one batch per partition and request",
         )
-    if header.attributes & (TRANSACTIONAL_FLAG | CONTROL_FLAG | LOG_APPEND_TIME_FLAG):
+    if header.attributes & (CONTROL_FLAG | LOG_APPEND_TIME_FLAG):
         raise CorruptBatch(
-            f"attributes {header.attributes:#06x}: transactional, control and "
-            "append-time batches are not accepted from producers"
+            f"attributes {header.attributes:#06x}: control and append-time batches are not "
+            "accepted from producers"
         )
     if header.record_count != header.last_offset_delta + 1:
         raise CorruptBatch(
@@ -315,6 +315,8 @@ def check_for_append(
 def _check_producer(header: BatchHeader) -> None:
     if header.producer_id < NO_PRODUCER_ID:
         raise CorruptBatch(f"producer id {header.producer_id} is negative")
+    if header.producer_id == NO_PRODUCER_ID and header.is_transactional:
+        raise CorruptBatch("a transactional batch has no producer id")
     if header.producer_id != NO_PRODUCER_ID and (
         header.producer_epoch < 0 or header.base_sequence < 0
     ):

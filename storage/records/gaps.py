@@ -16,24 +16,22 @@ from msgspec.structs import replace
 
 from ringlog.storage.records.batch import (
     CODEC_MASK,
-    CONTROL_FLAG,
     HEADER_SIZE,
     LOST_FLAG,
     NO_EPOCH,
     NO_SEQUENCE,
-    TRANSACTIONAL_FLAG,
     BatchHeader,
     iter_batches,
     pack_header,
-    read_header,
 )
-from ringlog.storage.records.codec import Record, encode_batch
+from ringlog.storage.records.codec import Record
 from ringlog.storage.records.compression import (
     CODEC_NONE,
     compress_compatibly,
     decompress,
     try_compress,
 )
+from ringlog.storage.records.markers import marker_batch
 from ringlog.storage.records.varint import MAX_VARINT32_BYTES, read_raw_varint
 from ringlog.storage.types import NO_PRODUCER_ID, NO_TIMESTAMP, Buffer, LeaderEpoch, Offset
 
@@ -81,14 +79,9 @@ def with_end_marker(batches: Buffer, end: int) -> Buffer:
     ((position, last),) = deque(iter_batches(batches), maxlen=1)
     if not last.is_empty or last.next_offset != end:
         return batches
-    # The key is version 0 and type 1 (commit). The value is version 0 and coordinator epoch 0.
-    marker = encode_batch(
-        [bytes(6)], keys=[b"\0\0\0\1"], base_offset=end - 1, leader_epoch=last.leader_epoch
-    )
-    header = replace(read_header(marker), attributes=TRANSACTIONAL_FLAG | CONTROL_FLAG)
+    marker = marker_batch(commits=True, base_offset=end - 1, leader_epoch=last.leader_epoch)
     gap = gap_batch(last.base_offset, end - 1, last.leader_epoch) if last.last_offset_delta else b""
-    record = marker[HEADER_SIZE:]
-    return b"".join((batches[:position], gap, pack_header(header, record), record))
+    return b"".join((batches[:position], gap, marker))
 
 
 def record_bytes(batch: Buffer, header: BatchHeader) -> bytes:

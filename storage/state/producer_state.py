@@ -15,7 +15,8 @@ The `producer-snapshot` cache file is big-endian (sizes in bytes)::
 
     format 1 | crc 4 | offset 8 | control entry count 8 | TableSnapshot as MessagePack
 
-`crc` is a CRC-32C of everything after it, seeded with the partition seed.
+`crc` is a CRC-32C of everything after it, seeded with the partition seed. The format is 2 if the
+table has transactions (`storage.state.transaction_state`).
 """
 
 import struct
@@ -23,13 +24,15 @@ from typing import Final
 
 import msgspec
 from crc32c import crc32c
+from msgspec import UNSET, UnsetType
 
 from ringlog.storage.errors import ProducerFenced, SequenceError
-from ringlog.storage.records.batch import BatchHeader
+from ringlog.storage.records.batch import LOST_FLAG, TRANSACTIONAL_FLAG, BatchHeader
+from ringlog.storage.state.transaction_state import TransactionState
 from ringlog.storage.types import NO_PRODUCER_ID, Buffer, Offset, Position, ProducerId
 
 SNAPSHOT_NAME = "producer-snapshot"
-SNAPSHOT_FORMAT = 1
+SNAPSHOT_FORMAT = 2
 MAX_SEQUENCE = 2**31 - 1
 """Largest sequence number, after which sequences wrap to 0."""
 
@@ -62,6 +65,8 @@ class TableSnapshot(msgspec.Struct, frozen=True):
 
     producers: tuple[ProducerSnapshot, ...] = ()
     """The rows, with the least recently active producer first."""
+    transactions: TransactionState | UnsetType = UNSET
+    """Set only if the log has had a transactional batch."""
 
 
 def next_sequence(sequence: int, count: int = 1) -> int:
@@ -80,19 +85,21 @@ def share_rows(snapshot: TableSnapshot, other: TableSnapshot) -> TableSnapshot:
         tuple(
             known[row.producer_id] if known.get(row.producer_id) == row else row
             for row in snapshot.producers
-        )
+        ),
+        snapshot.transactions,
     )
 
 
 class ProducerTable:
     """The producer state of one partition. Not thread-safe."""
 
-    __slots__ = ("_max_producers", "_remembered", "_rows")
+    __slots__ = ("_max_producers", "_remembered", "_rows", "transactions")
 
     def __init__(self, max_producers: int = 10_000, remembered: int = 16) -> None:
         self._max_producers = max_producers
         self._remembered = remembered
         self._rows: dict[ProducerId, ProducerSnapshot] = {}
+        self.transactions: TransactionState | None = None
 
     def __len__(self) -> int:
         return len(self._rows)
@@ -146,7 +153,14 @@ class ProducerTable:
         """Record a batch that is in the log at `base_offset`, without validating it."""
         producer_id = header.producer_id
         if producer_id == NO_PRODUCER_ID:
+            if header.is_lost and self.transactions is not None:
+                end = base_offset + header.last_offset_delta + 1
+                self.transactions = self.transactions.after_loss(base_offset, end)
             return
+        if header.attributes & TRANSACTIONAL_FLAG:
+            self.transactions = (self.transactions or TransactionState()).after(header, base_offset)
+            if header.is_control:
+                return
         rows = self._rows
         # Remove and reinsert the row, to keep the dict ordered by most recent batch.
         row = rows.pop(producer_id, None)
@@ -160,11 +174,12 @@ class ProducerTable:
 
     def snapshot(self) -> TableSnapshot:
         """Return an immutable copy of the table."""
-        return TableSnapshot(tuple(self._rows.values()))
+        return TableSnapshot(tuple(self._rows.values()), self.transactions or UNSET)
 
     def restore(self, snapshot: TableSnapshot) -> None:
         """Replace the table's contents with `snapshot`, trimmed to this table's limits."""
         self._rows, limit = {}, self._remembered
+        self.transactions = snapshot.transactions or None
         for row in snapshot.producers[-self._max_producers :]:
             is_long = len(row.batches) > limit
             kept = msgspec.structs.replace(row, batches=row.batches[-limit:]) if is_long else row
@@ -178,7 +193,8 @@ class ProducerTable:
             seed: The partition seed, which makes the file invalid for other partitions.
         """
         body = _SNAPSHOT_POSITION.pack(*position) + msgspec.msgpack.encode(self.snapshot())
-        return _SNAPSHOT_HEAD.pack(SNAPSHOT_FORMAT, crc32c(body, seed)) + body
+        snapshot_format = 1 if self.transactions is None else SNAPSHOT_FORMAT
+        return _SNAPSHOT_HEAD.pack(snapshot_format, crc32c(body, seed)) + body
 
 
 def decode_snapshot(data: Buffer, *, seed: int = 0) -> tuple[Position, TableSnapshot] | None:
@@ -188,7 +204,7 @@ def decode_snapshot(data: Buffer, *, seed: int = 0) -> tuple[Position, TableSnap
         return None
     snapshot_format, crc = _SNAPSHOT_HEAD.unpack_from(data)
     body = memoryview(data)[_SNAPSHOT_HEAD.size :]
-    if snapshot_format != SNAPSHOT_FORMAT or crc32c(body, seed) != crc:
+    if not 1 <= snapshot_format <= SNAPSHOT_FORMAT or crc32c(body, seed) != crc:
         return None
     offset, own = _SNAPSHOT_POSITION.unpack_from(body)
     try:
@@ -258,7 +274,8 @@ class ProducerHistory:
 
     def note(self, header: BatchHeader, offset: Offset) -> None:
         """Record a batch that was appended at `offset`."""
-        if header.producer_id == NO_PRODUCER_ID or self._is_lost:
+        is_anonymous = header.producer_id == NO_PRODUCER_ID and not header.attributes & LOST_FLAG
+        if is_anonymous or self._is_lost:
             return
         if self.is_known:
             if len(self._batches) - self._newer_begin >= self._span:

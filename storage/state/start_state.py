@@ -6,8 +6,10 @@ replica. A replica without this file is *blank*: it rejects appends until it is 
 The term, membership and producer state are those at the base, not the latest ones. The base is
 always a batch boundary. The log start is at or above the base and may lie inside a batch.
 
-A log that may have offsets without records has format 2, which adds the compaction state. Every
-other log keeps format 1, so that release 0.1.0 can still open it.
+A log that may have offsets without records has format 2, which adds the compaction state. One
+that may have transactions has format 3, in which `producers.transactions` is set. It is empty,
+because every transaction below the log start has ended. Every other log keeps format 1, so that
+release 0.1.0 can still open it.
 """
 
 import msgspec
@@ -18,11 +20,12 @@ from ringlog.storage.fs.interface import Directory
 from ringlog.storage.fs.state_file import load_state, write_state
 from ringlog.storage.state.compaction_state import CompactionState
 from ringlog.storage.state.producer_state import TableSnapshot
+from ringlog.storage.state.transaction_state import TransactionState
 from ringlog.storage.types import LeaderEpoch, Offset, Position
 
 START_STATE_NAME = "start-state"
-START_STATE_FORMAT = 2
-"""The newest format. It is written only if `StartState.compaction` is set."""
+START_STATE_FORMAT = 3
+"""The newest format."""
 
 
 class StartState(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,8 +63,14 @@ def allow_gaps(state: StartState) -> StartState:
     return msgspec.structs.replace(state, compaction=state.compaction or CompactionState())
 
 
+def allow_transactions(state: StartState) -> StartState:
+    """Return `state` in format 3. It must be saved before a transactional batch is written."""
+    producers = TableSnapshot(state.producers.producers, TransactionState())
+    return msgspec.structs.replace(state, producers=producers)
+
+
 def _format_of(state: StartState) -> int:
-    return START_STATE_FORMAT if state.compaction else 1
+    return 3 if state.producers.transactions else 2 if state.compaction else 1
 
 
 def save_start_state(

@@ -9,7 +9,7 @@ import pytest
 
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.groups.consumer_protocol import encode_assignment, encode_subscription
-from ringlog.broker.kafka.messages import access, admin, core, groups, replicas
+from ringlog.broker.kafka.messages import access, admin, core, groups, replicas, transactions
 from ringlog.broker.kafka.schema import Row
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import until
@@ -21,6 +21,7 @@ TOPIC, BROKER, GROUP = 2, 4, 32
 REFUSALS = {
     "topic": Code.TOPIC_AUTHORIZATION_FAILED,
     "group": Code.GROUP_AUTHORIZATION_FAILED,
+    "id": Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
     "cluster": Code.CLUSTER_AUTHORIZATION_FAILED,
 }
 _numbers = itertools.count()
@@ -42,7 +43,7 @@ def commit(name):
 
 def cases(name):
     """The topic and the group exist, and the group has an offset but no members."""
-    return topic_cases(name) + group_cases(name) + admin_cases(name)
+    return topic_cases(name) + group_cases(name) + transaction_cases(name) + admin_cases(name)
 
 
 def topic_cases(name):
@@ -126,6 +127,34 @@ def group_cases(name):
     ]
 
 
+def transaction_cases(name):
+    """The transactional id has not been used, so a request that is allowed gets `unknown`."""
+    own, unknown = f"id-{name}", Code.INVALID_PRODUCER_ID_MAPPING
+    added = [transactions.AddPartitionsToTxnTopic(name, [0])]
+    offset = transactions.TxnOffsetCommitRequestPartition(0, 1)
+    offsets = [transactions.TxnOffsetCommitRequestTopic(name, [offset])]
+    return [
+        Case(groups.FindCoordinatorRequest(key_type=1, coordinator_keys=[own]), "describe:id"),
+        Case(core.InitProducerIdRequest(own, 9000), "read:id"),
+        Case(
+            transactions.AddPartitionsToTxnRequest(own, 0, 0, added), "read:id write:topic", unknown
+        ),
+        Case(transactions.AddOffsetsToTxnRequest(own, 0, 0, name), "read:group read:id", unknown),
+        Case(
+            transactions.TxnOffsetCommitRequest(own, name, topics=offsets),
+            "read:group read:topic",
+            unknown,
+        ),
+        Case(transactions.EndTxnRequest(own), "read:id", unknown),
+        Case(
+            transactions.DescribeTransactionsRequest([own]),
+            "describe:id",
+            Code.TRANSACTIONAL_ID_NOT_FOUND,
+        ),
+        Case(transactions.ListTransactionsRequest()),
+    ]
+
+
 def admin_cases(name):
     acl = (TOPIC, name, 3, "User:nobody", "*", 3, 3)
     user = access.AlterClientQuotasRequestEntityData("user", "nobody")
@@ -175,7 +204,7 @@ each_case = pytest.mark.parametrize(
         pytest.param(
             index,
             id=type(case.request).__name__,
-            marks=[pytest.mark.full] if case in admin_cases("t") else [],
+            marks=[pytest.mark.full] if case in admin_cases("t") + transaction_cases("t") else [],
         )
         for index, case in enumerate(cases("t"))
     ],
@@ -188,6 +217,9 @@ def broker(tmp_path_factory):
     with SecuredKafkaBroker(folder, auto_create_topics=True, **kafka_tls(folder)) as running:
         running.add_kafka_user("owner", topic="*", group="*")
         running.add_kafka_user("nobody")
+        with running.wire_as("owner") as wire, running.admin() as operator:
+            find_coordinator(wire)
+            operator.list_groups()  # waits until every coordinator is ready
         yield running
 
 
@@ -217,12 +249,14 @@ def ask(wire, request):
 def codes_in(value):
     """Return the error codes in all parts of a response, except 0."""
     if isinstance(value, Row):
-        own = {getattr(value, "error_code", 0)} - {0}
+        own = {getattr(value, "error_code", 0), getattr(value, "partition_error_code", 0)} - {0}
         return own | codes_in(list(msgspec.structs.astuple(value)))
     return set().union(*map(codes_in, value)) if isinstance(value, list) else set()
 
 
 def on(resource, name):
+    if resource == "id":
+        return {"group": f"id-{name}"}
     return {resource: True if resource == "cluster" else f"{name}*"}
 
 

@@ -229,13 +229,13 @@ def test_metrics_report_the_members_and_the_lag(tmp_path):
         assert scrape("group_members", group="g") == 1
 
 
-def test_only_groups_have_coordinators(broker):
+def test_share_groups_have_no_coordinator(broker):
     with broker.wire() as wire:
         response = wire.ask(
-            groups.FindCoordinatorRequest("id", 1), groups.FindCoordinatorResponse, 3
+            groups.FindCoordinatorRequest("id", 2), groups.FindCoordinatorResponse, 3
         )
-    assert (response.error_code, response.node_id) == (53, -1)
-    assert "transactions" in response.error_message
+    assert (response.error_code, response.node_id) == (42, -1)
+    assert "share groups" in response.error_message
 
 
 def test_the_offsets_of_a_repeated_group_are_sent_once(broker):

@@ -35,8 +35,8 @@ def test_a_newer_api_versions_request_gets_the_offered_versions(broker):
         _, response = wire.receive(core.ApiVersionsResponse, 0)
         assert response.error_code == Code.UNSUPPORTED_VERSION
         assert core.ApiVersion(0, 0, 9) in response.api_keys
-        transactions_and_share_groups = {24, 25, 26, 28, 76, 78, 79}
-        assert not transactions_and_share_groups & {row.api_key for row in response.api_keys}
+        share_groups = {76, 78, 79}
+        assert not share_groups & {row.api_key for row in response.api_keys}
         assert is_served(wire)
 
 
@@ -119,10 +119,10 @@ def test_a_refused_batch_has_its_code_and_no_offset(broker, data, options, code)
         assert wire.fetch().high_watermark == 0
 
 
-def test_a_transactional_id_is_refused(broker):
+def test_a_transaction_timeout_above_15_minutes_is_refused(broker):
     with broker.wire() as wire:
-        response = wire.ask(core.InitProducerIdRequest("tx"), core.InitProducerIdResponse)
-    assert (response.error_code, response.producer_id) == (53, -1)
+        response = wire.ask(core.InitProducerIdRequest("tx", 900_001), core.InitProducerIdResponse)
+    assert (response.error_code, response.producer_id) == (50, -1)
 
 
 def test_a_waiting_fetch_wakes_for_a_record(broker):

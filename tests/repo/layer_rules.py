@@ -36,6 +36,7 @@ PACKAGE_ORDER = {
             "cluster",
             "groups.state",
             "groups",
+            "transactions",
             "scheduled",
             "backup",
             "handlers",

@@ -16,6 +16,7 @@ from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import mirror as mi
 from ringlog.client.protocol import replicas as r
+from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
@@ -91,6 +92,17 @@ CASES = [
         "STALE_TOPIC",
     ),
     Case(ga.DeleteGroupRequest("absent"), "group:absent:delete", "UNKNOWN_GROUP"),
+    Case(tx.InitTransactionsRequest("id", WAIT, b"1"), "group:id:read"),
+    Case(tx.HoldAcksRequest("g", MEMBER, 1, 0, 0, []), "group:g:read", "UNKNOWN_TRANSACTION"),
+    Case(
+        tx.EndTransactionRequest("absent", 0, 0, True), "group:absent:read", "UNKNOWN_TRANSACTION"
+    ),
+    Case(tx.AbortTransactionRequest("absent"), "group:absent:read", "UNKNOWN_TRANSACTION"),
+    Case(tx.ListTransactionsRequest(0)),
+    # Only brokers may send these.
+    Case(tx.JoinTransactionRequest(0, 0, "", []), "", "NOT_AUTHORIZED"),
+    Case(tx.CheckTransactionRequest(0, tx.Participant("g")), "", "NOT_AUTHORIZED"),
+    Case(tx.WriteMarkerRequest(0, 0, True, tx.Participant("g")), "", "NOT_AUTHORIZED"),
     Case(a.AlterUserRequest("added", create=True, timeout_ms=WAIT), ALTER),
     Case(a.RemoveUserRequest("doomed", WAIT), ALTER),
     Case(a.AlterAclsRequest([a.Acl("kept", "allow", "topic", "x", "read")], [], WAIT), ALTER),

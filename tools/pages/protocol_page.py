@@ -4,7 +4,15 @@ import ast
 import inspect
 
 from ringlog.client import errors
-from ringlog.client.protocol import cluster, framing, group_admin, groups, messages, replicas
+from ringlog.client.protocol import (
+    cluster,
+    framing,
+    group_admin,
+    groups,
+    messages,
+    replicas,
+    transactions,
+)
 
 _HEAD = f"""# Wire protocol
 
@@ -70,6 +78,7 @@ def _classes() -> dict[str, ast.ClassDef]:
             replicas,
             groups,
             group_admin,
+            transactions,
         )
         for node in ast.parse(inspect.getsource(module)).body
         if isinstance(node, ast.ClassDef)

@@ -1,9 +1,9 @@
 """The commands that change group state, and their encoding in the `__groups` log.
 
 A record value is a format byte followed by a MessagePack array of commands. Each command is an
-array that starts with its tag: 1-19 for membership, 20-59 for ledgers, 60 and up for the group
-itself. Never reuse a tag, and add new fields only at the end, with defaults. An older broker
-ignores new fields, but cannot replay a new tag.
+array that starts with its tag: 1-19 for membership, 20-59 for ledgers, 60-79 for the group itself,
+and 80 and up for a transactional id. Never reuse a tag, and add new fields only at the end, with
+defaults. An older broker ignores new fields, but cannot replay a new tag.
 
 A command contains the complete result of a decision, so applying it needs no clock, randomness or
 topic metadata. Decoding invalid bytes raises only `UnreadableCommands`.
@@ -16,6 +16,7 @@ import msgspec
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.errors import InvalidGroup
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
+from ringlog.client.protocol.transactions import EMPTY, Participant
 from ringlog.storage.types import Buffer
 
 FORMAT = 1
@@ -269,8 +270,27 @@ class LedgerRestored(LedgerCommand, frozen=True, gc=False, array_like=True, tag=
     rewound: int = 0
 
 
+class Held(LedgerCommand, frozen=True, gc=False, array_like=True, tag=32):
+    """Sets what a producer's transaction does here if it commits. Needs feature level 3."""
+
+    producer_id: int
+    number: int
+    """The number of the transaction."""
+    ranges: list[int]
+    """The records to finish."""
+    commit: OffsetCommitted | None = None
+
+
+class HoldEnded(LedgerCommand, frozen=True, gc=False, array_like=True, tag=33):
+    """Removes a producer's hold. After a commit, its effects are commands of their own."""
+
+    producer_id: int
+
+
 AnyLedgerCommand = (
     Begun
+    | Held
+    | HoldEnded
     | OffsetCommitted
     | Settled
     | Retried
@@ -358,9 +378,46 @@ GroupCommand = (
     | TopicMet
 )
 
+# -- A transactional id (`broker.groups.state.transactions`), from feature level 3 ---------------
+
+
+class TransactionChanged(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=80):
+    """Replaces the state of a transactional id. A finished transaction loses its participants."""
+
+    producer: tuple[int, int]
+    """The id and epoch that the producer must use."""
+    previous: tuple[int, int] | None = None
+    """What the same producer used before. It may not have learned of the change yet."""
+    previous_committed: bool = False
+    """Whether the last transaction with `previous` has committed."""
+    timeout_ms: int = 0
+    user: str = ""
+    instance: bytes = b""
+    """Identifies a native producer. Empty for a Kafka client."""
+    state: str = EMPTY
+    number: int = 0
+    """Counts the transactions of this id."""
+    producer_id: int = -1
+    """The producer id of the latest transaction's batches."""
+    began_ms: int = 0
+    changed_ms: int = 0
+
+
+class ParticipantsAdded(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=81):
+    """Adds partitions and groups to the open transaction."""
+
+    participants: list[Participant]
+
+
+class TransactionForgotten(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=82):
+    """Removes a transactional id."""
+
+
+TransactionCommand = TransactionChanged | ParticipantsAdded | TransactionForgotten
+
 # -- Encoding ------------------------------------------------------------------------------
 
-Command = MembershipCommand | AnyLedgerCommand | GroupCommand
+Command = MembershipCommand | AnyLedgerCommand | GroupCommand | TransactionCommand
 
 _ENCODER = msgspec.msgpack.Encoder()
 _DECODER = msgspec.msgpack.Decoder(list[Command])

@@ -18,21 +18,28 @@ from ringlog.broker.groups.state.commands import (
     GroupDeleted,
     GroupEmptied,
     GroupMade,
+    Held,
+    HoldEnded,
     LedgerCommand,
     MemberJoined,
     MemberLeft,
     MembershipCommand,
     OffsetCommitted,
+    ParticipantsAdded,
     PartitionsGranted,
     Settled,
     TopicForgotten,
     TopicMet,
     TopicNamed,
+    TransactionChanged,
+    TransactionCommand,
+    TransactionForgotten,
     encode_commands,
 )
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.state.membership import Membership
 from ringlog.broker.groups.state.settings import Settings
+from ringlog.broker.groups.state.transactions import Transactions
 from ringlog.client.protocol.groups import NO_OFFSET
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 
@@ -55,6 +62,7 @@ class Group:
         "active",
         "empty_since_ms",
         "first_seen",
+        "held",
         "is_mirrored",
         "last_protocol",
         "ledgers",
@@ -76,6 +84,8 @@ class Group:
 
         Every change adds its ledger. `broker.groups.lease_handler` removes the idle ones.
         """
+        self.held: dict[PartitionKey, Ledger] = {}
+        """The ledgers in which a transaction holds records or an offset."""
         self.topics: dict[bytes, str] = {}
         """Names of the topics that have ledgers, by UUID."""
         self.first_seen: dict[str, TopicMet] = {}
@@ -124,6 +134,8 @@ class Group:
     def delete_offsets(self, keys: Collection[PartitionKey]) -> list[Command]:
         """Return the commands that delete offsets, and forget the topics that have none left."""
         gone = self.ledgers.keys() & keys
+        for key in gone:
+            self.ledgers[key].check_not_held()
         commands: list[Command] = [
             OffsetCommitted(*key, NO_OFFSET, NO_EPOCH, "") for key in sorted(gone)
         ]
@@ -156,7 +168,14 @@ class Group:
                 for key in [key for key in self.ledgers if key[0] == topic_uuid]:
                     del self.ledgers[key]
                     self.active.pop(key, None)
-            case GroupDeleted() | DeletionRecorded():
+                    self.held.pop(key, None)
+            case (
+                GroupDeleted()
+                | DeletionRecorded()
+                | TransactionChanged()
+                | ParticipantsAdded()
+                | TransactionForgotten()
+            ):
                 raise AssertionError(f"{command} must be applied to Groups, not to a Group")
             case _:
                 self._apply_to_members(command)
@@ -168,6 +187,10 @@ class Group:
             ledger = self.ledgers[key] = Ledger(*key)
         self.active[key] = ledger
         ledger.apply(command)
+        if ledger.holds:
+            self.held[key] = ledger
+        elif isinstance(command, HoldEnded):
+            self.held.pop(key, None)
 
     def _apply_to_members(self, command: MembershipCommand) -> None:
         if isinstance(command, MemberJoined):
@@ -197,6 +220,8 @@ class Groups:
         self._groups: dict[str, Group] = {}
         self.deletions: dict[str, DeletionRecorded] = {}
         """The recorded deletions by group id, oldest first."""
+        self.transactions = Transactions()
+        """The transactional ids, which have a name space of their own."""
 
     def __len__(self) -> int:
         return len(self._groups)
@@ -212,7 +237,9 @@ class Groups:
     def apply(self, group_id: str, command: Command) -> None:
         """Apply a command to the group with this id."""
         group = self._groups.get(group_id)
-        if isinstance(command, GroupDeleted):
+        if isinstance(command, TransactionCommand):
+            self.transactions.apply(group_id, command)
+        elif isinstance(command, GroupDeleted):
             self._groups.pop(group_id, None)
         elif isinstance(command, DeletionRecorded):
             self.deletions.pop(group_id, None)
@@ -228,6 +255,7 @@ class Groups:
     def snapshot_parts(self) -> Iterator[tuple[str, Sequence[Command]]]:
         """Yield (group id, commands) pairs, each below 1 MiB, that rebuild all groups."""
         yield from [(group_id, [one]) for group_id, one in self.deletions.items()]
+        yield from self.transactions.snapshot_parts()
         for group_id in self:
             part: list[Command] = []
             size_bytes = 0
@@ -244,12 +272,13 @@ class Groups:
         """Remove all groups."""
         self._groups.clear()
         self.deletions.clear()
+        self.transactions = Transactions()
 
 
 def _variable_bytes(command: Command) -> int:
     """Estimate the size of the parts of a command that can be large."""
     match command:
-        case Settled():
+        case Settled() | Held():
             return _BOUND_BYTES * len(command.ranges)
         case CopyNumbered():
             return _BOUND_BYTES * len(command.others)

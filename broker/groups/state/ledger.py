@@ -10,8 +10,10 @@ Each record at or above the committed offset is in exactly one of these states:
 Fresh and retrying records can also be leased (`leases`). In shared mode every in-flight record has
 a lease. In the other modes only isolation batches do, since the assignment acts as the lease.
 
-Only `apply` changes the state. The ledger's other methods, and the modules `acks`, `lease_policy`
-and `poison_isolation`, return commands. Repeating a decision returns none.
+They can also be *held* by a transaction that has acked them (`holds`, and the module of that name).
+
+Only `apply` changes the state. The ledger's other methods, and the modules `acks`, `holds`,
+`lease_policy` and `poison_isolation`, return commands. Repeating a decision returns none.
 
 - The committed offset passes a record only if it is finished, deleted by retention, or below an
   explicit commit.
@@ -32,6 +34,7 @@ from heapq import heapify, heappop, heappush
 from itertools import islice
 
 import msgspec
+from msgspec.structs import replace
 
 from ringlog.broker.groups.state.commands import (
     AnyLedgerCommand,
@@ -39,6 +42,8 @@ from ringlog.broker.groups.state.commands import (
     CareEnded,
     CopyNumbered,
     Gone,
+    Held,
+    HoldEnded,
     Leased,
     LedgerRestored,
     LetGo,
@@ -49,7 +54,7 @@ from ringlog.broker.groups.state.commands import (
     Settled,
 )
 from ringlog.broker.groups.state.spans import Spans
-from ringlog.client.errors import InvalidRequest
+from ringlog.client.errors import Busy, InvalidRequest
 from ringlog.client.group.offset_ranges import RangeSet, pairs
 from ringlog.client.protocol.groups import MAX_METADATA_BYTES, NO_OFFSET, LedgerView, Retry
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
@@ -192,6 +197,7 @@ class Ledger:
         "due",
         "fresh_owed",
         "harmless",
+        "holds",
         "leader_epoch",
         "leases",
         "log_epoch",
@@ -234,6 +240,8 @@ class Ledger:
         self.parking: Spans[DeadLetterState] = Spans()
         self.copies: dict[int, CopySequence] = {}
         self.leases: Spans[Lease] = Spans()
+        self.holds: dict[int, Held] = {}
+        """The hold of each producer's transaction, by producer id."""
         self.due = DueRetries(self.retries, self.leases.gaps)
         """Index of the retries by time. Not persisted."""
         self.search_from = 0
@@ -347,7 +355,16 @@ class Ledger:
                 for start, end, lease in self.leases
             ),
             *([LetGo(*key, "", 0, tuple(self.crashed.flat()))] if self.crashed else ()),
+            *(self.holds[producer_id] for producer_id in sorted(self.holds)),
         ]
+
+    def check_not_held(self) -> None:
+        """Raise Busy if a transaction's outcome may still change this ledger."""
+        if self.holds:
+            raise Busy(
+                f"a transaction has acked records of partition {self.partition} and has not ended",
+                hint="try again in a moment; ringlog transaction list shows it",
+            )
 
     # -- Deciding --------------------------------------------------------------------------
 
@@ -387,6 +404,8 @@ class Ledger:
                 hint=f"use at most {MAX_METADATA_BYTES} bytes",
             )
         keeps = keeps and self.has_offset and offset >= self.committed
+        if not keeps:
+            self.check_not_held()
         key = (self.topic_uuid, self.partition)
         return [OffsetCommitted(*key, offset, leader_epoch, metadata, keeps, log_epoch)]
 
@@ -442,6 +461,10 @@ class Ledger:
                 self._parking_started(command)
             case Parked():
                 self._parked(command)
+            case Held():
+                self.holds[command.producer_id] = command
+            case HoldEnded():
+                self.holds.pop(command.producer_id, None)
             case _:
                 self._apply_rare(command)
         self._advance()
@@ -498,6 +521,10 @@ class Ledger:
         self.committed = self.search_from = min(self.committed, cut)
         self.careful_until = min(self.careful_until, cut)
         self.crashed.subtract(cut, _MAX_OFFSET)
+        for producer_id, hold in self.holds.items():
+            kept = [edge for part in RangeSet(hold.ranges).parts(0, cut) for edge in part]
+            commit = hold.commit and replace(hold.commit, offset=min(hold.commit.offset, cut))
+            self.holds[producer_id] = replace(hold, ranges=kept, commit=commit)
 
     def _retried(self, command: Retried) -> None:
         waiting = RetryState(command.attempt, command.not_before_ms, command.reason)

@@ -89,7 +89,7 @@ def handle_crash(
                 CRASH_REASON,
                 member_id=member_id,
                 ack_context=ack_context,
-                may_dead_letter=is_identified,
+                may_dead_letter=is_identified and not ledger.holds,
             )
             for start, end in charged
         )

@@ -100,9 +100,11 @@ async def describe_producers(
             log = call.gateway.core.partitions.find(name, b"", number).log
             if not log.knows_producers:
                 raise Refused(Code.NOT_LEADER_OR_FOLLOWER, "the producer state is being rebuilt")
+            opened = log.transactions.open
             states = [
                 kafka.ProducerState(
-                    one.producer_id, one.producer_epoch, one.batches[-1].last_sequence, -1, -1
+                    *(one.producer_id, one.producer_epoch, one.batches[-1].last_sequence, -1, -1),
+                    opened[one.producer_id][0] if one.producer_id in opened else -1,
                 )
                 for one in log.producers.snapshot().producers
             ]

@@ -250,10 +250,10 @@ async def create_groups_topic(call: Call) -> None:
 async def find_coordinator(
     request: kafka.FindCoordinatorRequest, call: Call
 ) -> kafka.FindCoordinatorResponse:
-    """Name the coordinator of each group. The first request creates `__groups`."""
+    """Name the coordinator of each group or transactional id, and create `__groups` if needed."""
     gateway = call.gateway
     keys = request.coordinator_keys if call.header.version >= 4 else [request.key]
-    if request.key_type == GROUP_KEY and any(
+    if request.key_type in {GROUP_KEY, TRANSACTION_KEY} and any(
         call.allows(Operation.DESCRIBE, Resource.GROUP, key) for key in keys
     ):
         with suppress(BrokerError):  # the client is told to try again
@@ -271,16 +271,25 @@ async def find_coordinator(
 def _coordinator(
     call: Call, key_type: int, key: str, nodes: dict[int, Node | None]
 ) -> kafka.Coordinator:
-    if key_type == GROUP_KEY:
-        try:
-            call.require(Operation.DESCRIBE, Resource.GROUP, key)
-        except NotAuthorized as error:
-            # Monitoring tools ask too, but a consumer's next refusal has no room for a message.
-            told = NotAuthorized(f"{error.cause} (a consumer needs read)", hint=error.hint)
-            return kafka.Coordinator(key, -1, "", -1, group_code(error), message_of(told))
-        if node := nodes.get(coordinator_partition(key)):
-            return kafka.Coordinator(key, node.node_id, node.host, node.port)
-    return kafka.Coordinator(key, -1, "", -1, *_no_coordinator(key_type))
+    failed = partial(kafka.Coordinator, key, -1, "", -1)
+    if key_type not in {GROUP_KEY, TRANSACTION_KEY}:
+        return failed(Code.INVALID_REQUEST, "ringlog has no share groups")
+    try:
+        call.require(Operation.DESCRIBE, Resource.GROUP, key)
+    except NotAuthorized as error:
+        # Monitoring tools ask too, but a client's next refusal has no room for a message.
+        who, code = "consumer", group_code(error)
+        if key_type == TRANSACTION_KEY:
+            who, code = "transactional producer", Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        told = NotAuthorized(f"{error.cause} (a {who} needs read)", hint=error.hint)
+        return failed(code, message_of(told))
+    if node := nodes.get(coordinator_partition(key)):
+        return kafka.Coordinator(key, node.node_id, node.host, node.port)
+    return failed(
+        Code.COORDINATOR_NOT_AVAILABLE,
+        "the coordinator is being elected or has no Kafka listener; if this persists, check "
+        "ringlog cluster status and give every broker --kafka-listen",
+    )
 
 
 def _coordinator_nodes(gateway: Gateway) -> dict[int, Node | None]:
@@ -290,20 +299,6 @@ def _coordinator_nodes(gateway: Gateway) -> dict[int, Node | None]:
         return {}
     nodes, leaders = nodes_of(gateway), gateway.core.cluster.routing.leaders(topic)
     return {number: nodes.get(leader.broker_id) for number, leader in enumerate(leaders)}
-
-
-def _no_coordinator(key_type: int) -> tuple[Code, str]:
-    if key_type == GROUP_KEY:
-        return Code.COORDINATOR_NOT_AVAILABLE, (
-            "the group's coordinator is being elected or has no Kafka listener; if this "
-            "persists, check ringlog cluster status and give every broker --kafka-listen"
-        )
-    if key_type == TRANSACTION_KEY:
-        # Clients retry most other codes until their timeout.
-        return Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED, (
-            "ringlog does not support transactions; remove transactional.id"
-        )
-    return Code.INVALID_REQUEST, "ringlog has coordinators only for consumer groups"
 
 
 HANDLERS: Handlers = {kafka.FindCoordinatorRequest: find_coordinator}

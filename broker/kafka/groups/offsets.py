@@ -1,8 +1,9 @@
-"""OffsetCommit, OffsetFetch and OffsetDelete, on the same ledgers as native groups.
+"""OffsetCommit, TxnOffsetCommit, OffsetFetch and OffsetDelete, on the ledgers of native groups.
 
 - A commit is checked against the member's generation or epoch. A client that is no member, such as
   one that assigns itself partitions, may commit only while the group is empty.
 - An offset may be beyond the end of its partition. A negative offset deletes the committed one.
+- A transaction's offsets are held until its marker. Its client need not name a member (KIP-447).
 - A committed leader epoch is returned only while it is the one that the coordinator has checked the
   offset against. Any other may come from another cluster, or predate native acks, and a Kafka
   client would take it for truncation. The coordinator itself rewinds after real truncation.
@@ -15,7 +16,7 @@ from msgspec.structs import astuple
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator, GroupHandlers
 from ringlog.broker.groups.state.assignors import PartitionKey, Topics
-from ringlog.broker.groups.state.commands import CLASSIC, CONSUMER, GroupEmptied
+from ringlog.broker.groups.state.commands import CLASSIC, CONSUMER, NATIVE, GroupEmptied
 from ringlog.broker.kafka.calls import Call, Handlers, NativeReply
 from ringlog.broker.kafka.errors import Code, Codes, Refused, code_of
 from ringlog.broker.kafka.groups.consumer_protocol import PROTOCOL_TYPE
@@ -29,6 +30,8 @@ from ringlog.broker.kafka.groups.coordinators import (
 )
 from ringlog.broker.kafka.groups.rebalance import Phase, classic_group
 from ringlog.broker.kafka.messages import groups as kafka
+from ringlog.broker.kafka.messages import transactions as txn
+from ringlog.broker.transactions.calls import spawn
 from ringlog.client.errors import BrokerError, Busy, ErrorCode
 from ringlog.client.protocol import groups as native
 from ringlog.client.protocol.groups import MAX_METADATA_BYTES, NO_OFFSET
@@ -43,6 +46,13 @@ PARTITION_CODES: Codes = {
     ErrorCode.PARTITION_DAMAGED: Code.KAFKA_STORAGE_ERROR,
 }
 """The codes for one partition of a commit."""
+
+_TRANSACTION_CODES: Codes = {
+    **GROUP_CODES,
+    ErrorCode.PRODUCER_FENCED: Code.INVALID_PRODUCER_EPOCH,
+    ErrorCode.TRANSACTION_ABORTED: Code.INVALID_TXN_STATE,
+    ErrorCode.UNKNOWN_TRANSACTION: Code.INVALID_PRODUCER_ID_MAPPING,
+}
 
 _Results = dict[tuple[str, int], int]
 """Error codes by topic name and partition."""
@@ -79,8 +89,92 @@ async def offset_commit(
     )
 
 
+async def txn_offset_commit(
+    request: txn.TxnOffsetCommitRequest, call: Call
+) -> txn.TxnOffsetCommitResponse:
+    """Commit offsets if the producer's transaction commits."""
+    results: _Results = {}
+    others: int = Code.NONE
+    try:
+        coordinator = coordinator_of(call, request.group_id)
+        rows = _valid_rows(request, call, coordinator.context.topics(), results)
+        if rows := [row for row in rows if row.offset >= 0]:
+            results |= await _hold(call, request, rows)
+    except (BrokerError, Refused) as error:
+        others = group_code(error, _TRANSACTION_CODES)
+    if others == Code.STALE_MEMBER_EPOCH:
+        others = Code.ILLEGAL_GENERATION
+    return txn.TxnOffsetCommitResponse(
+        topics=[
+            txn.TxnOffsetCommitResponseTopic(
+                topic.name,
+                [
+                    txn.TxnOffsetCommitResponsePartition(n, results.get((topic.name, n), others))
+                    for n in (row.partition_index for row in topic.partitions)
+                ],
+            )
+            for topic in request.topics
+        ]
+    )
+
+
+async def _hold(
+    call: Call, request: txn.TxnOffsetCommitRequest, rows: list[native.CommitPartition]
+) -> _Results:
+    group_id, producer_id = request.group_id, request.producer_id
+    holds = call.gateway.core.transactions.holds(group_id)
+    joined = holds.join(group_id, producer_id, request.producer_epoch, call.user)
+    number, is_current = await spawn(joined)
+    coordinator = coordinator_of(call, group_id)
+    is_member = request.generation_id >= 0 or bool(request.member_id)
+    if is_member:
+        handlers = handlers_for_member(coordinator, group_id)
+    else:
+        handlers = coordinator.for_kafka(group_id, create=True)
+    context, group = coordinator.context, handlers.heartbeats.group
+    keys = [(row.topic_uuid, row.partition) for row in rows]
+
+    def check() -> None:
+        if is_member:
+            _check_member(context, handlers, request, request.generation_id, keys)
+        elif group.membership and group.membership.protocol == NATIVE:
+            raise Refused(Code.UNKNOWN_MEMBER_ID)
+
+    def before_storing() -> None:
+        try:
+            check()
+        except Refused:
+            raise _changed() from None
+        if not is_current():
+            raise _changed()
+        if not group.membership:
+            context.change(group_id, [GroupEmptied(context.log.now_ms())])
+        call.gateway.core.transactions.holds(group_id).watch(group_id)
+
+    check()
+    reply: NativeReply[native.CommitOffsetsResponse] = NativeReply(call.client)
+    handlers.commits.commit_for_kafka(rows, reply, before_storing, (producer_id, number))
+    return _results(rows, await reply)
+
+
+def _changed() -> Busy:
+    return Busy("the group or the transaction has changed", hint="retry to learn how")
+
+
+def _results(
+    rows: list[native.CommitPartition], response: native.CommitOffsetsResponse
+) -> _Results:
+    return {
+        (row.topic, row.partition): code_of(result.error, PARTITION_CODES)
+        for row, result in zip(rows, response.results, strict=True)
+    }
+
+
 def _valid_rows(
-    request: kafka.OffsetCommitRequest, call: Call, topics: Topics, refused: _Results
+    request: kafka.OffsetCommitRequest | txn.TxnOffsetCommitRequest,
+    call: Call,
+    topics: Topics,
+    refused: _Results,
 ) -> list[native.CommitPartition]:
     """Return the rows to commit, and add the others to `refused`."""
     rows = {}
@@ -121,7 +215,7 @@ async def _commit(
         try:
             _check_committer(context, handlers, request, keys)
         except Refused:
-            raise Busy("the group has changed", hint="retry to learn how") from None
+            raise _changed() from None
         if not group.membership:  # the retention period starts again
             context.change(group_id, [GroupEmptied(context.log.now_ms())])
         negative = {(row.topic_uuid, row.partition) for row in rows if row.offset < 0}
@@ -130,10 +224,7 @@ async def _commit(
     stored = [row for row in rows if row.offset >= 0]
     reply: NativeReply[native.CommitOffsetsResponse] = NativeReply(call.client)
     handlers.commits.commit_for_kafka(stored, reply, before_storing)
-    return {
-        (row.topic, row.partition): code_of(result.error, PARTITION_CODES)
-        for row, result in zip(stored, (await reply).results, strict=True)
-    }
+    return _results(stored, await reply)
 
 
 def _check_committer(
@@ -144,14 +235,24 @@ def _check_committer(
 ) -> None:
     """Raise Refused unless the client may commit offsets now."""
     group, epoch = handlers.heartbeats.group, request.generation_id_or_member_epoch
+    if epoch >= 0 or group.membership:
+        _check_member(context, handlers, request, epoch, keys)
+
+
+def _check_member(
+    context: CoordinatorContext,
+    handlers: GroupHandlers,
+    request: kafka.OffsetCommitRequest | txn.TxnOffsetCommitRequest,
+    epoch: int,
+    keys: Sequence[PartitionKey],
+) -> None:
+    group = handlers.heartbeats.group
     member_id, instance_id = request.member_id, request.group_instance_id
-    if epoch < 0 and not group.membership:
-        return
     known = group.membership.members.get(member_id)
     if (known.kafka if known and known.kafka else group.membership).protocol == CLASSIC:
         classic = classic_group(context, handlers.heartbeats)
         classic.check(member_id, instance_id, epoch)
-        if classic.phase is Phase.COMPLETING:
+        if classic.phase is Phase.COMPLETING and isinstance(request, kafka.OffsetCommitRequest):
             raise Refused(Code.REBALANCE_IN_PROGRESS)
         return
     member, _ = find_member(group, CONSUMER, member_id, instance_id)
@@ -163,12 +264,16 @@ def _check_committer(
 
 async def offset_fetch(request: kafka.OffsetFetchRequest, call: Call) -> kafka.OffsetFetchResponse:
     """Return committed offsets, with -1 for a partition that has none."""
+    stable = request.require_stable
     if call.header.version >= 8:
         # A repeated group is answered once, or a small request could need gigabytes.
         asked = {row.group_id: row.topics for row in request.groups}
-        groups = [await _fetch(call, group_id, topics) for group_id, topics in asked.items()]
+        groups = [
+            await _fetch(call, group_id, topics, stable=stable)
+            for group_id, topics in asked.items()
+        ]
         return kafka.OffsetFetchResponse(groups=groups)
-    found = await _fetch(call, request.group_id, request.topics)
+    found = await _fetch(call, request.group_id, request.topics, stable=stable)
     topics = [
         kafka.OffsetFetchResponseTopic(
             topic.name,
@@ -183,17 +288,23 @@ async def _fetch(
     call: Call,
     group_id: str,
     asked: Sequence[kafka.OffsetFetchRequestTopic | kafka.OffsetFetchRequestTopics] | None,
+    *,
+    stable: bool,
 ) -> kafka.OffsetFetchResponseGroup:
     found: dict[str, dict[int, tuple[int, int, str]]] = {}
     code: int = Code.NONE
+    unstable: set[tuple[str, int]] = set()
     try:
         context = coordinator_of(call, group_id, Operation.DESCRIBE).context
+        # A hold may end while the request waits, after its offsets have been read.
+        unstable = _held_in(context, group_id) if stable else unstable
         request = native.FetchCommittedRequest(group_id)
         for row in (await call.native(request, native.FetchCommittedResponse)).partitions:
             if row.topic in context.topics() and (group := context.groups.get(group_id)):
                 checked = group.ledger((row.topic_uuid, row.partition)).log_epoch
                 epoch = checked if checked == row.leader_epoch else NO_EPOCH
                 found.setdefault(row.topic, {})[row.partition] = (row.offset, epoch, row.metadata)
+        unstable |= _held_in(context, group_id) if stable else set()
     except (BrokerError, Refused) as error:
         code = group_code(error)
     wanted: dict[str, dict[int, None]] = {}
@@ -204,11 +315,20 @@ async def _fetch(
         known = found.get(name, {})
         row_code = Code.TOPIC_AUTHORIZATION_FAILED if name in hidden else code
         rows = [
-            kafka.OffsetFetchResponsePartitions(n, *known.get(n, (NO_OFFSET, -1, "")), row_code)
+            kafka.OffsetFetchResponsePartitions(n, NO_OFFSET, -1, "", Code.UNSTABLE_OFFSET_COMMIT)
+            if (name, n) in unstable and not row_code
+            else kafka.OffsetFetchResponsePartitions(
+                n, *known.get(n, (NO_OFFSET, -1, "")), row_code
+            )
             for n in numbers
         ]
         topics.append(kafka.OffsetFetchResponseTopics(name, rows))
     return kafka.OffsetFetchResponseGroup(group_id, topics, code)
+
+
+def _held_in(context: CoordinatorContext, group_id: str) -> set[tuple[str, int]]:
+    group = context.groups.get(group_id)
+    return {(group.topics.get(key[0], ""), key[1]) for key in group.held} if group else set()
 
 
 async def offset_delete(
@@ -249,6 +369,7 @@ async def offset_delete(
 
 HANDLERS: Handlers = {
     kafka.OffsetCommitRequest: offset_commit,
+    txn.TxnOffsetCommitRequest: txn_offset_commit,
     kafka.OffsetFetchRequest: offset_fetch,
     kafka.OffsetDeleteRequest: offset_delete,
 }

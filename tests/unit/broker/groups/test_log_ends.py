@@ -189,7 +189,7 @@ def test_fetch_latest_returns_the_current_end_or_an_error() -> None:
         world.book.fetch_latest({key: "t"}, results.append)
         route, body, on_done = world.questions.pop()
         assert route == AtLeader("t", 1)
-        assert body == m.ListOffsetsRequest([m.ListOffsetsPartition("t", UUID, 1, m.LATEST)])
+        assert body == m.ListOffsetsRequest([m.ListOffsetsPartition("t", UUID, 1, m.LATEST)], True)
         on_done(answer)
     assert results == [
         {key: LatestEnd(9, -1)},

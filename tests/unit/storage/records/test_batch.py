@@ -232,7 +232,7 @@ def test_trailing_bytes_are_rejected() -> None:
         append(GOLDEN + GOLDEN)
 
 
-@pytest.mark.parametrize("flag", [0x08, 0x10, 0x20])
+@pytest.mark.parametrize("flag", [0x08, 0x20, 0x30])
 def test_broker_only_flags_are_rejected(flag: int) -> None:
     with pytest.raises(CorruptBatch, match="not accepted from producers"):
         append(changed(attributes=flag))
