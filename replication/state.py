@@ -270,9 +270,16 @@ class Replica:
         self._effects.append(Send(to, message, payload))
 
     def save(self, state: RaftState) -> None:
-        """Replace the Raft state and ask the driver to make it durable."""
+        """Replace the Raft state and ask the driver to make it durable.
+
+        An event asks for one save at most, so that a vote in a new term waits for only one.
+        """
         self.state = state
         self._is_saved = False
+        for index, effect in enumerate(self._effects):
+            if isinstance(effect, SaveState):
+                self._effects[index] = SaveState(state)
+                return
         self._effects.append(SaveState(state))
 
     def on_saved(self) -> None:

@@ -10,6 +10,8 @@
   request are rejected too. This preserves their order.
 - A rejected batch was not appended. If an appended batch fails because of a timeout, a leader
   change or a shutdown, its outcome is reported as unknown, since the next leader may have it.
+- A rejection during a leadership transfer waits until it can name the next leader. The producer
+  then goes there at once, instead of backing off and polling for metadata.
 - If sequence 0 is rejected as out of order, the producer has already appended other records with
   that sequence. The dead-letter writer relies on those, so the rejection waits for their commit.
 - A rejection for a timestamp or size includes the limit. The producer uses it to find the
@@ -37,6 +39,8 @@ from ringlog.client.errors import (
     Busy,
     DiskFull,
     InvalidTimestamp,
+    LeaderNotAvailable,
+    NotLeader,
     OutOfOrderSequence,
     RequestTimedOut,
     StorageFailed,
@@ -216,26 +220,48 @@ class ProduceHandler:
                         partition.log.end,
                         _BatchWait(response, index, partition, -1, rejection=result),
                     )
-                else:
-                    response.put(index, result)
+                    continue
+                if request.acks and isinstance(failure, NotLeader | LeaderNotAvailable):
+                    self._redirect_after_transfer(response, index, target)
+                response.put(index, result)
                 continue
             touched[partition] = None
-            place = produced.base_offset, produced.append_time_ms
-            if request.acks == 0:
-                # Return no offset, since an uncommitted offset may yet go to another record.
-                response.put(index, ProduceResult(-1, partition.log.log_start))
-            elif request.acks == ACKS_ALL:
-                durations = self._metrics.commit_durations
-                began_s = durations.clock_s() if durations else 0.0
-                wait = _BatchWait(response, index, partition, *place, durations, began_s)
-                partition.await_commit(produced.end, wait)
-            else:
-                partition.await_stored(produced.end, _BatchWait(response, index, partition, *place))
+            self._acknowledge(response, index, partition, produced, request.acks)
         self._write(touched, is_small=sum(map(len, frames)) < SMALL_REQUEST_BYTES)
         if response.pending > 1:
             timeout_ms = min(request.timeout_ms, MAX_TIMEOUT_MS)
             response.expire_at(self._runtime, self._runtime.monotonic_ms() + timeout_ms)
         response.complete_one()
+
+    def _acknowledge(
+        self, response: _Request, index: int, partition: Partition, produced: Produced, acks: int
+    ) -> None:
+        place = produced.base_offset, produced.append_time_ms
+        if acks == 0:
+            # Return no offset, since an uncommitted offset may yet go to another record.
+            response.put(index, ProduceResult(-1, partition.log.log_start))
+        elif acks == ACKS_ALL:
+            durations = self._metrics.commit_durations
+            began_s = durations.clock_s() if durations else 0.0
+            wait = _BatchWait(response, index, partition, *place, durations, began_s)
+            partition.await_commit(produced.end, wait)
+        else:
+            partition.await_stored(produced.end, _BatchWait(response, index, partition, *place))
+
+    def _redirect_after_transfer(
+        self, response: _Request, index: int, target: CheckedPartition
+    ) -> None:
+        def redirect() -> None:
+            try:
+                self._partitions.find(target.topic, target.topic_uuid, target.partition)
+            except BrokerError as error:
+                response.results[index] = ProduceResult(-1, -1, error.info())
+            response.complete_one()
+
+        hosted = self._partitions.topics.get(target.topic)
+        slot = None if hosted is None else hosted.slots.get(target.partition)
+        if slot is not None and slot.partition is not None:
+            response.pending += slot.partition.group.await_successor(redirect)
 
     def _write(self, partitions: dict[Partition, None], *, is_small: bool) -> None:
         if not is_small:

@@ -26,6 +26,12 @@ from ringlog.replication.state import RoleName
 from ringlog.storage.state.partition_identity import PartitionIdentity
 from ringlog.storage.types import LeaderEpoch, Position
 
+HANDOVER_WAIT_MS = 300
+"""How long after the start of a transfer `await_successor` waits at most.
+
+A waiting response may also acknowledge other partitions, so this is far below an election timeout.
+"""
+
 
 class Links(Protocol):
     """The transport for Raft messages (`broker.peers.raft_transport`)."""
@@ -70,6 +76,7 @@ class RaftGroup:
     __slots__ = (
         "_driver",
         "_elections",
+        "_handover",
         "_joined",
         "_key",
         "_leader",
@@ -110,6 +117,7 @@ class RaftGroup:
         self._timer_ms = 0
         self._joined = self._left = False
         self._leader: str | None = None
+        self._handover: tuple[Timer, list[Callable[[], None]]] | None = None
         self.on_new_term: Callable[[], None] = lambda: None
         """Called when a sole voter begins a term without interrupting its leadership."""
         self.is_restricted = raft.is_restricted
@@ -146,6 +154,7 @@ class RaftGroup:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        self._end_handover()
 
     # -- state
 
@@ -308,6 +317,25 @@ class RaftGroup:
                 "its replica cannot vote until it has caught up",
                 hint="check the replica with ringlog topic describe, or choose another broker",
             ) from error
+        if self._handover is None and not self._left:
+            due_ms = self._runtime.monotonic_ms() + HANDOVER_WAIT_MS
+            self._handover = (self._runtime.call_at(due_ms, self._end_handover), [])
+
+    def await_successor(self, callback: Callable[[], None]) -> bool:
+        """Call `callback` later, once a transfer has made the next leader known or takes too long.
+
+        Return False, and never call it, unless this replica has just started a transfer.
+        """
+        if self._handover is not None:
+            self._handover[1].append(callback)
+        return self._handover is not None
+
+    def _end_handover(self) -> None:
+        if self._handover is not None:
+            (timer, callbacks), self._handover = self._handover, None
+            timer.cancel()
+            for callback in callbacks:
+                callback()
 
     def order_discard(self, target: str, asked_ms: int) -> None:
         """Order the replica with directory UUID `target` to discard and re-replicate its log.
@@ -407,6 +435,8 @@ class RaftGroup:
             return
         self._leader = leader
         self._require_listener().on_leader()
+        if leader is not None:
+            self._end_handover()
         self._update_restriction()
 
     def on_truncated(self, end: Position) -> None:

@@ -160,5 +160,5 @@ def test_leader_rejects_batches_during_a_transfer(cluster: Replicated) -> None:
     cluster.produce(b"a")
     cluster.partition_on(1).group.transfer("directory-uuid-3")  # waits until 3 has flushed
     reply = cluster.bench(1).send_produce(batch(b"b"))
-    cluster.settle()
+    cluster.until(lambda: reply.done, 500)
     assert isinstance(refused(reply), NotLeader)

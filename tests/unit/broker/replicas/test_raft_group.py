@@ -3,6 +3,8 @@
 import pytest
 
 from ringlog.broker.peers.replica_states import ReplicaStatus
+from ringlog.broker.replicas import disk_io
+from ringlog.broker.replicas.raft_group import HANDOVER_WAIT_MS
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -165,10 +167,40 @@ def test_leader_rejects_records_during_a_transfer(cluster: Replicated) -> None:
     cluster.bench(2).hold_flushes = True
     cluster.produce(b"a")
     cluster.partition_on(1).group.transfer("directory-uuid-2")
-    error = refused(_produce_at(cluster, 1))
+    reply = cluster.bench(1).send_produce(batch(b"b"))
+    cluster.advance(HANDOVER_WAIT_MS)
+    assert cluster.bench(1).send_produce(batch(b"b")).done, "a stuck transfer delays only briefly"
+    error = refused(reply)
     assert isinstance(error, NotLeader)
     assert "is transferring leadership" in error.cause
     assert cluster.bench(1).fetch(0) == [0]
+
+
+def test_first_rejection_during_a_transfer_names_the_next_leader(cluster: Replicated) -> None:
+    began_ms = cluster.bench(1).clock_ms
+    cluster.bench(3).hold_calls = cluster.bench(2).hold_calls = True
+    cluster.partition_on(1).group.transfer("directory-uuid-2")
+    replies = [cluster.bench(1).send_produce(batch(b"a"))]
+    while cluster.partition_on(1).is_leader:
+        cluster.bench(2).hold_calls = False
+        assert cluster.step()
+    assert cluster.partition_on(1).group.leader is None
+    replies.append(cluster.bench(1).send_produce(batch(b"b")))
+    cluster.bench(3).hold_calls = False
+    cluster.settle()
+    for reply in replies:
+        error = refused(reply)
+        assert (type(error), error.broker_id) == (NotLeader, 2)
+    assert (cluster.bench(1).clock_ms, cluster.produce(b"a")) == (began_ms, [0])
+
+
+def test_transfer_saves_the_raft_state_once_on_each_broker(cluster: Replicated, monkeypatch):
+    saved = []
+    save = disk_io.save_raft_state
+    monkeypatch.setattr(disk_io, "save_raft_state", lambda *a, **k: saved.append(save(*a, **k)))
+    cluster.partition_on(1).group.transfer("directory-uuid-2")
+    cluster.settle()
+    assert (cluster.leader, len(saved)) == (2, 3)
 
 
 def test_replicated_bytes_are_counted_until_stored(cluster: Replicated) -> None:
