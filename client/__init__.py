@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from ringlog.client.admin.compaction import CompactedPartition
     from ringlog.client.admin.scheduled import ScheduledRecord
     from ringlog.client.admin.sync import Admin
+    from ringlog.client.admin.transactions import TransactionInfo
     from ringlog.client.aio.admin import AsyncAdmin
     from ringlog.client.aio.consumer import AsyncConsumer
     from ringlog.client.aio.delivery import AsyncDelivery, AsyncScheduledDelivery
@@ -176,6 +177,7 @@ __all__ = [
     "StorageFailed",
     "TopicExists",
     "TopicPartition",
+    "TransactionInfo",
     "UnknownAcl",
     "UnknownGroup",
     "UnknownMember",
@@ -203,6 +205,7 @@ _MODULES = {
     "Delivery": "producer.delivery",
     "ScheduledDelivery": "producer.delivery",
     "ScheduledRecord": "admin.scheduled",
+    "TransactionInfo": "admin.transactions",
     "Health": "health",
     "ProducerMetrics": "metrics",
     "Record": "record",

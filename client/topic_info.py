@@ -58,7 +58,10 @@ class PartitionInfo(msgspec.Struct, frozen=True):
     log_start: int
     """The offset at which the log starts. Earlier records have been deleted."""
     high_watermark: int
-    """The end of the committed records, which is as far as consumers can read."""
+    """The end of the committed records, which is as far as consumers can read.
+
+    While a transaction is unfinished, this is the offset of its first record.
+    """
     log_end: int
     """The end of the leader's log, including records that are not committed yet."""
     size_bytes: int
@@ -72,6 +75,8 @@ class PartitionInfo(msgspec.Struct, frozen=True):
     """
     adding_replicas: tuple[int, ...] = ()
     """The brokers that a reassignment is adding, which are not yet in `replicas` (KIP-455)."""
+    held_back: int = 0
+    """The number of offsets from `high_watermark` on that wait for an unfinished transaction."""
 
 
 class TopicInfo(msgspec.Struct, frozen=True):
@@ -119,6 +124,7 @@ class TopicInfo(msgspec.Struct, frozen=True):
                     None if row.error is None else error_from(row.error),
                     row.conditions,
                     row.adding_replicas,
+                    row.held_back,
                 )
                 for row in found.partitions
             ),

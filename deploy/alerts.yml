@@ -130,6 +130,14 @@ groups:
           summary: "Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}"
           description: "Run: ringlog group describe {{ $labels.group }}"
 
+      - alert: RinglogTransactionUnfinished
+        expr: max by (job) (ringlog_transaction_age_seconds) > 120
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "A transaction has held up the readers of its partitions for {{ $value | humanizeDuration }}"
+          description: "Run: ringlog transaction list"
+
       - alert: RinglogDeadLettersPending
         expr: max by (job, group, topic) (ringlog_dead_letters_pending) > 0
         for: 15m

@@ -57,9 +57,11 @@ class PartitionCopy(msgspec.Struct, frozen=True, array_like=True):
     start: int = 0
     end: int = 0
     mark: int = 0
-    """Identifies the batch before `end`, or is 0."""
+    """Identifies the last batch that has records, or is 0."""
     horizon: int = 0
     """The copy needs no tombstone below this offset: it has them, or began after their removal."""
+    gap: int = 0
+    """The number of offsets between that batch and `end`."""
 
 
 class Copy(msgspec.Struct, frozen=True):

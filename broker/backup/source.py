@@ -34,6 +34,8 @@ class Source:
 
     def __init__(self, client: Client) -> None:
         self._client = client
+        self.transactional_groups: set[str] = set()
+        """The groups that were used in transactions, as of the last call of `groups`."""
 
     def groups(self) -> Iterator[list[GroupProgress] | RinglogError]:
         """Yield the progress of the groups of each `__groups` partition, or its error."""
@@ -41,17 +43,29 @@ class Source:
             (AtLeader(GROUPS_TOPIC, number), ExportGroupsRequest(number, all_topics=True))
             for number in range(GROUP_PARTITIONS)
         ]
+        self.transactional_groups = set()
         for response in self._call(requests):
+            if isinstance(response.body, ExportGroupsResponse):
+                self.transactional_groups.update(response.body.transactional or ())
             yield response.error or response.expect(ExportGroupsResponse).rows
 
-    def bounds(self, topic: TopicInfo, numbers: Sequence[int]) -> dict[int, Bounds]:
-        """Return the offsets of partitions. Raises RinglogError."""
+    def bounds(
+        self, topic: TopicInfo, numbers: Sequence[int], *, uncommitted: bool = False
+    ) -> dict[int, Bounds]:
+        """Return the offsets of partitions. Raises RinglogError.
+
+        With `uncommitted`, the ends include unfinished transactions, which cannot be copied yet.
+        """
         kinds = (m.EARLIEST, m.LATEST, m.COMPACTED, m.HORIZON)
         requests = [
             (
                 AtLeader(topic.name, number),
                 m.ListOffsetsRequest(
-                    [m.ListOffsetsPartition(topic.name, topic.topic_uuid, number, k) for k in kinds]
+                    [
+                        m.ListOffsetsPartition(topic.name, topic.topic_uuid, number, k)
+                        for k in kinds
+                    ],
+                    uncommitted,
                 ),
             )
             for number in numbers

@@ -13,6 +13,7 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Mapping
 from random import Random
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -20,6 +21,8 @@ from ringlog.broker.backup.archive import Archive
 from ringlog.broker.backup.formats import Copy, Extent, PartitionCopy, Span
 from ringlog.broker.backup.source import Bounds, Source
 from ringlog.broker.config.topic import max_batch_bytes_of
+from ringlog.client.errors import RinglogError
+from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.records.batch import BatchHeader, check_batch, iter_batches, read_header
 from ringlog.storage.types import Buffer
@@ -34,6 +37,16 @@ WASTE_BYTES = 64 << 20
 _log = logging.getLogger(__name__)
 
 
+class Deferred(NamedTuple):
+    """What a round could not put in its checkpoint, because of an unfinished transaction."""
+
+    time_ms: int
+    groups: list[list[GroupProgress] | RinglogError]
+    companions: dict[bytes, Copy | None]
+    needs: dict[tuple[bytes, int], int]
+    """By topic UUID and partition, the end offsets that the copies must reach first."""
+
+
 class Writer:
     """What the uploads of one controller share, for as long as its checkpoint is the newest."""
 
@@ -46,6 +59,7 @@ class Writer:
         """For each topic, the span that may get further packs."""
         self.epochs: dict[tuple[str, int], int] = {}
         """By generation and partition, the leader epoch in which the log continued the copy."""
+        self.deferred: Deferred | None = None
         self._rng = rng
 
     def new_name(self) -> str:
@@ -103,7 +117,7 @@ class Upload:
         """Note a partition's log start, and return True if it has records to copy."""
         one = self._read[number]
         if one.end < bounds.start == bounds.end:
-            one = replace(one, end=bounds.end, mark=0)
+            one = replace(one, end=bounds.end, mark=0, gap=0)
         self._read[number] = replace(one, start=max(one.start, bounds.start))
         return one.end < bounds.end
 
@@ -132,11 +146,15 @@ class Upload:
         return has_time
 
     def _add(self, number: int, data: Buffer) -> None:
-        last = read_header(data)
-        self._overlaps |= not last.is_empty and last.base_offset < self._read[number].end
+        last, one = read_header(data), self._read[number]
+        self._overlaps |= not last.is_empty and last.base_offset < one.end
+        mark, marked_end = one.mark, one.end - one.gap
         for position, last in iter_batches(data):
             check_batch(data, position, max_bytes=len(data), header=last)
-        self._read[number] = replace(self._read[number], end=last.next_offset, mark=_mark(last))
+            if not last.is_empty:
+                mark, marked_end = _mark(last), last.next_offset
+        gap = last.next_offset - marked_end
+        self._read[number] = replace(one, end=last.next_offset, mark=mark, gap=gap)
         self._parts.append((Extent(number, last.next_offset, len(data)), data))
         self._pending_bytes += len(data)
 
@@ -176,7 +194,7 @@ class Upload:
             if one.mark and epochs.get((generation, number)) != found.leader_epoch
         ]
         is_short = any(found.end < one.end for one, found in pairs.values())
-        if self._overlaps or is_short or self._has_other_batch(unchecked):
+        if self._overlaps or is_short or self._has_other_batch(unchecked, bounds):
             _log.warning(
                 "topic %s has lost or replaced records that are in the backup; it is copied "
                 "again, and earlier checkpoints keep them",
@@ -186,12 +204,16 @@ class Upload:
         epochs.update({(generation, n): one.leader_epoch for n, one in bounds.items()})
         return False
 
-    def _has_other_batch(self, numbers: list[int]) -> bool:
+    def _has_other_batch(self, numbers: list[int], bounds: Mapping[int, Bounds]) -> bool:
         """Return True if the last batch that was read from a partition has been replaced."""
         for at in range(0, len(numbers), self._at_once):
-            offsets = {n: self._read[n].end - 1 for n in numbers[at : at + self._at_once]}
+            some = numbers[at : at + self._at_once]
+            offsets = {n: self._read[n].end - self._read[n].gap - 1 for n in some}
             for number, data in self._writer.source.fetch(self._topic, offsets, 1):
-                if data and _mark(read_header(data)) not in {0, self._read[number].mark}:
+                if not data or (header := read_header(data)).is_lost:
+                    continue
+                is_compacted = header.is_empty and offsets[number] < bounds[number].compacted
+                if not is_compacted and _mark(header) != self._read[number].mark:
                     return True
         return False
 

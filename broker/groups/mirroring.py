@@ -38,6 +38,7 @@ def export_groups(
 ) -> ExportGroupsResponse:
     """Return the progress of a coordinator's groups in the mirrored topics."""
     rows, imported, topics = list[GroupProgress](), {}, context.topics()
+    transactional = {}
     for group_id in context.groups if group_ids is None else sorted(set(group_ids)):
         if (group := context.groups.get(group_id)) is None:
             continue
@@ -61,9 +62,11 @@ def export_groups(
         is_shared = group.is_mirrored or not (group.membership or group.settings == Settings())
         if len(rows) == count and (any(map(is_mirrored, names)) if names else is_shared):
             rows.append(GroupProgress(group_id, settings, "", b"", 0, 0, "", []))
+        if group.has_transactions and len(rows) > count:
+            transactional[group_id] = bool(group.held)
     recorded = context.groups.deletions
     deleted = {one: recorded[one].was_mirrored for one in group_ids or () if one in recorded}
-    return ExportGroupsResponse(rows, imported, deleted)
+    return ExportGroupsResponse(rows, imported, deleted, transactional)
 
 
 def prune_groups(

@@ -28,7 +28,14 @@ from ringlog.broker.replicas.slots import ReplicaSlot
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Runtime, Timer
 from ringlog.broker.runtime.memo import Memo
-from ringlog.client.errors import BrokerError, InvalidRequest, NotController, UnknownTopic, reworded
+from ringlog.client.errors import (
+    BrokerError,
+    InvalidRequest,
+    NotController,
+    OffsetNotAvailable,
+    UnknownTopic,
+    reworded,
+)
 from ringlog.client.protocol.messages import (
     MAX_NAMES,
     BrokerEndpoint,
@@ -191,8 +198,13 @@ class MetadataHandlers:
         adding = topic.partitions[number].holders[len(replicas) :]
         conditions = self._routing.conditions(topic, number, leader.broker_id)
         partition = slot.partition if slot is not None and slot.failure is None else None
-        if partition is None or leader.broker_id != self._context.broker_id:
-            info = leader.error.info() if leader.error is not None else None
+        partition = partition if leader.broker_id == self._context.broker_id else None
+        error = leader.error
+        if partition is not None and not partition.knows_stable_end:
+            text = f"broker {leader.broker_id} is still loading the transactions of {partition.key}"
+            partition, error = None, OffsetNotAvailable(text, hint="try again in a moment")
+        if partition is None:
+            info = error.info() if error is not None else None
             return PartitionDescription(
                 number,
                 leader.broker_id,
@@ -210,11 +222,12 @@ class MetadataHandlers:
             leader_epoch=partition.leader_epoch,
             replicas=replicas,
             log_start=log.log_start,
-            high_watermark=partition.high_watermark,
+            high_watermark=partition.stable_end,
             log_end=log.end.offset,
             size_bytes=log.size_bytes,
             conditions=conditions,
             adding_replicas=adding,
+            held_back=partition.high_watermark - partition.stable_end,
         )
 
 

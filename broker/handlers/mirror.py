@@ -60,13 +60,15 @@ def led_partitions(
     for topic in list(partitions.topics.values()):
         for number, slot in list(topic.slots.items()) if guard.lineage(topic.name) else ():
             one = slot.partition
-            if one is not None and one.closed_by is None and one.is_leader and one.is_ready:
-                end, lag = one.high_watermark, guard.lag(topic.topic_uuid, number)
+            is_led = one is not None and one.closed_by is None and one.is_leader and one.is_ready
+            if one is not None and is_led and one.knows_stable_end:
+                end, lag = one.stable_end, guard.lag(topic.topic_uuid, number)
                 yield SitePartition(
                     *(topic.name, topic.topic_uuid, number, one.leader_epoch),
                     *(end, one.log.end.offset, one.log.log_start, one.log.lost_below),
                     *lag.at(end, now_ms),
                     *(one.log.compaction.clean, one.log.compaction.horizon),
+                    *(one.high_watermark - end, one.log.markers is not None),
                 )
 
 

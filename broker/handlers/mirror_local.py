@@ -15,7 +15,8 @@ from ringlog.client.errors import BrokerError, InvalidRequest, MirrorConflict, R
 from ringlog.client.network.requests import AtLeader, Response
 from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
 from ringlog.client.protocol.mirror import UNKNOWN, MirrorAppendRequest, MirrorPartition
-from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.records.batch import iter_batches, read_header
+from ringlog.storage.records.gaps import clip_gap
 
 READ_BYTES = 1 << 20
 READ_TIMEOUT_MS = 4_000
@@ -86,6 +87,9 @@ def _with_frame(
         raise RequestTimedOut(f"cannot read {row.local.topic}-{row.partition}: {why}")
     data, end = memoryview(response.frames[result.frame]), row.local.end
     cut = next((at for at, one in iter_batches(data) if one.next_offset > end), len(data))
+    if not cut and (first := read_header(data)).is_empty and first.base_offset < end:
+        data = memoryview(clip_gap(first, first.base_offset, end))  # it stays a harmless gap
+        cut = len(data)
     if not cut:  # a batch contains the end only where one of the sites has a gap
         return structs.replace(row, next_offset=end, frame=UNKNOWN)
     frames.append(data[:cut])

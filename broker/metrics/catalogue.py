@@ -114,6 +114,9 @@ METRICS = {
     # Scheduled delivery.
     "scheduled_pending": Definition("Scheduled records that wait for delivery.", _TOPIC),
     "scheduled_late_seconds": Definition("How long the oldest of them has been due.", _TOPIC),
+    # Transactions.
+    "transactions_unfinished": Definition("Unfinished transactions that this broker coordinates."),
+    "transaction_age_seconds": Definition("The age of the oldest of them, or 0."),
     # Moving replicas.
     "healing_stuck": Definition(
         "1 on the controller if it cannot rebuild a lost broker's replicas."

@@ -16,6 +16,7 @@ from ringlog.broker.metrics.mirror import mirror_samples
 from ringlog.broker.metrics.partitions import partition_samples
 from ringlog.broker.metrics.reactor_calls import ReactorCalls
 from ringlog.broker.metrics.scheduled import scheduled_samples
+from ringlog.broker.metrics.transactions import transaction_samples
 from ringlog.broker.network.dispatch import Dispatcher
 from ringlog.broker.runtime.flusher import Flusher
 from ringlog.broker.runtime.metrics import Durations, RequestMetrics
@@ -46,6 +47,7 @@ class BrokerCollector(Collector):
                 *self._reactor.scan(balance_samples(self._context, self._core)),
                 *self._reactor.scan(backup_samples(self._context)),
                 *self._reactor.scan(scheduled_samples(self._core)),
+                *self._reactor.scan(transaction_samples(self._core)),
                 *self._reactor.scan(self._request_samples()),
                 *self._reactor.scan(self._user_samples()),
             ]

@@ -27,7 +27,7 @@ from ringlog.client.network.requests import AtLeader, Response
 from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
 from ringlog.registry.model import TopicInfo, TopicState
-from ringlog.storage.records.batch import read_header
+from ringlog.storage.records.batch import iter_batches
 
 MAX_SERIES_PER_METRIC = 2_000
 """Limit for each group metric on one broker. The series with the highest values are kept."""
@@ -35,6 +35,8 @@ MAX_SERIES_PER_METRIC = 2_000
 MAX_READS = 64
 """Batches that one scrape may fetch. The partitions that were read longest ago go first."""
 
+MAX_READ_BYTES = 1 << 20
+"""The size of the last read that looks for a record behind a gap."""
 READ_TIMEOUT_MS = 1_000
 
 _Labels = tuple[str, ...]
@@ -149,21 +151,29 @@ class GroupSampler:
         """Pass `done` the timestamp at each offset, by index in `wanted`, or -1 if unknown."""
         found: dict[int, int] = {}
 
-        def answered(index: int, response: Response) -> None:
+        def read(index: int, offset: int, max_bytes: int) -> None:
+            row = wanted[index][0]
+            where = FetchPartition(row.topic, *row.key, offset, max_bytes)
+            self._context.internal_client.request(
+                AtLeader(row.topic, row.key[1]),
+                FetchRequest(0, 1, max_bytes, [where], reads_gaps=True),
+                timeout_ms=READ_TIMEOUT_MS,
+                on_done=partial(answered, index, max_bytes),
+            )
+
+        def answered(index: int, max_bytes: int, response: Response) -> None:
             has_batch = isinstance(response.body, FetchResponse) and response.frames
-            found[index] = read_header(response.frames[0]).base_timestamp if has_batch else -1
+            headers = [one for _, one in iter_batches(response.frames[0])] if has_batch else []
+            first = next((one for one in headers if not one.is_empty), None)
+            if headers and first is None and max_bytes < MAX_READ_BYTES:
+                read(index, headers[-1].next_offset, 1024 * max_bytes)  # as after a transaction
+                return
+            found[index] = -1 if first is None else first.base_timestamp
             if len(found) == len(wanted):
                 done(found)
 
-        for index, (row, offset) in enumerate(wanted):
-            self._context.internal_client.request(
-                AtLeader(row.topic, row.key[1]),
-                FetchRequest(
-                    0, 1, 1, [FetchPartition(row.topic, *row.key, offset, 1)], reads_gaps=True
-                ),
-                timeout_ms=READ_TIMEOUT_MS,
-                on_done=partial(answered, index),
-            )
+        for index, (_, offset) in enumerate(wanted):
+            read(index, offset, 1)
 
     # -- on the scrape's thread
 

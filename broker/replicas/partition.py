@@ -204,6 +204,11 @@ class Partition:
         """Whether this replica is the leader and knows its high watermark."""
         return self._driver.knows_commit
 
+    @property
+    def knows_stable_end(self) -> bool:
+        """False while the partition's transactions are still being loaded."""
+        return self.log.markers is None or self.log.knows_producers
+
     def start(self) -> None:
         """Start Raft replication."""
         self.group.start()

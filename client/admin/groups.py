@@ -98,6 +98,10 @@ class GroupAdminCalls:
             ):
                 row.log_start, row.high_watermark = _, end = _parse_offset_bounds(response)
                 problem = _parse_damage(response)
+                if 0 <= end < row.committed:  # a Kafka client may read unfinished transactions
+                    (whole,) = yield from self._request_offset_bounds([row], uncommitted=True)
+                    end = max(end, _parse_offset_bounds(whole)[1])
+                    row.high_watermark = min(end, row.committed)
                 if 0 <= end < row.committed:
                     problem = behind_end(group_id, row.topic, row.partition, row.committed, end)
                 if problem is not None:
@@ -215,7 +219,9 @@ class GroupAdminCalls:
             )
         return UnknownTopic(error.cause, hint=hint)
 
-    def _request_offset_bounds(self, rows: Sequence[GroupPartition]) -> Steps[list[Response]]:
+    def _request_offset_bounds(
+        self, rows: Sequence[GroupPartition], *, uncommitted: bool = False
+    ) -> Steps[list[Response]]:
         """Ask the leaders for the start and end offsets of partitions, without retrying."""
         responses = yield SendRequests(
             [
@@ -225,7 +231,8 @@ class GroupAdminCalls:
                         [
                             ListOffsetsPartition(row.topic, row.topic_uuid, row.partition, at)
                             for at in (EARLIEST, LATEST)
-                        ]
+                        ],
+                        uncommitted,
                     ),
                 )
                 for row in rows

@@ -14,13 +14,13 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping
 from typing import Any, TypeAlias
 
-from ringlog.client.admin.access import AccessCalls
 from ringlog.client.admin.compaction import (
     CompactedPartition,
     compact_partitions,
     moved_keys_warning,
 )
 from ringlog.client.admin.scheduled import ScheduledRecord, list_scheduled
+from ringlog.client.admin.transactions import TransactionCalls
 from ringlog.client.cluster_info import (
     PLAN_KINDS,
     BalancerStatus,
@@ -215,7 +215,7 @@ _Change: TypeAlias = (
 )
 
 
-class AdminCalls(AccessCalls):
+class AdminCalls(TransactionCalls):
     """All admin operations, as generators that `Admin` and `AsyncAdmin` run."""
 
     def __init__(

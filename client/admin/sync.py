@@ -15,6 +15,7 @@ from ringlog.client.admin.compaction import CompactedPartition
 from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.admin.operations import AdminCalls
 from ringlog.client.admin.scheduled import ScheduledRecord
+from ringlog.client.admin.transactions import TransactionInfo
 from ringlog.client.cluster_info import BalancerStatus, ClusterInfo, ClusterStatus, Plan
 from ringlog.client.group_info import DeadLetter, GroupInfo, GroupListing, RedriveResult
 from ringlog.client.network import operations
@@ -484,6 +485,27 @@ class Admin(NotCopyable):
             UnknownGroup, GroupNotEmpty.
         """
         self._run(self._calls.delete_group(group_id))
+
+    # -- transactions -----------------------------------------------------------------------
+
+    def list_transactions(self, *, include_finished: bool = False) -> list[TransactionInfo]:
+        """Return the unfinished transactions, oldest first.
+
+        Args:
+            include_finished: Also return the transactional ids that have none.
+        """
+        return self._run(self._calls.list_transactions(include_finished=include_finished))
+
+    def abort_transaction(self, transactional_id: str) -> bool:
+        """Abort an id's open transaction, as if it had timed out.
+
+        Returns:
+            False if no transaction was open. One that is `committing` still commits.
+
+        Raises:
+            UnknownTransaction: No producer has used this id, or it has expired.
+        """
+        return self._run(self._calls.abort_transaction(transactional_id))
 
     # -- dead letters -----------------------------------------------------------------------
 

@@ -147,6 +147,9 @@ class AsyncAdmin(NotCopyable):
     reset_group = _async_method(Admin.reset_group)
     delete_group = _async_method(Admin.delete_group)
 
+    list_transactions = _async_method(Admin.list_transactions)
+    abort_transaction = _async_method(Admin.abort_transaction)
+
     create_dead_letter_topic = _async_method(Admin.create_dead_letter_topic)
     list_dead_letters = _async_method(Admin.list_dead_letters)
     count_dead_letters = _async_method(Admin.count_dead_letters)

@@ -279,6 +279,8 @@ class PartitionDescription(Message):
     """
     adding_replicas: tuple[Int64, ...] = ()
     """Brokers being added by a reassignment, not yet in `replicas`."""
+    held_back: Int64 = 0
+    """The offsets from `high_watermark` on that wait for an unfinished transaction."""
 
 
 class DescribeTopicResponse(Message):

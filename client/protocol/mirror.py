@@ -173,6 +173,7 @@ class SitePartition(Message):
     partition: Int64
     leader_epoch: Int64
     high_watermark: Int64
+    """The last stable offset, up to which the partition can be copied."""
     log_end: Int64
     log_start: Int64
     lost_below: Int64
@@ -185,6 +186,10 @@ class SitePartition(Message):
     """The offset below which compaction has left at most one record for each key."""
     horizon: Int64 = 0
     """The offset below which compaction may have removed tombstones."""
+    held_back: Int64 = 0
+    """The offsets from `high_watermark` on that wait for an unfinished transaction."""
+    has_transactions: bool = False
+    """Whether a transaction has ever written to the partition on this site."""
 
 
 class DescribeSiteResponse(Message):
@@ -323,6 +328,8 @@ class ExportGroupsResponse(Message):
     """The groups that a mirror has imported, and whether each reads only mirrored topics."""
     deleted: dict[str, bool] | None = None
     """Those of `group_ids` that were deleted or had offsets deleted, and if each was imported."""
+    transactional: dict[str, bool] | None = None
+    """The exported groups that transactions have used, and whether one is unfinished there."""
 
 
 class ImportGroupsRequest(Message):

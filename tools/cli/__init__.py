@@ -33,6 +33,7 @@ COMMANDS = {
     "group": "group",
     "dlq": "dlq",
     "scheduled": "records.scheduled",
+    "transaction": "records.transaction",
     "keys": "security.keys",
     "user": "security.user",
     "acl": "security.acl",

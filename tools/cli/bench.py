@@ -24,6 +24,7 @@ from ringlog.tools.bench.plot import Chart
 from ringlog.tools.bench.report import page
 from ringlog.tools.bench.report import run as report_run
 from ringlog.tools.bench.scenarios import (
+    aborted,
     backup,
     batches,
     celery_tasks,
@@ -100,6 +101,12 @@ _value_bytes = _bytes("--value-bytes", 100, 0, 1_000_000, "Bytes per value.")  #
 _batch_records = _count("--batch-records", 1024, "Records per batch.", 65_536)
 _runs = _count("--runs", 5, "Runs to take the median of.")
 _replication_factor = _count("--replication-factor", BROKERS, "Replicas per partition.", BROKERS)
+_warm_up = _option(
+    "--warm-up",
+    20,
+    Amount(DURATION, "s", click.IntRange(min=0)),
+    "How long each Kafka works before it is measured, so that its JVM reaches full speed.",
+)
 _RATES = (_value_bytes, _runs)
 _logs = click.option(
     "--logs",
@@ -437,12 +444,7 @@ def _is_given(name: str) -> bool:
     click.option(
         "--bare", is_flag=True, help="Send values of --value-bytes without key or header."
     ),
-    _option(
-        "--warm-up",
-        20,
-        Amount(DURATION, "s", click.IntRange(min=0)),
-        "How long each Kafka works before it is measured, so that its JVM reaches full speed.",
-    ),
+    _warm_up,
     click.option(
         "--install", is_flag=True, help="Download Kafka and RabbitMQ if they are missing."
     ),
@@ -543,6 +545,41 @@ def _requests(data_dir: Path | None, against: Path | None, **sizes: int) -> Outc
     """
     other = None if against is None else against.absolute()
     return of_comparisons(small_requests.measure(data_dir, against=other, **sizes))
+
+
+@scenario(
+    "transactions",
+    _option(
+        "--records", 200_000, click.IntRange(min=0), "Records per run, or 0 to skip the rates."
+    ),
+    _count("--transaction-records", 1000, "Records per transaction.", 50_000),
+    _option(
+        "--aborted", 100_000, click.IntRange(min=0), "Transactions to abort, or 0 to skip that."
+    ),
+    *(_logs, _warm_up, _runs),
+)
+def _transactions(data_dir: Path | None, logs: Path | None, records: int, **sizes: int) -> Outcome:
+    """Measure transactions beside a Kafka that flushes, and the cost of aborted ones.
+
+    A producer commits log lines to 6 partitions. Kafka is skipped unless `bench peers --install`
+    has downloaded it. Then one partition gets many aborted transactions, and is fetched from after
+    a tenth of them and after all.
+    """
+    if 0 < (count := sizes.pop("aborted")) < 10 or not (count or records):
+        raise click.UsageError("--aborted must be at least 10, or 0 if --records is not 0.")
+    rows, figures, rates = samples.real(records or 1000, logs), dict[str, object](), Outcome({}, [])
+    if records:
+        require_extra("this benchmark", "bench", "confluent_kafka")
+        from ringlog.tools.bench.peers import transactions
+
+        brokers, _ = _present(transactions.ENTRANTS)
+        rates = of_comparisons(transactions.measure(data_dir, brokers=brokers, rows=rows, **sizes))
+        figures["rates"] = rates.figures
+    tables = list(rates.tables)
+    if count:
+        figures["aborted"] = grid = aborted.measure(data_dir, rows=rows, aborted=count)
+        tables.append(grid.table())
+    return Outcome(figures, tables, rates.notes)
 
 
 @scenario("delivery", _count("--records", 150, "Records for each case."), _partitions(500, 10_000))

@@ -34,6 +34,8 @@ def dump(path: Path, *, records: bool, as_json: bool) -> int:
     PATH is a segment file, a partition directory or a data directory. Nothing is modified. If a
     broker is running, the last batch may be incomplete. --json prints one object per line.
 
+    Records of aborted transactions are shown too. A producer's next marker gives the outcome.
+
     Example: ringlog log dump ringlog-data/orders-0 --records
     """
     damaged = False
@@ -67,9 +69,9 @@ def _lines_of(file: Path, surplus: int, *, records: bool, as_json: bool) -> Iter
             continue
         for record in segment_dump.records_of_batch(batch):
             if as_json:
-                yield segment_dump.record_json(file, record)
+                yield segment_dump.record_json(file, record, batch.header)
             else:
-                yield segment_dump.record_line(record)
+                yield segment_dump.record_line(record, batch.header)
 
 
 @command.command()

@@ -18,6 +18,7 @@ from ringlog.storage.errors import CorruptBatch, FileMissing
 from ringlog.storage.records.batch import HEADER_SIZE, BatchHeader, check_batch, read_header
 from ringlog.storage.records.codec import Record, decode_records
 from ringlog.storage.records.compression import CODEC_NAMES
+from ringlog.storage.records.markers import is_commit
 from ringlog.storage.segments.checksum import crc_of_pieces
 from ringlog.storage.segments.index import decode_index_header
 from ringlog.storage.segments.scan import SCAN_READ_BYTES
@@ -127,12 +128,20 @@ def batches_of(path: Path, surplus: int = 0) -> Iterator[Batch]:
             left -= header.size_bytes
 
 
+def transaction_role(header: BatchHeader) -> str | None:
+    """Return what a batch is to its transaction, or None if it belongs to none."""
+    if header.is_control:
+        return "commit marker" if is_commit(header) else "abort marker"
+    return "transactional" if header.is_transactional else None
+
+
 def batch_line(batch: Batch) -> str:
     """Format a batch as a row under `BATCH_TITLE`."""
     header = batch.header
     producer = "-"
     if header.producer_id != NO_PRODUCER_ID:
         producer = f"{header.producer_id}, {header.producer_epoch}, {header.base_sequence}"
+        producer += f" ({role})" if (role := transaction_role(header)) else ""
     elif header.is_lost:
         producer = "- (lost to damage)"
     return (
@@ -161,6 +170,7 @@ def batch_json(path: Path, batch: Batch) -> str:
             "producer_id": header.producer_id,
             "producer_epoch": header.producer_epoch,
             "base_sequence": header.base_sequence,
+            "transaction": transaction_role(header),
             "crc": header.crc,
         }
     )
@@ -174,8 +184,11 @@ def records_of_batch(batch: Batch) -> list[Record]:
         raise CorruptBatch(str(error), position=batch.position) from error
 
 
-def record_line(record: Record) -> str:
+def record_line(record: Record, header: BatchHeader) -> str:
     """Format a record's offset, time, key, value and headers, separated by tabs. Null is `-`."""
+    note = f"({transaction_role(header)}, producer {header.producer_id})"
+    if header.is_control:
+        return f"{record.offset}\t{note}"
     fields = [
         str(record.offset),
         timestamp_text(record.timestamp),
@@ -183,13 +196,15 @@ def record_line(record: Record) -> str:
         _text(record.value),
     ]
     fields += [f"{_text(name.encode())}={_text(content)}" for name, content in record.headers]
-    return "\t".join(fields)
+    return "\t".join([*fields, note] if header.is_transactional else fields)
 
 
-def record_json(path: Path, record: Record) -> str:
+def record_json(path: Path, record: Record, header: BatchHeader) -> str:
     """Format a record with its file and offset as JSON."""
     content = json_record(record.timestamp, record.key, record.value, record.headers)
     row = {"file": str(path), "offset": record.offset, **content}
+    if header.is_transactional:
+        row |= {"transaction": transaction_role(header), "producer_id": header.producer_id}
     return json_line(row).rstrip()
 
 

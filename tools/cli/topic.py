@@ -303,6 +303,9 @@ def _following(row: PartitionInfo) -> str:
 
 
 def _problems(row: PartitionInfo) -> Iterator[tuple[int, str]]:
+    if row.held_back:
+        text = f"an unfinished transaction holds back {counted(row.held_back, 'offset')}"
+        yield row.partition, f"{text}; see ringlog transaction list"
     if row.error is not None:
         yield row.partition, row.error.cause
     elif len(row.conditions) == len(row.replicas):

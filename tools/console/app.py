@@ -26,7 +26,16 @@ from starlette.staticfiles import StaticFiles
 from ringlog.broker.config.endpoint import Endpoint
 from ringlog.client import DeadlineExceeded, RinglogError, UnknownGroup, UnknownTopic
 from ringlog.client.errors import NotAuthorized, UnknownPartition
-from ringlog.tools.console import charts, dead_letters, groups, records, schemas, search, topics
+from ringlog.tools.console import (
+    charts,
+    dead_letters,
+    groups,
+    records,
+    schemas,
+    search,
+    topics,
+    transactions,
+)
 from ringlog.tools.console.clients import Clients
 from ringlog.tools.console.forms import checked_form
 from ringlog.tools.console.login_pages import LoginPages, address_of
@@ -82,6 +91,7 @@ _ROUTES: tuple[tuple[str, View, Action | None], ...] = (
     ("/groups/{group}", groups.detail, None),
     ("/groups/{group}/reset", groups.reset_form, groups.reset),
     ("/groups/{group}/delete", groups.delete_form, groups.delete),
+    ("/transactions", transactions.listing, transactions.abort),
     ("/dead-letters", dead_letters.listing, None),
     ("/dead-letters/{topic}/{group}", dead_letters.detail, None),
     ("/dead-letters/{topic}/{group}/redrive", dead_letters.redrive_form, dead_letters.redrive),

@@ -32,6 +32,7 @@ Level = Literal["bad", "warn", "ok"]
 REFRESH_S = 2.0
 HISTORY_S = 15 * 60
 STALLED_AFTER_S = 60
+LONG_TRANSACTION_S = 10
 _PARALLEL_REQUESTS = 8
 _MIN_RATE_INTERVAL_S = 0.5
 """Samples that are closer together keep the previous rates, which would otherwise jump."""
@@ -45,6 +46,7 @@ class Finding(NamedTuple):
     hint: str = ""
     topic: str = ""
     group_id: str = ""
+    is_transaction: bool = False
 
 
 class TopicRow(NamedTuple):
@@ -254,6 +256,7 @@ class Monitor:
             ]
         else:
             gaps += _missing_topics(admin, status)
+        gaps += _long_transactions(admin, described)
         history, acls = list(self._history), self._own_acls or ()
         balancer = balancer_of(admin, status) if status else None
         return Overview(
@@ -274,7 +277,8 @@ class Monitor:
         self._produced.observe(
             {
                 info.name: {
-                    (info.topic_uuid, p.partition): p.high_watermark for p in info.partitions
+                    (info.topic_uuid, p.partition): p.high_watermark + p.held_back
+                    for p in info.partitions
                 }
                 for info in topics
             },
@@ -441,6 +445,24 @@ def _missing_topics(admin: Admin, status: ClusterStatus) -> list[Finding]:
         text for one in found if not isinstance(one, RinglogError) for text in one.missing_topics
     }
     return [Finding("warn", text) for text in sorted(texts - set(status.warnings))]
+
+
+def _long_transactions(admin: Admin, topics: list[TopicInfo]) -> Iterator[Finding]:
+    """Ask the coordinators only while a partition has records that wait for a transaction."""
+    held = {(one.name, row.partition) for one in topics for row in one.partitions if row.held_back}
+    with suppress(RinglogError):  # a coordinator that is down is reported with its groups
+        for one in admin.list_transactions() if held else ():
+            names = [f"{topic}-{n}" for topic, n in one.partitions if (topic, n) in held]
+            if names and one.age_ms >= LONG_TRANSACTION_S * 1000:
+                more = f" and {len(names) - 1:,} more" if len(names) > 1 else ""
+                text = (
+                    f"The transaction of {one.transactional_id} began {one.age_ms // 1000:,} s ago "
+                    f"and holds up the readers of {names[0]}{more}"
+                )
+                hint = f"It times out after {one.timeout_ms / 1000:g} s."
+                if one.state != "open":
+                    hint = f"It is {one.state}, and waits for a partition that has no leader."
+                yield Finding("warn", text, hint, is_transaction=True)
 
 
 def _cluster_findings(status: ClusterStatus) -> Iterator[Finding]:

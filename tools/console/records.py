@@ -100,7 +100,7 @@ def detail(visit: Visit) -> Response:
         raise OffsetOutOfRange(
             f"{where} has no record at offset {offset}",
             hint=f"the partition starts at offset {row.log_start} and ends before "
-            f"{row.high_watermark}; compaction or a repair may have removed records in between",
+            f"{row.high_watermark}; compaction, a repair or a transaction may have left gaps",
         )
     record = found[0]
     if visit.text("download"):

@@ -65,7 +65,7 @@ def partitions(visit: Visit) -> Response:
             if broker_id in reachable and broker_id != row.leader and row.high_watermark >= 0
         ],
     )
-    ends = {row.partition: row.high_watermark for row in page.rows}
+    ends = {row.partition: row.high_watermark + row.held_back for row in page.rows}
     lags = {
         replica: max(0, ends[replica[0]] - digest.log_end)
         for replica, digest in digests.items()

@@ -249,6 +249,9 @@ def kafka(
         "group.initial.rebalance.delay.ms": 0,
         "offsets.topic.num.partitions": 1,
         "offsets.topic.replication.factor": 1,
+        "transaction.state.log.num.partitions": 1,
+        "transaction.state.log.replication.factor": 1,
+        "transaction.state.log.min.isr": 1,
     }
     file = write_settings(folder.absolute() / "server.properties", {**defaults, **(settings or {})})
     jars = ("-cp", kafka_class_path())

@@ -2,6 +2,7 @@
 
 Equal offsets do not prove equal records: a site that was restored from a backup assigns offsets a
 second time. Logs that have diverged never agree again, so it is enough to compare the last batch.
+A transaction ends with a gap, so a gap must match too, unless compaction or damage explains it.
 """
 
 from collections.abc import Iterable, Mapping
@@ -9,7 +10,15 @@ from typing import NamedTuple
 
 from ringlog.client.errors import ErrorCode, ErrorInfo
 from ringlog.client.network.requests import AtLeader, Response
-from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
+from ringlog.client.protocol.messages import (
+    COMPACTED,
+    FetchPartition,
+    FetchRequest,
+    FetchResponse,
+    ListOffsetsPartition,
+    ListOffsetsRequest,
+    ListOffsetsResponse,
+)
 from ringlog.client.protocol.mirror import SiteTopic
 from ringlog.storage.records.batch import BatchHeader, iter_batches, read_header
 from ringlog.storage.types import NO_PRODUCER_ID
@@ -35,27 +44,53 @@ class Prefix(NamedTuple):
 def compare(source: SiteClient, target: SiteClient, prefixes: Iterable[Prefix]) -> dict[Key, bool]:
     """Return whether each prefix is the same on both sites. Those that cannot be read are left out.
 
-    Where compaction has emptied the source's batch, an earlier one is compared. A batch that
+    Where the source has a gap, an earlier one is compared. A batch that
     either site has deleted counts as the same.
     """
     wanted = list(prefixes)
     found = {(one.target.name, one.partition): True for one in wanted if not one.end}
     wanted = [one for one in wanted if one.end]
     originals = _read_headers(source, [(one.source, one) for one in wanted])
-    for index, header in enumerate(originals):
-        is_emptied = isinstance(header, BatchHeader) and header.is_empty
-        if is_emptied and (earlier := _last_with_records(source, wanted[index])):
-            end = min(earlier.next_offset, wanted[index].end)
-            wanted[index], originals[index] = wanted[index]._replace(end=end), earlier
     copies = _read_headers(target, [(one.target, one) for one in wanted])
     for one, original, copy in zip(wanted, originals, copies, strict=True):
-        key = (one.target.name, one.partition)
-        if isinstance(original, ErrorInfo):
-            if original.code in DIVERGED:
-                found[key] = False
-        elif not isinstance(copy, ErrorInfo):
-            found[key] = not (original and copy and differ(original, copy))
+        is_same = _agree(source, target, one, original, copy)
+        is_gap = isinstance(original, BatchHeader) and original.is_empty
+        if is_same is not False and is_gap and (earlier := _last_with_records(source, one)):
+            shorter = one._replace(end=min(earlier.next_offset, one.end))
+            (copied,) = _read_headers(target, [(one.target, shorter)])
+            is_same = _agree(source, target, shorter, earlier, copied)
+        if is_same is not None:
+            found[one.target.name, one.partition] = is_same
     return found
+
+
+def _agree(
+    source: SiteClient,
+    target: SiteClient,
+    prefix: Prefix,
+    original: BatchHeader | ErrorInfo | None,
+    copy: BatchHeader | ErrorInfo | None,
+) -> bool | None:
+    """Compare the last batches of a prefix. Return None if one cannot be read."""
+    if isinstance(original, ErrorInfo):
+        return False if original.code in DIVERGED else None
+    if isinstance(copy, ErrorInfo):
+        return None
+    if original is None or copy is None or original.is_lost or copy.is_lost:
+        return True
+    if original.is_empty != copy.is_empty:
+        sides = (source, prefix.source), (target, prefix.target)
+        return any(_may_be_compacted(site, topic, prefix) for site, topic in sides)
+    return not differ(original, copy)
+
+
+def _may_be_compacted(site: SiteClient, topic: SiteTopic, prefix: Prefix) -> bool:
+    if "compact" in topic.config.get("cleanup.policy", ""):
+        return True
+    where = ListOffsetsPartition(topic.name, topic.topic_uuid, prefix.partition, COMPACTED)
+    leader, request = AtLeader(topic.name, prefix.partition), ListOffsetsRequest([where])
+    body = site.client.call(leader, request, timeout_ms=CHANGE_TIMEOUT_MS).body
+    return not (isinstance(body, ListOffsetsResponse) and 0 <= body.results[0].offset < prefix.end)
 
 
 def divergences(same: Mapping[Key, bool]) -> dict[Key, str]:
@@ -101,7 +136,7 @@ def differ(original: BatchHeader, copy: BatchHeader) -> bool:
 
 
 def _last_with_records(source: SiteClient, prefix: Prefix) -> BatchHeader | None:
-    """Look back from the end of a prefix for a batch that compaction has not emptied."""
+    """Look back from the end of a prefix for a batch that has records."""
     topic, offset = prefix.source, prefix.end - 1
     while offset:
         offset = max(0, prefix.end - 4 * (prefix.end - offset))

@@ -104,7 +104,7 @@ def missing_copies(sites: Sites) -> Iterator[Difference]:
     copies = {topic.name: copy for topic, copy in sites.copies()}
     for topic in selected(sites.here, sites.here.record.topics):
         copy = copies.get(topic.name)
-        rows = sites.partitions(topic)
+        rows = list(sites.partitions(topic))
         complete = sum(theirs.high_watermark >= ours.high_watermark for ours, theirs in rows)
         if copy is None:
             yield Difference("behind", f"topic {topic.name!r} has no current copy")
@@ -112,6 +112,9 @@ def missing_copies(sites: Sites) -> Iterator[Difference]:
             yield Difference("behind", f"topic {topic.name!r} has other settings or partitions")
         elif complete < topic.partitions:
             yield Difference("behind", f"topic {topic.name!r} has records that are not copied yet")
+        elif any(ours.held_back for ours, _ in rows):
+            text = f"topic {topic.name!r} has records that wait for an unfinished transaction"
+            yield Difference("behind", text)
 
 
 def deleted_topics(sites: Sites) -> Iterator[Difference]:

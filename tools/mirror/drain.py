@@ -2,6 +2,9 @@
 
 A planned switch stops the source only when the target has nearly caught up, and gives up if any
 partition cannot be copied. A forced one stops the source at once, and copies whatever it can.
+
+A stopped source aborts its open transactions. The drain waits until they, and those that were
+committing, have ended in all partitions and groups.
 """
 
 from contextlib import suppress
@@ -21,6 +24,10 @@ from ringlog.tools.mirror.sites import (
     wait_for,
 )
 from ringlog.tools.mirror.topics import set_lineage
+
+
+def _has_transactions(here: Survey) -> bool:
+    return any(row.has_transactions for row in here.partitions.values())
 
 
 class Drain:
@@ -60,11 +67,13 @@ class Drain:
     def _catch_up(self, replication: Replication, until_ms: int) -> Progress:
         """Copy until the target has what the source had, or all of it if the source is stopped."""
         goal: Survey | None = None
-        is_final = self.stopped is not None
+        is_final, was_stopped = self.stopped is not None, False
 
         def step() -> Progress | None:
-            nonlocal goal
+            nonlocal goal, was_stopped
             replication.groups.read()
+            is_held = any(replication.groups.transactional.values())
+            is_unknown = replication.groups.error is not None
             here, there = self.source.survey(), self._target.survey()
             role = "switching" if is_final else here.record.role
             if (here.record.role, there.record.role) != (role, "standby") or role == "standby":
@@ -87,7 +96,10 @@ class Drain:
             if is_final or goal is None or goal.partitions.keys() != here.partitions.keys():
                 goal = here
             is_stopped = is_final and self._stop_refused_topics(progress) and here.is_settled
-            is_done = self._has_copied(progress, goal) and (is_stopped or not is_final)
+            # Until every broker has stopped, a group can join a transaction after it was read.
+            may_be_held = (is_unknown or not was_stopped) and _has_transactions(here)
+            was_stopped, is_final_state = is_stopped, is_stopped and not (is_held or may_be_held)
+            is_done = self._has_copied(progress, goal) and (is_final_state or not is_final)
             return progress if is_done and (self._force or progress.reconciled.is_done) else None
 
         return wait_for("the target to catch up with the source", step, until_ms)

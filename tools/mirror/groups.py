@@ -6,10 +6,12 @@ A record that the standby considers finished must not be missing there for any r
 - A dead-lettered record counts as finished, so a group's progress is stored only when its dead
   letters have been copied up to where they ended after that progress was read.
 - In the same way, a group that redrives dead letters waits for the topic that they return to.
+- A group that is used in transactions waits for every partition that they may have written to,
+  including the records there that are behind another producer's unfinished transaction.
 """
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from msgspec import structs
@@ -49,6 +51,8 @@ class GroupCopier:
         self._source, self._target = source, target
         self.exported: dict[str, list[GroupProgress]] = {}
         """The result of the last `read`, by group."""
+        self.transactional: dict[str, bool] = {}
+        """Those of its groups that are used in transactions, and whether one is unfinished."""
         self._waiting: dict[str, _Waiting] = {}
         self._is_prepared = False
         self.error: RinglogError | None = None
@@ -56,7 +60,7 @@ class GroupCopier:
 
     def read(self) -> None:
         """Read the progress of all groups from the primary."""
-        client, self.exported = self._source.client, defaultdict(list)
+        client, self.exported, self.transactional = self._source.client, defaultdict(list), {}
         found = client.call(
             ANY_BROKER, MetadataRequest([GROUPS_TOPIC]), timeout_ms=SURVEY_TIMEOUT_MS
         )
@@ -69,10 +73,10 @@ class GroupCopier:
             timeout_ms=SURVEY_TIMEOUT_MS,
         )
         for response in responses:
-            for row in (
-                response.body.rows if isinstance(response.body, ExportGroupsResponse) else ()
-            ):
-                self.exported[row.group_id].append(row)
+            if isinstance(response.body, ExportGroupsResponse):
+                self.transactional |= response.body.transactional or {}
+                for row in response.body.rows:
+                    self.exported[row.group_id].append(row)
         self.error = _first_error(responses)
 
     def write(self, routes: Sequence[Route], here: Survey, there: Survey) -> bool:
@@ -88,8 +92,11 @@ class GroupCopier:
         ]
         if self.error is None:  # do not revive a group that was deleted while it waited
             self._waiting = {one: row for one, row in self._waiting.items() if one in self.exported}
+        outputs = _transactional_ends(here) if self.transactional else {}
         for group_id, rows in self.exported.items():
             needs = _needs(group_id, rows, dead_letters, here)
+            if needs is not None and group_id in self.transactional:
+                needs = None if outputs is None else needs | outputs
             older = self._waiting.get(group_id)
             if needs is None or not _has_reached(there, needs):
                 is_whole = False
@@ -121,10 +128,21 @@ def _needs(
     read = {row.topic for row in rows}
     names = {name for name, _, owner_group in dead_letters if owner_group == group_id}
     names |= {owner for name, owner, _ in dead_letters if name in read}
+    return _ends(names, here)
+
+
+def _transactional_ends(here: Survey) -> dict[Key, int] | None:
+    """Return the ends of the partitions that transactions have written to, or None if unknown."""
+    ends = _ends([topic.name for topic in selected(here, here.record.topics)], here)
+    return ends and {key: end for key, end in ends.items() if here.partitions[key].has_transactions}
+
+
+def _ends(names: Iterable[str], here: Survey) -> dict[Key, int] | None:
     keys = [(name, number) for name in names for number in range(here.topics[name].partitions)]
-    if not all(key in here.partitions for key in keys):
+    rows = {key: here.partitions[key] for key in keys if key in here.partitions}
+    if len(rows) < len(keys):
         return None
-    return {key: here.partitions[key].high_watermark for key in keys}
+    return {key: row.high_watermark + row.held_back for key, row in rows.items()}
 
 
 def _has_reached(there: Survey, needs: dict[Key, int]) -> bool:

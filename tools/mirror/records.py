@@ -41,7 +41,9 @@ from ringlog.storage.types import Buffer
 from ringlog.tools.mirror.comparison import (
     CONCURRENT_READS,
     DIVERGED,
+    Prefix,
     batch_request,
+    compare,
     differ,
     header_in,
 )
@@ -91,6 +93,7 @@ class _Pair(NamedTuple):
     end: int
     after: int = 0
     """For a companion, the number of partitions of the topic that must be copied before it."""
+    is_compacted: bool = False
 
 
 @dataclass(slots=True)
@@ -153,12 +156,14 @@ class Copier:
             names = (one.name, one.topic_uuid, copy.name, copy.topic_uuid)
             owner = source.topics.get(target_of(copy.name, one.config))
             after = owner.partitions if owner and not ends else 0
+            is_compacted = "compact" in one.config.get("cleanup.policy", "")
             for number in range(min(one.partitions, copy.partitions)):
                 here = source.leaders.get((one.name, number))
                 there = target.leaders.get((copy.name, number))
                 if here is not None and there is not None:
                     start, end = starts[number] if starts else 0, ends[number] if ends else UNKNOWN
-                    wanted[here, there].append(_Pair(*names, number, origin, start, end, after))
+                    pair = _Pair(*names, number, origin, start, end, after, is_compacted)
+                    wanted[here, there].append(pair)
         lanes: dict[tuple[int, ...], _Lane] = {}
         for (here, there, share), partitions in _spread(wanted).items():
             for first in range(0, len(partitions), LANE_PARTITIONS):
@@ -351,11 +356,24 @@ class _Lane:
             self._on_error(cursor, original)
         elif isinstance(copy, ErrorInfo):
             self._on_error(cursor, copy)
-        elif original and copy and differ(original, copy):
-            self._on_error(cursor, ErrorInfo(ErrorCode.LOG_DIVERGED, ""))
+        elif original and copy and (code := self._mismatch(cursor, original, copy)):
+            self._on_error(cursor, ErrorInfo(code, ""))
         else:
             cursor.is_checked = True
             cursor.leader_epoch = original.leader_epoch if original else NO_EPOCH
+
+    def _mismatch(
+        self, cursor: _Cursor, original: BatchHeader, copy: BatchHeader
+    ) -> ErrorCode | None:
+        pair, is_same = cursor.pair, not differ(original, copy)
+        if (original.is_empty or copy.is_empty) and not pair.is_compacted:  # as after a transaction
+            source = SiteTopic(pair.source, pair.source_uuid, 0, 0, {})
+            target = SiteTopic(pair.target, pair.target_uuid, 0, 0, {})
+            prefix = Prefix(source, target, pair.partition, cursor.offset)
+            if not (found := compare(self._copier.source, self._copier.target, [prefix])):
+                return ErrorCode.BUSY
+            is_same = all(found.values())
+        return None if is_same else ErrorCode.LOG_DIVERGED
 
     def _on_error(self, cursor: _Cursor, info: ErrorInfo) -> None:
         pair, error = cursor.pair, error_from(info)

@@ -39,9 +39,10 @@ def ready_companions(
 
 def _ends(site: SiteClient, companion: str, count: int) -> list[int] | None:
     name = companion.removesuffix(SUFFIX)
-    requests = [
-        (AtLeader(name, n), m.ListOffsetsRequest([m.ListOffsetsPartition(name, b"", n, m.LATEST)]))
-        for n in range(count)
+    wanted = (m.ListOffsetsPartition(name, b"", number, m.LATEST) for number in range(count))
+    requests = [  # a delivered record may be behind an unfinished transaction
+        (AtLeader(name, one.partition), m.ListOffsetsRequest([one], uncommitted=True))
+        for one in wanted
     ]
     try:
         responses = site.client.call_all(requests, timeout_ms=WAIT_MS)

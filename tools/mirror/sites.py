@@ -86,7 +86,7 @@ class Survey(NamedTuple):
         return [(one.name, n) for one, _ in self.mirrored() for n in range(one.partitions)]
 
     def ends(self, topic: SiteTopic) -> list[int] | None:
-        """Return a topic's end offsets, or None if one is unknown or not committed yet."""
+        """Return a topic's end offsets, or None if one is unknown or may still move by itself."""
         rows = [self.partitions.get((topic.name, n)) for n in range(topic.partitions)]
         ends = [row.log_end for row in rows if row and row.log_end == row.high_watermark]
         return ends if len(ends) == len(rows) else None

@@ -14,6 +14,7 @@ from ringlog.broker.groups.state.settings import CHOICES, Settings
 from ringlog.client import cluster_info, errors, group_info, health, metrics, record, topic_info
 from ringlog.client.admin import sync as admin
 from ringlog.client.admin.compaction import CompactedPartition
+from ringlog.client.admin.transactions import TransactionInfo
 from ringlog.client.consumer import config as consumer_config
 from ringlog.client.consumer import sync as consumer
 from ringlog.client.fetch import fetcher
@@ -184,6 +185,7 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         group_info.GroupInfo,
         group_info.GroupMember,
         group_info.GroupProgress,
+        TransactionInfo,
         group_info.DeadLetter,
         group_info.RedriveResult,
     ),

@@ -313,6 +313,8 @@ class GroupMade(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=60):
     settings: Settings
     is_mirrored: bool = False
     """Whether a mirror has imported the group's progress from another site."""
+    has_transactions: bool = False
+    """In a snapshot: whether a transaction has ever held something in the group."""
 
 
 class GroupAltered(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=61):

@@ -62,6 +62,7 @@ class Group:
         "active",
         "empty_since_ms",
         "first_seen",
+        "has_transactions",
         "held",
         "is_mirrored",
         "last_protocol",
@@ -86,6 +87,8 @@ class Group:
         """
         self.held: dict[PartitionKey, Ledger] = {}
         """The ledgers in which a transaction holds records or an offset."""
+        self.has_transactions = False
+        """Whether there has ever been a hold, so that copies of the progress wait for output."""
         self.topics: dict[bytes, str] = {}
         """Names of the topics that have ledgers, by UUID."""
         self.first_seen: dict[str, TopicMet] = {}
@@ -152,8 +155,9 @@ class Group:
         match command:
             case LedgerCommand():
                 self._apply_to_ledger(command)
-            case GroupMade(settings, is_mirrored):
+            case GroupMade(settings, is_mirrored, has_transactions):
                 self.settings, self.is_mirrored = settings, is_mirrored
+                self.has_transactions |= has_transactions
             case GroupAltered(settings):
                 self.settings = settings
             case GroupEmptied(at_ms, last_protocol):
@@ -188,7 +192,7 @@ class Group:
         self.active[key] = ledger
         ledger.apply(command)
         if ledger.holds:
-            self.held[key] = ledger
+            self.held[key], self.has_transactions = ledger, True
         elif isinstance(command, HoldEnded):
             self.held.pop(key, None)
 
@@ -202,7 +206,7 @@ class Group:
 
     def snapshot(self) -> Iterator[Command]:
         """Yield the commands that rebuild this group."""
-        yield GroupMade(self.settings, self.is_mirrored)
+        yield GroupMade(self.settings, self.is_mirrored, self.has_transactions)
         if self.empty_since_ms is not None:
             yield GroupEmptied(self.empty_since_ms, self.last_protocol)
         for topic_uuid, name in sorted(self.topics.items()):

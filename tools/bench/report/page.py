@@ -112,9 +112,17 @@ def _pubsub(found: Result) -> Iterator[Grid]:
     yield Grid("", {"descriptors": "Descriptors", "threads": "Threads"}, rows)
 
 
+def _transactions(found: Result) -> Iterator[Grid]:
+    if "rates" in found:
+        yield _rates({"Committed records/s": found["rates"]})
+    if "aborted" in found:
+        yield msgspec.convert(found["aborted"], Grid)
+
+
 _GRIDS: dict[str, Callable[[Result], Iterator[Grid]]] = {
     "peers": _peers,
     "replicated": _replicated,
+    "transactions": _transactions,
     "idle": _idle,
     "start": _start,
     "keys": _both_ways,

@@ -38,6 +38,12 @@ STEPS = {
         limit_s=150,
         takes_logs=True,
     ),
+    "transactions": Step(
+        "transactions --runs 3",
+        f"{_FEW} --warm-up 0 --aborted 100",
+        limit_s=240,
+        takes_logs=True,
+    ),
     "delivery": Step("delivery", "--records 5 --partitions 12"),
     "idle-member": Step("idle-member", "--partitions 12 --seconds 1"),
     "idle": Step("idle --seconds 10", "--partitions 3 --seconds 1"),

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.storage.errors import CorruptBatch, FileMissing
-from ringlog.storage.records.batch import HEADER_SIZE, assign
+from ringlog.storage.records.batch import HEADER_SIZE, assign, read_header
 from ringlog.storage.records.codec import MAX_TIMESTAMP, Record, encode_batch
 from ringlog.storage.types import LeaderEpoch, Offset
 from ringlog.tools.cli import segment_dump
@@ -59,7 +59,10 @@ def test_records_are_one_per_line_with_control_characters_escaped(tmp_path: Path
         headers=[[("h\n", b"\xff")], [], []],
     )
     (found,) = segment_dump.batches_of(write(tmp_path / NAME, batch))
-    lines = [segment_dump.record_line(record) for record in segment_dump.records_of_batch(found)]
+    lines = [
+        segment_dump.record_line(record, found.header)
+        for record in segment_dump.records_of_batch(found)
+    ]
     assert lines == [
         "0\t1970-01-01T00:00:00.000Z\tk\ta\\tb\\nc\\x1b[2J\th\\n=\\xff",
         "1\t-\t-\t-",
@@ -69,7 +72,7 @@ def test_records_are_one_per_line_with_control_characters_escaped(tmp_path: Path
 
 def test_record_json_includes_file_and_offset(tmp_path: Path) -> None:
     record = Record(Offset(3), 9, b"k", b"\xff", ())
-    row = json.loads(segment_dump.record_json(tmp_path, record))
+    row = json.loads(segment_dump.record_json(tmp_path, record, read_header(encode_batch([b"v"]))))
     assert row == {"file": str(tmp_path), "offset": 3, "timestamp": 9, "key": "k",
                    "value_base64": "/w==", "headers": []}  # fmt: skip
 

@@ -1,0 +1,106 @@
+"""The mirror copies the committed view, and never lets a group get ahead of its output."""
+
+import shutil
+
+import pytest
+from confluent_kafka import KafkaException
+
+from ringlog.client import BatchProducer, Consumer
+from ringlog.tools.mirror.status import differences_between
+from tests.fixtures.clients import consumer_of, make_topic, read
+from tests.fixtures.mirror import Pair
+from tests.fixtures.waiting import until
+from tests.transactions.kafka_writer import KAFKA, Writer
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture
+def pair(tmp_path, monkeypatch):
+    monkeypatch.setattr("ringlog.tools.mirror.run.STEP_S", 0.05)
+    with Pair(tmp_path, **KAFKA) as sites:
+        make_topic(sites.first.address, "input", 5)
+        make_topic(sites.first.address, "t")
+        sites.copy("input", "t")
+        yield sites
+
+
+def test_a_planned_switch_ends_transactions_and_leaves_nothing_committed_behind(pair):
+    first, second = pair.first, pair.second
+    slow = Writer(first.broker, "slow").open(b"x", offsets=("slow", "input", 5))
+    Writer(first.broker).commit(b"a", offsets=("billing", "input", 2))
+    assert pair.promote(second).is_drained
+    assert second.values("t") == [b"a"]
+    assert second.committed("billing") == {("input", 0): 2}
+    assert second.committed("slow").get(("input", 0), -1) <= 0
+    with pytest.raises(KafkaException):
+        slow.commit()
+
+    Writer(second.broker).abort(b"y").commit(b"b", offsets=("billing", "input", 3))
+    assert pair.promote(first).is_drained
+    assert first.values("t") == [b"a", b"b"]
+    assert first.committed("billing") == {("input", 0): 3}
+    assert sorted(first.admin.list_topics()) == ["input", "t"]
+
+
+def test_progress_waits_for_output_behind_an_open_transaction(pair):
+    first, second = pair.first, pair.second
+    slow = Writer(first.broker, "slow").open(b"x")
+    Writer(first.broker).commit(b"a", offsets=("billing", "input", 2))
+    until(lambda: first.committed("billing") == {("input", 0): 2})
+    with consumer_of(first.address, "input", group_id="plain") as consumer:
+        read(consumer, 5)
+        consumer.commit()
+    with pair.mirror():
+        until(lambda: second.committed("plain") == {("input", 0): 5})
+        assert (second.committed("billing"), second.values("t")) == ({}, [])
+        texts = [one.text for one in differences_between(first.client, second.client)]
+        assert "topic 't' has records that wait for an unfinished transaction" in texts
+        slow.abort()
+        until(lambda: second.committed("billing") == {("input", 0): 2})
+        assert second.values("t") == [b"a"]
+        until(lambda: not differences_between(first.client, second.client))
+
+
+def test_a_failback_cuts_off_open_and_aborted_transactions(pair):
+    first, second = pair.first, pair.second
+    writer = Writer(first.broker).commit(b"a")
+    pair.copy("t")
+    writer.abort(b"x").commit(b"left behind").open(b"y")
+    pair.lose_first()
+    Writer(second.broker).commit(b"b")
+    first.start()
+    with pair.mirror():
+        until(lambda: "t.unmirrored.2" in first.admin.list_topics())
+        pair.wait_for_copy("t")
+    assert first.records("t") == second.records("t")
+    assert first.values("t.unmirrored.2") == [b"left behind"]
+    lost = []
+    with Consumer(bootstrap_servers=first.address, on_lost=lost.append) as consumer:
+        assert [one.value for one in consumer.replay("t")] == [b"a", b"b"]
+    assert lost == []
+
+
+@pytest.mark.parametrize("is_transactional", [True, False])
+def test_a_restored_source_is_noticed_although_the_copy_ends_in_a_gap(
+    pair, tmp_path, is_transactional
+):
+    first, data = pair.first, tmp_path / "first/data"
+    first.stop()
+    shutil.copytree(data, tmp_path / "saved")
+    first.start()
+    Writer(first.broker).commit(b"a")
+    pair.copy("t")
+    first.stop()
+    shutil.rmtree(data)
+    shutil.copytree(tmp_path / "saved", data)
+    first.start()
+    if is_transactional:
+        Writer(first.broker).commit(b"b").commit(b"c")
+    else:
+        with BatchProducer(first.address) as producer:
+            for value in (b"b", b"c", b"d"):
+                producer.send("t", value).result()
+    with pair.mirror() as mirror:
+        until(lambda: "the source does not have" in mirror.problems.current.get(("t", 0), ""))
+    assert pair.second.values("t") == [b"a"]
