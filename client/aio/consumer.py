@@ -155,6 +155,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         ack_policy: AckPolicy = "manual",
         pause_after_failures: int | None = None,
         max_pause_ms: int = 300_000,
+        lease_linger_ms: int = 0,
         deserialization_errors: DeserializationErrors = "fail",
         fetch_min_bytes: int = 1,
         fetch_max_wait_ms: int = 500,

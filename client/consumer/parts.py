@@ -87,6 +87,7 @@ class ConsumerParts:
         core.pause = self.poller.pause = FailurePause(
             config.pause_after_failures, config.max_pause_ms
         )
+        core.leases.linger_ms = config.lease_linger_ms
         core.in_flight.rejects_undecodable = self.config.deserialization_errors == "dead-letter"
         core.in_flight.timeouts.waits_for_commit = config.ack_policy == "commit"
         if self.config.key_deserializer is not None:

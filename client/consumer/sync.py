@@ -94,6 +94,7 @@ class Consumer(ConsumerCore, Generic[V_co]):
         ack_policy: AckPolicy = "manual",
         pause_after_failures: int | None = None,
         max_pause_ms: int = 300_000,
+        lease_linger_ms: int = 0,
         deserialization_errors: DeserializationErrors = "fail",
         fetch_min_bytes: int = 1,
         fetch_max_wait_ms: int = 500,
@@ -125,9 +126,12 @@ class Consumer(ConsumerCore, Generic[V_co]):
         """
         config, io_config = configure(locals())
         self._begin(config, Client(io_config), on_lost)
+        if topics:
+            self._subscribe_or_close(topics)
+
+    def _subscribe_or_close(self, topics: Topics) -> None:
         try:
-            if topics:
-                self.subscribe(topics)
+            self.subscribe(topics)
         except BaseException:
             self.close(0)
             raise

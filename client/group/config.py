@@ -52,6 +52,11 @@ class GroupConfig:
     """
     max_pause_ms: int = MAX_PAUSE_MS
     """The longest pause. After it, failures count again and no pause starts until the next ack."""
+    lease_linger_ms: int = 0
+    """In `shared` mode, the wait after a lease of several records that has emptied the topic.
+
+    A busy consumer then leases more records at a time, which saves requests and flushes.
+    """
     replace_group_settings: bool = False
     """Whether the group settings given to this consumer replace stored ones that differ.
 
@@ -71,6 +76,7 @@ class GroupConfig:
         if self.pause_after_failures is not None:
             check_number("pause_after_failures", self.pause_after_failures, 1, 2**31 - 1)
         check_number("max_pause_ms", self.max_pause_ms, 1, 2**31 - 1)
+        check_number("lease_linger_ms", self.lease_linger_ms, 0, 1_000)
         replaces: object = self.replace_group_settings
         if not isinstance(replaces, bool):
             raise InvalidArgument(

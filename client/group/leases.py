@@ -10,6 +10,8 @@ Rules for acquire requests:
 - At most one request is active, and none is sent while a request's worth of records is unread.
 - Each request lists the leases held, so the coordinator can repeat those whose response was lost. A
   member that holds too many to list must acknowledge some first.
+- If a response has several records, but fewer than requested, they arrive faster than leases. The
+  next request then waits for `linger_ms`. Records that arrive one at a time are never delayed.
 - A member whose handlers hang requests nothing.
 - Paused partitions are excluded, and pausing or resuming one replaces the waiting request. An
   unreadable partition counts as paused, since its leases would fill the backlog.
@@ -191,6 +193,7 @@ class LeaseAcquirer:
     ) -> None:
         """`on_lost` receives the deleted ranges that the coordinator reports."""
         self.backlog = LeaseBacklog()
+        self.linger_ms = self.not_before_ms = 0
         self._in_flight = held
         self._marks = marks
         self._on_lost = on_lost
@@ -263,7 +266,7 @@ class LeaseAcquirer:
             self._is_outstanding
             or is_hanging
             or not partitions
-            or now_ms < self._coordinator.not_before_ms
+            or now_ms < max(self.not_before_ms, self._coordinator.not_before_ms)
         ):
             return False
         # An inactive member sends a request with every partition paused, to cancel the waiting one.
@@ -297,17 +300,23 @@ class LeaseAcquirer:
                 self._on_lost(Lost(TopicPartition(gap.topic, gap.partition), gap.start, gap.end))
             if generation == self._generation:
                 self._is_outstanding = False
-                self._on_response(answer, partitions, now_ms)
+                self._on_response(answer, partitions, now_ms, most)
 
         requests.append(self._coordinator.request(body, on_answer, long_poll_ms=member.wait_ms))
 
     def _on_response(
-        self, answer: Response, partitions: Mapping[TopicPartition, AssignedPartition], now_ms: int
+        self,
+        answer: Response,
+        partitions: Mapping[TopicPartition, AssignedPartition],
+        now_ms: int,
+        most: int,
     ) -> None:
         if not isinstance(answer.body, AcquireResponse):
             self._coordinator.on_error(answer, now_ms)
             return
         self._in_flight.is_isolating = answer.body.is_isolating
+        if self.linger_ms and 1 < sum(one.end - one.start for one in answer.body.ranges) < most:
+            self.not_before_ms = now_ms + self.linger_ms
         for one in answer.body.ranges:
             partition = TopicPartition(one.topic, one.partition)
             self._marks.touch(partition)

@@ -115,10 +115,10 @@ class GroupCore:
         self._ack_sender = AckSender(
             self.coordinator, self._on_settled, self._on_late, self._on_isolation_response
         )
-        self._leases = LeaseAcquirer(
+        self.leases = LeaseAcquirer(
             self.coordinator, self.in_flight, self.marks, ranges.lost.append
         )
-        self.backlog = self._leases.backlog
+        self.backlog = self.leases.backlog
         self._groups_topic = GroupsTopicCheck(member, request_timeout_ms)
         self._isolation = PoisonIsolation(self.in_flight)
         self.notices, self._retry_priority = Notices(), RetryPriority()
@@ -334,7 +334,7 @@ class GroupCore:
         self._ack_sender.step(requests, marked, alone, now_ms, send_all=is_due)
         self._release(now_ms)
         if self.is_shared and is_open:
-            self.needs_wakeup |= self._leases.step(requests, self.partitions, now_ms, inactive)
+            self.needs_wakeup |= self.leases.step(requests, self.partitions, now_ms, inactive)
         self._update_gates(now_ms, inactive)
         self.marks.clear_quiet(now_ms, self._isolation.active)
         self.coordinator.on_step_finished(now_ms, has_sent_all=is_due)
@@ -362,6 +362,7 @@ class GroupCore:
             self.member.next_deadline_ms(now_ms),
             self.coordinator.not_before_ms,
             self.backlog.due_ms,
+            self.leases.not_before_ms,
             self.pause.due_ms,
             self._isolation.break_until_ms,
             self.marks.next_due_ms,
@@ -535,7 +536,7 @@ class GroupCore:
         for assigned in lost:
             assigned.is_revoked = True
             self._drop(assigned, why)
-        self._leases.forget()
+        self.leases.forget()
         if lost:
             self._notify(Notice([], lost))
 

@@ -1,5 +1,7 @@
 """When a member in `shared` mode requests more leases."""
 
+import pytest
+
 from ringlog.client.errors import Busy
 from ringlog.client.group.coordinator_client import BACKOFF_MS, CoordinatorRequest
 from ringlog.client.group.leases import ACQUIRE_RECORDS, LeaseAcquirer
@@ -41,6 +43,21 @@ def test_one_request_is_active_and_none_while_enough_is_leased() -> None:
     range_reader.pending.clear()
     leases.step(requests, client.core.partitions, 0)
     assert len(requests) == 2
+
+
+@pytest.mark.parametrize(("count", "lingers"), [(1, False), (2, True), (ACQUIRE_RECORDS, False)])
+def test_only_a_partial_lease_of_several_records_lingers(count: int, *, lingers: bool) -> None:
+    _, client = joined(0)
+    leases = asked_for(client)
+    leases.linger_ms = 20
+    requests: list[CoordinatorRequest] = []
+    leases.step(requests, client.core.partitions, 0)
+    requests.pop().on_response(Response(AcquireResponse([Acquired("t", UUID, 0, 0, count, 1)])), 0)
+    client.core.partitions[ZERO].range_reader.pending.clear()
+    leases.step(requests, client.core.partitions, 19)
+    assert len(requests) == (not lingers)
+    leases.step(requests, client.core.partitions, 20)
+    assert len(requests) == 1
 
 
 def test_failure_backs_off_and_an_obsolete_response_is_ignored() -> None:
