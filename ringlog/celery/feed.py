@@ -4,6 +4,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 
 from ringlog.celery.hub import POLL_S, Hub, log
 from ringlog.client import ClientClosed, Consumer, Record, RinglogError
@@ -11,6 +12,8 @@ from ringlog.client import ClientClosed, Consumer, Record, RinglogError
 DAY_MS = 86_400_000
 EXTEND_INTERVAL_S = 3_600
 MAX_ATTEMPTS = 20
+LINGER_MS = 20
+TRIM_INTERVAL_S = 30
 
 
 class Feed:
@@ -31,6 +34,7 @@ class Feed:
             max_attempts=MAX_ATTEMPTS,
             ack_timeout_ms=DAY_MS,
             max_processing_ms=DAY_MS,
+            lease_linger_ms=LINGER_MS,
         )
         self.records: deque[Record] = deque()
         """Leased, but not yet handed to the application."""
@@ -39,7 +43,10 @@ class Feed:
         self.may_poll = threading.Event()
         """Set whenever `wanted` may have grown."""
         self._wanted, self._on_records = wanted, on_records
-        self._is_active = self._is_closed = False
+        self._is_active = False
+        self._closed = threading.Event()
+        self._trim = partial(hub.trim, topic)
+        threading.Thread(target=self._keep_trimming, name="ringlog-celery", daemon=True).start()
         threading.Thread(target=self._run, name="ringlog-celery", daemon=True).start()
 
     def start(self) -> None:
@@ -62,13 +69,18 @@ class Feed:
 
     def close(self) -> None:
         """Send the acks, and leave the other records to other workers."""
-        self._is_closed = True
+        self._closed.set()
         self.may_poll.set()
         self.consumer.close()
+        self._trim()  # a group that expires starts again at the oldest record
+
+    def _keep_trimming(self) -> None:
+        while not self._closed.wait(TRIM_INTERVAL_S):
+            self._trim()
 
     def _run(self) -> None:
         extend_s = time.monotonic() + EXTEND_INTERVAL_S
-        while not self._is_closed:
+        while not self._closed.is_set():
             try:
                 self._step()
                 if time.monotonic() > extend_s:
@@ -88,6 +100,6 @@ class Feed:
                 self.records += records
                 self._on_records()
             return
-        while self.consumer.paused and not self._is_closed and self.records:
+        while self.consumer.paused and not self._closed.is_set() and self.records:
             self.consumer.nack(self.records.popleft(), 0, "the worker stopped reading this queue")
         self.may_poll.wait(POLL_S)

@@ -31,6 +31,9 @@ from ringlog.client import (
 
 TRANSIENT_PARTITIONS = 8
 TRANSIENT_CONFIG = {"retention.ms": "3600000", "segment.ms": "3600000"}
+QUEUE_CONFIG = {"retention.ms": "-1"}
+"""A task never expires. Workers delete the finished ones with `Hub.trim`."""
+CANCELS_AT_ONCE = 100_000
 MAX_UNREAD = 100_000
 """The most messages that a transient queue keeps. The oldest is dropped first."""
 POLL_S = 1.0
@@ -92,7 +95,7 @@ class Hub:
             name += "-" + hashlib.blake2b(queue.encode(), digest_size=4).hexdigest()
         return f"{self.options.prefix}.{name}"
 
-    def create(self, topic: str, partitions: int, config: dict[str, str] | None = None) -> str:
+    def create(self, topic: str, partitions: int, config: dict[str, str]) -> str:
         """Create a topic unless it exists, and return its name."""
         if topic not in self._created:
             if topic not in self.admin.list_topics():  # which needs no right to create
@@ -104,6 +107,28 @@ class Hub:
     def forget(self, topic: str) -> None:
         """Note that a topic has been deleted."""
         self._created.discard(topic)
+
+    def trim(self, topic: str) -> None:
+        """Delete the tasks that precede the oldest unfinished one."""
+        try:
+            for row in self.admin.describe_group(topic).partitions:
+                if row.topic == topic and 0 <= row.log_start < row.committed:
+                    self.admin.delete_records(topic, row.partition, row.committed)
+        except ClientClosed:  # the program is exiting
+            return
+        except RinglogError as error:
+            log.warning("cannot delete the finished tasks of topic %s: %s", topic, error)
+
+    def cancel_scheduled(self, topic: str) -> int:
+        """Cancel the tasks that wait for their time, and return their number."""
+        count = 0
+        while True:
+            found = self.admin.list_scheduled(topic, CANCELS_AT_ONCE)
+            for delivery in [self.producer.cancel_scheduled(topic, one.id) for one in found]:
+                delivery.result()
+            count += len(found)
+            if len(found) < CANCELS_AT_ONCE:
+                return count
 
     def route(self, exchange: str, routing_key: str) -> tuple[str, int]:
         """Return the topic and the partition of a transient message."""

@@ -21,7 +21,7 @@ from kombu.utils.json import dumps, loads
 from kombu.utils.uuid import uuid
 
 from ringlog.celery.feed import Feed
-from ringlog.celery.hub import POLL_S, Hub, Options, Payload
+from ringlog.celery.hub import POLL_S, QUEUE_CONFIG, Hub, Options, Payload
 from ringlog.client import (
     DeadlineExceeded,
     DeliveryExpired,
@@ -76,7 +76,8 @@ class Channel(virtual.Channel):
             if flags.get("auto_delete") or flags.get("exclusive"):
                 self._hub.bind(name, "", name, name.__eq__)
             else:
-                self._hub.create(self._hub.topic_of(name), self._settings.get("partitions", 1))
+                partitions = self._settings.get("partitions", 1)
+                self._hub.create(self._hub.topic_of(name), partitions, QUEUE_CONFIG)
                 self._durable.add(name)
         return queue_declare_ok_t(name, 0, 0)
 
@@ -101,12 +102,14 @@ class Channel(virtual.Channel):
         return sum(row.log_end - row.log_start for row in admin.describe_topic(topic).partitions)
 
     def _purge(self, queue: str) -> int:
+        if (mailbox := self._hub.mailboxes.get(queue)) is not None:
+            count = len(mailbox.messages)
+            mailbox.messages.clear()
+            return count
         admin, topic, count = self._hub.admin, self._hub.topic_of(queue), 0
         with suppress(UnknownTopic):
-            count = self._size(queue)
-            if (mailbox := self._hub.mailboxes.get(queue)) is not None:
-                mailbox.messages.clear()
-                return count
+            count = self._hub.cancel_scheduled(topic)  # first, or one could fall due in between
+            count += self._size(queue)
             for row in admin.describe_topic(topic).partitions:
                 admin.delete_records(topic, row.partition, row.high_watermark)
         return count

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
+from ringlog.celery import feed
 from ringlog.client import BatchProducer
 from tests.fixtures.paths import ROOT
 from tests.fixtures.secured import SecuredBroker
@@ -83,7 +84,33 @@ def test_results_retries_queues_and_countdowns(shop):
     (ran,) = shop.runs("later")
     assert ran >= due
     shop.send("add", 0, 0)
-    assert shop.app.control.purge() == 1
+    assert shop.app.control.purge() == 2  # with tomorrow's task
+    with shop.broker.admin() as admin:
+        assert admin.list_scheduled("celery.celery") == []
+    assert shop.app.control.purge() == 0
+
+
+def test_tasks_never_expire_and_finished_ones_are_deleted(shop, monkeypatch):
+    def log_start():
+        return admin.describe_topic("celery.celery").partitions[0].log_start
+
+    monkeypatch.setattr(feed, "TRIM_INTERVAL_S", 0.05)
+    for number in range(3):
+        shop.send("add", number, 0)
+    with shop.broker.admin() as admin:
+        assert admin.describe_topic("celery.celery").config["retention.ms"] == "-1"
+        with shop.app.connection() as connection, connection.SimpleQueue("celery") as queue:
+            first, _, third = (queue.get(timeout=WAIT_TIMEOUT_S) for _ in range(3))
+            first.ack()
+            third.ack()
+            until(lambda: log_start() == 1)
+        assert log_start() == 1
+        monkeypatch.undo()
+        with shop.app.connection() as connection, connection.SimpleQueue("celery") as queue:
+            second = queue.get(timeout=WAIT_TIMEOUT_S)
+            assert second.payload[0] == [1, 0]
+            second.ack()
+        assert log_start() == 3
 
 
 def test_a_long_task_runs_once_unless_its_worker_is_killed(shop):
