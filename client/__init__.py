@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from ringlog.client.aio.admin import AsyncAdmin
     from ringlog.client.aio.consumer import AsyncConsumer
     from ringlog.client.aio.delivery import AsyncDelivery, AsyncScheduledDelivery
-    from ringlog.client.aio.producer import AsyncBatchProducer
+    from ringlog.client.aio.producer import AsyncBatchProducer, AsyncTransaction
     from ringlog.client.consumer.sync import Consumer
     from ringlog.client.errors import (
         AuthenticationFailed,
@@ -79,11 +79,13 @@ if TYPE_CHECKING:
         StaleTopic,
         StorageFailed,
         TopicExists,
+        TransactionAborted,
         UnknownAcl,
         UnknownGroup,
         UnknownMember,
         UnknownPartition,
         UnknownTopic,
+        UnknownTransaction,
         UnknownUser,
         UnsupportedRuntime,
         UnsupportedVersion,
@@ -92,7 +94,7 @@ if TYPE_CHECKING:
     from ringlog.client.health import Health
     from ringlog.client.metrics import ConsumerMetrics, ProducerMetrics
     from ringlog.client.producer.delivery import Delivery, RecordMetadata, ScheduledDelivery
-    from ringlog.client.producer.sync import BatchProducer
+    from ringlog.client.producer.sync import BatchProducer, Transaction
     from ringlog.client.record import Record
     from ringlog.client.runtime.credentials import Credentials
     from ringlog.storage.types import Quota, TopicPartition
@@ -104,6 +106,7 @@ __all__ = [
     "AsyncConsumer",
     "AsyncDelivery",
     "AsyncScheduledDelivery",
+    "AsyncTransaction",
     "AuthenticationFailed",
     "BatchProducer",
     "BatchTooLarge",
@@ -177,12 +180,15 @@ __all__ = [
     "StorageFailed",
     "TopicExists",
     "TopicPartition",
+    "Transaction",
+    "TransactionAborted",
     "TransactionInfo",
     "UnknownAcl",
     "UnknownGroup",
     "UnknownMember",
     "UnknownPartition",
     "UnknownTopic",
+    "UnknownTransaction",
     "UnknownUser",
     "UnsupportedRuntime",
     "UnsupportedVersion",
@@ -197,6 +203,7 @@ _MODULES = {
     "AsyncConsumer": "aio.consumer",
     "AsyncDelivery": "aio.delivery",
     "AsyncScheduledDelivery": "aio.delivery",
+    "AsyncTransaction": "aio.producer",
     "BatchProducer": "producer.sync",
     "CompactedPartition": "admin.compaction",
     "Consumer": "consumer.sync",
@@ -210,6 +217,7 @@ _MODULES = {
     "ProducerMetrics": "metrics",
     "Record": "record",
     "RecordMetadata": "producer.delivery",
+    "Transaction": "producer.sync",
 }
 """Public name -> defining submodule. The others are errors, `Quota` and `TopicPartition`."""
 

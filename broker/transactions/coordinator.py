@@ -174,7 +174,14 @@ class TransactionCoordinator:
     async def end(self, request: wire.EndTransactionRequest) -> wire.EndTransactionResponse:
         """Decide the outcome, or repeat the decision."""
         name = request.transactional_id
-        response = await self._confirmed(partial(self._end, request))
+        try:
+            response = await self._confirmed(partial(self._end, request))
+        except BrokerError as error:
+            state = self._stored.ids.get(name)
+            if error.retriable and request.commit and state is not None and state.instance:
+                # The next coordinator may have the decision, even if it fences the retry.
+                raise RequestTimedOut(f"{error.cause}; the outcome is unknown") from error
+            raise
         if response.producer_epoch != request.producer_epoch:  # a native producer
             await self._wait_until_finished(name)
         if response.committed:

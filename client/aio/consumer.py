@@ -346,7 +346,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         poll first calls that callback again.
         """
         await self._client.yield_to_loop()
-        return await self._run(self._do_poll(timeout, max_records))
+        return await self._run(self._do_poll(timeout, max_records, asyncio.current_task()))
 
     def __aiter__(self) -> AsyncIterator[Record[V_co]]:
         """Iterate over records until the consumer is closed.

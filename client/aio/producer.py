@@ -34,7 +34,7 @@ from ringlog.client.aio.waiting import (
     wait_for_completion,
     wait_for_release,
 )
-from ringlog.client.errors import ClientForked, DeadlineExceeded
+from ringlog.client.errors import ClientForked, DeadlineExceeded, RinglogError
 from ringlog.client.health import Health
 from ringlog.client.metrics import ProducerMetrics
 from ringlog.client.network import shutdown
@@ -54,6 +54,8 @@ from ringlog.client.producer.send_path import (
     unconfirmed_error,
 )
 from ringlog.client.producer.serializers import HeadersLike, Serializer
+from ringlog.client.producer.transaction import TransactionCore, refuse_plain_sends
+from ringlog.client.producer.transactional_id import TransactionalId
 from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.client.runtime.arguments import check_timeout, existing_topic, optional_timeout
 from ringlog.client.runtime.credentials import CredentialsSource
@@ -83,6 +85,8 @@ class AsyncBatchProducer(NotCopyable):
     the loop was started by `asyncio.run`.
     """
 
+    _transactional_id: TransactionalId | None = None
+
     def __init__(  # noqa: PLR0913 one keyword argument per setting
         self,
         bootstrap_servers: str | Sequence[str] | None = None,
@@ -110,6 +114,8 @@ class AsyncBatchProducer(NotCopyable):
         retry_backoff_max_ms: int = 1_000,
         metadata_max_age_ms: int = 300_000,
         raise_on_failure: bool = False,
+        transactional_id: str | None = None,
+        transaction_timeout_ms: int = 10_000,
     ) -> None:
         """Create the producer without connecting. The settings are those of `BatchProducer`.
 
@@ -129,6 +135,10 @@ class AsyncBatchProducer(NotCopyable):
             value_serializer=value_serializer,
         )
         self._assemble(send_path, batch_size)
+        if transactional_id is not None:
+            self._transactional_id = TransactionalId(self._client, self._agent)
+            self._turn = asyncio.Lock()
+            refuse_plain_sends(self)
 
     def _assemble(self, send_path: SendPath, batch_size: int) -> None:
         self._send_path = send_path
@@ -345,6 +355,13 @@ class AsyncBatchProducer(NotCopyable):
         await self._prepare(topic)
         return await self._add(topic + SUFFIX, record, 0)
 
+    def transaction(self) -> "AsyncTransaction":
+        """See `BatchProducer.transaction`. Use the result in `async with`.
+
+        Cancelling the block aborts. Cancelling its commit leaves the outcome unknown.
+        """
+        return AsyncTransaction(self)
+
     async def _prepare(self, topic: str) -> None:
         self._client.check_loop()
         if not self._scheduling.is_prepared(topic):
@@ -478,6 +495,8 @@ class AsyncBatchProducer(NotCopyable):
         self._closed = True
         self._accumulator.close(closed_error())
         try:
+            if self._transactional_id is not None:
+                await operations.run(self._client, None, self._transactional_id.close(timeout))
             await self.flush(timeout)
         except ClientForked:
             return
@@ -492,6 +511,70 @@ class AsyncBatchProducer(NotCopyable):
         if self._client.forked:
             self._agent.forked = True
             self._accumulator.on_forked(forked_error())
+
+
+class AsyncTransaction(TransactionCore):
+    """The asyncio form of `Transaction`. `AsyncBatchProducer.transaction` returns one."""
+
+    def __init__(self, producer: AsyncBatchProducer) -> None:
+        super().__init__(producer._transactional_id)  # noqa: SLF001 the same module
+        self._producer = producer
+        self._client, self._turn = producer._client, producer._turn  # noqa: SLF001 likewise
+
+    async def __aenter__(self) -> Self:
+        await operations.run(self._client, None, self._begin())
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: types.TracebackType | None,
+    ) -> None:
+        await operations.run(self._client, None, self._end(error))
+
+    async def send(
+        self,
+        topic: str,
+        value: object,
+        key: object = None,
+        headers: HeadersLike | None = None,
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> AsyncDelivery:
+        """See `Transaction.send`."""
+        if not self._is_open or self._permit.error is not None:
+            self._refuse()
+        owner, self._is_empty = self._owner, False
+        owner.sending += 1
+        try:
+            delivery = await AsyncBatchProducer.send(
+                self._producer, topic, value, key, headers, partition, timestamp_ms
+            )
+        except RinglogError as error:
+            self._on_send_error(error)
+            raise
+        finally:
+            owner.sending -= 1
+        self._sent.append(delivery)
+        return delivery
+
+    def _runner(self) -> object:
+        return asyncio.current_task(self._client.loop)
+
+    async def _take_turn(self, timeout: float) -> None:
+        self._client.check_loop()
+        async with asyncio.timeout(timeout):
+            await self._turn.acquire()
+
+    def _give_turn(self) -> None:
+        self._turn.release()
+
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    async def _flush(self, timeout: float) -> None:
+        await self._producer.flush(timeout)
 
 
 def _after_fork_in_child() -> None:

@@ -182,6 +182,7 @@ class AsyncWorkers:
                     # The handler swallowed the cancellation and returned without finishing.
                     raise asyncio.CancelledError
             if task.cancels > cancels:
+                self._scheduler.answer_aborted(record, has_raised=True)
                 self._acknowledger.nack(record, reason="the handler was cancelled, and returned")
                 return
         except asyncio.CancelledError:
@@ -189,13 +190,15 @@ class AsyncWorkers:
                 raise
             # The workers are not stopping: only this handler, or something it awaited, was
             # cancelled.
+            self._scheduler.answer_aborted(record, has_raised=True)
             self._acknowledger.nack(record, reason="the handler was cancelled")
         except BaseException as error:
             if _is_dropped(task):
                 raise GeneratorExit from error
             self._on_raised(record, error)
         else:
-            ack_if_run(self._acknowledger, record, done)
+            if not self._scheduler.answer_aborted(record, has_raised=False):
+                ack_if_run(self._acknowledger, record, done)
 
     def _on_raised(self, record: Record, error: BaseException) -> None:
         if self._is_cancelled():
@@ -205,7 +208,8 @@ class AsyncWorkers:
                 with self._scheduler.changed:
                     self._scheduler.end(error)
             raise asyncio.CancelledError from error
-        counts = self._acknowledger.nack(record, reason=reason_of(error))
+        is_answered = self._scheduler.answer_aborted(record, has_raised=True)
+        counts = not is_answered and self._acknowledger.nack(record, reason=reason_of(error))
         if not isinstance(error, Exception):
             raise error
         self._scheduler.log_error(record, error, monotonic_ms(), counts=counts)

@@ -124,7 +124,9 @@ class ConsumerCore(NotCopyable, InFlightOwner):
 
     # -- Reading -----------------------------------------------------------------------------
 
-    def _do_poll(self, timeout: float, max_records: int) -> Operation[list[Record]]:
+    def _do_poll(
+        self, timeout: float, max_records: int, runner: object = None
+    ) -> Operation[list[Record]]:
         check_number("max_records", max_records, 1, 2**31 - 1)
         self._client.check_not_io_thread("poll()")
         wait_ms = int(min(check_timeout(timeout), MAX_WAIT_S) * 1000)
@@ -133,8 +135,9 @@ class ConsumerCore(NotCopyable, InFlightOwner):
         group = self._in_group("poll")
         group.core.backlog.poll_size = max_records
         group.apply_deferred_acks()
+        group.apply_aborts()
         self._ack_last_batch(group)
-        return (yield from group.poll(self._poller, max_records, wait_ms))
+        return (yield from group.poll(self._poller, max_records, wait_ms, runner or self))
 
     def _begin_loop(self, group: Group, loop: Iteration[Any]) -> None:
         """Acknowledge what earlier loops and polls left, when an iteration or `run` starts.
@@ -142,6 +145,8 @@ class ConsumerCore(NotCopyable, InFlightOwner):
         This applies only with `ack_policy="after"`. The record at which an earlier loop was exited
         is nacked first, or records that must wait for its retry would overtake it.
         """
+        group.iterator = loop.runner
+        group.apply_aborts()
         if group.acks_after:
             group.apply_deferred_acks()
             with self._changed:

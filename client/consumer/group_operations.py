@@ -29,6 +29,7 @@ import contextlib
 import logging
 import sys
 import types
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -58,7 +59,7 @@ from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.group.rebalance_listener import Callbacks
 from ringlog.client.network import shutdown as at_exit
 from ringlog.client.network.engine import Driver, monotonic_ms
-from ringlog.client.network.operations import Operation, RunCallback, send_request
+from ringlog.client.network.operations import Operation, RunCallback, StateCondition, send_request
 from ringlog.client.network.operations import WaitUntil as Until
 from ringlog.client.network.requests import LEADER_CHECK_MS, AtLeader, Response
 from ringlog.client.network.shutdown import is_cancellation
@@ -96,6 +97,9 @@ MAX_DELAY_MS = 7 * 86_400_000
 
 NEVER_MS = 2**62
 """The timeout start of a poll batch that is still being built."""
+
+_groups: "weakref.WeakValueDictionary[int, Group]" = weakref.WeakValueDictionary()
+"""All consumers with a group, among which an aborted transaction looks for its records."""
 
 WaitUntil = Callable[[Callable[[], bool], int], Operation[bool]]
 
@@ -157,6 +161,12 @@ def _has_initial_offsets(core: GroupCore) -> bool:
     return not any(map(_lacks_initial_offset, core.partitions.values()))
 
 
+def all_groups() -> list["Group"]:
+    """Return the groups of this process's consumers. Thread-safe."""
+    found = (ref() for ref in _groups.valuerefs())
+    return [one for one in found if one is not None and not one.core.in_flight.is_over]
+
+
 class Group:
     """The state and the operations of a consumer that has a group.
 
@@ -184,6 +194,8 @@ class Group:
         self.last_batch: Sequence[Record] = ()
         """With `ack_policy="after"`, the records of the last poll. The next poll acks them."""
         self.loops: list[Iteration[Any]] = []
+        self.iterator: Callable[[], object] = lambda: None
+        """A weak reference to the thread or task that last began to iterate."""
         self._client = client
         self._agent = agent
         self._prefetched = ahead
@@ -194,6 +206,17 @@ class Group:
         """The exception being handled when the consumer was created, which no record can have
         caused. The object is kept until close, because a later exception could reuse its `id`.
         """
+        _groups[id(self)] = self
+
+    @property
+    def changed(self) -> StateCondition:
+        """The consumer's lock."""
+        return self._agent.changed
+
+    @property
+    def cluster_id(self) -> str:
+        """The cluster that the consumer reads from."""
+        return self._client.network.metadata.cluster_id
 
     # -- Acknowledgements --------------------------------------------------------------------
 
@@ -209,6 +232,13 @@ class Group:
         for _ in range(len(self._deferred_acks)):
             with contextlib.suppress(IndexError):  # another thread took it first
                 self._deferred_acks.popleft()()
+
+    def apply_aborts(self) -> None:
+        """Take back the records of aborted transactions before another call can ack them."""
+        if self.core.aborts.pending:
+            with self._agent.changed:
+                self.core.aborts.apply_pending(self._prefetched, monotonic_ms())
+            self.wake()
 
     # -- Offsets -----------------------------------------------------------------------------
 
@@ -226,6 +256,7 @@ class Group:
                 "to move the group",
             )
         self.apply_deferred_acks()
+        self.apply_aborts()
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
         if offsets is None:
             self._ack_for_commit()
@@ -510,6 +541,9 @@ class Group:
         """
         self.apply_deferred_acks()
         core = self.core
+        with self._agent.changed:
+            core.aborts.on_closing()
+        self.apply_aborts()
         reason = self.liveness.failure_reason(self._error_at_creation, is_dropped=is_dropped)
         self._leaves_failing = reason is not None
         with ShutdownWaits(self.driver.wait_until) as waits:
@@ -550,9 +584,12 @@ class Group:
 
     # -- Polling -----------------------------------------------------------------------------
 
-    def poll(self, poller: Poller, max_records: int, wait_ms: int) -> Operation[list[Record]]:
-        """Poll for records, and start one ack timeout for the whole returned list."""
+    def poll(
+        self, poller: Poller, max_records: int, wait_ms: int, runner: object
+    ) -> Operation[list[Record]]:
+        """Poll for the thread or task `runner`, and start one ack timeout for the whole list."""
         poll_batch = PollBatch(NEVER_MS, is_returned=False)
+        poll_batch.runner = weakref.ref(runner)
         try:
             return (yield from self._take_batch(poller, poll_batch, max_records, wait_ms))
         except (Exception, KeyboardInterrupt, SystemExit):
@@ -578,6 +615,8 @@ class Group:
                 break
         if records:
             with self._agent.changed:
+                if self.core.aborts.limits:
+                    records = self.core.aborts.cut(records, self._prefetched)
                 in_flight.move_to_batch(poll_batch, records)
             poll_batch.since_ms = monotonic_ms()
             poll_batch.is_single = len(records) == 1

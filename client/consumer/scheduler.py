@@ -21,6 +21,7 @@ from typing import Protocol
 
 from ringlog.client.errors import DeserializationFailed
 from ringlog.client.fetch.prefetch import PrefetchQueue, RunningRecord
+from ringlog.client.group.aborts import Abort, Fault, Suspects
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.processing_limits import (
     MAX_ATTEMPTS,
@@ -29,6 +30,7 @@ from ringlog.client.group.processing_limits import (
     limits_of,
 )
 from ringlog.client.group.watchdog import partitions_to_keep, report_hanging, return_leases
+from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.operations import StateCondition
 from ringlog.client.protocol.groups import Hanging
 from ringlog.client.record import Record
@@ -41,6 +43,18 @@ serving: ContextVar[PrefetchQueue | None] = ContextVar("serving", default=None)
 """The prefetch queue of the consumer whose handler, or closing `on_revoke`, is running in this
 context. Tasks started there inherit it. Used to detect calls that would wait for themselves.
 """
+
+
+class Turn:
+    """What the transactions of a worker's current handler tell the worker."""
+
+    def __init__(self, core: GroupCore) -> None:
+        self.core = core
+        self.abort: Abort | None = None
+
+
+handling: ContextVar[Turn | None] = ContextVar("handling", default=None)
+"""Set in the workers of `run`, and inherited by the tasks that a handler starts."""
 
 
 class IdleSemaphore(Protocol):
@@ -83,6 +97,30 @@ class HandlerScheduler:
     def enter(self) -> None:
         """Mark the current thread or task as a worker of this consumer."""
         serving.set(self._prefetched)
+        handling.set(Turn(self._core))
+
+    def answer_aborted(self, record: Record, *, has_raised: bool) -> bool:
+        """Answer the record of a handler whose transaction aborted. Call this without the lock.
+
+        Returns:
+            False if the worker must answer the record as usual.
+        """
+        if (turn := handling.get()) is None or (abort := turn.abort) is None:
+            return False
+        turn.abort = None
+        if has_raised and abort.fault in {Fault.RECORD, Fault.INTERRUPTED}:
+            return False
+        if abort.fault is Fault.INTERRUPTED:  # the handler caught it, as with `asyncio.timeout`
+            abort = abort._replace(fault=Fault.RECORD)
+        with self.changed:
+            if (found := self._core.in_flight.find_open(record)) is not None:
+                place = found[0], record.offset
+                suspects = Suspects([place], 1, place)
+                self._core.aborts.apply(abort, suspects, self._prefetched, monotonic_ms())
+            if abort.fatal is not None:
+                self.end(abort.fatal)
+            self.changed.notify_all()
+        return True
 
     def next(self, before: RunningRecord | None, now_ms: int) -> RunningRecord | None:
         """Finish the job `before` and return the worker's next one.

@@ -237,7 +237,7 @@ class Consumer(ConsumerCore, Generic[V_co]):
             InvalidArgument: The timeout is negative, or nothing is assigned.
             ClientClosed, ClientForked.
         """
-        return self._run(self._do_poll(timeout, max_records))
+        return self._run(self._do_poll(timeout, max_records, threading.current_thread()))
 
     def __iter__(self) -> Iterator[Record[V_co]]:
         """Yield records until the consumer is closed.

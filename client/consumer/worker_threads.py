@@ -153,12 +153,14 @@ class Workers:
         try:
             done = self._handler(record)
         except BaseException as error:
-            counts = self._consumer.nack(record, reason=reason_of(error))
+            is_answered = self._scheduler.answer_aborted(record, has_raised=True)
+            counts = not is_answered and self._consumer.nack(record, reason=reason_of(error))
             if not isinstance(error, Exception):
                 raise
             self._scheduler.log_error(record, error, monotonic_ms(), counts=counts)
         else:
-            ack_if_run(self._consumer, record, done)
+            if not self._scheduler.answer_aborted(record, has_raised=False):
+                ack_if_run(self._consumer, record, done)
 
 
 def ack_if_run(consumer: Acknowledger, record: Record, done: object) -> None:

@@ -207,7 +207,7 @@ class InFlightRecords:
             self.last = block
         return block
 
-    def _open(self, record: Record) -> tuple[Block, int] | None:
+    def find_open(self, record: Record) -> tuple[Block, int] | None:
         """Return the block and index of an unacknowledged in-flight record, otherwise None."""
         block = self.block_of(record)
         if block is not None:
@@ -216,21 +216,26 @@ class InFlightRecords:
                 return block, place
         return None
 
+    def has(self, block: Block) -> bool:
+        """Return True if acknowledgements of this block's records still count."""
+        deliveries = self.partitions.get(block.partition)
+        return not self.is_over and deliveries is not None and block in deliveries.blocks
+
     def is_open(self, record: Record) -> bool:
         """Return True if this delivery is in flight and unacknowledged."""
-        return self._open(record) is not None
+        return self.find_open(record) is not None
 
     def is_open_outside_batch(self, record: Record) -> bool:
         """Return True if this delivery is unacknowledged and not part of a poll batch.
 
         After a seek, a poll batch can contain the same offset as an earlier iteration.
         """
-        found = self._open(record)
+        found = self.find_open(record)
         return found is not None and found[0].poll_batch is None
 
     def ack(self, record: Record) -> bool:
         """Ack a record. Return False if it is already acknowledged or no longer in flight."""
-        found = self._open(record)
+        found = self.find_open(record)
         if found is None:
             self.timeouts.has_late_ack = True
             return False
@@ -244,15 +249,14 @@ class InFlightRecords:
         """Return True if a lock-free ack counts although `last` changed while it was written."""
         if block.marks[place] != ACKED:
             return True  # already collected for sending
-        deliveries = self.partitions.get(block.partition)
-        if not self.is_over and deliveries is not None and block in deliveries.blocks:
+        if self.has(block):
             return True
         block.marks[place] = OPEN
         return False
 
     def fail(self, record: Record, kind: int, delay_ms: int, reason: str) -> bool:
         """Mark a record as failed. Return False if it is acknowledged or no longer in flight."""
-        found = self._open(record)
+        found = self.find_open(record)
         if found is None:
             self.timeouts.has_late_ack = True
             return False
@@ -343,7 +347,7 @@ class InFlightRecords:
 
         The application did not acknowledge it, so this does not count as progress in a poll batch.
         """
-        found = self._open(record)
+        found = self.find_open(record)
         if found is None:
             return
         block, place = found
@@ -366,7 +370,7 @@ class InFlightRecords:
 
         Return False if the record is already acknowledged or no longer in flight.
         """
-        found = self._open(record)
+        found = self.find_open(record)
         if found is None:
             return False
         block, place = found
@@ -383,7 +387,7 @@ class InFlightRecords:
 
     def begin(self, record: Record, now_ms: int, limits: ProcessingLimits) -> bool:
         """Start a handler's time limits for a record. Return False if it is no longer in flight."""
-        found = self._open(record)
+        found = self.find_open(record)
         if found is None:
             return False
         block, place = found

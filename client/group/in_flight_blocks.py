@@ -61,6 +61,7 @@ class Block:
         "from_range_reader",
         "gap_end",
         "generation",
+        "held_until_ms",
         "is_error_pending",
         "is_undecodable",
         "keys",
@@ -106,6 +107,8 @@ class Block:
         """Pairs of (number of records the application had received, time in ms)."""
         self.extended: dict[int, RecordDeadline] = {}
         """Individual deadlines, keyed by index in the block."""
+        self.held_until_ms = 0
+        """The default timeouts wait until then for a transaction that has acked records here."""
         self.keys: list[bytes | None] = []
         """The raw record keys. Kept only if a key deserializer is set."""
         self.sizes: list[int] = []
@@ -133,6 +136,8 @@ class Block:
 
     def note_progress(self, reached: tuple[int, int], now_ms: int) -> None:
         """Start the timeout of newly received records. Poll batches are timed separately."""
+        if self.held_until_ms > now_ms:
+            self.restart_timeout(now_ms)
         if self.poll_batch is not None or self.is_error_pending:
             return
         seen = self.count_seen(reached)
@@ -402,13 +407,18 @@ class PartitionDeliveries:
         block.marks[start:end] = bytes((FAILED,)) * (end - start)
         self.failures.append(failure)
 
-    def return_range(self, start: int, end: int, attempt: int) -> None:
-        """Return the undelivered offsets [start, end) to the group for another member."""
+    def return_range(self, start: int, end: int, attempt: int, reason: str = NOT_SEEN) -> None:
+        """Return the offsets [start, end) to the group, without counting an attempt."""
         last = self.failures[-1] if self.failures else None
-        if last and (last.reason, last.end, last.attempt) == (NOT_SEEN, start, attempt):
+        if last and (last.kind, last.reason, last.end, last.attempt) == (
+            RELEASED,
+            reason,
+            start,
+            attempt,
+        ):
             last.end = end
         else:
-            self.failures.append(Failure(start, end, RELEASED, -1, NOT_SEEN, attempt))
+            self.failures.append(Failure(start, end, RELEASED, -1, reason, attempt))
 
     def return_block(self, block: Block) -> None:
         """Return a block's unacknowledged records to the group without counting an attempt."""

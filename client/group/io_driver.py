@@ -101,6 +101,7 @@ class GroupAgent:
 
         If `again` is True, the event is requeued when its callback is interrupted.
         """
+        self.core.aborts.apply_pending(prefetched, monotonic_ms())
         return self._run_callbacks(
             self.core.take_notice(prefetched), self.callbacks.active(), again=again
         )

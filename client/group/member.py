@@ -23,6 +23,7 @@ from collections.abc import Iterable, Sequence
 from ringlog.client.errors import CoordinatorNotReady, RinglogError, UnknownTopic
 from ringlog.client.fetch.fetcher import Fetcher
 from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.aborts import Aborts, Place
 from ringlog.client.group.ack_sender import AckSender, start_flush, unflushed
 from ringlog.client.group.assigned_partition import AssignedPartition, not_assigned_error
 from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
@@ -99,7 +100,7 @@ class GroupCore:
         """Whether there is an event for the polling thread to handle."""
         self.paused: set[TopicPartition] = set()
         self.pauses_all = False
-        self.pause = FailurePause()
+        self.pause, self.aborts = FailurePause(), Aborts(self)
         self.partition_counts: dict[bytes, int] = {}
         """Partition counts by topic UUID, as of the subscription.
 
@@ -255,6 +256,32 @@ class GroupCore:
         if back := self.in_flight.take_back_batch(poll_batch):
             self._redeliver([*back, *self.in_flight.take_back(prefetched.drop(self.partitions))])
             self.in_flight.needs_step = True
+
+    def deliver_again(self, back: list[Place], prefetched: PrefetchQueue) -> None:
+        """Deliver records that were taken back before any later ones of their partitions."""
+        self._redeliver([*back, *self._make_way(back, prefetched)])
+
+    def release(self, places: list[Place], reason: str, prefetched: PrefetchQueue) -> None:
+        """Like `deliver_again` for in-flight records, but only if the coordinator agrees."""
+        for block, offset in places:
+            block.take(offset)
+            self.partitions[block.partition].deliveries.return_range(
+                offset, offset + 1, block.attempt, reason
+            )
+        self.in_flight.is_urgent = True
+        self._redeliver(self._make_way(places, prefetched))
+        for partition in {block.partition for block, _ in places}:
+            self._note_failures(self.partitions[partition])
+
+    def _make_way(self, places: list[Place], prefetched: PrefetchQueue) -> list[Place]:
+        """Hold back first deliveries for these records, and take back the prefetched ones."""
+        partitions = {block.partition for block, _ in places}
+        for partition in partitions:
+            self.partitions[partition].redeliveries.is_returning = True
+            self.partitions[partition].suspend()
+            self.marks.touch(partition)
+            self.in_flight.needs_step = True
+        return self.in_flight.take_back(prefetched.drop(partitions))
 
     def _redeliver(self, back: list[tuple[Block, int]]) -> None:
         for partition in {block.partition for block, _ in back}:

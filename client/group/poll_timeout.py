@@ -16,6 +16,7 @@ When a record times out, the batch is *stuck* until the next sign of progress. I
 """
 
 import enum
+from collections.abc import Callable
 
 
 class Overdue(enum.Enum):
@@ -28,6 +29,10 @@ class Overdue(enum.Enum):
     """The whole rest of the batch."""
 
 
+def _nobody() -> None:
+    return None
+
+
 class PollBatch:
     """The timeout state of the records returned by one `poll`."""
 
@@ -38,6 +43,7 @@ class PollBatch:
         "is_single",
         "is_stuck",
         "reached",
+        "runner",
         "since_ms",
     )
 
@@ -46,6 +52,8 @@ class PollBatch:
         self.since_ms = since_ms
         self.is_returned = is_returned
         """Whether `poll` has returned the batch. Another thread may commit while it is built."""
+        self.runner: Callable[[], object] = _nobody
+        """A weak reference to the thread or task that polled."""
         self.is_single = False
         """Whether the batch has exactly one record."""
         self.has_gaps = False

@@ -1,12 +1,14 @@
 """Defaults and validation for the settings of `BatchProducer`."""
 
 import os
+import re
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any, Literal, get_args
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.protocol.messages import ACKS_ALL
+from ringlog.client.protocol.transactions import MAX_TIMEOUT_MS
 from ringlog.client.runtime.config import (
     ClientConfig,
     bootstrap_addresses,
@@ -14,6 +16,7 @@ from ringlog.client.runtime.config import (
     standby_addresses,
 )
 from ringlog.client.runtime.credentials import credentials_from
+from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 MAX_IN_FLIGHT = 16
 """Number of recent batches that a broker remembers per producer and partition to detect retries."""
@@ -22,6 +25,7 @@ MIB = 1024 * 1024
 Acks = Literal["all", -1, 0, 1]
 Compression = Literal["gzip", "snappy", "lz4", "zstd"]
 _MAX_MS = 2**31 - 1
+_ID = re.compile(rf"(?!\.\.?\Z)[A-Za-z0-9._-]{{1,{MAX_TOPIC_NAME_LENGTH}}}")
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,6 +94,17 @@ class ProducerConfig:
     A `with` block that ends with an exception keeps that exception. A producer that is left open
     cannot raise at exit, so it only logs.
     """
+    transactional_id: str | None = None
+    """Makes the producer send in transactions, and only in them. Named like a group.
+
+    The producer's first transaction fences any earlier producer with this id, and aborts what that
+    one left open. So give each running producer its own id, and the same one after a restart.
+    """
+    transaction_timeout_ms: int = 10_000
+    """Maximum time from a transaction's first send to its commit, up to 15 minutes.
+
+    The broker then aborts it. Until a transaction ends, it holds up the readers of its partitions.
+    """
 
     def __post_init__(self) -> None:
         """Validate the settings, raising `InvalidArgument` for a bad value."""
@@ -113,6 +128,21 @@ class ProducerConfig:
         check_number("max_block_ms", self.max_block_ms, 0, _MAX_MS)
         check_number("delivery_timeout_ms", self.delivery_timeout_ms, 1, _MAX_MS)
         check_number("max_in_flight", self.max_in_flight, 1, MAX_IN_FLIGHT)
+        check_number("transaction_timeout_ms", self.transaction_timeout_ms, 1, MAX_TIMEOUT_MS)
+        if self.transactional_id is not None:
+            self._check_transactional(self.transactional_id)
+
+    def _check_transactional(self, name: object) -> None:
+        if not isinstance(name, str) or not _ID.fullmatch(name):
+            raise InvalidArgument(
+                f"invalid transactional_id {name!r:.300}",
+                hint=f"use 1 to {MAX_TOPIC_NAME_LENGTH} letters, digits, '.', '_' and '-'",
+            )
+        if self.wire_acks != ACKS_ALL or not self.enable_idempotence:
+            raise InvalidArgument(
+                'transactions need acks="all" and enable_idempotence=True',
+                hint="leave both at their defaults",
+            )
 
     @property
     def wire_acks(self) -> int:

@@ -18,7 +18,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from ringlog.client.errors import ClientClosed, DeadlineExceeded, RinglogError
+from ringlog.client.errors import ClientClosed, DeadlineExceeded, RinglogError, TransactionAborted
 from ringlog.client.health import Health
 from ringlog.client.metrics import ProducerMetrics
 from ringlog.client.network.engine import Host
@@ -44,6 +44,7 @@ from ringlog.client.producer.health import health_after_failure, producer_health
 from ringlog.client.producer.missing_partitions import PartitionCreator
 from ringlog.client.producer.outage import Outage
 from ringlog.client.producer.sender import Sender
+from ringlog.client.producer.transactional_sender import SendPermit, TransactionalSender
 from ringlog.client.protocol.messages import (
     InitProducerIdRequest,
     InitProducerIdResponse,
@@ -98,13 +99,15 @@ class ProducerAgent:
         self._wall_ms = wall_ms
         self._metadata_seen = 0
         self._creator = PartitionCreator(client, rng)
-        self.failures = FailureLog(raises=config.raise_on_failure)
+        self.permit = None if config.transactional_id is None else SendPermit()
+        # The end of a transaction has already raised its failures.
+        self.failures = FailureLog(raises=config.raise_on_failure and self.permit is None)
         self._counts: Counter[str] = Counter()
         """The totals of `ProducerMetrics`, by field name."""
         self._now_ms = self._iteration_wall_ms = 0
         """Monotonic and wall-clock time of the last event-loop iteration."""
-        self._new_sender = partial(
-            Sender,
+        self._new_sender: Callable[[], Sender] = partial(
+            Sender if self.permit is None else partial(TransactionalSender, self.permit),
             config,
             client.network.metadata,
             rng,
@@ -255,6 +258,7 @@ class ProducerAgent:
             self.last_success_ms = now_ms
             queue.outage.end()
             self._outage.end()
+        if error is None or isinstance(error, TransactionAborted):
             return
         found = self.watch.health_after_expiry(batch.opened_ms, now_ms) or health_after_failure(
             batch, error, queue, self._client.network.metadata, now_ms
@@ -379,6 +383,8 @@ class ProducerAgent:
     def _count_failed(self, effects: list[Effect]) -> None:
         for effect in effects:
             if isinstance(effect, Completed) and (error := effect.error) is not None:
+                if isinstance(error, TransactionAborted):
+                    continue  # the application is told of the cause
                 batch = effect.batch
                 self.failures.record(batch.topic, batch.partition, batch.count, error, self._now_ms)
 

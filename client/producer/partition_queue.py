@@ -25,6 +25,7 @@ from ringlog.client.network.metadata import FreshnessCheck
 from ringlog.client.network.requests import LEADER_CHECK_MS
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.outage import PARTITION_OUTAGE_EXPIRY_MS, Outage
+from ringlog.storage.records.batch import TRANSACTIONAL_FLAG
 from ringlog.storage.records.codec import EncodedRecords, seal_batch
 from ringlog.storage.types import NO_PRODUCER_ID
 
@@ -47,6 +48,7 @@ class PartitionQueue:
         "failed_broker",
         "failures",
         "in_flight",
+        "is_transactional",
         "last_ack_ms",
         "last_error",
         "leader_check",
@@ -81,6 +83,7 @@ class PartitionQueue:
         self.in_flight: list[Batch] = []
         self.producer_id: int = NO_PRODUCER_ID
         self.epoch = -1
+        self.is_transactional = False
         self.next_sequence = 0
         self.next_send_index = 0
         """The `send_index` for the next batch."""
@@ -271,6 +274,7 @@ class PartitionQueue:
                     producer_id=self.producer_id,
                     producer_epoch=self.epoch,
                     base_sequence=batch.base_sequence,
+                    flags=TRANSACTIONAL_FLAG if self.is_transactional else 0,
                 )
             )
 

@@ -15,6 +15,7 @@ the I/O thread sends and retries the batches.
 import contextlib
 import os
 import sys
+import threading
 import types
 from collections.abc import Callable, Sequence
 from datetime import datetime
@@ -50,11 +51,15 @@ from ringlog.client.producer.send_path import (
     unconfirmed_error,
 )
 from ringlog.client.producer.serializers import HeadersLike, Serializer
+from ringlog.client.producer.transaction import TransactionCore, refuse_plain_sends
+from ringlog.client.producer.transactional_id import TransactionalId
 from ringlog.client.protocol.messages import ACKS_ALL
 from ringlog.client.protocol.scheduled import SUFFIX
+from ringlog.client.runtime import signal_safe
 from ringlog.client.runtime.arguments import check_timeout, existing_topic, optional_timeout
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.client.runtime.credentials import CredentialsSource
+from ringlog.client.runtime.future import Completion
 from ringlog.client.runtime.no_copy import NotCopyable
 
 CLOSE_TIMEOUT_S = 5.0
@@ -72,6 +77,8 @@ class BatchProducer(NotCopyable):
             delivery = producer.send("orders", b"value", key=b"k")
             print(delivery.result(timeout=5).offset)
     """
+
+    _transactional_id: TransactionalId | None = None
 
     def __init__(  # noqa: PLR0913 one keyword argument per setting
         self,
@@ -100,6 +107,8 @@ class BatchProducer(NotCopyable):
         retry_backoff_max_ms: int = 1_000,
         metadata_max_age_ms: int = 300_000,
         raise_on_failure: bool = False,
+        transactional_id: str | None = None,
+        transaction_timeout_ms: int = 10_000,
     ) -> None:
         """Create a producer. It does not connect until the first `send`.
 
@@ -134,7 +143,11 @@ class BatchProducer(NotCopyable):
         send_path = self._new_send_path(self._client, rng=new_rng())
         self._assemble(send_path)
         is_plain = connections.credentials is None and not connections.standby_servers
-        if is_plain and config.enable_idempotence and config.wire_acks == ACKS_ALL:
+        if config.transactional_id is not None:
+            self._transactional_id = TransactionalId(self._client, self._agent)
+            self._turn = threading.Lock()
+            refuse_plain_sends(self)
+        elif is_plain and config.enable_idempotence and config.wire_acks == ACKS_ALL:
             self._agent.lone = LoneSender(self._client, self._agent)
 
     def _assemble(self, send_path: SendPath) -> None:
@@ -353,6 +366,22 @@ class BatchProducer(NotCopyable):
         self._prepare(topic)
         return self._add(topic + SUFFIX, record, 0)
 
+    def transaction(self) -> "Transaction":
+        """Return a context manager whose sends and acks take effect together or not at all.
+
+        The end of the `with` block commits. An exception in the block aborts and propagates. The
+        producer needs a `transactional_id`. It runs one transaction at a time, and other threads
+        wait for their turn for up to `max_block_ms`. The `with` statement raises these errors:
+
+        Raises:
+            TransactionAborted: Nothing took effect. The producer can begin another transaction.
+            OutcomeUnknown: The commit got no answer within `request_timeout_ms`. All of the
+                transaction takes effect or none. The producer can begin another one.
+            ProducerFenced: Nothing took effect, because a newer producer has the same id.
+            NotAuthorized, UnsupportedVersion, ClientClosed, ClientForked: It cannot begin.
+        """
+        return Transaction(self)
+
     def _prepare(self, topic: str) -> None:
         if not self._scheduling.is_prepared(topic):
             operations.run(self._client, None, self._scheduling.prepare(topic))
@@ -471,6 +500,8 @@ class BatchProducer(NotCopyable):
         self._accumulator.close(closed_error())
         open_records = 0
         try:
+            if self._transactional_id is not None:
+                operations.run(self._client, None, self._transactional_id.close(timeout))
             self.flush(timeout)
         except ClientForked:
             self._stop()
@@ -532,9 +563,83 @@ class BatchProducer(NotCopyable):
             is_open = not self._closed and self._accumulator.closed_error is None
             self._agent.forked = True
             self._accumulator.on_forked(forked_error())
-            if is_open:
+            if is_open and self._transactional_id is None:  # or the child would fence its parent
                 self._inherited += (self._client, self._send_path)
                 self._open(self._client.config)
+
+
+class Transaction(TransactionCore):
+    """Sends and acks that commit together. `BatchProducer.transaction` returns one."""
+
+    def __init__(self, producer: BatchProducer) -> None:
+        """Call `producer.transaction()` instead."""
+        super().__init__(producer._transactional_id)  # noqa: SLF001 the same module
+        self._producer = producer
+        self._client, self._turn = producer._client, producer._turn  # noqa: SLF001 likewise
+
+    def __enter__(self) -> Self:
+        operations.run(self._client, None, self._begin())
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: types.TracebackType | None,
+    ) -> None:
+        operations.run(self._client, None, self._end(error))
+
+    def send(
+        self,
+        topic: str,
+        value: object,
+        key: object = None,
+        headers: HeadersLike | None = None,
+        partition: int | None = None,
+        timestamp_ms: int | None = None,
+    ) -> Delivery:
+        """Send a record like `BatchProducer.send`. Readers get it only if the transaction commits.
+
+        There is no need to check the delivery: if it fails, the transaction aborts.
+
+        Raises:
+            TransactionAborted: The transaction can no longer commit.
+            RinglogError: The record is invalid or has no destination, as in `BatchProducer.send`.
+                If the block catches this, the transaction can commit without the record.
+        """
+        if not self._is_open or self._permit.error is not None:
+            self._refuse()
+        owner, self._is_empty = self._owner, False
+        owner.sending += 1
+        try:
+            if not self._is_open:  # the block has just ended, and did not see this call
+                self._refuse()
+            delivery = BatchProducer.send(
+                self._producer, topic, value, key, headers, partition, timestamp_ms
+            )
+        except RinglogError as error:
+            self._on_send_error(error)
+            raise
+        finally:
+            owner.sending -= 1
+        self._sent.append(delivery)
+        return delivery
+
+    def _runner(self) -> object:
+        return threading.current_thread()
+
+    def _take_turn(self, timeout: float) -> None:
+        if not signal_safe.acquire(self._turn, timeout):
+            raise TimeoutError
+
+    def _give_turn(self) -> None:
+        self._turn.release()
+
+    def _sleep(self, seconds: float) -> None:
+        Completion().wait(seconds)
+
+    def _flush(self, timeout: float) -> None:
+        self._producer.flush(timeout)
 
 
 def _aborted_error(open_records: int, timeout: float | None) -> DeadlineExceeded:

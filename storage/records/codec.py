@@ -244,6 +244,7 @@ def seal_batch(
     producer_id: int = NO_PRODUCER_ID,
     producer_epoch: int = NO_EPOCH,
     base_sequence: int = NO_SEQUENCE,
+    flags: int = 0,
 ) -> bytes:
     """Add a header to encoded records and return the complete batch.
 
@@ -258,7 +259,7 @@ def seal_batch(
         size_bytes=body.batch_size_bytes,
         leader_epoch=LeaderEpoch(leader_epoch),
         crc=0,
-        attributes=body.codec,
+        attributes=body.codec | flags,
         last_offset_delta=body.last_offset_delta,
         base_timestamp=body.base_timestamp,
         max_timestamp=body.max_timestamp,

@@ -27,8 +27,8 @@ PACKAGE_ORDER = {
     "storage": ("fs", "records", "state", "segments", "log", "compaction", "integrity"),
     "registry": ("placement", "zookeeper"),
     "client": (
-        *("protocol", "runtime", "network", "producer", "fetch"),
-        *("group", "consumer", "admin", "aio"),
+        *("protocol", "runtime", "network", "fetch", "group"),
+        *("consumer", "producer", "admin", "aio"),
     ),
     "broker": (
         *("config", "runtime", "security", "network", "peers", "replicas"),
@@ -187,6 +187,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/consumer/sync.py": ("*", "public API that blocks with a timeout"),
     "client/consumer/poller.py": ("threading", "only one thread may poll at a time"),
     "client/producer/scheduling.py": ("secrets", "ids must differ between forked processes"),
+    "client/producer/transactional_id.py": ("secrets", "forked processes must differ"),
     "client/protocol/passwords.py": ("secrets", "a salt must not be predictable"),
     "client/admin/sync.py": ("*", "public API that blocks with a timeout"),
     "client/network/zmq_transport.py": (

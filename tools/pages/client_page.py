@@ -189,7 +189,12 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         group_info.DeadLetter,
         group_info.RedriveResult,
     ),
-    "BatchProducer": (delivery.Delivery, delivery.RecordMetadata, metrics.ProducerMetrics),
+    "BatchProducer": (
+        delivery.Delivery,
+        delivery.RecordMetadata,
+        client.Transaction,
+        metrics.ProducerMetrics,
+    ),
     "Consumer": (
         record.Record,
         types.TopicPartition,
@@ -340,7 +345,7 @@ def _origin(cls: type) -> list[str]:
 def _result(cls: type) -> list[str]:
     """Render a result type's docstring, fields and methods."""
     node = _node(cls)
-    if cls is delivery.Delivery:  # its fields are internal
+    if cls in {delivery.Delivery, client.Transaction}:  # their fields are internal
         return _class(cls)
     lines = [" ".join((ast.get_docstring(node) or "").split()), ""]
     lines += ["| field | type | meaning |", "|---|---|---|"]
@@ -360,6 +365,7 @@ def _asyncio() -> list[str]:
         client.AsyncBatchProducer,
         client.AsyncConsumer,
         client.AsyncDelivery,
+        client.AsyncTransaction,
     ):
         awaited: list[str] = []
         plain: list[str] = []

@@ -77,6 +77,8 @@ class Redeliveries:
     """Whether `retry_order` was `block`, which stays in effect until a switch to `key` is safe."""
     _lacks_keys = False
     """Whether the keys of earlier owners' failed records are being read (`retry_order="key"`)."""
+    is_returning = False
+    """Whether first deliveries wait for the records of an aborted transaction to come back."""
     _opening_retry_end = 0
     """The end of the inherited retry that must be delivered before any other record."""
 
@@ -149,6 +151,11 @@ class Redeliveries:
     @property
     def is_blocked(self) -> bool:
         """Whether first deliveries must wait until a failed record has been retried."""
+        if self.is_returning:
+            is_coming = self._reader.pending or self._outbox.unstored_failures
+            self.is_returning = bool(is_coming) and not self._position.suspect_end
+            if self.is_returning:
+                return True
         if 0 <= self._position.committed < self._opening_retry_end and any(
             one.start < self._opening_retry_end and self._is_inherited(one)
             for one in self.waiting()

@@ -5,17 +5,18 @@ import re
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer, Delivery
+from ringlog.client import Admin, BatchProducer, Consumer, Delivery, Transaction
 from ringlog.client.aio.admin import AsyncAdmin
 from ringlog.client.aio.consumer import AsyncConsumer
 from ringlog.client.aio.delivery import AsyncDelivery
-from ringlog.client.aio.producer import AsyncBatchProducer
+from ringlog.client.aio.producer import AsyncBatchProducer, AsyncTransaction
 
 CLASS_PAIRS: list[tuple[type, type]] = [
     (Admin, AsyncAdmin),
     (BatchProducer, AsyncBatchProducer),
     (Delivery, AsyncDelivery),
     (Consumer, AsyncConsumer),
+    (Transaction, AsyncTransaction),
 ]
 PROTOCOLS = {
     "__enter__": "__aenter__",
@@ -26,7 +27,8 @@ PROTOCOLS = {
 
 NEVER_AWAITED: dict[type, set[str]] = {
     AsyncDelivery: {"done", "add_done_callback"},
-    AsyncBatchProducer: {"health", "metrics"},
+    AsyncBatchProducer: {"health", "metrics", "transaction"},
+    AsyncTransaction: {"ack"},
     AsyncConsumer: {
         *("ack", "nack", "reject", "extend", "seek", "pause", "resume", "health", "replay"),
         "metrics",
@@ -34,7 +36,7 @@ NEVER_AWAITED: dict[type, set[str]] = {
 }
 """Methods that never wait, and so are not coroutines in the asyncio class."""
 
-NAMES = re.compile(r"\b(Delivery|BatchProducer|Consumer|Admin|Iterator)\b")
+NAMES = re.compile(r"\b(Delivery|BatchProducer|Consumer|Admin|Iterator|Transaction)\b")
 
 
 def surface(cls: type) -> dict[str, object]:

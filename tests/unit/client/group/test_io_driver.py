@@ -8,6 +8,7 @@ import pytest
 
 from ringlog.client.errors import GroupTaken
 from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.aborts import Aborts
 from ringlog.client.group.coordinator_client import CoordinatorRequest
 from ringlog.client.group.io_driver import GroupAgent
 from ringlog.client.group.member import GroupCore
@@ -33,6 +34,7 @@ class World(AgentWorld):
         self.core = SimpleNamespace(
             step=self.take_requests_due,
             next_deadline_ms=lambda now_ms: now_ms + 7,
+            aborts=Aborts(None),
             take_notice=lambda _ahead: self.notice,
             member=SimpleNamespace(is_accepted=lambda _topics: True),
             needs_wakeup=False,
