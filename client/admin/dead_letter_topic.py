@@ -178,11 +178,17 @@ def list_offset_bounds(dlq: DeadLetterTopic, timeout_ms: int) -> Steps[list[tupl
 
 
 def try_list_offset_bounds(
-    topic: str, topic_uuid: bytes, numbers: Sequence[int], timeout_ms: int
+    topic: str,
+    topic_uuid: bytes,
+    numbers: Sequence[int],
+    timeout_ms: int,
+    *,
+    uncommitted: bool = False,
 ) -> Steps[tuple[OffsetBounds, PartitionErrors]]:
     """Return the start and end offsets of partitions, and the errors of those that failed.
 
     The requests run in parallel, so all unavailable partitions together cost one `timeout_ms`.
+    With `uncommitted`, the ends include unfinished transactions.
     """
     responses = yield SendRequests(
         [
@@ -192,7 +198,8 @@ def try_list_offset_bounds(
                     [
                         ListOffsetsPartition(topic, topic_uuid, number, at)
                         for at in (EARLIEST, LATEST)
-                    ]
+                    ],
+                    uncommitted,
                 ),
             )
             for number in numbers
@@ -244,7 +251,8 @@ def fetch_records(
     if len(fetched_by_partition) < len(offsets):
         number = min(offsets.keys() - fetched_by_partition.keys())
         raise OffsetNotAvailable(
-            f"{dlq.name}-{number} returned no records at offset {offsets[number]}", hint="try again"
+            f"{dlq.name}-{number} returned no records at offset {offsets[number]}",
+            hint="try again; ringlog transaction list shows if a transaction holds them up",
         )
     return fetched_by_partition
 

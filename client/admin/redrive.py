@@ -261,8 +261,9 @@ class Redrive:
         if self._latest is not None:
             return
         source = self._dlq._replace(name=self._dlq.topic, topic_uuid=b"")
+        # A newer value may be behind an unfinished transaction, so wait for that too.
         bounds, errors = yield from try_list_offset_bounds(
-            source.name, b"", [number], self._timeout_ms
+            source.name, b"", [number], self._timeout_ms, uncommitted=True
         )
         if errors:
             raise errors[number]

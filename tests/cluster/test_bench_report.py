@@ -42,6 +42,15 @@ def test_failing_step_stops_no_other_and_keeps_its_section(report, tmp_path, mon
     assert page.read_text() == text
 
 
+@pytest.mark.long
+def test_transactions_step_fills_its_section(report, tmp_path, monkeypatch):
+    step = run.Step("transactions --records 0 --aborted 100", "")
+    monkeypatch.setitem(run.STEPS, "transactions", step)
+    (page := tmp_path / "page").write_text(marked("transactions"))
+    assert report("transactions", "--page", page) == Exit.DONE
+    assert all(part in page.read_text() for part in ("| Aborted transactions | ", "| 100 | "))
+
+
 def test_bad_options_are_refused_before_measuring(report, tmp_path):
     (page := tmp_path / "page").write_text("No markers.\n")
     assert report("delivery", "--page", page) == report("sideways") == Exit.USAGE

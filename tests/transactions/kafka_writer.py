@@ -25,7 +25,7 @@ class Writer:
             self._producer.begin_transaction()
         self._is_open = True
         for value in values:
-            self._producer.produce(self._topic, value, partition=0)
+            self._producer.produce(self._topic, value, b"anna", partition=0)
         assert self._producer.flush(WAIT_TIMEOUT_S) == 0
         if offsets:
             consumer = Consumer({**self._settings, "group.id": offsets[0]})

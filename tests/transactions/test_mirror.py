@@ -1,11 +1,14 @@
 """The mirror copies the committed view, and never lets a group get ahead of its output."""
 
 import shutil
+import threading
 
 import pytest
 from confluent_kafka import KafkaException
 
+from ringlog.broker.transactions.groups import GroupHolds
 from ringlog.client import BatchProducer, Consumer
+from ringlog.client.errors import Busy, DeadlineExceeded
 from ringlog.tools.mirror.status import differences_between
 from tests.fixtures.clients import consumer_of, make_topic, read
 from tests.fixtures.mirror import Pair
@@ -41,6 +44,25 @@ def test_a_planned_switch_ends_transactions_and_leaves_nothing_committed_behind(
     assert first.values("t") == [b"a", b"b"]
     assert first.committed("billing") == {("input", 0): 3}
     assert sorted(first.admin.list_topics()) == ["input", "t"]
+
+
+def test_a_planned_switch_waits_until_the_group_has_the_outcome(pair, monkeypatch):
+    write_marker, is_reachable = GroupHolds.write_marker, threading.Event()
+
+    async def delayed(holds, request):
+        if not is_reachable.is_set():
+            raise Busy("the marker is late")
+        await write_marker(holds, request)
+
+    monkeypatch.setattr(GroupHolds, "write_marker", delayed)
+    monkeypatch.setattr("ringlog.broker.transactions.groups.OVERDUE_MS", 600_000)
+    Writer(pair.first.broker).commit(b"a", offsets=("billing", "input", 2))
+    with pytest.raises(DeadlineExceeded):
+        pair.promote(pair.second, timeout_ms=1_000)
+    assert pair.first.record.role == "primary"
+    is_reachable.set()
+    assert pair.promote(pair.second).is_drained
+    assert pair.second.committed("billing") == {("input", 0): 2}
 
 
 def test_progress_waits_for_output_behind_an_open_transaction(pair):

@@ -6,13 +6,13 @@ import json
 import pytest
 from confluent_kafka import KafkaException, TopicPartition
 
-from ringlog.client import Admin, AsyncAdmin
-from ringlog.client.errors import UnknownTransaction
+from ringlog.client import Admin, AsyncAdmin, BatchProducer
+from ringlog.client.errors import OffsetNotAvailable, UnknownTransaction
 from ringlog.tools.cli import main
 from tests.console.conftest import Browser
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import consumer_of, fill
-from tests.fixtures.console import MARKUP, console_for
+from tests.fixtures.console import MARKUP, console_for, fail_records
 from tests.fixtures.waiting import until
 from tests.kafka import clients as kafka
 from tests.metrics.scraping import Scrape, scrape_when
@@ -143,6 +143,21 @@ def test_the_lag_in_seconds_is_known_for_a_group_that_stopped_at_a_marker(broker
     Writer(broker).commit(b"a", offsets=("stopped", "t", 1)).abort(b"x").commit(b"b")
     labels = {"group": "stopped", "topic": "t"}
     until(lambda: Scrape(broker.server.metrics_endpoint)("group_lag_seconds", **labels))
+
+
+@pytest.mark.full
+def test_a_redrive_does_not_replace_a_value_behind_an_open_transaction(broker, admin, monkeypatch):
+    monkeypatch.setattr("ringlog.client.admin.dead_letter_topic.FETCH_WAIT_MS", 10)
+    admin.create_topic("orders", config={"cleanup.policy": "compact"})
+    fail_records(broker.address, {b"old": "no"})
+    writer = Writer(broker, topic="orders").open(b"x")
+    with BatchProducer(broker.address) as producer:
+        producer.send("orders", b"new", key=b"anna").result()
+    with pytest.raises(OffsetNotAvailable, match="ringlog transaction list"):
+        admin.redrive("orders", "billing")
+    writer.abort()
+    until(lambda: not admin.list_transactions())
+    assert admin.redrive("orders", "billing").redriven == 0
 
 
 @pytest.mark.full

@@ -9,6 +9,8 @@ from ringlog.broker.groups.state.commands import (
     GroupDeleted,
     GroupEmptied,
     GroupMade,
+    Held,
+    HoldEnded,
     KafkaMember,
     MemberJoined,
     MemberLeft,
@@ -63,6 +65,13 @@ def test_snapshot_rebuilds_an_equal_state() -> None:
     assert group.membership.members["b"].epoch == 4
     assert group.is_added_later("t", (UUID, 3))
     assert group.ledgers[UUID, 0].committed == 5
+
+
+def test_snapshot_remembers_that_a_transaction_has_used_the_group() -> None:
+    for ended in ([], [Held(UUID, 0, 16, 1, [5, 6]), HoldEnded(UUID, 0, 16)]):
+        group = made([command for _, command in image(made([*LIFE, *ended]))]).get("g")
+        assert group is not None
+        assert group.has_transactions == bool(ended)
 
 
 def test_snapshot_keeps_kafka_members_and_counts_their_bytes() -> None:
