@@ -193,6 +193,8 @@ class MirrorAppendHandler:
     def _append(self, partition: Partition, batch: memoryview, now_ms: int) -> None:
         # The topic's size limit is not applied: it may have been higher when the source got it.
         header = check_batch(batch, max_bytes=len(batch))
+        if header.is_transactional or header.is_control:  # no coordinator would ever end it
+            raise InvalidRequest("a copy takes committed records, not transactional batches")
         if header.base_offset != partition.log.end.offset:
             raise MirrorConflict(
                 f"a batch for partition {partition.key} begins at offset {header.base_offset}, but "

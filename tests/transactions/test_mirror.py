@@ -9,6 +9,9 @@ from confluent_kafka import KafkaException
 from ringlog.broker.transactions.groups import GroupHolds
 from ringlog.client import BatchProducer, Consumer
 from ringlog.client.errors import Busy, DeadlineExceeded
+from ringlog.client.network.requests import AtLeader
+from ringlog.client.protocol.mirror import MirrorAppendRequest, MirrorPartition
+from ringlog.storage.records.markers import marker_batch
 from ringlog.tools.mirror.status import differences_between
 from tests.fixtures.clients import consumer_of, make_topic, read
 from tests.fixtures.mirror import Pair
@@ -82,6 +85,15 @@ def test_progress_waits_for_output_behind_an_open_transaction(pair):
         until(lambda: second.committed("billing") == {("input", 0): 2})
         assert second.values("t") == [b"a"]
         until(lambda: not differences_between(first.client, second.client))
+
+
+def test_a_copy_refuses_transactional_batches(pair):
+    topic = pair.second.admin.describe_topic("t")
+    row = MirrorPartition("t", topic.topic_uuid, 0, topic.lineage.origin, 0, 0, 1, 0)
+    request, frames = MirrorAppendRequest(1, [row]), [marker_batch(commits=True, producer_id=1)]
+    response = pair.second.client.client.call(AtLeader("t", 0), request, frames)
+    assert "not transactional batches" in response.body.results[0].error.cause
+    assert pair.second.ends("t") == [0]
 
 
 def test_a_failback_cuts_off_open_and_aborted_transactions(pair):

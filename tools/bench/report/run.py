@@ -41,7 +41,7 @@ STEPS = {
     "transactions": Step(
         "transactions --runs 3",
         f"{_FEW} --warm-up 0 --aborted 100",
-        limit_s=240,
+        limit_s=360,
         takes_logs=True,
     ),
     "delivery": Step("delivery", "--records 5 --partitions 12"),
