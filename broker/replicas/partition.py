@@ -549,6 +549,7 @@ class Partition:
 
     def on_storage_failed(self, error: Exception) -> None:
         """Notify the listener that a write or flush failed."""
+        self.is_abandoned = True  # a shutdown in progress must not write a clean mark
         self._listener.on_storage_failed(self, error)
 
     # -- Raft group events

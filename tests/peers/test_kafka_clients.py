@@ -13,9 +13,11 @@ from ringlog.testing import LocalBroker
 from ringlog.tools.launch import peer_servers
 from tests.fixtures import gaps
 from tests.fixtures.certificates import kafka_tls
+from tests.fixtures.wire_client import WireClient
 from tests.kafka.secured import PASSWORD, SecuredKafkaBroker
 from tests.kafka.wire import KafkaBroker
 from tests.queue.queues import install
+from tests.transactions import raw
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
 
@@ -77,6 +79,19 @@ def test_topics_tool(broker):
     topics("--delete")
     with Admin(broker.address) as admin:
         assert "made" not in admin.list_topics()
+
+
+def test_transactions_tool(broker):
+    def transactions(arguments):
+        return tool(broker, "TransactionsCommand", arguments)
+
+    broker.create_topic("ledger")
+    with WireClient(broker.address) as client:
+        raw.RawProducer(client, "stuck").send(b"open", topic="ledger")
+        assert "Ongoing" in transactions("list")
+        assert "ledger-0" in transactions("describe --transactional-id stuck")
+        transactions("forceTerminateTransaction --transactionalId stuck")
+        assert (raw.read(client, "ledger")[0], raw.values(client, "ledger")) == (2, [])
 
 
 def test_console_and_consumer_group_tools(broker):

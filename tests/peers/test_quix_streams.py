@@ -1,4 +1,4 @@
-"""A stateful Quix Streams job recovers its state from a compacted changelog."""
+"""Quix Streams recovers its state from a compacted changelog, and runs exactly-once."""
 
 import json
 import subprocess
@@ -11,6 +11,7 @@ from ringlog.client import Admin, BatchProducer, Consumer
 from tests.fixtures.waiting import until
 from tests.kafka.wire import KafkaBroker
 from tests.queue.queues import install
+from tests.transactions.raw import values
 
 pytestmark = [pytest.mark.peers, pytest.mark.timeout(900)]
 
@@ -85,3 +86,55 @@ def test_state_is_recovered_from_a_compacted_changelog(tmp_path, monkeypatch):
         # The new state directory is empty, so the totals can only come from the changelog.
         expected = {name: totals[name] + 1 for name in names} | dict.fromkeys("bcd", 1)
         assert run_job(broker, tmp_path / "second", names) == expected
+
+
+EXACTLY_ONCE_JOB = """
+import os, sys, time
+from quixstreams import Application
+
+address, state_dir, dies_at = sys.argv[1:]
+app = Application(
+    address, consumer_group="counter", auto_offset_reset="earliest", state_dir=state_dir,
+    commit_every=20, loglevel="WARNING", processing_guarantee="exactly-once",
+    consumer_extra_config={"session.timeout.ms": 6000},
+    producer_extra_config={"transaction.timeout.ms": 10000},
+)
+
+def count(value, state):
+    state.set("total", total := state.get("total", 0) + 1)
+    if total == int(dies_at):
+        time.sleep(2)  # the counts since the last commit reach the broker
+        os._exit(9)
+    return total
+
+app.dataframe(app.topic("words")).apply(count, stateful=True).to_topic(app.topic("counts"))
+app.run()
+"""
+
+
+def test_exactly_once_counts_each_record_once_across_a_crash(tmp_path, monkeypatch):
+    install(QUIX_STREAMS, "quixstreams", monkeypatch)
+    with KafkaBroker(tmp_path) as broker, Consumer(bootstrap_servers=broker.address) as consumer:
+        for name in ("words", "counts"):
+            broker.create_topic(name)
+        with BatchProducer(broker.address, value_serializer="json") as producer:
+            for _ in range(100):
+                producer.send("words", {}, key="word")
+
+        def job(name, dies_at):
+            folder = str(tmp_path / name)
+            return [sys.executable, "-c", EXACTLY_ONCE_JOB, broker.kafka, folder, str(dies_at)]
+
+        def counts():
+            return [int(record.value) for record in consumer.replay("counts")]
+
+        assert subprocess.run(job("first", 50), check=False, timeout=240).returncode == 9
+        assert counts() == list(range(1, 41))
+        with subprocess.Popen(job("second", -1)) as second:
+            try:
+                until(lambda: second.poll() is not None or len(counts()) >= 100, timeout_s=180)
+            finally:
+                second.kill()
+        assert counts() == list(range(1, 101))
+        with broker.client() as client:
+            assert values(client, "counts", uncommitted=True).count(b"49") == 2

@@ -10,6 +10,8 @@ import importlib
 import inspect
 import resource
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from operator import attrgetter
 from pathlib import Path
 from types import CodeType
@@ -38,20 +40,28 @@ def mutated_code(mutant: Mutant) -> CodeType:
     return code
 
 
-def trial(mutant: Mutant) -> str:
-    """Try the mutant's recorded seed and then the others, and describe the first violation."""
+@contextmanager
+def applied(mutant: Mutant) -> Iterator[None]:
+    """Replace the code of the mutant's function inside the block."""
     code = mutated_code(mutant)
     module = importlib.import_module(f"ringlog.{mutant.module[:-3].replace('/', '.')}")
     function = attrgetter(code.co_qualname)(module)
     function = getattr(function, "fget", function)
     original, function.__code__ = function.__code__, code
     try:
-        for seed in (mutant.seed, *range(MAX_SEEDS)):
-            run(seed)
-    except Violation as error:
-        return f"seed {seed}: {str(error)!r}"
+        yield
     finally:
         function.__code__ = original
+
+
+def trial(mutant: Mutant) -> str:
+    """Try the mutant's recorded seed and then the others, and describe the first violation."""
+    with applied(mutant):
+        try:
+            for seed in (mutant.seed, *range(MAX_SEEDS)):
+                run(seed)
+        except Violation as error:
+            return f"seed {seed}: {str(error)!r}"
     return "survived"
 
 

@@ -2,6 +2,7 @@
 
 import sys
 import time
+from functools import partial
 
 import click
 
@@ -42,6 +43,7 @@ PROGRESS_INTERVAL_S = 5
     multiple=True,
     help="Disable one kind of fault without changing the others. Repeatable.",
 )
+@click.option("--transactions", is_flag=True, help="Run transactional workers as the clients.")
 @click.option("--shrink", "is_shrunk", is_flag=True, help="Minimize a failing run.")
 @click.option("--quiet", is_flag=True, help="Print only failures and the summary.")
 @click.option(
@@ -52,7 +54,7 @@ PROGRESS_INTERVAL_S = 5
     help="Instead of injecting faults, measure each broker's messages and CPU time in a cluster "
     "of this size, idle and while one broker fails. Repeatable.",
 )
-def command(
+def command(  # noqa: PLR0913  one argument for each option
     *,
     seed: int,
     steps: int,
@@ -60,6 +62,7 @@ def command(
     twice: bool,
     trace: bool,
     without: tuple[str, ...],
+    transactions: bool,
     is_shrunk: bool,
     quiet: bool,
     scale: tuple[int, ...],
@@ -90,11 +93,12 @@ def command(
                 f"{world.events.now_us / 1e6:.1f} simulated seconds, {phase}"
             )
 
+    run = partial(run_seed, progress=progress, transactions=transactions)
     for number in range(seed, seed + count):
-        result = run_seed(number, steps, without, print if trace else None, progress)
+        result = run(number, steps, without, print if trace else None)
         events += result.events
         if twice and not result.failure:
-            again = run_seed(number, steps, without, progress=progress)
+            again = run(number, steps, without)
             events += again.events
             if again.crc != result.crc or again.events != result.events:
                 failed += 1

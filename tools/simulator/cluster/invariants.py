@@ -99,8 +99,10 @@ class ClusterChecker:
         The broker's disk may have been wiped by the time a vote is granted.
         """
         self._highest_sent_terms: dict[tuple[str, Key], int] = {}
+        self._terms_to_peers: dict[tuple[str, Key, str], int] = {}
         self.damaged: set[tuple[str, str]] = set()
         """The corrupted (directory id, partition) pairs. Their entries are assumed durable."""
+        self.models_compaction = True
         self.view = DurableView()
         self.committed_logs: dict[Key, CommittedPartition] = {}
         self.counts: Counter[str] = Counter()
@@ -167,7 +169,7 @@ class ClusterChecker:
             committed_log = self.committed_logs[key] = CommittedPartition(
                 str(partition.key), seed_of(partition)
             )
-            if partition.settings.is_compacted:
+            if partition.settings.is_compacted and self.models_compaction:
                 committed_log.compaction = CompactionModel()
         return committed_log
 
@@ -270,8 +272,9 @@ class ClusterChecker:
                 self._check_vote(broker, key, message.term, self._candidates[to, key, message.term])
             else:
                 return
-        highest_term = self._highest_sent_terms.get(place, 0)
-        # Vote responses and messages queued for the bulk connection may be sent late.
+        # Each peer has a queue of its own. Vote responses and messages queued for the bulk
+        # connection may be sent late.
+        highest_term = self._terms_to_peers.get((*place, to), 0)
         is_late = isinstance(message, VoteAnswer) or addressed.payload
         if message.term < highest_term and not is_late:
             raise Violation(
@@ -279,7 +282,10 @@ class ClusterChecker:
                 f"{broker.name} sent a message in term {message.term} after term {highest_term}",
             )
         if message.term > highest_term:
-            self._highest_sent_terms[place] = message.term
+            self._terms_to_peers[*place, to] = message.term
+            self._highest_sent_terms[place] = max(
+                message.term, self._highest_sent_terms.get(place, 0)
+            )
 
     def _check_vote(self, broker: BrokerProcess, key: Key, term: int, candidate: str) -> None:
         assert broker.core is not None

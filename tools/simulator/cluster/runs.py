@@ -11,6 +11,7 @@ import msgspec
 
 from ringlog.tools.simulator.cluster.options import Options
 from ringlog.tools.simulator.cluster.world import ClusterWorld
+from ringlog.tools.simulator.transactions.world import TransactionWorld
 from ringlog.tools.simulator.violation import Violation
 
 
@@ -25,6 +26,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     simulated_ms: int
     crc: int
     counts: dict[str, int]
+    transactions: bool = False
     failure: str = ""
     """The failure message, starting with the invariant's identifier. Empty if the run passed."""
     details: str = ""
@@ -39,7 +41,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     def command(self) -> str:
         """The command line that reproduces this run."""
         left_out = "".join(f" --without {kind}" for kind in self.without)
-        return f"ringlog simulate --seed {self.seed} --steps {self.steps}{left_out}"
+        flags = left_out + " --transactions" * self.transactions
+        return f"ringlog simulate --seed {self.seed} --steps {self.steps}{flags}"
 
 
 def run_seed(
@@ -48,10 +51,14 @@ def run_seed(
     without: Iterable[str] = (),
     trace: Callable[[str], None] | None = None,
     progress: Callable[[ClusterWorld], None] = lambda _world: None,
+    *,
+    transactions: bool = False,
 ) -> Result:
     """Simulate one seed for `steps` events, with the fault kinds in `without` disabled."""
     left_out = tuple(sorted(set(without)))
-    world = ClusterWorld(seed, without=left_out, trace=trace)
+    world = (TransactionWorld if transactions else ClusterWorld)(
+        seed, without=left_out, trace=trace
+    )
     world.events.on_progress = lambda: progress(world)
     failure = details = ""
     was_enabled = gc.isenabled()
@@ -78,6 +85,7 @@ def run_seed(
         simulated_ms=world.events.now_us // 1000,
         crc=world.events.crc,
         counts=world.summary(),
+        transactions=transactions,
         failure=failure,
         details=details,
     )
@@ -89,7 +97,7 @@ def shrink(result: Result, log: Callable[[str], None]) -> Result:
 
     def attempt(steps: int, without: tuple[str, ...]) -> bool:
         nonlocal best
-        again = run_seed(best.seed, steps, without)
+        again = run_seed(best.seed, steps, without, transactions=result.transactions)
         fails = again.invariant == result.invariant
         log(f"{'fails' if fails else 'passes'}: {again.command}")
         if fails:

@@ -1,0 +1,139 @@
+"""Kafka's transactions, with confluent-kafka and with single requests."""
+
+import confluent_kafka as ck
+import pytest
+
+from ringlog.broker.kafka.errors import Code
+from ringlog.broker.kafka.messages import core, groups
+from ringlog.broker.kafka.messages import transactions as txn
+from ringlog.client import Consumer
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.kafka.clients import consume, consumer_of
+from tests.kafka.members import ClassicMember, await_coordinator
+from tests.kafka.wire import KafkaBroker
+from tests.transactions.raw import transactional_batch
+
+
+@pytest.fixture
+def broker(tmp_path):
+    with KafkaBroker(tmp_path) as running:
+        running.create_topic("t")
+        yield running
+
+
+class WireProducer:
+    def __init__(self, wire, timeout_ms=600_000):
+        self.wire, self.timeout_ms, self.producer = wire, timeout_ms, (-1, -1)
+        await_coordinator(wire)
+        until(lambda: self.init() == 0)
+
+    def init(self):
+        request = core.InitProducerIdRequest("id", self.timeout_ms, *self.producer)
+        response = self.wire.ask(request, core.InitProducerIdResponse)
+        if not response.error_code:
+            self.producer = response.producer_id, response.producer_epoch
+        return response.error_code
+
+    def add(self, *topics):
+        rows = [txn.AddPartitionsToTxnTopic(name, [0]) for name in topics]
+        request = txn.AddPartitionsToTxnRequest("id", *self.producer, rows)
+        found = self.wire.ask(request, txn.AddPartitionsToTxnResponse).results_by_topic_v3_and_below
+        return [one.results_by_partition[0].partition_error_code for one in found]
+
+    def send(self):
+        return self.wire.produce(transactional_batch([b"x"], self.producer)).error_code
+
+    def send_offset(self, offset, *member):
+        self.wire.ask(
+            txn.AddOffsetsToTxnRequest("id", *self.producer, "g"), txn.AddOffsetsToTxnResponse
+        )
+        rows = [
+            txn.TxnOffsetCommitRequestTopic("t", [txn.TxnOffsetCommitRequestPartition(0, offset)])
+        ]
+        request = txn.TxnOffsetCommitRequest("id", "g", *self.producer, *member, topics=rows)
+        return (
+            self.wire.ask(request, txn.TxnOffsetCommitResponse).topics[0].partitions[0].error_code
+        )
+
+    def end(self, commit, version=None):
+        request = txn.EndTxnRequest("id", *self.producer, commit)
+        return self.wire.ask(request, txn.EndTxnResponse, version).error_code
+
+    def describe(self, name="id"):
+        request = txn.DescribeTransactionsRequest([name])
+        return self.wire.ask(request, txn.DescribeTransactionsResponse).transaction_states[0]
+
+
+def offset_of(wire, stable):
+    asked = [
+        groups.OffsetFetchRequestGroup("g", topics=[groups.OffsetFetchRequestTopics("t", [0])])
+    ]
+    request = groups.OffsetFetchRequest(groups=asked, require_stable=stable)
+    row = wire.ask(request, groups.OffsetFetchResponse).groups[0].topics[0].partitions[0]
+    return row.error_code, row.committed_offset
+
+
+@pytest.mark.full
+def test_confluent_kafka_commits_and_aborts(broker):
+    producer = ck.Producer({"bootstrap.servers": broker.kafka, "transactional.id": "id"})
+    producer.list_topics("t", WAIT_TIMEOUT_S)
+    producer.init_transactions(WAIT_TIMEOUT_S)
+    for value in (b"first", b"aborted", b"last"):
+        producer.begin_transaction()
+        producer.produce("t", value)
+        producer.flush(WAIT_TIMEOUT_S)
+        end = producer.abort_transaction if value == b"aborted" else producer.commit_transaction
+        end(WAIT_TIMEOUT_S)
+    assert len(consume(broker.kafka, 3, **{"isolation.level": "read_uncommitted"})) == 3
+    with consumer_of(broker.kafka, **{"enable.partition.eof": True}) as consumer:
+        consumer.assign([ck.TopicPartition("t", 0, 0)])
+        assert [one.value() for one in consumer.consume(2, WAIT_TIMEOUT_S)] == [b"first", b"last"]
+        until(lambda: (end := consumer.poll(0.1)) is not None and end.offset() == 6)
+    with Consumer(bootstrap_servers=broker.address) as consumer:
+        assert [record.value for record in consumer.replay("t")] == [b"first", b"last"]
+
+
+def test_a_partition_must_be_added_and_a_decision_stands(broker):
+    with broker.wire() as wire:
+        producer = WireProducer(wire)
+        assert producer.send() == Code.INVALID_TXN_STATE
+        assert producer.add("t", "absent") == [Code.OPERATION_NOT_ATTEMPTED, 3]
+        assert (producer.add("t"), producer.send()) == ([0], 0)
+        row = producer.describe()
+        assert (row.transaction_state, row.topics) == ("Ongoing", [txn.TopicData("t", [0])])
+        assert producer.describe("absent").error_code == Code.TRANSACTIONAL_ID_NOT_FOUND
+        for states, count in ((["Ongoing"], 1), (["Empty"], 0), ([], 1)):
+            listed = wire.ask(txn.ListTransactionsRequest(states), txn.ListTransactionsResponse)
+            assert len(listed.transaction_states) == count
+        fetched = wire.fetch()
+        assert (fetched.high_watermark, fetched.last_stable_offset) == (1, 0)
+        assert [producer.end(one) for one in (True, True, False)] == [0, 0, Code.INVALID_TXN_STATE]
+        until(lambda: producer.describe().transaction_state == "CompleteCommit")
+        assert producer.send() == Code.INVALID_TXN_STATE
+
+
+def test_a_producer_recovers_from_a_timeout_but_not_from_a_takeover(broker):
+    with broker.wire() as wire:
+        producer = WireProducer(wire, timeout_ms=1)
+        producer.add("t")
+        until(lambda: producer.describe().transaction_state == "CompleteAbort")
+        codes = producer.end(True), producer.end(True, version=1), producer.init()
+        assert codes == (Code.PRODUCER_FENCED, Code.INVALID_PRODUCER_EPOCH, 0)
+        WireProducer(wire)
+        assert producer.init() == Code.PRODUCER_FENCED
+
+
+def test_offsets_are_unstable_until_the_marker(broker):
+    with broker.wire() as wire:
+        producer, member = WireProducer(wire), ClassicMember(wire)
+        member.join()
+        member.sync()
+        assert producer.send_offset(9, member.generation + 1, member.id) == Code.ILLEGAL_GENERATION
+        for offset, commit, expected in ((5, True, 5), (7, False, 5), (2, True, 2)):
+            before = offset_of(wire, stable=False)
+            assert producer.send_offset(offset, member.generation, member.id) == 0
+            assert offset_of(wire, stable=True) == (Code.UNSTABLE_OFFSET_COMMIT, -1)
+            assert offset_of(wire, stable=False) == before
+            assert producer.end(commit) == 0
+            until(lambda: producer.describe().transaction_state.startswith("Complete"))
+            assert offset_of(wire, stable=True) == (0, expected)

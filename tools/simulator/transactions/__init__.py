@@ -1,0 +1,1 @@
+"""The cluster simulation with transactional workers, behind `ringlog simulate --transactions`."""
