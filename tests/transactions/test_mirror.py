@@ -8,7 +8,7 @@ from confluent_kafka import KafkaException
 
 from ringlog.broker.transactions.groups import GroupHolds
 from ringlog.client import BatchProducer, Consumer
-from ringlog.client.errors import Busy, DeadlineExceeded
+from ringlog.client.errors import Busy, DeadlineExceeded, RinglogError
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol.mirror import MirrorAppendRequest, MirrorPartition
 from ringlog.storage.records.markers import marker_batch
@@ -66,6 +66,27 @@ def test_a_planned_switch_waits_until_the_group_has_the_outcome(pair, monkeypatc
     is_reachable.set()
     assert pair.promote(pair.second).is_drained
     assert pair.second.committed("billing") == {("input", 0): 2}
+
+
+def test_a_native_pipeline_repeats_nothing_after_a_planned_switch(pair):
+    def bill(address, count, before_commit=lambda: None):
+        with (
+            BatchProducer(address, transactional_id="billing-1") as producer,
+            consumer_of(address, "input", group_id="billing", group_mode="shared") as consumer,
+        ):
+            for number in range(count):
+                (record,) = until(lambda: consumer.poll(0.05, 1))
+                with producer.transaction() as transaction:
+                    transaction.send("t", record.value).result()
+                    transaction.ack(consumer, record)
+                    if number == count - 1:
+                        before_commit()
+
+    with pytest.raises(RinglogError):
+        bill(pair.first.address, 3, lambda: pair.promote(pair.second))
+    assert len(pair.second.values("t")) == 2
+    bill(pair.second.address, 3)
+    assert sorted(pair.second.values("t")) == sorted(pair.second.values("input"))
 
 
 def test_progress_waits_for_output_behind_an_open_transaction(pair):

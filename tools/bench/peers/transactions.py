@@ -12,6 +12,7 @@ from typing import Any
 
 from confluent_kafka import Producer
 
+from ringlog.client import BatchProducer
 from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.peers.brokers import BROKERS, Broker
 from ringlog.tools.bench.peers.driver import TIMEOUT_S, Meter, invalid
@@ -20,7 +21,7 @@ from ringlog.tools.bench.process_usage import tree_cpu_s
 from ringlog.tools.bench.workdir import working_directory
 
 TOPIC = "bench"
-ENTRANTS = [BROKERS[name] for name in ("kafka-listener", "kafka-flush")]
+ENTRANTS = [BROKERS[name] for name in ("kafka-listener", "kafka-flush", "ringlog")]
 
 _Commit = Callable[[Sequence[Row]], None]
 
@@ -45,8 +46,9 @@ def measure(
             (home := workdir / str(number)).mkdir()
             server = stack.enter_context(broker.start(home))
             driver = stack.enter_context(closing(server.connect(server.address)))
+            connect = _native if broker is BROKERS["ringlog"] else _confluent
             driver.create_topic(TOPIC)
-            commit = _confluent(server.address)
+            commit = connect(stack, server.address)
             run, until_s = partial(_rate, commit, parts), time.monotonic() + warm_up
             while broker.is_jvm and time.monotonic() < until_s:
                 _rate(commit, [part[:10] for part in parts[:100]])
@@ -80,7 +82,18 @@ def _rate(commit: _Commit, parts: list[list[Row]]) -> float:
     return sum(map(len, parts)) / (time.perf_counter() - began_s)
 
 
-def _confluent(address: str) -> _Commit:
+def _native(stack: ExitStack, address: str) -> _Commit:
+    producer = stack.enter_context(BatchProducer(address, transactional_id="bench"))
+
+    def commit(rows: Sequence[Row]) -> None:
+        with producer.transaction() as transaction:
+            for value, key, headers in rows:
+                transaction.send(TOPIC, value, key, headers)
+
+    return commit
+
+
+def _confluent(_stack: ExitStack, address: str) -> _Commit:
     # With the default backoff, the client would mostly sleep while its last transaction finishes.
     settings = {"transactional.id": "bench", "retry.backoff.ms": 1, "log_level": 2}
     producer: Any = Producer({"bootstrap.servers": address, **settings})
