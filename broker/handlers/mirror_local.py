@@ -47,6 +47,8 @@ def read_local_sources(append: Handler, context: Context, guard: SiteGuard) -> H
                     filled = structs.replace(request, partitions=rows)
                     append(filled, read, reply, context.runtime.now_ms())
             except BrokerError as error:
+                # A leader may have moved.
+                context.internal_client.refresh([one.topic for one in waiting.values()])
                 reply.fail(error)
 
         for index, source in list(waiting.items()):

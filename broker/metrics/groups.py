@@ -169,6 +169,8 @@ class GroupSampler:
                 read(index, headers[-1].next_offset, 1024 * max_bytes)  # as after a transaction
                 return
             found[index] = -1 if first is None else first.base_timestamp
+            if not has_batch:  # the leader may have moved
+                self._context.internal_client.refresh([wanted[index][0].topic])
             if len(found) == len(wanted):
                 done(found)
 
