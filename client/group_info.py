@@ -224,7 +224,13 @@ class DeadLetter(msgspec.Struct, frozen=True):
     def headers(self) -> tuple[tuple[str, bytes | None], ...]:
         """The headers of the original record."""
         own = self.record.headers
-        return own[: len(own) - len(_HEADER_NAMES)]
+        return own[: len(own) - len(_HEADER_NAMES) - bool(self.traceback)]
+
+    @property
+    def traceback(self) -> str:
+        """The traceback of the last failure, or an empty string if none was recorded."""
+        header = dict(self.record.headers[-len(_HEADER_NAMES) - 1 : -len(_HEADER_NAMES)])
+        return (header.get(DEAD_LETTER_PREFIX + "traceback") or b"").decode(errors="replace")
 
     @classmethod
     def of(cls, record: Record) -> Self | None:

@@ -155,6 +155,7 @@ class AckHandler:
                     ack_context=self._ack_context(),
                     lost=row.lost,
                 )
+                self._context.tracebacks.keep(settlement.commands, row.failed)
                 # Apply the accepted part before rejecting the rest, because it shrinks a full
                 # ledger.
                 self._change(settlement.commands)

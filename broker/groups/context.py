@@ -25,6 +25,7 @@ from ringlog.broker.groups.state.assignors import TopicShape
 from ringlog.broker.groups.state.commands import Command, DeletionRecorded
 from ringlog.broker.groups.state.group import Group, Groups
 from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.groups.tracebacks import Tracebacks
 from ringlog.broker.runtime.interface import Reply, Runtime
 from ringlog.client.errors import BrokerError
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
@@ -101,6 +102,7 @@ class CoordinatorContext:
         self.check_writable = catalog.check_writable
         self.ends = ends
         self.dead_letter_writer = parker
+        self.tracebacks = Tracebacks()
         self.rng = rng
         self.broker_id = broker_id
         self.silence = silence

@@ -47,6 +47,8 @@ class DeadLetters(NamedTuple):
     """The producer sequence that was logged for exactly these records, if any."""
     log_epoch: int
     """The ledger's leader epoch. The failed records were written in this epoch or earlier."""
+    tracebacks: Mapping[int, bytes]
+    """By offset, for those records that have one."""
 
 
 class DeadLetterBatch:
@@ -123,7 +125,7 @@ class DeadLetterBatch:
         return encode_body([value], headers=[(*origin, WRAPPED_HEADER)], timestamps=now_ms)
 
     def _append(self, record: Record, codec: int, *, may_refuse: bool) -> bool:
-        headers = (*record.headers, *self._origin(record))
+        headers = self._headers(record)
         size_bytes = self._size_bytes + record_size_bound(record.value, record.key, headers)
         if may_refuse and self.copies and size_bytes > min(self._max_bytes, MAX_BATCH_BYTES):
             return False
@@ -133,6 +135,17 @@ class DeadLetterBatch:
         # A large record is known to fit with its original codec.
         self._size_bytes, self._codec = size_bytes, codec or CODEC_LZ4
         return True
+
+    def _headers(self, record: Record) -> tuple[Header, ...]:
+        """Return a copy's headers. They include the traceback only if the copy has room for it."""
+        origin = self._origin(record)
+        if text := self._letters.tracebacks.get(record.offset):
+            # Released clients expect the headers of `_origin` at the end.
+            headers = (*record.headers, (PREFIX + "traceback", text), *origin)
+            size_bytes = HEADER_SIZE + record_size_bound(record.value, record.key, headers)
+            if size_bytes <= self._max_bytes and len(headers) <= MAX_HEADER_COUNT:
+                return headers
+        return (*record.headers, *origin)
 
     def _origin(self, record: Record) -> tuple[Header, ...]:
         letters, why = self._letters, self._letters.failures[record.offset]

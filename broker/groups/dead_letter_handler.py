@@ -58,8 +58,9 @@ class DeadLetterHandler:
         failures, numbers = ledger.pending_dead_letters(MAX_BATCH_RECORDS if may_batch else 1)
         topic = group.topics[topic_uuid]
         name = dead_letter_topic_name(group.settings.dead_letter_topic, topic, group_id)
+        texts = context.tracebacks.of(topic_uuid, partition, failures)
         return DeadLetters(
-            group_id, topic, topic_uuid, partition, name, failures, numbers, ledger.log_epoch
+            group_id, topic, topic_uuid, partition, name, failures, numbers, ledger.log_epoch, texts
         )
 
     def log(self, letters: DeadLetters, decide: Callable[[Ledger], list[AnyLedgerCommand]]) -> None:

@@ -25,7 +25,6 @@ from ringlog.client.aio.waiting import suppress_destroy_warning
 from ringlog.client.consumer.scheduler import HandlerScheduler
 from ringlog.client.consumer.worker_threads import Acknowledger, ack_if_run
 from ringlog.client.fetch.prefetch import RunningRecord
-from ringlog.client.group.failure_reasons import reason_of
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
 
@@ -209,7 +208,7 @@ class AsyncWorkers:
                     self._scheduler.end(error)
             raise asyncio.CancelledError from error
         is_answered = self._scheduler.answer_aborted(record, has_raised=True)
-        counts = not is_answered and self._acknowledger.nack(record, reason=reason_of(error))
+        counts = not is_answered and self._acknowledger.nack(record, reason=error)
         if not isinstance(error, Exception):
             raise error
         self._scheduler.log_error(record, error, monotonic_ms(), counts=counts)

@@ -29,7 +29,7 @@ from ringlog.client.consumer.status import current_health, current_metrics
 from ringlog.client.errors import ClientClosed, InvalidArgument
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.fetch.prefetch import stored_bytes
-from ringlog.client.group.failure_reasons import Reason, text_of
+from ringlog.client.group.failure_reasons import Reason, text_of, traceback_of
 from ringlog.client.group.in_flight import InFlightOwner, InFlightRecords
 from ringlog.client.group.in_flight_blocks import ACKED, Block
 from ringlog.client.health import Health
@@ -326,7 +326,8 @@ class ConsumerCore(NotCopyable, InFlightOwner):
         Args:
             record: The record as it was delivered.
             delay_ms: The delay before the retry. None uses the group's backoff.
-            reason: A string or an exception. A dead letter keeps the first 256 characters.
+            reason: A string or an exception. A dead letter keeps the first 256 characters, and
+                up to 4 KiB of an exception's traceback.
 
         Returns:
             False if the record was already acknowledged or no longer belongs to this consumer.
@@ -367,12 +368,13 @@ class ConsumerCore(NotCopyable, InFlightOwner):
             return self._in_flight.extend(record, monotonic_ms(), time_ms)
 
     def _fail(self, call: str, record: Record, kind: int, delay_ms: int, reason: Reason) -> bool:
-        reason = text_of(reason)
-        group = self._in_group(call)
+        text, group = text_of(reason), self._in_group(call)
         if self._agent.changed.is_owned:
             return group.defer_ack(partial(self._fail, call, record, kind, delay_ms, reason))
+        max_attempts = group.core.member.group_settings.max_attempts or 0
+        traceback = traceback_of(reason) if kind == REJECT or record.attempt >= max_attempts else ""
         with self._agent.changed:
-            done = group.core.fail(record, kind, delay_ms, reason, monotonic_ms())
+            done = group.core.fail(record, kind, delay_ms, text, monotonic_ms(), traceback)
         group.wake()
         return done
 

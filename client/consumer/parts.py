@@ -85,7 +85,9 @@ class ConsumerParts:
             request_timeout_ms=io_config.request_timeout_ms,
         )
         core.pause = self.poller.pause = FailurePause(
-            config.pause_after_failures, config.max_pause_ms
+            config.pause_after_failures,
+            config.max_pause_ms,
+            counts_retries=config.pause_counts_retries,
         )
         core.leases.linger_ms = config.lease_linger_ms
         core.in_flight.rejects_undecodable = self.config.deserialization_errors == "dead-letter"

@@ -93,6 +93,7 @@ class Consumer(ConsumerCore, Generic[V_co]):
         replace_group_settings: bool = False,
         ack_policy: AckPolicy = "manual",
         pause_after_failures: int | None = None,
+        pause_counts_retries: bool = True,
         max_pause_ms: int = 300_000,
         lease_linger_ms: int = 0,
         deserialization_errors: DeserializationErrors = "fail",

@@ -22,7 +22,7 @@ from typing import Protocol
 from ringlog.client.consumer.scheduler import HandlerScheduler
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.fetch.prefetch import RunningRecord
-from ringlog.client.group.failure_reasons import reason_of
+from ringlog.client.group.failure_reasons import Reason
 from ringlog.client.network.connection import NO_THREAD
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
@@ -48,7 +48,7 @@ class Acknowledger(Protocol):
     def ack(self, record: Record) -> bool:
         """Mark the record as processed."""
 
-    def nack(self, record: Record, delay_ms: int | None = None, reason: str = "") -> bool:
+    def nack(self, record: Record, delay_ms: int | None = None, reason: Reason = "") -> bool:
         """Mark the record as failed."""
 
 
@@ -154,7 +154,7 @@ class Workers:
             done = self._handler(record)
         except BaseException as error:
             is_answered = self._scheduler.answer_aborted(record, has_raised=True)
-            counts = not is_answered and self._consumer.nack(record, reason=reason_of(error))
+            counts = not is_answered and self._consumer.nack(record, reason=error)
             if not isinstance(error, Exception):
                 raise
             self._scheduler.log_error(record, error, monotonic_ms(), counts=counts)

@@ -50,6 +50,12 @@ class GroupConfig:
     A paused consumer delivers one record at a time, with backoff, and failures use up no attempts.
     The first ack ends the pause. A nack with `delay_ms` does not count. None never pauses.
     """
+    pause_counts_retries: bool = True
+    """Whether each failure of the same record counts towards `pause_after_failures`.
+
+    With False, one bad record never causes a pause. In return, an outage can dead-letter the first
+    records that it hits, if too few others arrive meanwhile.
+    """
     max_pause_ms: int = MAX_PAUSE_MS
     """The longest pause. After it, failures count again and no pause starts until the next ack."""
     lease_linger_ms: int = 0
@@ -77,11 +83,9 @@ class GroupConfig:
             check_number("pause_after_failures", self.pause_after_failures, 1, 2**31 - 1)
         check_number("max_pause_ms", self.max_pause_ms, 1, 2**31 - 1)
         check_number("lease_linger_ms", self.lease_linger_ms, 0, 1_000)
-        replaces: object = self.replace_group_settings
-        if not isinstance(replaces, bool):
-            raise InvalidArgument(
-                f"invalid replace_group_settings {replaces!r}", hint="pass True or False"
-            )
+        for name in ("pause_counts_retries", "replace_group_settings"):
+            if not isinstance(flag := getattr(self, name), bool):
+                raise InvalidArgument(f"invalid {name} {flag!r}", hint="pass True or False")
         if self.ack_policy not in ACK_POLICIES:
             raise InvalidArgument(
                 f"unknown ack_policy {self.ack_policy!r}",

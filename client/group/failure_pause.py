@@ -13,6 +13,7 @@ import sys
 
 from ringlog.client.group.failure_reasons import sendable
 from ringlog.client.protocol.groups import GroupSettings
+from ringlog.client.record import Record
 
 log = logging.getLogger("ringlog.client")
 
@@ -28,7 +29,9 @@ PAUSE_HINT = (
 class FailurePause:
     """The pause state of one consumer. Times are monotonic."""
 
-    def __init__(self, after: int | None = None, max_ms: int = MAX_PAUSE_MS) -> None:
+    def __init__(
+        self, after: int | None = None, max_ms: int = MAX_PAUSE_MS, *, counts_retries: bool = True
+    ) -> None:
         """Pause after `after` failures in a row, or never if it is None."""
         self.after = after
         self.why = ""
@@ -38,11 +41,18 @@ class FailurePause:
         """The number of records that may be delivered now."""
         self._max_ms = max_ms
         self._failures = self._interval_ms = 0
+        self._counts_retries = counts_retries
+        self._failed: set[tuple[str, int, int]] = set()
+        """The records that have been counted, unless `counts_retries`."""
         self._probe_ms: int | None = None
         self._has_opened = False
 
-    def on_failure(self, reason: str, settings: GroupSettings, now_ms: int) -> bool:
+    def on_failure(self, record: Record, reason: str, settings: GroupSettings, now_ms: int) -> bool:
         """Count a nack, and return True if it starts a pause."""
+        if not self._counts_retries and self._failures < (self.after or 0):
+            if (place := (record.topic, record.partition, record.offset)) in self._failed:
+                return False
+            self._failed.add(place)
         self._failures += 1
         if self._failures != self.after:
             return False
@@ -56,6 +66,7 @@ class FailurePause:
     def on_success(self) -> None:
         """Note an ack, which ends the series of failures and any pause."""
         self._failures = 0
+        self._failed.clear()
         if self.why:
             log.info("a record succeeded, so this consumer resumes")
             self._resume()

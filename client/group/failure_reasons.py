@@ -4,12 +4,19 @@ The conversion must always succeed, even if the string is not valid Unicode or t
 `__str__` raises. A reason must never prevent an acknowledgement from being sent.
 """
 
+import traceback
+
 from ringlog.client.errors import InvalidArgument
 
 Reason = str | BaseException
 
 MAX_REASON_CHARACTERS = 256
 """Reasons are truncated to this length, because the coordinator keeps one per failed range."""
+MAX_TRACEBACK_BYTES = 4_096
+_MAX_ENTRY_BYTES = 600
+"""The limit of one frame or message, so that a long message leaves room for the frames."""
+_HEADING = "\nTraceback (most recent call last):\n"
+_CUT = b"\n[...]\n"
 
 
 def reason_of(error: BaseException) -> str:
@@ -28,6 +35,31 @@ def reason_of(error: BaseException) -> str:
     kind = type(error)
     module = "" if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}."
     return sendable(module + kind.__qualname__ + (text and f": {text}"))
+
+
+def traceback_of(reason: Reason) -> str:
+    """Format the traceback of an exception that has been raised, or return an empty string.
+
+    A long one loses its middle, and its causes get at most a third of the room.
+    """
+    if not isinstance(reason, BaseException) or reason.__traceback__ is None:
+        return ""
+    try:
+        entries = traceback.format_exception(reason)
+    except Exception:  # noqa: BLE001 it reads attributes that the user may have defined
+        return ""
+    text = "".join(_shortened(entry, _MAX_ENTRY_BYTES) for entry in entries)
+    causes, heading, own = text.rpartition(_HEADING)
+    room_bytes = max(MAX_TRACEBACK_BYTES // 3, MAX_TRACEBACK_BYTES - len((heading + own).encode()))
+    causes = _shortened(causes, room_bytes)
+    return causes + _shortened(heading + own, MAX_TRACEBACK_BYTES - len(causes.encode()))
+
+
+def _shortened(text: str, max_bytes: int) -> str:
+    data, half = text.encode("utf-8", "backslashreplace"), (max_bytes - len(_CUT)) // 2
+    if len(data) > max_bytes:
+        data = data[:half] + _CUT + data[-half:]
+    return data.decode(errors="ignore")
 
 
 def text_of(reason: Reason) -> str:

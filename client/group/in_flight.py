@@ -254,7 +254,9 @@ class InFlightRecords:
         block.marks[place] = OPEN
         return False
 
-    def fail(self, record: Record, kind: int, delay_ms: int, reason: str) -> bool:
+    def fail(
+        self, record: Record, kind: int, delay_ms: int, reason: str, traceback: str = ""
+    ) -> bool:
         """Mark a record as failed. Return False if it is acknowledged or no longer in flight."""
         found = self.find_open(record)
         if found is None:
@@ -262,7 +264,7 @@ class InFlightRecords:
             return False
         block, place = found
         deliveries = self.partitions[block.partition]
-        deliveries.fail(block, place, place + 1, kind, sendable(reason), delay_ms)
+        deliveries.fail(block, place, place + 1, kind, sendable(reason), delay_ms, traceback)
         if block.poll_batch is not None:
             block.poll_batch.note_ack(block.serial, place)
         self.is_urgent = True

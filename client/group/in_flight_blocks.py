@@ -398,11 +398,18 @@ class PartitionDeliveries:
         return None
 
     def fail(
-        self, block: Block, start: int, end: int, kind: int, reason: str, delay_ms: int = -1
+        self,
+        block: Block,
+        start: int,
+        end: int,
+        kind: int,
+        reason: str,
+        delay_ms: int = -1,
+        traceback: str = "",
     ) -> None:
         """Mark the unacknowledged indexes [start, end) of `block` as failed."""
         first, last = block.base + start, block.base + end
-        failure = Failure(first, last, kind, delay_ms, reason, block.attempt)
+        failure = Failure(first, last, kind, delay_ms, reason, block.attempt, traceback)
         # Keep these two statements adjacent so that Ctrl-C cannot come between them.
         block.marks[start:end] = bytes((FAILED,)) * (end - start)
         self.failures.append(failure)

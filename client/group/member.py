@@ -229,19 +229,27 @@ class GroupCore:
         """Return True if a flush has completed, ignoring partitions that were lost since."""
         return not unflushed(self.partitions, wanted)
 
-    def fail(self, record: Record, kind: int, delay_ms: int, reason: str, now_ms: int) -> bool:
+    def fail(
+        self,
+        record: Record,
+        kind: int,
+        delay_ms: int,
+        reason: str,
+        now_ms: int,
+        traceback: str = "",
+    ) -> bool:
         """Nack or reject a record. Return False if it is no longer in flight."""
         if kind == NACK and self.pause.after is not None and self.in_flight.is_open(record):
             self._collect(now_ms)  # an ack since the last failure ends the series
             settings = self.member.group_settings
             is_postponed = delay_ms >= 0 and not self.pause.why  # which is no sign of an outage
-            if not is_postponed and self.pause.on_failure(reason, settings, now_ms):
+            if not is_postponed and self.pause.on_failure(record, reason, settings, now_ms):
                 self._partitions_to_take_back.update(self.partitions)
                 self.needs_wakeup = self.has_events = True
             if self.pause.why:
                 kind = RELEASED
                 delay_ms = self.pause.retry_delay_ms(settings, now_ms) if delay_ms < 0 else delay_ms
-        if not self.in_flight.fail(record, kind, delay_ms, reason):
+        if not self.in_flight.fail(record, kind, delay_ms, reason, traceback):
             return False
         # Take back the records that `retry_order` makes wait for this one.
         self._note_failures(self.partitions[TopicPartition(record.topic, record.partition)])

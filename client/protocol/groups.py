@@ -232,6 +232,8 @@ class Failure(Message):
     reason: str
     attempt: Int64
     """The attempt that failed, so that a resent failure counts once."""
+    traceback: str = ""
+    """For the dead letter of the record at `start`. It is sent only with a last attempt."""
 
 
 DEFAULT_MAX_ATTEMPTS = 4

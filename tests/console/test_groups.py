@@ -122,6 +122,31 @@ def test_a_long_list_and_the_letters_of_a_deleted_topic(broker, browser, admin, 
     assert "Purged 35" in page.follow("Purge").submit(confirm="billing").text
 
 
+def test_failures_are_grouped_by_type_and_show_their_traceback(broker, browser, admin):
+    def charge(record):
+        if record.value % 3:
+            raise KeyError(f"order {record.value}")
+        raise ValueError(f"{MARKUP} {record.value}")
+
+    with BatchProducer(broker.address) as producer:
+        for value in [*map(str, range(66)), "{}", "[]"]:
+            producer.send("orders", value, partition=0)
+    options = {"max_attempts": 1, "value_type": int, "deserialization_errors": "dead-letter"}
+    with Consumer("orders", group_id="billing", bootstrap_servers=broker.address, **options) as one:
+        one.run(charge, until_end=True)
+    page = browser.open("/dead-letters/orders/billing")
+    counts = [page.follow("Redrive these", index).text for index in range(2)]
+    assert "KeyError 44" in counts[0]
+    assert "ValueError 22" in counts[1]
+    assert len(page.links("Redrive these")) == 3  # the invalid values are one group
+    page = page.follow("ValueError")
+    for shown in (page, page.follow("Open the whole record")):
+        assert 'in charge raise ValueError(f"{MARKUP}' in shown.text
+        assert "<script>" not in shown.html
+    assert "Redrove 44" in page.follow("Redrive these").submit().text
+    assert len(pending(admin)) == 24
+
+
 def test_purge_needs_confirmation(broker, browser, admin):
     fail_records(broker.address, FAILURES)
     form = browser.open("/dead-letters/orders/billing").follow("Purge")

@@ -161,6 +161,42 @@ def test_each_browser_has_its_own_users_rights(broker, web, url, caplog):
     until(lambda: web.open("/").url.path == "/login", "the end of the session")
 
 
+def test_only_the_changes_that_the_brokers_allow_are_offered(broker, web):
+    key = broker.add_user("ann", "read", topic="orders", group="billing")
+    fail_records(broker.address, {b"order 7": "card declined"})
+    log_in(web, key)
+    web.wait_for("/topics", "orders.billing.dlq")
+    changes = {
+        "create": ("/topics", "Create topic"),
+        "send": ("/topics/orders", "Send a record"),
+        "delete": ("/topics/orders", "Delete"),
+        "delete letters": ("/topics/orders.billing.dlq", "Delete"),
+        "reset": ("/groups/billing", "Reset offsets"),
+        "delete group": ("/groups/billing", "Delete"),
+        "redrive": ("/dead-letters/orders/billing", "Redrive all"),
+        "purge": ("/dead-letters/orders/billing", "Purge"),
+    }
+
+    def offered():
+        return {name for name, (path, label) in changes.items() if web.open(path).links(label)}
+
+    assert offered() == {"reset"}
+    assert "Add partitions" not in web.open("/topics/orders/partitions").text
+    settings = web.open("/topics/orders/settings")
+    assert "You need the right to alter topic orders." in settings.text
+    assert "<fieldset disabled>" in settings.html
+    with broker.admin() as admin:
+        admin.allow("ann", "write", topic="ord*")
+        assert offered() == {"reset", "send", "redrive"}
+        assert "Redrove 1" in web.open("/dead-letters/orders/billing/redrive").submit().text
+        admin.allow("ann", "all", topic="orders", group="billing")
+        admin.allow("ann", "describe", cluster=True)
+        assert offered() == set(changes)
+        admin.deny("ann", "delete", topic="*")
+        assert offered() == set(changes) - {"delete", "delete letters", "purge"}
+    assert "Add partitions" in web.open("/topics/orders/partitions").text
+
+
 def test_users_with_few_rights_are_told_what_they_lack(broker, web, capsys):
     page = log_in(web, key := broker.add_user("new"))
     assert "ringlog acl allow new --topic NAME" in page.text

@@ -141,3 +141,15 @@ def test_tail_streams_only_new_records(broker, browser):
         rows = next(event["html"] for event in events if event["html"].strip())
     assert rows.count("<details") == 1
     assert "&lt;b&gt;new&lt;/b&gt;" in rows
+
+
+def test_escaped_json_is_shown_and_searched_as_text(broker, browser):
+    with BatchProducer(broker.address) as producer:
+        producer.send("orders", json.dumps(["Zoë 東京 😀", "\\u00e9 \u202e"]), partition=0)
+        producer.send("orders", "東" * 200, r"not JSON: \u00e9", partition=1)
+    page = browser.open("/topics/orders")
+    assert page.text.count("Zoë 東京 😀") == 2  # in the line, and in the indented value
+    assert page.text.count(r"\\u00e9 \u202e") == 2
+    assert "東" * 160 + "…" in page.text
+    assert r"not JSON: \u00e9" in page.text
+    assert "1 found" in browser.get("/topics/orders/search/events", params={"text": "ZOË"}).text

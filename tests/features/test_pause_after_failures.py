@@ -86,6 +86,15 @@ def test_good_record_ends_a_pause_that_a_bad_one_caused(broker, mode):
         assert dead_letters_at_end(broker.address) == 1
 
 
+def test_retries_need_not_count_towards_a_pause(broker):
+    make_topic(broker.address, TOPIC, 1)
+    settings = {**SETTINGS, "pause_after_failures": 2, "pause_counts_retries": False}
+    with running(member(broker.address, **settings), lambda _: 1 / 0) as consumer:
+        assert dead_letters_at_end(broker.address) == 1
+        fill(broker.address, TOPIC, 1)
+        until(lambda: "paused" in consumer.health().why)
+
+
 def test_ack_between_failures_prevents_the_pause(broker):
     make_topic(broker.address, TOPIC, 10)
     with member(broker.address, pause_after_failures=2, max_attempts=1) as consumer:

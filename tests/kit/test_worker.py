@@ -36,16 +36,20 @@ def note(name, text=""):
     with (HERE / name).open("a") as file:
         file.write(f"{text}\\n")
 
-def charge(order: Order) -> OnlyForTypeCheckers:
+def begin(order):
+    note("totals", order.total)
     note("started", os.getpid())
     if (HERE / "down").exists():
         raise ConnectionError("the database is down")
+
+def charge(order: Order) -> OnlyForTypeCheckers:
+    begin(order)
     while (HERE / "hold").exists():
         time.sleep(0.01)
     note("done", order.total)
 
 async def charge_async(order: Order):
-    note("started", os.getpid())
+    begin(order)
     while (HERE / "hold").exists():
         await asyncio.sleep(0.01)
     note("done", order.total)
@@ -201,14 +205,102 @@ def test_call_that_outlasts_the_shutdown_timeout_is_redelivered(shop, function):
 
 @pytest.mark.long
 def test_outage_uses_up_no_attempts(shop):
-    shop.send({"total": 1})
+    shop.send(*({"total": total} for total in range(5)))
     (shop.folder / "down").touch()
-    with shop.worker("charge", "--until-end", "--max-attempts", "1") as process:
-        logged(process, "the database is down")
-        until(lambda: len(shop.lines("started")) > 1)
+    with shop.worker("charge", "--until-end", "--max-attempts", "3") as process:
+        logged(process, "paused after .* the database is down")
+        until(lambda: len(shop.lines("started")) > 5)
         (shop.folder / "down").unlink()
         assert process.wait(WAIT_TIMEOUT_S) == 0
-    assert (shop.lines("done"), shop.dead_letters()) == (["1"], 0)
+    assert (sorted(shop.lines("done")), shop.dead_letters()) == (list("01234"), 0)
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        pytest.param("charge", marks=pytest.mark.full),
+        pytest.param("charge_async", marks=pytest.mark.long),
+    ],
+)
+def test_lone_failing_record_is_dead_lettered_with_its_traceback(shop, function):
+    shop.send({"total": 1})
+    (shop.folder / "down").touch()
+    with shop.worker(function, "--until-end") as process:
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+        assert b"paused" not in process.stderr.read()
+    with Admin(shop.address) as admin:
+        (letter,) = admin.list_dead_letters(shop.name, shop.name)
+    assert (letter.attempts, letter.reason) == (4, "ConnectionError: the database is down")
+    assert f", in {function}\n" in letter.traceback
+
+
+@pytest.mark.long
+@BOTH
+def test_calls_run_concurrently_but_not_for_the_same_key(shop, function):
+    make_topic(shop.address, shop.name)
+    with BatchProducer(shop.address, value_serializer="json") as producer:
+        for total, key in enumerate("aabcd"):
+            producer.send(shop.name, {"total": total}, key)
+    (shop.folder / "hold").touch()
+    with shop.worker(function, "--concurrency", "3", "--until-end") as process:
+        until(lambda: len(shop.lines("started")) == 3)
+        assert sorted(shop.lines("totals")) == ["0", "2", "3"]
+        (shop.folder / "hold").unlink()
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    assert sorted(shop.lines("done")) == list("01234")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["ordered", "exclusive", "shared"])
+def test_mode_is_that_of_the_new_group(shop, mode):
+    shop.send({"total": 1})
+    with shop.worker("charge", "--mode", mode, "--until-end") as process:
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    with Admin(shop.address) as admin:
+        assert admin.describe_group(shop.name).settings["group_mode"] == mode
+    assert shop.lines("done") == ["1"]
+
+
+@pytest.mark.long
+def test_processes_share_one_partition_in_shared_mode(shop):
+    shop.send({"total": 0})
+    (shop.folder / "hold").touch()
+    with (
+        shop.worker("charge", "--mode", "shared", "--processes", "2") as process,
+        BatchProducer(shop.address) as producer,
+    ):
+        logged(process, "reading")
+        logged(process, "reading")
+        until(
+            lambda: (
+                producer.send(shop.name, b'{"total": 1}').result()
+                and len(set(shop.lines("started"))) == 2
+            )
+        )
+        (shop.folder / "hold").unlink()
+        process.terminate()
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "arguments", [["charge"], ["charge_async"], ["charge", "--processes", "1"]], ids=" ".join
+)
+def test_second_signal_exits_at_once_and_loses_nothing(shop, arguments):
+    shop.send({"total": 1})
+    (shop.folder / "hold").touch()
+    with shop.worker(*arguments, "--shutdown-timeout", "1h") as process:
+        (child,) = until(lambda: shop.lines("started"))
+        process.terminate()
+        logged(process, "stopping")
+        # Signals that closely follow the first count as the same one.
+        until(lambda: process.terminate() or process.poll() is not None)
+        assert process.returncode != 0
+        until(lambda: not runs(child))
+    (shop.folder / "hold").unlink()
+    with shop.worker("charge", "--until-end") as process:
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    assert shop.lines("done") == ["1"]
 
 
 @pytest.mark.long

@@ -288,6 +288,7 @@ def _as_json(letter: DeadLetter) -> dict[str, object]:
         "member_id": letter.member_id,
         "attempts": letter.attempts,
         "reason": letter.reason,
+        "traceback": letter.traceback,
         "parked_ms": letter.parked_ms,
         "redriven": letter.redriven,
         **json_record(letter.timestamp_ms, record.key, record.value, letter.headers),

@@ -1,6 +1,7 @@
 """The pages that explain, redrive and purge dead letters."""
 
 import hashlib
+import re
 from collections import Counter
 from collections.abc import Callable
 
@@ -16,6 +17,9 @@ from ringlog.tools.console.visit import Outcome, Visit, url, whole_number
 MAX_LISTED = 5_000
 MAX_LISTED_BYTES = 64 << 20
 _PAGE_LETTERS = 20
+_PLACE = re.compile(r"^(cannot deserialize \S+ at offset \d+: |\S+: the record at offset \d+ is )")
+"""How the reason for an invalid value or envelope begins."""
+_EXCEPTION_TYPE = re.compile(r"(?:(?:[\w<>]+\.)+\w+|_?[A-Z]\w*)(?=: )")
 
 
 def listing(visit: Visit) -> Response:
@@ -26,7 +30,7 @@ def listing(visit: Visit) -> Response:
 
 
 def detail(visit: Visit) -> Response:
-    """Show the oldest dead letters of a topic and group, grouped by reason."""
+    """Show the oldest dead letters of a topic and group, grouped by kind of failure."""
     topic, group_id, pending = visit.text("topic"), visit.text("group"), not visit.text("all")
     stored_in = [
         row.stored_in
@@ -39,7 +43,7 @@ def detail(visit: Visit) -> Response:
     total = len(letters)
     if total == limit:
         total = visit.admin.count_dead_letters(topic, group_id, pending=pending)
-    reasons = Counter(letter.reason for letter in letters)
+    reasons = Counter(map(_kind, letters))
     return visit.render(
         "dead_letter_reasons",
         topic=topic,
@@ -48,7 +52,8 @@ def detail(visit: Visit) -> Response:
         listed=len(letters),
         stored_in=stored_in,
         reasons=visit.page(reasons.most_common(), "reasons", 10),
-        waiting=Counter(letter.reason for letter in letters if not letter.redriven),
+        waiting=Counter(_kind(letter) for letter in letters if not letter.redriven),
+        examples={_kind(letter): letter.reason for letter in letters},
         page=visit.page(list(filter(_selection(visit), letters)), size=_PAGE_LETTERS),
         reason_id=_reason_id,
         letter_id=_letter_id,
@@ -65,7 +70,7 @@ def redrive_form(visit: Visit) -> Response:
     def count(letter: DeadLetter) -> bool:
         nonlocal source
         if selected := is_selected(letter):
-            reasons[letter.reason] += 1
+            reasons[_kind(letter)] += 1
             source, ends[_stored_at(letter)] = letter.topic, letter.record.offset + 1
         return selected
 
@@ -136,10 +141,16 @@ def _selection(visit: Visit) -> Callable[[DeadLetter], bool]:
     """Return a test for the dead letters that the request's filters select."""
     reason, search, one = map(visit.text, ("reason", "search", "letter"))
     return lambda letter: (
-        (not reason or _reason_id(letter.reason) == reason)
+        (not reason or _reason_id(_kind(letter)) == reason)
         and (not one or _letter_id(letter) == one)
         and search.lower() in letter.reason.lower()
     )
+
+
+def _kind(letter: DeadLetter) -> str:
+    """Return the exception type that a reason names, or else the reason itself."""
+    reason = _PLACE.sub("", letter.reason)
+    return found[0] if (found := _EXCEPTION_TYPE.match(reason)) else reason
 
 
 def _reason_id(reason: str) -> str:

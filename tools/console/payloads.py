@@ -1,7 +1,9 @@
 """Turn keys, values and headers into text for display: JSON, plain text or a hex dump."""
 
+import json
 import re
 from collections.abc import Iterator
+from functools import lru_cache
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -9,12 +11,13 @@ import msgspec
 
 PART_LENGTH = 32 * 1024
 """The characters of text, or four times the bytes of a hex dump, on one page."""
-_LINE_BYTES = 160
+_LINE_LENGTH = 160
 _MAX_JSON_BYTES = 1 << 20
 _MAX_JSON_DEPTH = 32
 """Indentation multiplies the size of deeply nested JSON, so that is shown unformatted."""
 
 _STRING = r'"(?:[^"\\\n]|\\.)*+"?'
+_ESCAPE = re.compile(r"\\\\|\\u[dD][89abAB]..\\u[dD][c-fC-F]..|\\u[0-9a-fA-F]{4}")
 _TOKEN = re.compile(
     rf"(?P<name>{_STRING}(?=:))|(?P<string>{_STRING})|(?P<literal>[-\w.+]+)|(?P<plain>[^-\w\"]+)"
 )
@@ -48,7 +51,7 @@ def payload(data: bytes | None, part: int = 1, length: int = PART_LENGTH) -> Pay
         offsets = range(start, min(len(data), start + length // 4), 16)
         return Payload("binary", "\n".join(_hex_line(data, at) for at in offsets), part, parts)
     formatted = _formatted_json(text)
-    text = formatted or text
+    text = unescaped(formatted or text)
     start, part, parts = _locate(len(text), part, length)
     shown = visible(text[start : start + length], keep="\n\t")
     return Payload("JSON" if formatted else "text", shown, part, parts)
@@ -58,8 +61,27 @@ def one_line(data: bytes | None) -> str:
     """Return the start of `data` as one line of text."""
     if data is None:
         return "null"
-    text = visible(data[:_LINE_BYTES].decode(errors="backslashreplace"))
-    return text + "…" * (len(data) > _LINE_BYTES)
+    is_escaped = len(data) <= _MAX_JSON_BYTES and b"\\u" in data[: 12 * _LINE_LENGTH]
+    start = data if is_escaped else data[: 4 * _LINE_LENGTH + 4]
+    text = unescaped(start.decode(errors="backslashreplace"))
+    return visible(text[:_LINE_LENGTH]) + "…" * (len(text) > _LINE_LENGTH)
+
+
+def unescaped(text: str) -> str:
+    """Replace the escapes of printable non-ASCII characters, if `text` is JSON."""
+    if "\\u" not in text:
+        return text
+    try:
+        msgspec.json.decode(text, type=msgspec.Raw)
+    except (msgspec.DecodeError, RecursionError):
+        return text
+    return _ESCAPE.sub(lambda escape: _character(escape[0]), text)
+
+
+@lru_cache(maxsize=8_192)
+def _character(escape: str) -> str:
+    character: str = json.loads(f'"{escape}"')
+    return character if character.isprintable() and not character.isascii() else escape
 
 
 def visible(text: str, keep: str = "") -> str:

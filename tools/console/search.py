@@ -9,6 +9,7 @@ from starlette.responses import Response
 
 from ringlog.client import Consumer, RinglogError
 from ringlog.tools.console import browse
+from ringlog.tools.console.payloads import unescaped
 from ringlog.tools.console.records import chosen_partitions, event_stream
 from ringlog.tools.console.topics import described
 from ringlog.tools.console.visit import TEMPLATES, Visit, offsets_text, parse_offsets
@@ -64,7 +65,7 @@ def _search(visit: Visit, consumer: Consumer) -> Generator[dict[str, object], No
         record = visit.clients.readable(stored)
         examined, positions[record.partition] = examined + 1, record.offset
         texts = (one.decode(errors="replace") for one in (record.key, record.value) if one)
-        if any(wanted in one.casefold() for one in texts):
+        if any(wanted in form.casefold() for one in texts for form in {one, unescaped(one)}):
             matches += 1
             found.append(browse.preview(record))
         now_s = time.monotonic()

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
+from functools import cached_property
 from typing import Generic, NamedTuple, TypeVar
 from urllib.parse import quote, unquote, urlencode
 
@@ -14,8 +15,10 @@ from starlette.responses import HTMLResponse
 
 from ringlog import __version__
 from ringlog.client import InvalidArgument, RinglogError
+from ringlog.registry.access import SUPERUSERS
 from ringlog.tools.console import overview, payloads
 from ringlog.tools.console.clients import Clients
+from ringlog.tools.console.rights import Rights
 
 T = TypeVar("T")
 
@@ -108,6 +111,20 @@ class Visit:
         """Return this page's address with changed query parameters. None removes one."""
         segments = map(unquote, self.path.split("/")[1:])
         return url(*segments, **{**self.query, "outcome": None, **changes})
+
+    def refusal(self, href: str = "") -> str:
+        """Return why the user may not make the change at `href` or on this page, or ""."""
+        if self.session.read_only:
+            return "This console is read-only."
+        if not self.session.user or self.session.user in SUPERUSERS:
+            return ""
+        path = unquote(href.partition("?")[0]) or self.path
+        missing = self._rights.missing([unquote(one) for one in path.split("/")[1:]])
+        return missing and f"You need the right to {missing}."
+
+    @cached_property
+    def _rights(self) -> Rights:
+        return Rights.of(self.admin.list_acls(self.session.user), self.session.monitor.latest())
 
     def render(self, template: str, **values: object) -> HTMLResponse:
         """Render a page."""

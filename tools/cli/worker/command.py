@@ -50,7 +50,7 @@ MAX_PORT = 65_535
     type=Amount(DURATION, "s", FiniteRange(0, 86_400)),
     default=300,
     show_default=True,
-    help="The longest pause after three failures in a row, in seconds. 0 never pauses.",
+    help="The longest pause after three records fail in a row, in seconds. 0 never pauses.",
 )
 @click.option(
     "--shutdown-timeout",
@@ -116,10 +116,11 @@ def _worker(options: dict[str, Any]) -> Worker:
         "deserialization_errors": "dead-letter",
     }
     if options["max_pause"]:
-        # The pause must begin before a record has used up its attempts.
-        failures = min(PAUSE_AFTER_FAILURES, options["max_attempts"] or PAUSE_AFTER_FAILURES)
-        max_pause_ms = max(1, round(options["max_pause"] * 1000))
-        settings |= {"pause_after_failures": failures, "max_pause_ms": max_pause_ms}
+        settings |= {
+            "pause_after_failures": PAUSE_AFTER_FAILURES,
+            "pause_counts_retries": False,  # one bad record is no sign of an outage
+            "max_pause_ms": max(1, round(options["max_pause"] * 1000)),
+        }
     return Worker(
         function,
         options["topics"],
