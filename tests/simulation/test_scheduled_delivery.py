@@ -45,6 +45,7 @@ class World(FaultFreeWorld):
         self._victim, self._fault, self._fatal_step = victim, fault, fatal_step
         self._state = self._lost = None
         self.steps = 0
+        self.options.settings["leader_balance_interval_ms"] = 600_000  # a leader stays moved
         self._begin()
         self._client = self.client("p")
         self.ask(AT_CONTROLLER, s.PrepareScheduleRequest(TOPIC, True, 10_000))

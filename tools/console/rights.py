@@ -53,6 +53,8 @@ class Rights(NamedTuple):
             case ["dead-letters", topic, group, change]:
                 yield from self._on_topic(change, topic)
                 yield Operation.READ, Resource.GROUP, group
+            case ["transactions", transactional_id]:
+                yield Operation.READ, Resource.GROUP, transactional_id
             case ["groups", group, "delete"]:
                 yield Operation.DELETE, Resource.GROUP, group
             case ["groups", group, "reset"]:
@@ -62,6 +64,8 @@ class Rights(NamedTuple):
                 needs = [(Operation.READ, Resource.TOPIC, one.topic) for one in rows]
                 if not any(self._has(*need) for need in needs):  # a reset takes one topic
                     yield from needs
+            case _:
+                pass
 
     def _on_topic(self, change: str, name: str) -> Iterator[_Need]:
         topics, source = self.overview.topics, name.removesuffix(SUFFIX)

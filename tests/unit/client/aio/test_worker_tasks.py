@@ -9,7 +9,7 @@ import pytest
 from ringlog.client.aio.operations import AsyncMonitor
 from ringlog.client.aio.worker_tasks import AsyncWorkers
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
-from ringlog.client.group.failure_reasons import reason_of
+from ringlog.client.group.failure_reasons import Reason, reason_of, text_of
 from ringlog.client.record import Record
 from tests.looped import looped
 from tests.unit.client.group.scheduler_world import PrefetchedRecords, record
@@ -24,8 +24,8 @@ class Notes:
         self.acked.append(record.offset)
         return True
 
-    def nack(self, record: Record, delay_ms: int | None = None, reason: str = "") -> bool:
-        self.nacked[record.offset] = reason
+    def nack(self, record: Record, delay_ms: int | None = None, reason: Reason = "") -> bool:
+        self.nacked[record.offset] = text_of(reason)
         return True
 
 

@@ -10,7 +10,7 @@ import pytest
 from ringlog.client.consumer.scheduler import HandlerScheduler
 from ringlog.client.consumer.worker_threads import Workers
 from ringlog.client.errors import InvalidArgument, RinglogError
-from ringlog.client.group.failure_reasons import reason_of
+from ringlog.client.group.failure_reasons import Reason, reason_of, text_of
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
 from ringlog.client.runtime.signal_safe import Monitor
@@ -28,8 +28,8 @@ class RecordingConsumer:
         self.said.append(("ack", record.offset, None))
         return True
 
-    def nack(self, record: Record, delay_ms: int | None = None, reason: str = "") -> bool:
-        self.said.append(("nack", record.offset, reason))
+    def nack(self, record: Record, delay_ms: int | None = None, reason: Reason = "") -> bool:
+        self.said.append(("nack", record.offset, text_of(reason)))
         return self.counts
 
 

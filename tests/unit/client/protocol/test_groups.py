@@ -24,4 +24,4 @@ def test_unspecified_setting_is_encoded_as_none() -> None:
 
 
 def test_failure_carries_its_attempt_number() -> None:
-    assert Failure.__struct_fields__[-1] == "attempt"
+    assert Failure.__struct_fields__[5:] == ("attempt", "traceback")
