@@ -30,7 +30,9 @@ PEER_FILES = 192
 """File descriptors reserved for other brokers, which take 10 each. More need a higher limit."""
 
 ARENAS = 2
-_M_ARENA_MAX = -8  # from malloc.h
+MMAP_THRESHOLD_BYTES = 4 << 20
+TRIM_THRESHOLD_BYTES = 16 << 20
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # from malloc.h
 _STANDARD_ERROR = 2
 _MACOS_OPEN_MAX = 10_240
 """A soft limit that macOS accepts. Its hard limit is infinite, but it may refuse that value."""
@@ -42,10 +44,15 @@ def limit_arenas() -> None:
     By default each thread gets its own arena, and memory freed in one cannot be reused by another.
     Over ten minutes of mixed load, memory use changed by a factor of 1.07 without this limit and
     0.99 with it. Without glibc, this function does nothing.
+
+    Each arena also keeps some free memory. By default it would return the buffers of a few requests
+    to the system, and the next requests would pay a page fault for every 4 KiB.
     """
     mallopt = libc.function("mallopt")
     if mallopt is not None:
         mallopt(_M_ARENA_MAX, ARENAS)
+        mallopt(_M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES)
 
 
 def handle_signals(numbers: Collection[int], handler: Callable[[int], None]) -> None:

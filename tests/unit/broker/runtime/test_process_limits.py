@@ -80,3 +80,17 @@ libc.fflush(None)
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
     assert 1 <= done.stdout.count(b"<heap nr=") <= ARENAS
+
+
+def test_request_buffers_are_reused_without_page_faults() -> None:
+    program = """
+import resource
+from ringlog.broker.runtime.process_limits import limit_arenas
+limit_arenas()
+for _ in range(3):
+    before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
+    len([b"x" * size for size in [200_000] * 30])
+print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert int(done.stdout) < 100  # the buffers have 1,500 pages
