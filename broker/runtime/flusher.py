@@ -22,6 +22,7 @@ import logging
 import queue
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Generic
@@ -183,10 +184,23 @@ class Flusher:
                 self._fail(error)
             if durations:
                 durations.add_since(began_s)
-        for index, entry in enumerate(entries):
-            self._post(partial(entry.on_done, entry.job, self.failure or job_errors.get(index)))
+        # Post them together. Otherwise the reactor would submit the first partition's next job
+        # before it has the other completions, and that job would get a round of its own.
+        calls = deque(
+            partial(entry.on_done, entry.job, self.failure or job_errors.get(index))
+            for index, entry in enumerate(entries)
+        )
+        self._post(partial(self._complete, calls))
         self._flush_dirty_marks()
         return True
+
+    def _complete(self, calls: "deque[partial[None]]") -> None:
+        try:
+            while calls:
+                calls.popleft()()
+        finally:
+            if calls:
+                self._post(partial(self._complete, calls))
 
     def _take(self, *, wait: bool) -> list[_Entry[FlushJob]]:
         """Dequeue all jobs in order, stopping at the None that `close` queues."""

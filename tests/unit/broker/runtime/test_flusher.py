@@ -340,3 +340,19 @@ def test_postponed_marks_are_flushed_without_another_job(bench: Bench) -> None:
     bench.flusher.start()
     until(lambda: bench.events[-1] == "marks flushed")
     bench.flusher.close()
+
+
+def test_a_round_wakes_the_reactor_once_and_survives_a_failing_callback(bench: Bench) -> None:
+    posted: list[Callable[[], None]] = []
+    bench.flusher = Flusher(posted.append, flush_marks=list, on_failure=bench.fail, sync_threads=1)
+    bench.submit(WriteJob(bench, "a", b"1"), sync=False)
+    bench.flusher.submit(
+        TopicPartition("b", 0), WriteJob(bench, "b", b"2"), lambda *_: 1 // 0, sync=False
+    )
+    bench.submit(WriteJob(bench, "c", b"3"), sync=False)
+    bench.round()
+    assert len(posted) == 1
+    with pytest.raises(ZeroDivisionError):
+        posted.pop()()
+    posted.pop()()
+    assert (bench.events, posted) == (["done a", "done c"], [])
