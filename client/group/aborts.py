@@ -95,6 +95,7 @@ class Aborts:
     ) -> None:
         """Nack the record that is to blame, if that is known, and redeliver the others."""
         core, places = self._core, self._still_open(suspects.places)
+        self._forget_finished()
         culprit = None
         if abort.fault in {Fault.RECORD, Fault.SLOW}:
             culprit = self._culprit(abort.fault, suspects)
@@ -136,15 +137,7 @@ class Aborts:
     def cut(self, records: list[Record], prefetched: PrefetchQueue) -> list[Record]:
         """Return as many of a poll's records as their limits allow, and take back the rest."""
         core = self._core
-        for partition, limits in list(self.limits.items()):
-            assigned = core.partitions.get(partition)
-            kept = assigned and {
-                at: most for at, most in limits.items() if at >= assigned.committed
-            }
-            if kept:
-                self.limits[partition] = kept
-            else:
-                del self.limits[partition]
+        self._forget_finished()
         most = len(records)
         for count, record in enumerate(records):
             limits = self.limits.get(TopicPartition(record.topic, record.partition), {})
@@ -153,6 +146,17 @@ class Aborts:
                 core.deliver_again(core.in_flight.take_back(records[count:]), prefetched)
                 return records[:count]
         return records
+
+    def _forget_finished(self) -> None:
+        for partition, limits in list(self.limits.items()):
+            assigned = self._core.partitions.get(partition)
+            kept = assigned and {
+                at: most for at, most in limits.items() if at >= assigned.committed
+            }
+            if kept:
+                self.limits[partition] = kept
+            else:
+                del self.limits[partition]
 
 
 def _is_alone(suspects: Suspects) -> bool:

@@ -454,7 +454,11 @@ class AssignedPartition:
             elif not block.from_range_reader:
                 fresh.append(offset)
             elif not holds(known, offset):
-                self.range_reader.add_first(Redelivery(offset, offset + 1, block.attempt))
+                # Each range costs a block. Records that may wait for their keys must stay apart.
+                self.range_reader.add_first(
+                    Redelivery(offset, offset + 1, block.attempt),
+                    may_merge=self.redeliveries.is_shared or self.redeliveries.retry_order != "key",
+                )
         self.redeliveries.withdraw_out_of_order()
         return self.reschedule(fresh)
 

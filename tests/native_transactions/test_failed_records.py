@@ -155,6 +155,33 @@ def test_timeouts_shrink_the_transaction_and_blame_only_a_record_that_is_slow_tw
 
 
 @full
+@pytest.mark.parametrize(
+    "settings", [{}, {"group_mode": "shared"}, {"retry_order": "key"}, {"retry_order": "block"}]
+)
+def test_aborts_by_an_operator_count_no_attempt_and_keep_the_order(pipeline, settings):
+    pipeline.fill(9)
+    producer, consumer = pipeline.producer(), pipeline.consumer(**settings)
+    for _ in range(3):
+        with pytest.raises(TransactionAborted), producer.transaction() as tx:
+            process(tx, pipeline, consumer, read(consumer, 3), failing_at())
+            producer.flush()
+            assert pipeline.admin.abort_transaction(pipeline.name)
+    for _ in pipeline.steps():
+        poll_inside(pipeline, producer, consumer, failing_at())
+    pipeline.wait_for_output(range(9), sorted if "group_mode" in settings else list)
+
+
+@pytest.mark.long
+def test_bad_records_are_found_in_large_polls_of_a_shared_group(pipeline):
+    pipeline.fill(3000, 2)
+    producer, consumer = pipeline.producer(), pipeline.consumer(group_mode="shared")
+    for _ in pipeline.steps():
+        with contextlib.suppress(ValueError):
+            poll_inside(pipeline, producer, consumer, failing_at(0, 333))
+    pipeline.wait_for_output(numbers_except(3000, 0, 333), sorted)
+
+
+@full
 def test_acked_records_do_not_time_out_while_their_transaction_runs(pipeline):
     pipeline.fill(1)
     producer, consumer = pipeline.producer(), pipeline.consumer(ack_timeout_ms=500)

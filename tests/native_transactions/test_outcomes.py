@@ -2,10 +2,12 @@
 
 # ruff: noqa: PT012 it is the end of a block that raises
 
+import contextlib
 import os
 import re
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 
 import pytest
 
@@ -19,12 +21,16 @@ from ringlog.client import (
     ProducerFenced,
     SerializationFailed,
     TransactionAborted,
+    UnsupportedVersion,
 )
+from ringlog.client.network.connection import Connection
+from ringlog.client.protocol.api_keys import ApiKey
 from ringlog.client.protocol.transactions import EndTransactionRequest
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import read
 from tests.fixtures.cutting_proxy import TO_CLIENT, TO_SERVER, CuttingProxy
+from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.native_transactions.pipeline import Pipeline
 from tests.repo.source_tree import ROOT
@@ -212,6 +218,38 @@ def test_forked_child_leaves_the_transaction_to_its_parent(pipeline):
 
 
 @pytest.mark.full
+def test_producer_follows_a_switch_of_sites_and_back(tmp_path):
+    def commits(value):
+        with contextlib.suppress(TransactionAborted):
+            commit(producer, "t", value)
+            return True
+        return False
+
+    with Pair(tmp_path) as pair, pair.mirror():
+        pair.first.admin.create_topic("t")
+        settings = {"transactional_id": "a", "standby_servers": pair.second.address}
+        with BatchProducer(pair.first.address, **settings) as producer:
+            commit(producer, "t", b"0")
+            for value, site in ((b"1", pair.second), (b"2", pair.first)):
+                pair.wait_for_copy("t")
+                pair.promote(site)
+                until(partial(commits, value))
+        until(lambda: pair.first.values("t") == [b"0", b"1", b"2"])
+
+
+def test_broker_without_transactions_is_named_as_the_cause(pipeline, monkeypatch):
+    on_handshake = Connection.on_handshake
+
+    def as_with_an_old_broker(connection, *arguments):
+        on_handshake(connection, *arguments)
+        del connection.versions[ApiKey.INIT_TRANSACTIONS]
+
+    monkeypatch.setattr(Connection, "on_handshake", as_with_an_old_broker)
+    with pytest.raises(UnsupportedVersion, match=r"does not support transactions.*upgrade"):
+        commit(pipeline.producer(), pipeline.sink, b"0")
+
+
+@pytest.mark.long
 def test_producer_continues_after_the_brokers_forgot_its_id(tmp_path):
     listen = f"{HOST}:{free_port()}"
     with BatchProducer(listen, transactional_id="a") as producer:

@@ -71,8 +71,11 @@ class RangeReader:
             self.pending = deque(every)
             self.stamp += 1
 
-    def add_first(self, one: Redelivery) -> None:
-        """Queue a range that was taken back, ahead of the pending ones."""
+    def add_first(self, one: Redelivery, *, may_merge: bool = False) -> None:
+        """Queue a range that was taken back, ahead of the pending ones or joined to the first."""
+        first = self.pending[0] if may_merge and self.pending else None
+        if first is not None and (first.start, first.attempt) == (one.end, one.attempt):
+            one = one._replace(end=self.pending.popleft().end)
         self.pending.appendleft(one)
         self.stamp += 1
 
