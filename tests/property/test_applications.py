@@ -264,10 +264,10 @@ class Scenario:
 
 
 def run_scenario(scenario: Scenario) -> None:
-    def readable_from(partition: Partition, offset: Offset) -> object:
+    def readable_from(partition: Partition, offset: Offset, **options: bool) -> object:
         if partition.key in scenario.vanished:
             raise errors.LeaderNotAvailable("its broker is away")
-        return real(partition, offset)
+        return real(partition, offset, **options)
 
     real = Partition.readable_from
     with pytest.MonkeyPatch.context() as patch:
