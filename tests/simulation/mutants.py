@@ -54,7 +54,7 @@ MUTANTS = (
         STATE,
         "        if theirs < (self.view.last_term, self.view.end):\n",
         "        if theirs is None:\n",
-        seed=2,
+        seed=3,
     ),
     Mutant(
         "votes compare log ends but not terms",
@@ -117,6 +117,7 @@ MUTANTS = (
         LEADER,
         "        if position > replica.commit and position >= self.term_start_end:\n",
         "        if position > replica.commit:\n",
+        seed=1,
     ),
     Mutant(
         "a leader counts its own unflushed entries",
@@ -154,21 +155,21 @@ MUTANTS = (
         RAFT,
         "        if replica.commit < leader.term_start_end:\n",
         "        if False:\n",
-        seed=2,
+        seed=5,
     ),
     Mutant(
         "two membership changes run at once",
         RAFT,
         "        if replica.history.is_pending and not is_left_alone:\n",
         "        if False:\n",
-        seed=7,
+        seed=5,
     ),
     Mutant(
         "a removed leader does not step down",
         LEADER,
         "                self._step_down_after_removal()\n                return\n",
         "                pass\n",
-        seed=53,
+        seed=44,
     ),
     Mutant(
         "a leader confirms its leadership without asking the followers",
@@ -203,6 +204,7 @@ MUTANTS = (
         FOLLOWER,
         "        return stored if stored <= verified else verified\n",
         "        return stored\n",
+        seed=2,
     ),
     Mutant(
         "the verified position is kept across terms",
@@ -210,7 +212,7 @@ MUTANTS = (
         "        self.save(msgspec.structs.replace(self.state, term=term, voted_for=voted_for))\n"
         "        self.verified = LOG_BEGIN\n",
         "        self.save(msgspec.structs.replace(self.state, term=term, voted_for=voted_for))\n",
-        seed=0,
+        seed=32,
     ),
     Mutant(
         "the commit position is not capped by the verified position",
@@ -238,7 +240,7 @@ MUTANTS = (
         FOLLOWER,
         "        replica.history.truncate(position.own)\n",
         "",
-        seed=2,
+        seed=5,
     ),
     Mutant(
         "a reset is applied although the log contains its base",
@@ -268,21 +270,20 @@ MUTANTS = (
         "        replica.view.trim_cache(replica.commit.offset)\n",
         "        replica.commit_to(min(commit, replica.verified))\n"
         "        self._catch_up_target = min(commit, self._catch_up_target or commit)\n",
-        seed=85,
+        seed=1,
     ),
     Mutant(
         "a rebuilding replica does not compare the confirmed incarnation",
         FOLLOWER,
         "        if message.life == self._replica.state.life and self._catch_up_target is None:\n",
         "        if self._catch_up_target is None:\n",
-        seed=85,
+        seed=88,
     ),
     Mutant(
         "a rebuilding replica votes before the leader's opening entry commits",
         FOLLOWER,
         "        if replica.view.term_before(max(target, replica.view.base)) == replica.term:\n",
         "        if replica.term >= replica.state.no_vote_up_to:\n",
-        seed=0,
     ),
     Mutant(
         "a rebuilding replica never regains its vote within the term",
@@ -297,21 +298,21 @@ MUTANTS = (
         "broker/peers/heartbeats.py",
         "            self._wake(self._generations.popitem(last=False)[0])\n",
         "            self._generations.popitem(last=False)\n",
-        seed=5,
+        seed=14,
     ),
     Mutant(
         "closing a sleeping replica wakes nobody",
         RAFT,
         "            self._replica.liveness.invalidate()\n",
         "            pass\n",
-        seed=5,
+        seed=14,
     ),
     Mutant(
         "a woken follower does not restart its election timer",
         STATE,
         "        self.deadline_ms = self._contact_ms + self._timeout_ms\n",
         "",
-        seed=5,
+        seed=14,
     ),
     # -- the log and its write order
     Mutant(
@@ -326,7 +327,7 @@ MUTANTS = (
         LOG,
         "        self.raft_log.truncate(position.own)\n",
         "        self.raft_log.truncate(self.raft_log.highest_at(offset).own)\n",
-        seed=2,
+        seed=1,
     ),
     Mutant(
         "a truncation drops the control entries at its offset",
@@ -348,7 +349,7 @@ MUTANTS = (
         "            disk.remove_segments([segment.base_offset for segment in self._dropped])\n",
         "        disk.remove_segments([segment.base_offset for segment in self._dropped])\n"
         "        disk.save_start(self.start)\n        if self._dropped:\n",
-        seed=38,
+        seed=63,
     ),
     Mutant(
         "start-state keeps the old configuration",
@@ -369,7 +370,7 @@ MUTANTS = (
         LOG,
         "            self.raft_log.trim(self.raft_log.lowest_at(dropped[-1].next_offset))\n",
         "            self.raft_log.trim(self.raft_log.highest_at(dropped[-1].next_offset))\n",
-        seed=1,
+        seed=5,
     ),
     Mutant(
         "a reset in progress is not flagged on disk",
@@ -378,7 +379,7 @@ MUTANTS = (
         "        finish_reset(disk, self._active)\n",
         "        disk.start = msgspec.structs.replace(self.start, reset_under_way=True)\n"
         "        finish_reset(disk, self._active)\n",
-        seed=250,
+        seed=82,
     ),
     Mutant(
         "recovery truncates only in memory",
@@ -434,7 +435,6 @@ MUTANTS = (
         PARTITION,
         "            return Produced(original, Position(end, 0), is_duplicate=True)\n",
         "            return Produced(original, Position(Offset(0), 0), is_duplicate=True)\n",
-        seed=1,
     ),
     Mutant(
         "uncommitted records can be read",
@@ -448,7 +448,7 @@ MUTANTS = (
         PARTITION,
         "        self._log_start_waits.add(Position(before_offset, 0), wait)\n",
         "        wait.on_complete(None)\n",
-        seed=2,
+        seed=5,
     ),
     Mutant(
         "batches from the leader reserve no memory",
@@ -461,6 +461,6 @@ MUTANTS = (
         DRIVER,
         "        if self._job is not None and self._job_needs_space:\n",
         "        if False:\n",
-        seed=160,
+        seed=76,
     ),
 )
