@@ -30,7 +30,7 @@ def native(address, name, mode):
     settings = {"group_mode": mode, "session_timeout_ms": 3_000, "max_attempts": 1_000}
     consumer = Consumer(
         "transfers", bootstrap_servers=address, group_id="bank", auto_offset_reset="earliest",
-        retry_backoff_max_ms=100, **settings,
+        retry_backoff_max_ms=500, **settings,
     )  # fmt: skip
     producer = BatchProducer(address, transactional_id=name)
     while True:
