@@ -5,6 +5,8 @@ import time
 
 from msgspec.structs import replace
 
+from ringlog.broker.kafka.messages import core
+from ringlog.broker.kafka.messages import transactions as txn
 from ringlog.client.errors import BrokerError
 from ringlog.client.network.requests import API_OF
 from ringlog.client.protocol import groups as g
@@ -20,6 +22,7 @@ from ringlog.storage.records.batch import (
 from ringlog.storage.records.codec import encode_batch
 from tests.fixtures.waiting import until
 from tests.fixtures.wire_client import records_in
+from tests.kafka.members import await_coordinator
 
 
 def call(client, request, retry=True):
@@ -37,9 +40,10 @@ def call(client, request, retry=True):
     return until(attempt)[0]
 
 
-def transactional_batch(values, producer, sequence=0, keys=None):
+def transactional_batch(values, producer, sequence=0, keys=None, headers=None):
     plain = encode_batch(
-        values, keys=keys, timestamps=int(time.time() * 1000), base_sequence=sequence,
+        values, keys=keys, headers=headers,
+        timestamps=int(time.time() * 1000), base_sequence=sequence,
         producer_id=producer[0], producer_epoch=producer[1],
     )  # fmt: skip
     header, records = read_header(plain), plain[HEADER_SIZE:]
@@ -93,6 +97,51 @@ def read(client, topic="t", uncommitted=False, offset=0):
 
 def values(client, topic="t", **options):
     return [record.value for record in records_in(read(client, topic, **options)[1])]
+
+
+class WireProducer:
+    """A producer that speaks Kafka's protocol."""
+
+    def __init__(self, wire, timeout_ms=600_000):
+        self.wire, self.timeout_ms, self.producer = wire, timeout_ms, (-1, -1)
+        await_coordinator(wire)
+        until(lambda: self.init() == 0)
+
+    def init(self):
+        request = core.InitProducerIdRequest("id", self.timeout_ms, *self.producer)
+        response = self.wire.ask(request, core.InitProducerIdResponse)
+        if not response.error_code:
+            self.producer = response.producer_id, response.producer_epoch
+        return response.error_code
+
+    def add(self, *topics, partition=0):
+        rows = [txn.AddPartitionsToTxnTopic(name, [partition]) for name in topics]
+        request = txn.AddPartitionsToTxnRequest("id", *self.producer, rows)
+        found = self.wire.ask(request, txn.AddPartitionsToTxnResponse).results_by_topic_v3_and_below
+        return [one.results_by_partition[0].partition_error_code for one in found]
+
+    def send(self):
+        return self.wire.produce(transactional_batch([b"x"], self.producer)).error_code
+
+    def send_offset(self, offset, *member):
+        self.wire.ask(
+            txn.AddOffsetsToTxnRequest("id", *self.producer, "g"), txn.AddOffsetsToTxnResponse
+        )
+        rows = [
+            txn.TxnOffsetCommitRequestTopic("t", [txn.TxnOffsetCommitRequestPartition(0, offset)])
+        ]
+        request = txn.TxnOffsetCommitRequest("id", "g", *self.producer, *member, topics=rows)
+        return (
+            self.wire.ask(request, txn.TxnOffsetCommitResponse).topics[0].partitions[0].error_code
+        )
+
+    def end(self, commit, version=None):
+        request = txn.EndTxnRequest("id", *self.producer, commit)
+        return self.wire.ask(request, txn.EndTxnResponse, version).error_code
+
+    def describe(self, name="id"):
+        request = txn.DescribeTransactionsRequest([name])
+        return self.wire.ask(request, txn.DescribeTransactionsResponse).transaction_states[0]
 
 
 class RawMember:

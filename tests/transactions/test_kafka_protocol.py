@@ -4,14 +4,14 @@ import confluent_kafka as ck
 import pytest
 
 from ringlog.broker.kafka.errors import Code
-from ringlog.broker.kafka.messages import core, groups
+from ringlog.broker.kafka.messages import groups
 from ringlog.broker.kafka.messages import transactions as txn
 from ringlog.client import Consumer
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.kafka.clients import consume, consumer_of
-from tests.kafka.members import ClassicMember, await_coordinator
+from tests.kafka.members import ClassicMember
 from tests.kafka.wire import KafkaBroker
-from tests.transactions.raw import transactional_batch
+from tests.transactions.raw import WireProducer
 
 
 @pytest.fixture
@@ -19,49 +19,6 @@ def broker(tmp_path):
     with KafkaBroker(tmp_path) as running:
         running.create_topic("t")
         yield running
-
-
-class WireProducer:
-    def __init__(self, wire, timeout_ms=600_000):
-        self.wire, self.timeout_ms, self.producer = wire, timeout_ms, (-1, -1)
-        await_coordinator(wire)
-        until(lambda: self.init() == 0)
-
-    def init(self):
-        request = core.InitProducerIdRequest("id", self.timeout_ms, *self.producer)
-        response = self.wire.ask(request, core.InitProducerIdResponse)
-        if not response.error_code:
-            self.producer = response.producer_id, response.producer_epoch
-        return response.error_code
-
-    def add(self, *topics):
-        rows = [txn.AddPartitionsToTxnTopic(name, [0]) for name in topics]
-        request = txn.AddPartitionsToTxnRequest("id", *self.producer, rows)
-        found = self.wire.ask(request, txn.AddPartitionsToTxnResponse).results_by_topic_v3_and_below
-        return [one.results_by_partition[0].partition_error_code for one in found]
-
-    def send(self):
-        return self.wire.produce(transactional_batch([b"x"], self.producer)).error_code
-
-    def send_offset(self, offset, *member):
-        self.wire.ask(
-            txn.AddOffsetsToTxnRequest("id", *self.producer, "g"), txn.AddOffsetsToTxnResponse
-        )
-        rows = [
-            txn.TxnOffsetCommitRequestTopic("t", [txn.TxnOffsetCommitRequestPartition(0, offset)])
-        ]
-        request = txn.TxnOffsetCommitRequest("id", "g", *self.producer, *member, topics=rows)
-        return (
-            self.wire.ask(request, txn.TxnOffsetCommitResponse).topics[0].partitions[0].error_code
-        )
-
-    def end(self, commit, version=None):
-        request = txn.EndTxnRequest("id", *self.producer, commit)
-        return self.wire.ask(request, txn.EndTxnResponse, version).error_code
-
-    def describe(self, name="id"):
-        request = txn.DescribeTransactionsRequest([name])
-        return self.wire.ask(request, txn.DescribeTransactionsResponse).transaction_states[0]
 
 
 def offset_of(wire, stable):

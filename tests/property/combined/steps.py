@@ -108,6 +108,39 @@ def flood(run):
     consume(run, share=1)
 
 
+@step(weight=4)
+def transact(run):
+    """Commit or abort, after a compaction or a restart. A group may ack in the transaction."""
+    rng, system, (number, log) = run.rng, run.system, run.partition()
+    contents = [
+        Content(key, rng.choice([None, rng.randbytes(3).hex().encode(), rng.randbytes(9_000)]), ())
+        for key in rng.choices(KEYS, k=rng.randint(1, 4))
+    ]
+    commit, is_native, group = rng.random() < 0.5, rng.random() < 0.5, rng.choice(GROUPS)
+    run.note("commit" if commit else "abort", f"at {number}:{log.end}", contents)
+
+    def meanwhile():
+        if not is_native and rng.random() < 0.4:
+            restart(run)
+        if "compact" in run.model.policy and rng.random() < 0.5:
+            system.admin.compact_topic(TOPIC)
+
+    if is_native:
+        logs = run.model.logs
+        has_input = len(logs) == 1 and log.due(group) & log.required()
+        run.note("natively", f"with acks of {group}" * bool(has_input))
+        acked = system.transact_native(number, contents, commit, meanwhile, has_input and group)
+        if acked:
+            run.groups.add(group)
+            log.positions[group] = acked[-1].offset + 1 if commit else log.positions[group]
+    else:
+        system.transact_kafka(number, contents, commit, meanwhile)
+    for content in contents if commit else ():
+        log.append(content)
+    log.end += 1 if commit else 1 + len(contents)
+    until(lambda: not system.admin.list_transactions(), "the markers")
+
+
 def _change_schedule(run, number, changes):
     """Send (id, content, due time) changes through either protocol."""
     system, model = run.system, run.model

@@ -1,7 +1,7 @@
 """The broker under test, and its clients of both protocols."""
 
 import time
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 
 from msgspec.structs import replace
 
@@ -11,8 +11,10 @@ from ringlog.client.protocol import scheduled
 from ringlog.storage.records.batch import CONTROL_FLAG, iter_batches
 from ringlog.storage.records.codec import decode_records, encode_body, seal_batch
 from ringlog.storage.records.compression import try_compress
+from tests.fixtures.waiting import until
 from tests.kafka.wire import KafkaBroker, fetch_request
 from tests.property.combined.model import Content
+from tests.transactions.raw import WireProducer, transactional_batch
 
 TOPIC = "t"
 COMPANION = TOPIC + scheduled.SUFFIX
@@ -83,6 +85,36 @@ class System:
         assert not result.error_code, result
         return list(range(result.base_offset, result.base_offset + len(contents)))
 
+    def transact_native(self, partition, contents, commit, meanwhile, group=None):
+        """Write a transaction, in which `group` acks one poll. Return that poll's records."""
+        received = []
+        with ExitStack() as stack:
+            settings = {"transactional_id": "id", "transaction_timeout_ms": 600_000}
+            producer = stack.enter_context(BatchProducer(self.broker.address, **settings))
+            if group:
+                consumer = stack.enter_context(self.consumer(TOPIC, group_id=group, on_lost=id))
+                received = until(lambda: consumer.poll(1), "a record")
+            with suppress(InterruptedError), producer.transaction() as tx:
+                for one in contents:
+                    tx.send(TOPIC, one.value, one.key, one.headers, partition).result()
+                for record in received:
+                    tx.ack(consumer, record)
+                meanwhile()
+                if not commit:
+                    raise InterruptedError
+        return received
+
+    def transact_kafka(self, partition, contents, commit, meanwhile):
+        """Write a transaction. `meanwhile` may restart the broker."""
+        producer = WireProducer(self._wire)
+        until(lambda: producer.add(TOPIC, partition=partition) == [0])
+        keys, values, headers = zip(*contents, strict=True)
+        batch = transactional_batch(values, producer.producer, 0, keys, headers)
+        assert not self._wire.produce(batch, topic=TOPIC, partition=partition).error_code
+        meanwhile()
+        producer.wire = self._wire
+        until(lambda: producer.end(commit) == 0)
+
     def schedule_native(self, partition, changes, codec):
         """Apply (id, content, due time) changes in order. A content of None cancels the id."""
         with BatchProducer(self.broker.address, compression=codec, raise_on_failure=True) as client:
@@ -118,7 +150,7 @@ class System:
         """Return a partition's (start, end), and its (offset, content) pairs from `offset` on."""
         found = []
         while True:
-            request = fetch_request(offset=offset)
+            request = replace(fetch_request(offset=offset), isolation_level=1)
             request.topics[0].partitions[0] = core.FetchPartition(
                 partition, -1, offset, partition_max_bytes=1 << 24
             )
