@@ -29,6 +29,7 @@ from ringlog.client.consumer.status import current_health, current_metrics
 from ringlog.client.errors import ClientClosed, InvalidArgument
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.fetch.prefetch import stored_bytes
+from ringlog.client.group.failure_pause import is_data_error
 from ringlog.client.group.failure_reasons import Reason, text_of, traceback_of
 from ringlog.client.group.in_flight import InFlightOwner, InFlightRecords
 from ringlog.client.group.in_flight_blocks import ACKED, Block
@@ -373,8 +374,11 @@ class ConsumerCore(NotCopyable, InFlightOwner):
             return group.defer_ack(partial(self._fail, call, record, kind, delay_ms, reason))
         max_attempts = group.core.member.group_settings.max_attempts or 0
         traceback = traceback_of(reason) if kind == REJECT or record.attempt >= max_attempts else ""
+        is_bad_data = is_data_error(reason)
         with self._agent.changed:
-            done = group.core.fail(record, kind, delay_ms, text, monotonic_ms(), traceback)
+            done = group.core.fail(
+                record, kind, delay_ms, text, monotonic_ms(), traceback, is_bad_data=is_bad_data
+            )
         group.wake()
         return done
 

@@ -53,8 +53,9 @@ class GroupConfig:
     pause_counts_retries: bool = True
     """Whether each failure of the same record counts towards `pause_after_failures`.
 
-    With False, one bad record never causes a pause. In return, an outage can dead-letter the first
-    records that it hits, if too few others arrive meanwhile.
+    With False, one record causes a pause only at its last retry, and only if no other record has
+    succeeded since it first failed. It never does with an exception that points to bad data: a
+    ValueError, TypeError, LookupError, AttributeError, ArithmeticError or AssertionError.
     """
     max_pause_ms: int = MAX_PAUSE_MS
     """The longest pause. After it, failures count again and no pause starts until the next ack."""

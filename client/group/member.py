@@ -237,13 +237,17 @@ class GroupCore:
         reason: str,
         now_ms: int,
         traceback: str = "",
+        *,
+        is_bad_data: bool = False,
     ) -> bool:
         """Nack or reject a record. Return False if it is no longer in flight."""
         if kind == NACK and self.pause.after is not None and self.in_flight.is_open(record):
             self._collect(now_ms)  # an ack since the last failure ends the series
             settings = self.member.group_settings
             is_postponed = delay_ms >= 0 and not self.pause.why  # which is no sign of an outage
-            if not is_postponed and self.pause.on_failure(record, reason, settings, now_ms):
+            if not is_postponed and self.pause.on_failure(
+                record, reason, settings, now_ms, is_bad_data=is_bad_data
+            ):
                 self._partitions_to_take_back.update(self.partitions)
                 self.needs_wakeup = self.has_events = True
             if self.pause.why:

@@ -95,6 +95,33 @@ def test_retries_need_not_count_towards_a_pause(broker):
         until(lambda: "paused" in consumer.health().why)
 
 
+@pytest.mark.parametrize(
+    ("error", "others", "max_attempts", "pauses"),
+    [
+        (RuntimeError(), 0, 2, True),
+        (RuntimeError(), 1, 2, False),
+        (RuntimeError(), 0, 1, False),
+        (KeyError(), 0, 2, False),
+    ],
+)
+def test_last_retry_pauses_unless_the_record_is_at_fault(
+    broker, error, others, max_attempts, pauses
+):
+    make_topic(broker.address, TOPIC, 1 + others)
+    settings = {**SETTINGS, "pause_after_failures": 3, "pause_counts_retries": False}
+    with member(broker.address, max_attempts=max_attempts, **settings) as consumer:
+        first, *rest = read(consumer, 1 + others)
+        consumer.nack(first, reason=error)
+        for record in rest:
+            consumer.ack(record)
+        for record in read(consumer, 1) if max_attempts > 1 else ():
+            consumer.nack(record, reason=error)
+        assert ("paused" in consumer.health().why) == pauses
+        if pauses:
+            consumer.ack(*read(consumer, 1))
+        assert dead_letters_at_end(broker.address) == (not pauses)
+
+
 def test_ack_between_failures_prevents_the_pause(broker):
     make_topic(broker.address, TOPIC, 10)
     with member(broker.address, pause_after_failures=2, max_attempts=1) as consumer:

@@ -41,6 +41,8 @@ def begin(order):
     note("started", os.getpid())
     if (HERE / "down").exists():
         raise ConnectionError("the database is down")
+    if order.total < 0:
+        raise ValueError("the total is negative")
 
 def charge(order: Order) -> OnlyForTypeCheckers:
     begin(order)
@@ -215,6 +217,29 @@ def test_outage_uses_up_no_attempts(shop):
     assert (sorted(shop.lines("done")), shop.dead_letters()) == (list("01234"), 0)
 
 
+@pytest.mark.long
+@BOTH
+def test_outage_on_a_quiet_topic_dead_letters_nothing(shop, function):
+    shop.send({"total": 1})
+    (shop.folder / "down").touch()
+    with shop.worker(function, "--until-end") as process:
+        logged(process, "paused after 4 failures of one record.* the database is down")
+        until(lambda: len(shop.lines("started")) > 4)
+        (shop.folder / "down").unlink()
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    assert (shop.lines("done"), shop.dead_letters()) == (["1"], 0)
+
+
+@pytest.mark.long
+def test_long_calls_can_be_allowed(shop):
+    shop.send({"total": 1})
+    options = ("--max-processing", "2h", "--processes", "1", "--until-end")
+    with shop.worker("charge", *options) as process:
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    with Admin(shop.address) as admin:
+        assert admin.describe_group(shop.name).settings["max_processing_ms"] == 7_200_000
+
+
 @pytest.mark.parametrize(
     "function",
     [
@@ -223,14 +248,13 @@ def test_outage_uses_up_no_attempts(shop):
     ],
 )
 def test_lone_failing_record_is_dead_lettered_with_its_traceback(shop, function):
-    shop.send({"total": 1})
-    (shop.folder / "down").touch()
+    shop.send({"total": -1})
     with shop.worker(function, "--until-end") as process:
         assert process.wait(WAIT_TIMEOUT_S) == 0
         assert b"paused" not in process.stderr.read()
     with Admin(shop.address) as admin:
         (letter,) = admin.list_dead_letters(shop.name, shop.name)
-    assert (letter.attempts, letter.reason) == (4, "ConnectionError: the database is down")
+    assert (letter.attempts, letter.reason) == (4, "ValueError: the total is negative")
     assert f", in {function}\n" in letter.traceback
 
 

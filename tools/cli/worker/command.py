@@ -46,11 +46,16 @@ MAX_PORT = 65_535
     help="Attempts before a new group dead-letters a record. Default: 4.",
 )
 @click.option(
+    "--max-processing",
+    type=Amount(DURATION, "s", FiniteRange(1, 86_400)),
+    help="Seconds that a call may take before a new group retries its record. Default: 300.",
+)
+@click.option(
     "--max-pause",
     type=Amount(DURATION, "s", FiniteRange(0, 86_400)),
     default=300,
     show_default=True,
-    help="The longest pause after three records fail in a row, in seconds. 0 never pauses.",
+    help="The longest pause during an outage, in seconds. 0 never pauses.",
 )
 @click.option(
     "--shutdown-timeout",
@@ -115,10 +120,12 @@ def _worker(options: dict[str, Any]) -> Worker:
         "value_type": function.value_type,
         "deserialization_errors": "dead-letter",
     }
+    if options["max_processing"]:
+        settings["max_processing_ms"] = round(options["max_processing"] * 1000)
     if options["max_pause"]:
         settings |= {
             "pause_after_failures": PAUSE_AFTER_FAILURES,
-            "pause_counts_retries": False,  # one bad record is no sign of an outage
+            "pause_counts_retries": False,  # a bad record must not hold up the others
             "max_pause_ms": max(1, round(options["max_pause"] * 1000)),
         }
     return Worker(
