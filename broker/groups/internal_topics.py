@@ -29,6 +29,7 @@ from ringlog.client.admin.dead_letter_topic import (
 from ringlog.client.consumer.dead_letters import DEAD_LETTER_SUFFIX
 from ringlog.client.errors import DeadLetterTopicTaken, InvalidGroup, InvalidTopicName, StaleTopic
 from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC, PrepareGroupRequest
+from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import (
     TopicInfo,
@@ -80,9 +81,9 @@ def can_auto_create(name: str) -> bool:
     """Return True if a topic with this name may be auto-created.
 
     Names with the dead-letter suffix are excluded, because they could block a real dead-letter
-    topic.
+    topic. So are those of companions, whose records an ordinary topic would never deliver.
     """
-    return not (is_internal_name(name) or name.endswith(DEAD_LETTER_SUFFIX))
+    return not (is_internal_name(name) or name.endswith((DEAD_LETTER_SUFFIX, SUFFIX)))
 
 
 def check_group_id(group_id: str) -> None:

@@ -54,6 +54,7 @@ from ringlog.client.errors import (
     InvalidConfig,
     InvalidPartitions,
     InvalidRequest,
+    InvalidTopicName,
     LimitExceeded,
     RequestTimedOut,
     StaleTopic,
@@ -68,8 +69,8 @@ from ringlog.client.protocol.messages import (
     Done,
     Message,
 )
-from ringlog.client.protocol.mirror import deletion_mark, lineage_of
-from ringlog.client.protocol.scheduled import SCHEDULED_FOR
+from ringlog.client.protocol.mirror import MIRROR_SETTINGS, deletion_mark, lineage_of
+from ringlog.client.protocol.scheduled import SCHEDULED_FOR, SUFFIX, creation_hint
 from ringlog.registry.errors import RegistryError, TopicMissing
 from ringlog.registry.features import DEAD_LETTER_OWNERS
 from ringlog.registry.model import Assignment, BrokerInfo, TopicInfo, TopicState
@@ -159,6 +160,11 @@ class TopicHandlers:
         """Validate a new topic, assign its replicas and return it. Raises if it is not allowed."""
         reject_internal_name(name)
         present = self._context.registry.view().topics.get(name)
+        is_copy = not config.keys().isdisjoint({SCHEDULED_FOR, *MIRROR_SETTINGS})
+        if name.endswith(SUFFIX) and present is None and not is_copy:
+            raise InvalidTopicName(
+                f"the name {name!r} is reserved for scheduled records", hint=creation_hint(name)
+            )
         if present is not None and request_id and present.request_id == request_id:
             # This is a retry. The topic passed the checks when it was created.
             assignments = present.partitions

@@ -39,6 +39,7 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.protocol.groups import GROUPS_TOPIC
+from ringlog.client.protocol.scheduled import SUFFIX, creation_hint
 from ringlog.registry.model import is_internal_name
 from ringlog.storage.errors import DiskFull as StorageFull
 from ringlog.storage.log.write_job import LogJob
@@ -512,6 +513,8 @@ def unknown_topic(name: str) -> UnknownTopic:
             "it is created with the group's first dead letter: retry then, or run ringlog dlq "
             "create TOPIC GROUP; a manually created topic receives no dead letters"
         )
+    elif name.endswith(SUFFIX):
+        hint = creation_hint(name)
     elif name == GROUPS_TOPIC:
         hint = "it is created when the first member joins a group: retry then"
     return UnknownTopic(f"topic {name!r} does not exist", hint=hint)

@@ -343,9 +343,11 @@ class AsyncBatchProducer(NotCopyable):
         draft = scheduling.draft(
             send_path.record_of(topic, value, key, headers), delay_ms, deliver_at, id
         )
+        self._client.check_loop()
+        cached = send_path.cached_topic(existing_topic(topic), draft.record, partition)
+        if cached is None or not scheduling.is_prepared(topic):  # it may have been recreated
+            cached = await self._look_up(topic, draft.record, partition)
         await self._prepare(topic)
-        cached = send_path.cached_topic(topic, draft.record, partition)
-        cached = cached or await self._look_up(topic, draft.record, partition)
         delivery = await self._add(topic + SUFFIX, scheduling.record(cached, draft, partition), 0)
         return AsyncScheduledDelivery(delivery.batch, delivery.index, draft.id)
 

@@ -351,9 +351,10 @@ class BatchProducer(NotCopyable):
         draft = scheduling.draft(
             send_path.record_of(topic, value, key, headers), delay_ms, deliver_at, id
         )
+        cached = send_path.cached_topic(existing_topic(topic), draft.record, partition)
+        if cached is None or not scheduling.is_prepared(topic):  # it may have been recreated
+            cached = self._look_up(topic, draft.record, partition)
         self._prepare(topic)
-        cached = send_path.cached_topic(topic, draft.record, partition)
-        cached = cached or self._look_up(topic, draft.record, partition)
         delivery = self._add(topic + SUFFIX, scheduling.record(cached, draft, partition), 0)
         return ScheduledDelivery(delivery.batch, delivery.index, draft.id)
 

@@ -57,6 +57,14 @@ class Pending(NamedTuple):
     headers: list[Header]
 
 
+def creation_hint(companion: str) -> str:
+    """Return how a missing companion is created."""
+    return (
+        "the first schedule or cancel creates it; for Kafka producers, run ringlog scheduled "
+        f"cancel {companion.removesuffix(SUFFIX)} any-id"
+    )
+
+
 def target_of(name: str, config: dict[str, str]) -> str:
     """Return the topic for which this one holds scheduled records, or ""."""
     target = config.get(SCHEDULED_FOR, "")

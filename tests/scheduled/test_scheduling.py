@@ -14,7 +14,13 @@ from confluent_kafka import TopicPartition
 from ringlog.broker.scheduled.index import Index
 from ringlog.broker.scheduled.outbox import Outbox
 from ringlog.client import Admin, AsyncBatchProducer, BatchProducer, Consumer, RinglogError
-from ringlog.client.errors import InvalidArgument, NotAuthorized, RecordTooLarge
+from ringlog.client.errors import (
+    InvalidArgument,
+    InvalidTopicName,
+    NotAuthorized,
+    RecordTooLarge,
+    UnknownTopic,
+)
 from ringlog.client.protocol.scheduled import DELIVER_AT, ID, SUFFIX
 from ringlog.tools.mirror import records as mirror_records
 from tests.backup.conftest import Site
@@ -70,6 +76,26 @@ def test_records_arrive_in_order_and_not_early_unless_replaced_or_cancelled(brok
 
 
 @full
+def test_no_ordinary_topic_takes_the_place_of_a_companion(tmp_path):
+    with (
+        InProcessBroker(tmp_path, auto_create_topics=True) as broker,
+        Admin(broker.address) as admin,
+        BatchProducer(broker.address) as producer,
+    ):
+        admin.create_topic("t", 8)
+        with pytest.raises(InvalidTopicName, match="ringlog scheduled cancel t "):
+            admin.create_topic(COMPANION)
+        with pytest.raises(UnknownTopic, match="ringlog scheduled cancel t "):
+            producer.send(COMPANION, b"lost", b"id", {DELIVER_AT: b"1"})
+        producer.schedule("t", b"deleted", delay_ms=HOUR_MS).result()
+        admin.delete_topic("t")
+        admin.create_topic("t", 1)
+        until(lambda: not producer.schedule("t", b"new", b"k", delay_ms=0).exception())
+        assert values(broker) == [b"new"]
+        producer.schedule("automatic", b"v", delay_ms=0).result()
+
+
+@full
 def test_bad_calls_are_refused_before_anything_is_stored(broker):
     with Admin(broker.address) as admin, BatchProducer(broker.address) as producer:
         admin.create_topic(
@@ -86,7 +112,9 @@ def test_bad_calls_are_refused_before_anything_is_stored(broker):
         with pytest.raises(RecordTooLarge):
             producer.schedule("t", bytes(2000), b"k", delay_ms=0)
         admin.create_topic("u")
-        admin.create_topic("u" + SUFFIX)
+        with pytest.MonkeyPatch.context() as patch:  # as an earlier release allowed it
+            patch.setattr("ringlog.broker.handlers.topics.SUFFIX", "?")
+            admin.create_topic("u" + SUFFIX)
         for call in (
             lambda: producer.schedule("u", b"v", delay_ms=0),
             lambda: producer.schedule("missing", b"v", delay_ms=0),
