@@ -140,8 +140,7 @@ class BrokerConfig:
     kafka_listen: str = setting(
         "",
         "Address to listen on for Kafka clients, as `HOST:PORT`. If empty, the broker "
-        "does not speak Kafka's protocol. In a cluster, upgrade all brokers from 0.1.0 "
-        "before setting it, and then set it on all of them.",
+        "does not speak Kafka's protocol. In a cluster, set it on all brokers.",
     )
     kafka_advertise: str = setting(
         "",
@@ -314,8 +313,8 @@ class BrokerConfig:
     auto_balance: str = setting(
         "default",
         "What the controller moves by itself. `heal` rebuilds the replicas of a lost broker, and "
-        "`full` also gives a new broker its share. `default` is `heal`, or `off` in a cluster "
-        "that a release without this setting created.",
+        "`full` also gives a new broker its share. `default` is `heal`, or `off` in some "
+        "upgraded clusters.",
         choices=("default", "off", "heal", "full"),
     )
     heal_after_ms: int = setting(
@@ -464,7 +463,7 @@ class BrokerConfig:
     auto_raise_feature_level: bool = setting(
         False,  # noqa: FBT003  the default of a boolean field
         "Let a backlog of dead letters raise the feature level to 3, so that they are copied in "
-        "batches. That rules out a rollback to 0.2.0. Only needed if 0.2.0 or earlier ran groups.",
+        "batches. Needed only after an upgrade, where it rules out a rollback.",
     )
     default_partitions: int = setting(
         1, "Number of partitions of an automatically created topic.", limits=(1, 10_000)

@@ -53,10 +53,7 @@ class ProducerConfig:
     in flight.
     """
     compression: Compression | None = None
-    """Compression codec for batches: None, "gzip", "snappy", "lz4" or "zstd".
-
-    Release 0.1.0 cannot read snappy or zstd, so upgrade consumers and brokers before using them.
-    """
+    """Compression codec for batches: None, "gzip", "snappy", "lz4" or "zstd"."""
     buffer_memory: int = 64 * MIB
     """Maximum memory for unacknowledged records.
 

@@ -169,7 +169,7 @@ def _print_dead_letters(letters: list[DeadLetter]) -> None:
     "--only-this-group",
     is_flag=True,
     help="Make other groups skip the records. Consumers without a group still receive them, as do "
-    "Kafka clients and those of release 0.1.0.",
+    "Kafka clients.",
 )
 @bootstrap_option
 def redrive(

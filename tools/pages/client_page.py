@@ -104,8 +104,8 @@ are internal** and may change or move in any release.
    return types have no section: `ringlog.client.messages.DescribeBrokerResponse`, and
    `DigestReplicaResponse` and `ForceReplicaResponse` from `ringlog.client.replica_messages`.
 3. `cli` and `main` from `ringlog.tools.cli`.
-4. The classes, functions and constants that the modules below defined in release 0.1.0, except
-   names that start with an underscore. `tests/compat/api_0_1_0.json` lists every one.
+4. The classes, functions and constants of the modules below that `tests/compat/api_0_1_0.json`
+   lists.
 
 | package | supported modules |
 |---|---|
