@@ -97,9 +97,9 @@ def test_readme_commands(tmp_path: Path) -> None:
     assert (tmp_path / "ringlog-data").is_dir()
 
 
-@pytest.mark.first_tier
-def test_tutorial(tmp_path):
-    shell = environment(address := free_address())
+def follow_tutorial(tmp_path, **variables):
+    """Run every step of the tutorial with these environment variables, and check the output."""
+    shell = environment(address := free_address()) | variables
     text = (ROOT / "docs/tutorial.md").read_text().replace("127.0.0.1:5555", address)
     found = BLOCK.findall(text)
     programs = (body for kind, body in found if kind == "python")
@@ -116,6 +116,11 @@ def test_tutorial(tmp_path):
     assert output["python worker.py book pen"] == "shipped book\nshipped pen\n"
     assert "out of stock: lamp" in output["ringlog dlq show orders shipping"]
     assert output["python worker.py book pen lamp"] == "shipped lamp\n"
+
+
+@pytest.mark.first_tier
+def test_tutorial(tmp_path):
+    follow_tutorial(tmp_path)
 
 
 @pytest.mark.first_tier

@@ -1,10 +1,13 @@
-"""The pytest plugin works from an installed wheel, without any configuration."""
+"""The tutorial and the pytest plugin work from an installed wheel, without any configuration."""
 
+import os
 import shutil
 import sys
+from pathlib import Path
 
 import pytest
 
+from tests.cluster.test_readme import follow_tutorial
 from tests.repo.test_packaging import copy_tree, install, run
 
 
@@ -17,3 +20,17 @@ def test_worker_example_passes_with_only_the_wheel_installed(tmp_path):
     shutil.copy(source / "examples/test_worker.py", project)
     command = (sys.executable, "-m", "pytest", "--basetemp", "pytest")
     assert "1 passed" in run(*command, cwd=project, PYTHONPATH=str(site))
+
+
+@pytest.mark.cluster
+@pytest.mark.long
+def test_tutorial_runs_from_the_wheel(tmp_path):
+    source, site, project = copy_tree(tmp_path / "source"), tmp_path / "site", tmp_path / "project"
+    install(source, site)
+    shutil.rmtree(source)
+    project.mkdir()
+    path = f"{site / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
+    variables = {"PATH": path, "PYTHONPATH": str(site)}
+    probe = "import ringlog.client; print(ringlog.client.__file__)"
+    assert run("python", "-c", probe, cwd=project, **variables).startswith(str(site))
+    follow_tutorial(project, **variables)
