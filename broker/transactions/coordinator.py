@@ -32,6 +32,7 @@ from ringlog.client.errors import (
     TransactionAborted,
     UnknownTransaction,
 )
+from ringlog.client.network.standby import FIRST_EPOCH
 from ringlog.client.protocol import transactions as wire
 from ringlog.client.protocol.groups import GROUP_PARTITIONS
 from ringlog.client.protocol.transactions import (
@@ -107,7 +108,7 @@ class TransactionCoordinator:
             state = ABORTING if old.state == OPEN else old.state if old.state in _ENDING else EMPTY
             new = replace(self._bumped(old), previous=known, state=state)
         new = replace(new, timeout_ms=request.timeout_ms, user=user, instance=request.instance)
-        self._change(name, new)
+        self._change(name, replace(new, site_epoch=self._site_epoch()))
         return new.producer
 
     async def join(self, request: wire.JoinTransactionRequest) -> wire.TransactionStatus:
@@ -198,6 +199,10 @@ class TransactionCoordinator:
         if producer == state.previous and state.instance:
             return wire.EndTransactionResponse(state.previous_committed, *state.producer)
         if producer != state.producer:
+            is_foreign = request.producer_id not in self._stored.names
+            if is_foreign and state.site_epoch != self._site_epoch():
+                # The id's last producer here is older than this one, which followed a switch.
+                raise UnknownTransaction(f"the producer of {name!r} comes from another site")
             raise _fenced(name)
         if state.state == OPEN:
             state = replace(state, state=COMMITTING if commit else ABORTING)
@@ -207,7 +212,7 @@ class TransactionCoordinator:
             return wire.EndTransactionResponse(commit, *producer)
         if state.instance:
             state = replace(self._bumped(state), previous_committed=commit)
-        self._change(name, state)
+        self._change(name, replace(state, site_epoch=self._site_epoch()))
         return wire.EndTransactionResponse(commit, *state.producer)
 
     # -- participants and administrators ---------------------------------------------------
@@ -334,6 +339,10 @@ class TransactionCoordinator:
                     with suppress(BrokerError):  # the next check tries again
                         self._abort(name)
         self._is_watching = False
+
+    def _site_epoch(self) -> int:
+        site = self._site.current()
+        return FIRST_EPOCH if site is None else site.epoch
 
     def _is_read_only(self, name: str) -> bool:
         """Return True if this site is no longer the primary for a participant."""

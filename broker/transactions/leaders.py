@@ -54,7 +54,7 @@ class Leaders:
         if settings.can_lose_records:
             raise InvalidRequest(
                 f"topic {name!r} cannot be used in a transaction, because it can lose records",
-                hint="use a topic with storage=disk and flush.policy=majority",
+                hint="use a topic with storage=wal and flush.policy=majority",
             )
         if settings.scheduled_for or is_internal_name(name):
             raise InvalidRequest(f"topic {name!r} cannot be used in a transaction")

@@ -4,8 +4,8 @@
   necessary before the next transaction, and the answer has the next transaction's epoch.
 - The producer takes over its id once. It does so again only if the coordinator does not know the
   id, because otherwise it would fence its own successor.
-- Each site of a mirrored pair has its own coordinator. A producer that returns to a site continues
-  with the id and epoch that it last had there.
+- Each site of a mirrored pair has its own coordinator, so after a switch the producer takes over
+  its id again, unless another producer has used it since the switch.
 """
 
 import secrets
@@ -59,7 +59,6 @@ class TransactionalId:
         self.consumers: weakref.WeakSet[Group] = weakref.WeakSet()
         self._route = AtLeader(groups.GROUPS_TOPIC, groups.coordinator_partition(self.name))
         self._producer: tuple[int, int] | None = None
-        self._by_cluster: dict[str, tuple[int, int]] = {}
         self._instance = b""
         self._undecided: tuple[int, int] | None = None
         self._unanswered: wire.EndTransactionRequest | None = None
@@ -82,14 +81,13 @@ class TransactionalId:
 
     def begin(self) -> Steps[None]:
         """Open a transaction. The broker learns of it with its first batch or ack."""
-        while (request := self._unanswered) is not None:
+        if (request := self._unanswered) is not None:
             response = yield from self.end(request)
             if self._unanswered is request:
                 response.expect(wire.EndTransactionResponse)
         self.check_usable()
         if self._producer is None:
             self._producer = yield from self._init()
-            self._by_cluster[self.client.network.metadata.cluster_id] = self._producer
             self.check_usable()
         self._undecided = self._producer
         self.permit.grant(self._producer)
@@ -129,16 +127,11 @@ class TransactionalId:
         timeout_ms = timeout_ms or self.client.config.request_timeout_ms
         response = yield from send_request(self._route, request, timeout_ms=timeout_ms)
         if self._unanswered is request:
-            cluster = self.client.network.metadata.cluster_id
             if isinstance(body := response.body, wire.EndTransactionResponse):
-                self._producer = self._by_cluster[cluster] = body.producer_id, body.producer_epoch
+                self._producer = body.producer_id, body.producer_epoch
             elif isinstance(response.error, UnknownTransaction | UnknownTopic):
                 self._producer = None
             elif isinstance(response.error, ProducerFenced):
-                sent = request.producer_id, request.producer_epoch
-                if (own := self._by_cluster.get(cluster, sent)) != sent:
-                    self._unanswered = wire.EndTransactionRequest(self.name, *own, commit=False)
-                    return response
                 self._is_fenced = True
             else:
                 return response

@@ -79,7 +79,7 @@ def test_refused_send_aborts_but_a_caught_serializer_error_does_not(pipeline):
 
 def test_topic_in_memory_refuses_transactions(pipeline):
     pipeline.admin.create_topic(pipeline.source, config={"storage": "memory"})
-    with pytest.raises(TransactionAborted, match="storage=disk"):
+    with pytest.raises(TransactionAborted, match="storage=wal"):
         commit(pipeline.producer(), pipeline.source, b"0")
 
 
@@ -235,6 +235,33 @@ def test_producer_follows_a_switch_of_sites_and_back(tmp_path):
                 pair.promote(site)
                 until(partial(commits, value))
         until(lambda: pair.first.values("t") == [b"0", b"1", b"2"])
+
+
+@pytest.mark.full
+def test_switch_fences_a_replaced_producer_but_not_its_successor(tmp_path):
+    def commits(producer, value):
+        with contextlib.suppress(TransactionAborted):
+            commit(producer, "t", value)
+            return True
+        return False
+
+    with Pair(tmp_path) as pair, pair.mirror():
+        pair.first.admin.create_topic("t")
+        settings = {"transactional_id": "a", "standby_servers": pair.second.address}
+        create = partial(BatchProducer, pair.first.address, **settings)
+        with create() as old, create() as new:
+            commit(old, "t", b"0")
+            pair.wait_for_copy("t")
+            pair.promote(pair.second)
+            until(partial(commits, old, b"1"))
+            until(partial(commits, new, b"2"))
+            pair.wait_for_copy("t")
+            pair.promote(pair.first)  # which knows only the old producer
+            until(partial(commits, new, b"3"))
+            with pytest.raises(ProducerFenced):
+                until(partial(commits, old, b"fenced"))
+            commit(new, "t", b"4")
+        until(lambda: pair.first.values("t") == [b"0", b"1", b"2", b"3", b"4"])
 
 
 def test_broker_without_transactions_is_named_as_the_cause(pipeline, monkeypatch):

@@ -403,6 +403,8 @@ class TransactionChanged(msgspec.Struct, frozen=True, gc=False, array_like=True,
     """The producer id of the latest transaction's batches."""
     began_ms: int = 0
     changed_ms: int = 0
+    site_epoch: int = 0
+    """The mirror's epoch when a producer last took over the id or ended a transaction here."""
 
 
 class ParticipantsAdded(msgspec.Struct, frozen=True, gc=False, array_like=True, tag=81):
