@@ -6,6 +6,8 @@ import pytest
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import groups
 from ringlog.broker.kafka.messages import transactions as txn
+from ringlog.broker.transactions import coordinator
+from ringlog.broker.transactions.leaders import Leaders
 from ringlog.client import Consumer
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.kafka.clients import consume, consumer_of
@@ -94,3 +96,19 @@ def test_offsets_are_unstable_until_the_marker(broker):
             assert producer.end(commit) == 0
             until(lambda: producer.describe().transaction_state.startswith("Complete"))
             assert offset_of(wire, stable=True) == (0, expected)
+
+
+def test_offsets_can_be_read_back_right_after_the_commit(broker, monkeypatch):
+    write_marker = Leaders.write_marker
+
+    async def as_with_a_slow_disk(leaders, request):
+        await leaders._calls.sleep(200)
+        await write_marker(leaders, request)
+
+    monkeypatch.setattr(Leaders, "write_marker", as_with_a_slow_disk)
+    monkeypatch.setattr(coordinator, "FINISH_WAIT_MS", int(WAIT_TIMEOUT_S * 1000))
+    with broker.wire() as wire:
+        producer = WireProducer(wire)
+        assert (producer.add("t"), producer.send(), producer.send_offset(1)) == ([0], 0, 0)
+        assert producer.end(True) == 0
+        assert offset_of(wire, stable=False) == (0, 1)
