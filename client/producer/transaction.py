@@ -17,11 +17,14 @@ from ringlog.client.errors import (
     DeadlineExceeded,
     DeserializationFailed,
     InvalidArgument,
+    InvalidRequest,
+    NotAuthorized,
     OutOfOrderSequence,
     ProducerFenced,
     ReadOnly,
     RinglogError,
     TransactionAborted,
+    UnknownTopic,
     UnknownTransaction,
     own_copy,
 )
@@ -47,6 +50,7 @@ _LATE_SEND_S = 0.005
 _ENDED = (TransactionAborted, ProducerFenced, UnknownTransaction)
 _BLAMELESS = (
     *(*_ENDED, DeadlineExceeded, ClientClosed, OutOfOrderSequence, ReadOnly),
+    *(UnknownTopic, NotAuthorized, InvalidRequest),  # every record would fail alike
     DeserializationFailed,  # its record is not part of the transaction
 )
 

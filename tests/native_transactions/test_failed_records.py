@@ -99,6 +99,20 @@ def test_record_whose_send_is_refused_is_dead_lettered_alone(pipeline, step):
 
 
 @full
+def test_unusable_output_topic_costs_no_attempt(pipeline):
+    pipeline.fill(1)
+    producer, consumer, attempts = pipeline.producer(), pipeline.consumer(), []
+    pipeline.admin.create_topic(weak := f"{pipeline.sink}-weak", config={"storage": "memory"})
+    for _ in range(4):
+        (record,) = read(consumer, 1)
+        attempts.append(record.attempt)
+        with pytest.raises(TransactionAborted, match="can lose"), producer.transaction() as tx:
+            tx.send(weak, record.value)
+            tx.ack(consumer, record)
+    assert attempts == [1] * 4
+
+
+@full
 @pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.long), 4])
 def test_iteration_finds_the_bad_record(pipeline, size):
     pipeline.fill(20)
