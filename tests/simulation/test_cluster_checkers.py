@@ -56,7 +56,7 @@ BROKEN: list[tuple[type, str, object, set[str]]] = [
     (RuntimeDisk, "save_state", _forget_votes, {"GO1"}),
     (ProducerTable, "check", lambda _self, _header: None, {"HISTORY"}),
     (Partition, "await_commit", _answer_at_once, {"HISTORY"}),
-    (Partition, "high_watermark", property(lambda self: self.log.end.offset), {"HISTORY", "BP3"}),
+    (Partition, "stable_end", property(lambda self: self.log.end.offset), {"HISTORY", "BP3"}),
     (PartitionLog, "truncate", lambda _self, _position: None, {"BP3", "GO2"}),
     (Driver, "retry", lambda _self: None, {"LIVE"}),
 ]
