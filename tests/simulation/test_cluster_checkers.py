@@ -4,6 +4,7 @@ It must also accept rare situations that only look like violations.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 from unittest import mock
 
@@ -35,7 +36,7 @@ from tests.simulation.fault_free_group import TOPIC, fault_free_options
 STEPS = 3_000
 BUDGET = 40
 """The number of seeds within which each bug must be detected."""
-KNOWN_SEEDS = {"await_commit": 1, "retry": 4}
+KNOWN_SEEDS = {"await_commit": 1, "retry": 4, "truncate": 36}
 """The seed to try first, for the bugs that seed 0 does not detect."""
 
 
@@ -63,12 +64,21 @@ BROKEN: list[tuple[type, str, object, set[str]]] = [
 """Each bug as (class, attribute, replacement, invariants that may report it)."""
 
 
+class _Endless(BaseException):
+    """Ends a run in which a bug only makes the cluster spin. It would take minutes to report."""
+
+
+def _stop_if_endless(world) -> None:
+    if world.events.event_count > 10 * STEPS:
+        raise _Endless
+
+
 def _hunt(owner: type, name: str, broken: object) -> Result:
     with mock.patch.object(owner, name, broken):
         for seed in (KNOWN_SEEDS.get(name, 0), *range(BUDGET)):
-            result = run_seed(seed, STEPS)
-            if result.failure:
-                return result
+            with suppress(_Endless):
+                if (result := run_seed(seed, STEPS, progress=_stop_if_endless)).failure:
+                    return result
     pytest.fail(f"{owner.__name__}.{name} is broken, but no seed detected it")
 
 
