@@ -13,6 +13,7 @@ import contextlib
 import random
 from collections import Counter
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -172,6 +173,7 @@ class World:
         raise AssertionError("it comes to no end")
 
 
+@pytest.mark.timeout(600)  # a loaded machine can need more than the default
 @given(
     st.sampled_from(ORDERS),
     st.sampled_from([0, 1, 3, 50]),

@@ -66,6 +66,7 @@ class History:
         """
         self._seen: dict[TopicPartition, dict[int, bytes]] = {}
         self._next: dict[tuple[str, TopicPartition], int] = {}
+        self._deleted_ends: dict[tuple[str, TopicPartition], int] = {}
         self._delivered: dict[TopicPartition, set[int]] | None = None
         """Offsets delivered to group members, by partition. None if the run has no group."""
         self.committed_end: Callable[[TopicPartition], int] = _unknown
@@ -113,7 +114,8 @@ class History:
         if expected is not None and offset < expected:
             self._report(f"backwards: {reader} read {partition}@{offset}, {expected} was next")
         elif expected is not None and not all(
-            self.is_removable(partition, skipped) for skipped in range(expected, offset)
+            self.is_removable(partition, skipped)
+            for skipped in range(max(expected, self._deleted_ends.get(key, 0)), offset)
         ):
             self._report(f"skip: {reader} read {partition}@{offset}, {expected} was next")
         self._see(reader, partition, offset, value)
@@ -135,9 +137,12 @@ class History:
                          f"read {_show(value)}")  # fmt: skip
 
     def deleted(self, reader: str, partition: TopicPartition, begin: int, end: int) -> None:
-        """Record that a reader found offsets [begin, end) deleted and continues at `end`."""
+        """Record that a reader found offsets [begin, end) deleted.
+
+        It may still receive earlier records that it had prefetched.
+        """
         del begin
-        self._next[reader, partition] = end
+        self._deleted_ends[reader, partition] = end
 
     def log_ended_before(
         self, reader: str, partition: TopicPartition, offset: int, end: int

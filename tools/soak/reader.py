@@ -83,7 +83,10 @@ class VerifiableReader(Worker):
         del consumer
         self.client.journal.add_read("read", self._name, map(row_of, records))
         for record in records:
-            self.positions[record.partition] = record.offset + 1
+            # `on_lost` may report a gap before the prefetched records that precede it.
+            self.positions[record.partition] = max(
+                self.positions[record.partition], record.offset + 1
+            )
 
     def _on_lost(self, lost: Lost) -> None:
         number, (begin, end) = lost.partition.partition, lost[1:]

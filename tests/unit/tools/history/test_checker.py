@@ -232,3 +232,12 @@ def test_record_delivered_to_no_member_is_missed() -> None:
     history.delivered("m1", T0, 0, value(0))
     history.delivered("m2", T0, 2, value(2))
     assert kinds(history.check(final(0, 1, 2))) == {"missed"}
+
+
+def test_prefetched_records_may_follow_the_report_of_a_later_gap() -> None:
+    history, partition = History(), TopicPartition("t", 0)
+    history.read("reader", partition, 0, b"0")
+    history.deleted("reader", partition, 2, 5)
+    for offset in (1, 5, 7):
+        history.read("reader", partition, offset, b"%d" % offset)
+    assert history.anomalies == ["skip: reader read t-0@7, 6 was next"]
