@@ -208,6 +208,9 @@ def test_brokers_stopped_together_exit_promptly(cluster: LocalCluster) -> None:
 def test_thirty_graceful_stops_meet_gap_target(cluster: LocalCluster) -> None:
     every: list[float] = []
     times = []
+    with cluster.admin() as admin:  # the target is for `PARTITIONS`, and a stop transfers them all
+        for name in admin.list_topics():
+            admin.delete_topic(name)
     with load_on(cluster, "thirty-stops") as load:
         for _ in range(10):
             for broker_id in BROKERS:
