@@ -4,7 +4,7 @@ msgspec handles dataclasses, structs and scalars such as `UUID` and `datetime`. 
 left to pydantic, which is imported only after the application has passed one of its types.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from functools import lru_cache, partial
 from types import CoroutineType
 from typing import TYPE_CHECKING, Any, get_args
@@ -19,12 +19,31 @@ if TYPE_CHECKING:
 
 Decode = Callable[[bytes | None], object]
 
+_MASK = "**********"
+"""What pydantic writes to JSON instead of a secret."""
+
 
 def dump_model(value: Any) -> object:  # noqa: ANN401 any object
     """The `enc_hook` for msgspec. Return a pydantic model's fields as JSON types."""
     if not _is_pydantic(type(value)):
         raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
-    return value.model_dump(mode="json", by_alias=True, round_trip=True)
+    dump = partial(value.model_dump, by_alias=True, round_trip=True)
+    fields = dump(mode="json")
+    if _MASK in repr(fields) and _is_masked(dump(), fields):
+        raise ValueError(
+            f"pydantic would replace a secret in {type(value).__name__} with asterisks; give that "
+            "field a serializer that calls get_secret_value(), or exclude it"
+        )
+    return fields
+
+
+def _is_masked(original: object, dumped: object) -> bool:
+    """Return True if `dumped` has the mask where `original` has a secret."""
+    if isinstance(original, dict) and isinstance(dumped, dict):
+        return any(map(_is_masked, original.values(), dumped.values()))
+    if isinstance(original, Collection) and isinstance(dumped, list):
+        return any(map(_is_masked, original, dumped))
+    return dumped == _MASK and hasattr(original, "get_secret_value")
 
 
 def to_builtins(value: object) -> object:

@@ -15,7 +15,7 @@ import pydantic
 import pytest
 
 from ringlog.client import AsyncConsumer, BatchProducer, Consumer, Record
-from ringlog.client.errors import DeserializationFailed, InvalidArgument
+from ringlog.client.errors import DeserializationFailed, InvalidArgument, SerializationFailed
 from ringlog.client.producer.serializers import to_json
 from ringlog.client.runtime.typed_values import typed_deserializer
 from ringlog.envelope import Envelope
@@ -87,6 +87,28 @@ def test_plain_values_are_encoded_as_by_the_json_module():
 def test_value_without_a_json_form_is_refused(value):
     with pytest.raises((TypeError, ValueError), match="JSON"):
         to_json(value)
+
+
+def test_secret_is_refused_unless_the_model_reveals_it():
+    class Masked(pydantic.BaseModel):
+        note: str = "**********"
+        tokens: dict[str, list[pydantic.SecretStr | pydantic.SecretBytes]]
+
+    class Revealed(pydantic.BaseModel):
+        note: str = "**********"
+        token: pydantic.SecretStr
+
+        @pydantic.field_serializer("token", when_used="json")
+        def reveal(self, token):
+            return token.get_secret_value()
+
+    for secret in ("hunter2", pydantic.SecretBytes(b"hunter2")):
+        masked = Masked(tokens={"mail": [secret]})
+        with pytest.raises(ValueError, match="secret in Masked"):
+            to_json([masked])
+        with pytest.raises(SerializationFailed, match="secret in Masked"):
+            Envelope(source="shop", type="login", payload=masked).to_message()
+    assert json.loads(to_json(Revealed(token="a"))) == {"note": "**********", "token": "a"}
 
 
 @pytest.mark.parametrize(
