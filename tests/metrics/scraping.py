@@ -1,11 +1,16 @@
 """Read a broker's metrics listener as Prometheus does."""
 
 import http.client
+import re
 from contextlib import closing
 
 from prometheus_client.parser import text_string_to_metric_families
 
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+
+
+def metrics_address(broker):
+    return until(lambda: re.search(r"metrics on http://(\S+)/metrics", broker.log()))[1]
 
 
 def get(address, path, method="GET", headers=None):

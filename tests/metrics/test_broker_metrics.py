@@ -8,10 +8,11 @@ from aiokafka import AIOKafkaProducer
 
 from ringlog.broker.metrics import groups
 from ringlog.client import Admin, BatchProducer, Consumer, InvalidTimestamp, TopicExists
+from tests.fixtures import replicated_cluster as replicated
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import fill, make_topic, read
-from tests.fixtures.waiting import WAIT_TIMEOUT_S
-from tests.metrics.scraping import Scrape, scrape_when
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.metrics.scraping import Scrape, metrics_address, scrape_when
 
 BILLING = {"group": "billing", "topic": "orders"}
 
@@ -120,6 +121,26 @@ def test_lag_counts_from_the_oldest_unfinished_record(broker, listener):
         assert scrape("group_lag_seconds", **BILLING) == 0
         admin.delete_group("billing")
     assert Scrape(listener).label_values("group") == set()
+
+
+@pytest.mark.cluster
+@pytest.mark.full
+def test_lag_in_seconds_is_read_from_each_new_leader(tmp_path, zookeeper):
+    settings = {"RINGLOG_METRICS_LISTEN": "127.0.0.1:0"}
+    with replicated.replicated_cluster(tmp_path, zookeeper.hosts, **settings) as cluster:
+        listeners, broker = [metrics_address(one) for one in cluster.brokers], cluster.broker(1)
+
+        def lags_in_hours():
+            lags = [Scrape(one)("group_lag_seconds", **BILLING) for one in listeners]
+            return {lag // 3600 for lag in lags if lag}
+
+        replicated.make_topic(cluster, "orders")
+        send_aged(broker, 4 * 3600, 3 * 3600, 2 * 3600, 3600)
+        with member(broker) as consumer:
+            for hours, record in zip((3, 2, 1), read(consumer, 4), strict=False):
+                replicated.transfer_leadership(cluster, "orders", 0, broker_id=hours)
+                consumer.ack(record)
+                until(lambda hours=hours: lags_in_hours() == {hours})
 
 
 def test_partitions_take_turns_at_the_limit_on_reads(broker, listener, monkeypatch):

@@ -21,7 +21,7 @@ from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic, read
 from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import until
-from tests.metrics.scraping import get, scrape_when
+from tests.metrics.scraping import get, metrics_address, scrape_when
 from tests.repo.source_tree import ROOT
 
 pytestmark = [pytest.mark.peers, pytest.mark.cluster]
@@ -101,10 +101,6 @@ def running_prometheus(programs, folder, targets):
             yield Prometheus(address)
         finally:
             process.kill()
-
-
-def metrics_address(broker):
-    return until(lambda: re.search(r"metrics on http://(\S+)/metrics", broker.log()))[1]
 
 
 def test_promtool_accepts_the_configuration_the_rules_and_the_metrics(programs, tmp_path):
