@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.repo.source_tree import ROOT, assert_none, files, sources
+from tests.repo.source_tree import ROOT, assert_none, files
 
 DECISION_NAME = re.compile(r"^(\d{4})-[a-z0-9]+(-[a-z0-9]+)*\.md$")
 DECISION_PARTS = ("## Context", "## Decision", "## Rejected", "## Consequence")
@@ -172,9 +172,9 @@ def test_documents_mentioned_in_sources_exist() -> None:
     own = "tests/repo/"
     found = [
         line
-        for source in sources()
-        if not source.path.startswith(own)
-        for line in missing_documents(source.path, source.text)
+        for name in files()
+        if name.endswith(".py") and not name.startswith(own)
+        for line in missing_documents(name, (ROOT / name).read_text(encoding="utf-8"))
     ]
     assert_none(found)
 
