@@ -216,7 +216,7 @@ def change_group(run):
     group, how = rng.choice(known), rng.choice(["alter", "rewind", "delete"])
     run.note(how, group)
     if how == "alter":
-        admin.alter_group(group, retry_backoff_ms=rng.randint(1, 999))
+        admin.alter_group(group, retry_backoff_max_ms=rng.randint(1, 999))
         return
     if how == "rewind":
         admin.reset_group(group, TOPIC, "earliest")

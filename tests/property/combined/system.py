@@ -64,6 +64,9 @@ class System:
         self._start()
 
     def consumer(self, *topics, **options):
+        if "group_id" in options:
+            # A record that aborts alone is retried, and later ones would overtake it in a backoff.
+            options["retry_backoff_ms"] = 0
         return Consumer(topics, bootstrap_servers=self.broker.address, **options)
 
     def write_native(self, partition, contents, codec):
