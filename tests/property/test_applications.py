@@ -255,7 +255,9 @@ class Scenario:
         number = partition.partition
         offset = self.rng.randint(0, self.checker.first_unfinished(number))
         self.checker.trace(f"p{number} reset to", offset)
-        self.checker.repeatable |= {(number, at) for at in range(1_000)}
+        # If the reset withdraws a slow record, the timeout hits the next record of its poll.
+        affected = range(PARTITIONS) if "ack_timeout_ms" in self.checker.settings else [number]
+        self.checker.repeatable |= {(one, at) for one in affected for at in range(1_000)}
         for one in self.applications:
             one.expected_redeliveries.clear()
         rows = [ga.ResetPartition(number, offset)]
