@@ -31,7 +31,8 @@ class KafkaDriver:
         self._admin = AdminClient(self._settings)
         safe = {**self._settings, "acks": "all", "enable.idempotence": True}
         safe["message.max.bytes"] = 2_000_000  # the default has no room for the largest value
-        self._batching: Any = Producer({**safe, "linger.ms": 5})
+        # The default of 5 ms makes small batches, which slow a replicated Kafka severalfold.
+        self._batching: Any = Producer({**safe, "linger.ms": 100})
         self._immediate: Any = Producer({**safe, "linger.ms": 0})
 
     def create_topic(self, topic: str, partitions: int = PARTITIONS) -> None:

@@ -33,9 +33,9 @@ STEPS = {
         takes_logs=True,
     ),
     "replicated": Step(
-        "peers --replicas 3 --brokers kafka --runs 3",
+        "peers --replicas 3 --brokers kafka --runs 3 --warm-up 60",
         f"{_FEW} --warm-up 0",
-        limit_s=150,
+        limit_s=200,
         takes_logs=True,
     ),
     "transactions": Step(
