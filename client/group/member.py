@@ -370,6 +370,7 @@ class GroupCore:
         alone = self._isolation.step(marked, inactive, now_ms, is_open=is_open)
         if self._isolation.active is not isolating:
             self._follow_conditions(now_ms)
+            self._hold_back_retries(now_ms, inactive)
         self._ack_sender.step(requests, marked, alone, now_ms, send_all=is_due)
         self._release(now_ms)
         if self.is_shared and is_open:
@@ -629,6 +630,12 @@ class GroupCore:
         )
         range_reader.step(self._ranges, assigned.partition, now_ms)
         assigned.redeliveries.release_deleted()
+
+    def _hold_back_retries(self, now_ms: int, inactive: set[TopicPartition]) -> None:
+        """Keep retries that are already read from being delivered beside a new isolation batch."""
+        if self._isolation.is_active:
+            for assigned in self.marks.partitions.values():
+                self._read_ranges(assigned, now_ms, inactive)
 
     def is_suspended(self, now_ms: int) -> bool:
         """Return True if all delivery is suspended, by `stop` or a possibly expired session."""

@@ -301,3 +301,8 @@ def test_every_record_is_finished_in_the_required_order(share: int, seed: int) -
 def test_forward_commit_does_not_duplicate_records_blocked_by_their_key() -> None:
     """Regression test for a seed in which the ledger was empty after the commit."""
     run_scenario(Scenario(16_409_781))
+
+
+def test_retries_of_other_partitions_are_not_delivered_during_isolation() -> None:
+    """In this seed, a crash on such a retry dead-lettered the healthy, isolated record."""
+    run_scenario(Scenario(900_003_377))
