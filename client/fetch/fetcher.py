@@ -305,6 +305,8 @@ class Fetcher:
         """Called with each partition that an event marks."""
         self.sessions: dict[int, FetchSession] = {}
         """The open fetch sessions, by broker ID."""
+        self.uses_sessions = True
+        """Must be False if other consumers share the connections, as each has only one session."""
         self._session_ids = itertools.count(1)
         self._sessions_from_ms: dict[int, int] = {}
         """For each broker that offers sessions, the time from which one may be opened."""
@@ -589,7 +591,7 @@ class Fetcher:
 
     def _may_park(self, broker_id: int, now_ms: int) -> bool:
         """Return True if caught-up partitions may wait in a session at this broker."""
-        if self._limits.min_bytes > 1 or self._reset == RESET_BY_OWNER:
+        if not self.uses_sessions or self._limits.min_bytes > 1 or self._reset == RESET_BY_OWNER:
             return False
         if (session := self.sessions.get(broker_id)) is not None:
             return not session.is_overdue

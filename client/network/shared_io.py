@@ -7,6 +7,7 @@ broker. The *hub* is the I/O thread that drives all lanes.
   request. It does count towards `max_session_requests`, which is why a lane has few clients.
 - Members of one group get different lanes while there are enough. A connection's pings keep only
   one member of a group alive while a job holds the GIL.
+- A connection has only one fetch session, so the clients of a lane send ordinary fetches.
 - A client's agents run only after its own events, so an idle client costs the others nothing.
 - The hub starts with its first client, and stops with its last.
 """

@@ -4,13 +4,16 @@ import asyncio
 import json
 import subprocess
 import sys
+from collections import defaultdict
 
 import pytest
 
+from ringlog.broker.handlers.fetch import FetchHandler
 from ringlog.client import Admin, Consumer
 from ringlog.pubsub import Closed, dead_letter_topic, get_async_pubsub
 from ringlog.testing import LocalBroker
 from tests.fixtures import processes
+from tests.fixtures.broker import InProcessBroker
 from tests.pubsub.conformance import Job, crashed
 from tests.pubsub.test_asyncio import in_event_loop
 
@@ -106,6 +109,32 @@ async def test_waiting_consumer_is_woken_without_polling(server, topic, monkeypa
         waiting = asyncio.create_task(consumer.receive())
     with pytest.raises(Closed):
         await waiting
+
+
+@in_event_loop
+async def test_consumers_on_one_connection_never_share_its_fetch_session(tmp_path, monkeypatch):
+    """A consumer that continued another one's session would wait there forever."""
+    fetched, in_session, handle = defaultdict(set), defaultdict(set), FetchHandler.handle
+
+    def record(handler, request, frames, reply, *rest, **options):
+        for row in request.partitions:
+            fetched[reply.sender].add(row.topic)
+            if request.session_id:
+                in_session[reply.sender].add(row.topic)
+        handle(handler, request, frames, reply, *rest, **options)
+
+    monkeypatch.setattr(FetchHandler, "handle", record)
+    with InProcessBroker(tmp_path) as broker:
+        async with connect(broker) as pubsub:
+            consumers = [await pubsub.subscribe(topic, Job) for topic in "ab"]
+            consumers += [await pubsub.create_consumer(topic, "s", Job) for topic in "cd"]
+            producers = [await pubsub.create_producer(topic, Job) for topic in "abcd"]
+            for number in range(3):
+                for producer, consumer in zip(producers, consumers, strict=True):
+                    await producer.send(Job(number))
+                    assert await numbers(consumer, 1) == [number]
+    assert [len(names) for names in fetched.values()] == [4]
+    assert all(len(names) == 1 for names in in_session.values())
 
 
 @in_event_loop
