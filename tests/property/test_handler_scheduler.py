@@ -14,7 +14,7 @@ import random
 from collections import Counter
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ringlog.client.consumer.scheduler import HandlerScheduler
@@ -173,7 +173,7 @@ class World:
         raise AssertionError("it comes to no end")
 
 
-@pytest.mark.timeout(600)  # a loaded machine can need more than the default
+@pytest.mark.timeout(4 * settings().max_examples)  # a loaded machine can need more than the default
 @given(
     st.sampled_from(ORDERS),
     st.sampled_from([0, 1, 3, 50]),
