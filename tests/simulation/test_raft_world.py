@@ -77,6 +77,11 @@ def test_invariants_hold_when_sole_replicas_resume_their_terms(seeds: range) -> 
     assert resumed
 
 
+@pytest.mark.full
+def test_a_replica_may_crash_while_it_discards_a_damaged_tail() -> None:
+    assert run_or_fail(117_789_881, 60_000).counts["quarantine"]
+
+
 @pytest.mark.parametrize("profile", sorted(WEIGHTS))
 def test_same_seed_gives_the_same_run(profile: str) -> None:
     first, second = (run_or_fail(7, 5_000, profile=profile) for _ in range(2))

@@ -57,6 +57,7 @@ class RaftChecker(CommittedLog):
         self._acked_in: dict[tuple[str, int], Position] = {}
         self._commits: dict[str, Position] = {}
         self._terms: dict[str, int] = {}
+        self._incarnations: dict[str, int] = {}
         self._blank: set[str] = set()
         self._seen_configurations: dict[str, tuple[Position, Position, int, Configuration]] = {}
 
@@ -96,8 +97,10 @@ class RaftChecker(CommittedLog):
         self._commits[name] = LOG_BEGIN
         self._seen_configurations.pop(name, None)
         self.votes.on_opened(replica)
-        # A replica that crashed while discarding its log finds the log blank, with no error.
-        if damage is not None or (name in self.damaged and log.is_blank):
+        # A replica that crashed while discarding its log, or only the tail, finds no error when it
+        # restarts. Its new incarnation shows the discard.
+        before, self._incarnations[name] = self._incarnations.get(name, 0), replica.raft.state.life
+        if damage is not None or (name in self.damaged and replica.raft.state.life > before):
             # A blank replica has nothing to lose, and the durable mark of its discarded log may
             # reappear after a crash.
             if name not in self.damaged and not self._has_nothing(name):
