@@ -18,8 +18,8 @@ class Damaged(CliBroker):
 
     position = 0
     """The byte position of the corrupt batch."""
-    offset = 0
-    """The base offset of the corrupt batch."""
+    offset = end = 0
+    """The offsets of the corrupt batch. The producer may split its input into smaller batches."""
 
 
 @pytest.fixture(scope="module")
@@ -33,6 +33,7 @@ def damaged(tmp_path_factory: pytest.TempPathFactory) -> Damaged:
     dumped = ringlog("log", "dump", "--json", made.data / "bad-0")
     second = json.loads(dumped.stdout.splitlines()[1])
     made.position, made.offset = second["position"], second["base_offset"]
+    made.end = second["next_offset"]
     path = made.data / "bad-0" / SEGMENT
     data = bytearray(path.read_bytes())
     data[second["position"] + second["size_bytes"] - 3] ^= 1
@@ -44,7 +45,7 @@ def damaged(tmp_path_factory: pytest.TempPathFactory) -> Damaged:
 def broker(tmp_path: Path, damaged: Damaged) -> Iterator[Damaged]:
     """A broker running on a copy of the corrupt data."""
     made = Damaged(tmp_path)
-    made.position, made.offset = damaged.position, damaged.offset
+    made.position, made.offset, made.end = damaged.position, damaged.offset, damaged.end
     shutil.copytree(damaged.data, made.data)
     with made:
         yield made
@@ -89,10 +90,7 @@ def test_repair_reports_lost_offsets_and_keeps_the_removed_bytes(broker: Damaged
     assert first.startswith(f"damage: {path} at byte {position}: ")
     planned = ringlog("log", "verify", "--repair", "--dry-run", broker.data)
     assert planned.returncode == 6
-    assert (
-        f"LOSES offsets {broker.offset} to {broker.offset + 2} (exclusive)"
-        in planned.stdout.decode()
-    )
+    assert f"LOSES offsets {broker.offset} to {broker.end} (exclusive)" in planned.stdout.decode()
     assert path.read_bytes() == damaged
     repaired = ringlog("log", "verify", "--repair", broker.data)
     assert repaired.returncode == 0, repaired.stderr
@@ -100,7 +98,7 @@ def test_repair_reports_lost_offsets_and_keeps_the_removed_bytes(broker: Damaged
     assert damaged[position:].startswith(copy.read_bytes())
     broker.start()
     lines = ALL.splitlines(keepends=True)
-    kept = b"".join(lines[: broker.offset] + lines[broker.offset + 2 :])
+    kept = b"".join(lines[: broker.offset] + lines[broker.end :])
     assert broker.everything_in("bad") == kept
     broker.output_of("produce", "bad", stdin=b"four\n")
     assert broker.everything_in("bad") == kept + b"four\n"
