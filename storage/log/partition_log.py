@@ -390,7 +390,8 @@ class PartitionLog:
         self._in_flight = None
         for step in job.steps:
             if isinstance(step, MoveLogStart | Reset):
-                self._start = step.start
+                is_outdated = any(isinstance(later, Reset) for later in self._pending)
+                self._start = None if is_outdated else step.start
             elif isinstance(step, Roll):
                 self._segments.note_used(step.old)
             elif isinstance(step, FindProducers):

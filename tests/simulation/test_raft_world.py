@@ -82,6 +82,11 @@ def test_a_replica_may_crash_while_it_discards_a_damaged_tail() -> None:
     assert run_or_fail(117_789_881, 60_000).counts["quarantine"]
 
 
+@pytest.mark.full
+def test_a_reset_that_overlaps_another_is_acked_only_when_durable() -> None:
+    assert run_or_fail(368_629_548, 60_000).counts["reset"]
+
+
 @pytest.mark.parametrize("profile", sorted(WEIGHTS))
 def test_same_seed_gives_the_same_run(profile: str) -> None:
     first, second = (run_or_fail(7, 5_000, profile=profile) for _ in range(2))

@@ -1,5 +1,7 @@
 """The order of disk calls for each kind of step. See "Write order" in docs/internals/storage.md."""
 
+import pytest
+
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import Offset, Position
 from tests.crash.log_harness import CONFIG, Harness
@@ -155,6 +157,25 @@ def test_reset_sets_its_flag_first_and_clears_it_last() -> None:
         "RENAME start-state.tmp",
         "SYNC_DIRECTORY orders-3",
     )
+
+
+@pytest.mark.parametrize("earlier", ["reset", "move"])
+def test_an_earlier_job_does_not_complete_a_reset(earlier: str) -> None:
+    _disk, harness = started()
+    harness.append(2, 1, 1, 500)
+    harness.flush()
+    if earlier == "reset":
+        harness.reset(3, 0, 0)
+    else:
+        harness.move_log_start(Offset(1))
+    harness.advance_job()
+    harness.reset(3, 0, 0)
+    while harness.job is not None:
+        harness.advance_job()
+    assert harness.log.is_resetting
+    harness.flush()
+    assert not harness.log.is_resetting
+    assert harness.log.start_state is not None
 
 
 def test_unflushed_job_is_flushed_by_a_later_job() -> None:
