@@ -306,7 +306,7 @@ class Fetcher:
         self.sessions: dict[int, FetchSession] = {}
         """The open fetch sessions, by broker ID."""
         self.uses_sessions = True
-        """Must be False if other consumers share the connections, as each has only one session."""
+        """Must be False on shared connections, because a connection has only one session."""
         self._session_ids = itertools.count(1)
         self._sessions_from_ms: dict[int, int] = {}
         """For each broker that offers sessions, the time from which one may be opened."""
