@@ -1,4 +1,4 @@
-"""Maps the six top-level folders into the package, and declares the optional C extension.
+"""Maps the top-level source folders into the package, and declares the optional C extension.
 
 All other settings are in setup.cfg. Decision 0001 in docs/internals/decisions explains the layout.
 """
@@ -8,7 +8,7 @@ from pathlib import Path
 from setuptools import Extension, find_packages, setup
 from setuptools.command.editable_wheel import editable_wheel
 
-FOLDERS = ("broker", "client", "registry", "replication", "storage", "tools")
+FOLDERS = ("broker", "client", "copying", "registry", "replication", "services", "storage", "tools")
 SOURCES = ("module", "method", "encode", "decode", "append", "ack")
 
 

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.3.0.dev0"
 
-# In a source tree without symbolic links, `client` and the other five folders are one level up.
+# In a source tree without symbolic links, `client` and the other folders are one level up.
 if not os.path.isdir(f"{__path__[0]}/storage"):  # noqa: PTH112 pathlib is slow to import
     __path__.append(os.path.realpath(f"{__path__[0]}/.."))
 

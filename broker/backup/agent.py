@@ -12,11 +12,8 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from ringlog.broker.backup.archive import Archive
-from ringlog.broker.backup.formats import Checkpoint, Copy
 from ringlog.broker.backup.rounds import Round
 from ringlog.broker.backup.source import Source
-from ringlog.broker.backup.stores import open_store
 from ringlog.broker.backup.uploader import Writer
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.network.connections import COORDINATOR_ID
@@ -25,6 +22,9 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.network.io_thread import Client
 from ringlog.client.protocol.backup import BackupStatus
 from ringlog.client.runtime.config import ClientConfig
+from ringlog.copying.archive import Archive
+from ringlog.copying.formats import Checkpoint, Copy
+from ringlog.copying.stores import open_store
 from ringlog.registry.errors import RegistryError
 from ringlog.registry.features import BACKUP
 from ringlog.storage.errors import StorageError

@@ -14,8 +14,6 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from ringlog.broker.backup.archive import StoreFailed
-from ringlog.broker.backup.formats import Checkpoint, Copy, TopicBackup
 from ringlog.broker.backup.source import Bounds
 from ringlog.broker.backup.uploader import Deferred, Upload, Writer
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
@@ -26,6 +24,8 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
 from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.client.protocol.scheduled import target_of
+from ringlog.copying.archive import StoreFailed
+from ringlog.copying.formats import Checkpoint, Copy, TopicBackup
 from ringlog.registry.model import RegistryState, TopicInfo, TopicState
 from ringlog.storage.errors import CorruptBatch
 

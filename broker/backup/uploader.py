@@ -17,12 +17,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from ringlog.broker.backup.archive import Archive
-from ringlog.broker.backup.formats import Copy, Extent, PartitionCopy, Span
 from ringlog.broker.backup.source import Bounds, Source
 from ringlog.broker.config.topic import max_batch_bytes_of
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.mirror import GroupProgress
+from ringlog.copying.archive import Archive
+from ringlog.copying.formats import Copy, Extent, PartitionCopy, Span
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.records.batch import BatchHeader, check_batch, iter_batches, read_header
 from ringlog.storage.types import Buffer

@@ -27,16 +27,10 @@ from ringlog.broker.config.endpoint import (
     parse_endpoint,
     parse_zookeeper,
 )
-from ringlog.broker.config.object_store import URL_HINT, parse_store_url
-from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
+from ringlog.client.runtime.config_error import ConfigError as ConfigError
+from ringlog.copying.store_url import URL_HINT, parse_store_url
 from ringlog.registry.model import MAX_WEIGHT
-
-
-class ConfigError(RinglogError):
-    """A setting is invalid. The message names the setting, its value and what is allowed."""
-
-    code = "INVALID_SETTING"
 
 
 def setting(

@@ -4,8 +4,8 @@ import confluent_kafka as kafka
 import pytest
 
 from ringlog.client import Admin
+from ringlog.copying.target import Target
 from ringlog.testing import LocalCluster
-from ringlog.tools.imports.target import Target
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.backup.conftest import contents
 from tests.backup.test_restore import work

@@ -1,6 +1,6 @@
 """The mirror compares logs on a cluster whose leaders change while it runs."""
 
-from ringlog.tools.mirror.comparison import Prefix, compare
+from ringlog.services.mirror.comparison import Prefix, compare
 from tests.fixtures.clients import fill
 from tests.fixtures.mirror import site_client
 from tests.fixtures.replicated_cluster import BROKERS, leaders, make_topic, transfer_leadership

@@ -25,8 +25,8 @@ import click
 from ringlog.broker.config import BrokerConfig, setting_names
 from ringlog.broker.metrics.catalogue import METRICS, PREFIX
 from ringlog.client import Admin, Consumer
+from ringlog.services.console import app
 from ringlog.tools.cli import cli
-from ringlog.tools.console import app
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.broker import InProcessBroker
 

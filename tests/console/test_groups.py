@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.client import BatchProducer, Consumer
-from ringlog.tools.console import dead_letters
+from ringlog.services.console import dead_letters
 from tests.fixtures.console import MARKUP, fail_records
 
 FAILURES = {b"one": "card declined", b"two": "card declined", b"three": "", b"four": "a\nb"}

@@ -8,10 +8,10 @@ from contextlib import closing
 import pytest
 
 from ringlog.client import BatchProducer, Credentials
+from ringlog.services.console import logins
+from ringlog.services.console.app import _ROUTES
+from ringlog.services.console.clients import Clients
 from ringlog.tools.cli import main
-from ringlog.tools.console import logins
-from ringlog.tools.console.app import _ROUTES
-from ringlog.tools.console.clients import Clients
 from tests.console.conftest import Browser, Page
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.certificates import make_certificate

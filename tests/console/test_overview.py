@@ -12,9 +12,9 @@ import pytest
 
 from ringlog.client import BatchProducer, Consumer
 from ringlog.registry.placement.ring import broker_ring
+from ringlog.services.console.charts import ring_shares
+from ringlog.services.console.overview import Monitor
 from ringlog.tools.cli import main
-from ringlog.tools.console.charts import ring_shares
-from ringlog.tools.console.overview import Monitor
 from tests.fixtures.console import fail_records
 from tests.fixtures.processes import command, environment
 from tests.fixtures.waiting import until

@@ -4,8 +4,8 @@ import json
 import re
 
 from ringlog.client import BatchProducer, Consumer
-from ringlog.tools.console import browse
-from ringlog.tools.console.payloads import payload
+from ringlog.services.console import browse
+from ringlog.services.console.payloads import payload
 
 START_MS = 1_700_000_000_000  # 2023-11-14 22:13:20 UTC
 

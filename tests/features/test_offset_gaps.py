@@ -12,8 +12,8 @@ import ringlog
 from ringlog import queue
 from ringlog.client import Admin, BatchProducer, TopicPartition
 from ringlog.client.fetch.fetcher import Lost
+from ringlog.services.console.browse import read_page
 from ringlog.tools.cli import main
-from ringlog.tools.console.browse import read_page
 from tests.fixtures import gaps
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import consumer_of, read

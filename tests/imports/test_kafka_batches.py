@@ -3,6 +3,8 @@
 import pytest
 from msgspec.structs import replace
 
+from ringlog.copying.target import ImportRefused
+from ringlog.services.imports.kafka_batches import committed_chunk
 from ringlog.storage.records.batch import (
     HEADER_SIZE,
     TRANSACTIONAL_FLAG,
@@ -11,8 +13,6 @@ from ringlog.storage.records.batch import (
     with_append_time,
 )
 from ringlog.storage.records.codec import Record, decode_records, encode_records
-from ringlog.tools.imports.kafka_batches import committed_chunk
-from ringlog.tools.imports.target import ImportRefused
 
 KEY = ("t", 0)
 

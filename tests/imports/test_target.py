@@ -7,8 +7,8 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.client.runtime.config import ClientConfig
+from ringlog.copying.target import Batch, Chunk, ImportRefused, Target, Topic
 from ringlog.storage.records.codec import encode_batch
-from ringlog.tools.imports.target import Batch, Chunk, ImportRefused, Target, Topic
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.mirror import Pair
 

@@ -7,9 +7,9 @@ import pytest
 from ringlog.broker.kafka.messages import core
 from ringlog.broker.runtime import missing_topics
 from ringlog.client import Admin, BatchProducer, UnknownTopic
+from ringlog.services.console.overview import Monitor
 from ringlog.testing import LocalCluster
 from ringlog.tools.cli import main
-from ringlog.tools.console.overview import Monitor
 from tests.fixtures.waiting import until
 from tests.kafka.wire import Wire
 

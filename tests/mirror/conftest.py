@@ -10,7 +10,7 @@ from tests.fixtures.mirror import Pair
 @pytest.fixture(autouse=True)
 def short_steps(monkeypatch):
     """Let the mirror look for changes more often than it does in production."""
-    monkeypatch.setattr("ringlog.tools.mirror.run.STEP_S", 0.05)
+    monkeypatch.setattr("ringlog.services.mirror.run.STEP_S", 0.05)
 
 
 @pytest.fixture

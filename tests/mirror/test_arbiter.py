@@ -12,9 +12,9 @@ from ringlog.client import BatchProducer, errors
 from ringlog.client.protocol.mirror import LINEAGE_SETTING, Lineage, SiteTopic, as_setting
 from ringlog.registry.zookeeper.arbiter import Arbiter, Primary
 from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings
+from ringlog.services.mirror.promotion import Promoter
+from ringlog.services.mirror.topics import change
 from ringlog.storage.records.codec import encode_batch
-from ringlog.tools.mirror.promotion import Promoter
-from ringlog.tools.mirror.topics import change
 from tests.fixtures.clients import make_topic
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.mirror import Pair, Site, mirroring

@@ -10,9 +10,9 @@ from confluent_kafka import Consumer, KafkaException, TopicPartition
 
 from ringlog.client import BatchProducer, Credentials, errors
 from ringlog.client.runtime.config import ClientConfig
+from ringlog.services.mirror.sites import SiteClient
 from ringlog.storage.types import Quota
 from ringlog.tools.cli.security.keys import write_new
-from ringlog.tools.mirror.sites import SiteClient
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.mirror import Pair, Site, mirror_between
 from tests.fixtures.processes import running
@@ -147,7 +147,7 @@ def test_a_write_that_waits_for_its_quota_is_refused_after_a_switch(tmp_path):
 
 
 def test_the_documented_rights_suffice_and_missing_ones_are_reported(tmp_path, monkeypatch):
-    monkeypatch.setattr("ringlog.tools.mirror.sites.LASTING_MS", 0)
+    monkeypatch.setattr("ringlog.services.mirror.sites.LASTING_MS", 0)
     with ExitStack() as stack:
         brokers = [stack.enter_context(SecuredBroker(tmp_path / name)) for name in ("a", "b")]
         here, there = (stack.enter_context(one.admin()) for one in brokers)

@@ -17,13 +17,13 @@ from ringlog.client.protocol.mirror import (
     lineage_of,
 )
 from ringlog.client.protocol.mirror import Site as SiteRecord
+from ringlog.services.mirror.groups import GroupCopier
+from ringlog.services.mirror.pairing import Options
+from ringlog.services.mirror.run import Mirror
+from ringlog.services.mirror.sites import MirrorRefused
+from ringlog.services.mirror.status import topic_statuses
+from ringlog.services.mirror.topics import sync_topics
 from ringlog.storage.records.codec import encode_batch
-from ringlog.tools.mirror.groups import GroupCopier
-from ringlog.tools.mirror.pairing import Options
-from ringlog.tools.mirror.run import Mirror
-from ringlog.tools.mirror.sites import MirrorRefused
-from ringlog.tools.mirror.status import topic_statuses
-from ringlog.tools.mirror.topics import sync_topics
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.mirror import Site, site_client
 from tests.fixtures.waiting import until
@@ -97,7 +97,7 @@ def test_two_mirrors_and_restarts_leave_no_gap_or_duplicate(pair):
 @pytest.mark.parametrize("mirrors", [1, 2])
 @pytest.mark.parametrize("most_batches", [4_000, 4])
 def test_a_backlog_of_many_fetches_is_copied_whole(pair, monkeypatch, mirrors, most_batches):
-    monkeypatch.setattr("ringlog.tools.mirror.records.MAX_FETCH_BYTES", 3_000)
+    monkeypatch.setattr("ringlog.services.mirror.records.MAX_FETCH_BYTES", 3_000)
     monkeypatch.setattr("ringlog.broker.handlers.mirror_append.MAX_APPEND_BATCHES", most_batches)
     make_topic(pair.first.address, "orders", 0, 5)
     with BatchProducer(pair.first.address, batch_size=5) as producer:

@@ -5,9 +5,9 @@ from contextlib import closing
 import pytest
 
 from ringlog.broker.kafka.messages import groups
-from ringlog.tools.mirror.pairing import Options, join
-from ringlog.tools.mirror.replication import Replication
-from ringlog.tools.mirror.sites import Problems
+from ringlog.services.mirror.pairing import Options, join
+from ringlog.services.mirror.replication import Replication
+from ringlog.services.mirror.sites import Problems
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.mirror import Pair, Site
 from tests.fixtures.waiting import until

@@ -7,9 +7,9 @@ import pytest
 
 from ringlog.client import BatchProducer, Credentials, errors
 from ringlog.client.runtime.config import ClientConfig
+from ringlog.services.mirror.promotion import Promoter
+from ringlog.services.mirror.sites import SiteClient
 from ringlog.tools.cli import main
-from ringlog.tools.mirror.promotion import Promoter
-from ringlog.tools.mirror.sites import SiteClient
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.mirror import Pair, mirror_between

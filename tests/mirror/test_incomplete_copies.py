@@ -6,8 +6,8 @@ import shutil
 import pytest
 
 from ringlog.client import BatchProducer, errors
-from ringlog.tools.mirror.promotion import Promoter
-from ringlog.tools.mirror.sites import MirrorRefused
+from ringlog.services.mirror.promotion import Promoter
+from ringlog.services.mirror.sites import MirrorRefused
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.mirror import mirroring
 from tests.fixtures.waiting import until

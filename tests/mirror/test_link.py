@@ -30,7 +30,7 @@ def fill(site, topic, records, value_bytes, partitions=1, **settings):
 
 @pytest.mark.first_tier
 def test_batches_that_need_several_appends_are_fetched_once(pair, link, monkeypatch):
-    monkeypatch.setattr("ringlog.tools.mirror.records.MAX_APPEND_BATCHES", 7)
+    monkeypatch.setattr("ringlog.services.mirror.records.MAX_APPEND_BATCHES", 7)
     monkeypatch.setattr("ringlog.broker.handlers.mirror_append.MAX_APPEND_BATCHES", 7)
     make_topic(pair.first.address, "views")
     marks = fill(pair.first, "views", 100, 1000, batch_size=1)

@@ -11,14 +11,14 @@ from ringlog.broker.kafka.messages import groups
 from ringlog.client import Credentials, errors
 from ringlog.client.protocol.mirror import lineage_of
 from ringlog.client.runtime.config import ClientConfig
+from ringlog.services.console.overview import Monitor
+from ringlog.services.mirror.promotion import Promoter
+from ringlog.services.mirror.records import Copier
+from ringlog.services.mirror.sites import MirrorRefused, SiteClient
+from ringlog.services.mirror.status import differences_between
+from ringlog.services.mirror.topics import delete_topic
 from ringlog.storage.types import Quota
 from ringlog.tools.cli import main
-from ringlog.tools.console.overview import Monitor
-from ringlog.tools.mirror.promotion import Promoter
-from ringlog.tools.mirror.records import Copier
-from ringlog.tools.mirror.sites import MirrorRefused, SiteClient
-from ringlog.tools.mirror.status import differences_between
-from ringlog.tools.mirror.topics import delete_topic
 from tests.fixtures import gaps
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.mirror import Pair, Site, mirror_between
@@ -200,7 +200,9 @@ def test_the_old_copy_of_a_topic_that_is_recreated_meanwhile_is_deleted(pair, mo
     pair.copy("t")
     gaps.end_in_a_tombstone(first.address)
     with monkeypatch.context() as patch:
-        patch.setattr("ringlog.tools.mirror.topics.copy_changes", lambda *_: [])  # no new copy yet
+        patch.setattr(
+            "ringlog.services.mirror.topics.copy_changes", lambda *_: []
+        )  # no new copy yet
         with pair.mirror():
             until(lambda: second.admin.list_topics() == ["t.stale.1"])
     first.admin.delete_topic("t")

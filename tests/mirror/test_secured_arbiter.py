@@ -8,10 +8,10 @@ from ringlog.broker.config.arbiter import ArbiterSecurity
 from ringlog.broker.config.broker import ConfigError
 from ringlog.registry.errors import RegistryRefused
 from ringlog.registry.zookeeper.arbiter import Arbiter
-from ringlog.tools.mirror.pairing import Options
-from ringlog.tools.mirror.promotion import Promoter
-from ringlog.tools.mirror.run import Mirror
-from ringlog.tools.mirror.sites import MirrorRefused
+from ringlog.services.mirror.pairing import Options
+from ringlog.services.mirror.promotion import Promoter
+from ringlog.services.mirror.run import Mirror
+from ringlog.services.mirror.sites import MirrorRefused
 from tests.cluster.test_zookeeper_process import make_pair
 from tests.cluster.test_zookeeper_registry_tls import Certificates, server_with
 from tests.fixtures.clients import make_topic

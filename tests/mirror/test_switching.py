@@ -5,7 +5,7 @@ import threading
 import pytest
 
 from ringlog.client import BatchProducer, errors
-from ringlog.tools.mirror.sites import MirrorRefused
+from ringlog.services.mirror.sites import MirrorRefused
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.cutting_proxy import TO_CLIENT, CuttingProxy
 from tests.fixtures.mirror import Site, mirroring

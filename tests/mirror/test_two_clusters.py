@@ -254,7 +254,7 @@ def test_a_network_cut_never_leaves_two_writable_primaries(sites, zookeeper, mon
             broker.settings = {**broker.settings, "RINGLOG_ADVERTISE": link.address}
         to_arbiter = stack.enter_context(CuttingProxy(zookeeper.server.address))
         monkeypatch.setattr(
-            "ringlog.tools.mirror.failover.Arbiter",
+            "ringlog.services.mirror.failover.Arbiter",
             lambda _hosts, *rest, **named: Arbiter(
                 ZooKeeperSettings(zookeeper.hosts), *rest, **named
             ),

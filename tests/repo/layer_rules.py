@@ -3,7 +3,7 @@
 Each rule takes one `Source` and returns a message for each violation. `test_layers.py` runs the
 rules on the repository and on deliberately wrong examples. The layers are:
 
-    tools, tests -> broker -> { client, registry, replication } -> storage
+    tools, tests -> services -> broker -> copying -> { client, registry, replication } -> storage
 """
 
 import ast
@@ -16,11 +16,13 @@ MAY_IMPORT = {
     "client": {"client", "storage"},
     "registry": {"registry", "storage"},
     "replication": {"replication", "storage"},
+    "copying": {"copying", "client", "registry", "storage"},
     "broker": {*LAYERS},
-    "tools": {*LAYERS, "tools"},
-    "ringlog": {*LAYERS, "tools"},
+    "services": {*LAYERS, "services"},
+    "tools": {*LAYERS, "services", "tools"},
+    "ringlog": {*LAYERS, "services", "tools"},
     "examples": {"client"},
-    "tests": {*LAYERS, "tools", "tests"},
+    "tests": {*LAYERS, "services", "tools", "tests"},
 }
 
 PACKAGE_ORDER = {
@@ -44,10 +46,8 @@ PACKAGE_ORDER = {
             "metrics",
         ),
     ),
-    "tools": (
-        *("launch", "history", "simulator", "soak", "mirror", "imports"),
-        *("schema_registry", "bench", "console", "cli", "pages"),
-    ),
+    "services": ("mirror", "imports", "schema_registry", "console"),
+    "tools": ("launch", "history", "simulator", "soak", "bench", "cli", "pages"),
 }
 """The packages of each layer, lowest first. A package may import only those before it."""
 
@@ -76,17 +76,21 @@ LIBRARY_HOMES = {
         "storage/",
         "client/protocol/framing.py",
         "replication/messages.py",
-        "broker/backup/formats.py",
+        "copying/formats.py",
         "tests/",
     ),
     "sqlite3": ("broker/scheduled/", "ringlog/", "tools/", "tests/", "examples/"),
-    "obstore": ("broker/backup/stores.py", "tests/"),
+    "obstore": ("copying/stores.py", "tests/"),
     "re2": ("broker/kafka/groups/", "tools/stubs/"),
     "prometheus_client": ("broker/metrics/", "tools/cli/worker/metrics.py", "tests/"),
     "opentelemetry": ("client/tracing.py", "tests/"),
-    "starlette": ("tools/console/", "tools/schema_registry/app.py", "tools/http_server.py"),
-    "uvicorn": ("tools/http_server.py",),
-    "jinja2": ("tools/console/",),
+    "starlette": (
+        "services/console/",
+        "services/schema_registry/app.py",
+        "services/http_server.py",
+    ),
+    "uvicorn": ("services/http_server.py",),
+    "jinja2": ("services/console/",),
     "rich": ("tools/", "tests/"),
     "click": ("tools/", "tests/"),
 }
@@ -194,6 +198,8 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "socket threading",
         "checks that libzmq can get descriptors and threads",
     ),
+    "copying/backups.py": ("concurrent", "downloads several packs at once"),
+    "copying/restore.py": ("time", "compares the age of a backup with its retention"),
     "broker/network/reactor.py": ("*", "the event loop"),
     "broker/peers/link.py": ("*", "connects to a peer, with DNS on a separate thread"),
     "broker/network/connections.py": ("*", "closes TCP connections that ZeroMQ cannot close"),

@@ -16,8 +16,8 @@ import pytest
 from tests.fixtures.software import require
 
 ROOT = Path(__file__).resolve().parents[2]
-LAYERS = ("storage", "client", "registry", "replication", "broker")
-"""The product layers. `tools` and `tests` sit above them."""
+LAYERS = ("storage", "client", "registry", "replication", "copying", "broker")
+"""The product layers. `services`, `tools` and `tests` sit above them."""
 
 
 class Source(NamedTuple):

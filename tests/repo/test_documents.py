@@ -138,7 +138,7 @@ def test_broken_anchor_is_detected() -> None:
 
 
 NAMED_PATH = re.compile(
-    r"`((?:storage|client|broker|registry|replication|tools|tests|docs)/[\w./-]+)`"
+    r"`((?:storage|client|broker|registry|replication|copying|services|tools|tests|docs)/[\w./-]+)`"
 )
 
 

@@ -48,7 +48,7 @@ def test_every_package_has_a_place_in_the_import_order():
         [
             f"{layer}/{package}"
             for layer, package in packages - {("tools", "stubs")}
-            if layer in {*LAYERS, "tools"}
+            if layer in {*LAYERS, "services", "tools"}
             and package not in layer_rules.PACKAGE_ORDER.get(layer, ())
         ]
     )

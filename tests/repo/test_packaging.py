@@ -14,7 +14,7 @@ from ringlog.tools.launch.broker_process import BrokerProcess
 from tests.fixtures.software import COMPILER, needs
 from tests.repo.source_tree import LAYERS, ROOT, files
 
-FOLDERS = (*LAYERS, "tools")
+FOLDERS = (*LAYERS, "services", "tools")
 LINKS = {f"ringlog/{name}" for name in FOLDERS}
 EXTENSION = "ringlog/speedups/_c.abi3.so"
 
@@ -64,7 +64,7 @@ def expected_files() -> set[str]:
         f"ringlog/{name}"
         for name in files()
         if (name.split("/")[0] in FOLDERS and name.endswith(".py") and "/stubs/" not in name)
-        or name.startswith("tools/console/")
+        or name.startswith("services/console/")
     } | {n for n in files() if n.startswith("ringlog/") and not n.endswith((".c", ".h"))} - LINKS
 
 

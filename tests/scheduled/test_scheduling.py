@@ -22,7 +22,7 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.protocol.scheduled import DELIVER_AT, ID, SUFFIX
-from ringlog.tools.mirror import records as mirror_records
+from ringlog.services.mirror import records as mirror_records
 from tests.backup.conftest import Site
 from tests.console.conftest import Browser
 from tests.fixtures.broker import InProcessBroker
@@ -293,7 +293,7 @@ def test_a_failover_loses_no_record_whose_topic_lags_behind_its_companion(tmp_pa
         pair.copy("t", COMPANION)
         schedule(pair.first, b"kept", delay_ms=0, id="x")
         assert values(pair.first) == [b"kept"]
-        monkeypatch.setattr("ringlog.tools.mirror.scheduled.WAIT_MS", 300)
+        monkeypatch.setattr("ringlog.services.mirror.scheduled.WAIT_MS", 300)
         monkeypatch.setattr(mirror_records._Lane, "_append", hold_back_the_topic)
         monkeypatch.setattr(
             mirror_records, "ready_companions", lambda *given: (ready(*given), waited.set())[0]

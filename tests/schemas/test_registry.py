@@ -179,7 +179,7 @@ def test_a_standby_reads_and_after_a_failover_skips_the_ids_that_it_missed(tmp_p
 
 
 def test_a_standby_waits_for_a_schema_that_is_being_copied(tmp_path, monkeypatch):
-    monkeypatch.setattr("ringlog.tools.schema_registry.store.MIRROR_WAIT_S", 30)
+    monkeypatch.setattr("ringlog.services.schema_registry.store.MIRROR_WAIT_S", 30)
     with Pair(tmp_path) as pair, registry_for(pair.first.address) as url, Rest(url) as primary:
         primary.register("a", ORDER)
         pair.copy(TOPIC)
@@ -191,7 +191,7 @@ def test_a_standby_waits_for_a_schema_that_is_being_copied(tmp_path, monkeypatch
 
 
 def test_a_subject_follows_the_rights_of_its_topic(tmp_path, monkeypatch):
-    monkeypatch.setattr("ringlog.tools.schema_registry.logins.CACHE_S", 0.2)
+    monkeypatch.setattr("ringlog.services.schema_registry.logins.CACHE_S", 0.2)
     with SecuredBroker(tmp_path) as broker, broker.admin() as admin:
         own = broker.add_user("registry", "create,read,write", topic=TOPIC)
         shop = broker.add_user("shop", "write", topic="orders")

@@ -11,8 +11,8 @@ from ringlog.client import BatchProducer, Consumer
 from ringlog.client.errors import Busy, DeadlineExceeded, RinglogError
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol.mirror import MirrorAppendRequest, MirrorPartition
+from ringlog.services.mirror.status import differences_between
 from ringlog.storage.records.markers import marker_batch
-from ringlog.tools.mirror.status import differences_between
 from tests.fixtures.clients import consumer_of, make_topic, read
 from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import until
@@ -23,7 +23,7 @@ pytestmark = pytest.mark.full
 
 @pytest.fixture
 def pair(tmp_path, monkeypatch):
-    monkeypatch.setattr("ringlog.tools.mirror.run.STEP_S", 0.05)
+    monkeypatch.setattr("ringlog.services.mirror.run.STEP_S", 0.05)
     with Pair(tmp_path, **KAFKA) as sites:
         make_topic(sites.first.address, "input", 5)
         make_topic(sites.first.address, "t")

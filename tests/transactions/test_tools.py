@@ -110,7 +110,7 @@ def test_log_dump_marks_transactions_and_verify_accepts_them(tmp_path, capfd):
 
 @pytest.mark.full
 def test_the_console_names_a_long_transaction_and_aborts_it(broker, admin, monkeypatch):
-    monkeypatch.setattr("ringlog.tools.console.overview.LONG_TRANSACTION_S", 0)
+    monkeypatch.setattr("ringlog.services.console.overview.LONG_TRANSACTION_S", 0)
     Writer(broker, MARKUP).commit(b"kept").abort(b"dropped").open(b"undecided")
     with console_for(broker.address) as url, Browser(url) as browser:
         overview = browser.wait_for("/", "holds up the readers of t-0")

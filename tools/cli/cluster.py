@@ -9,13 +9,13 @@ import msgspec
 from ringlog.client import Admin
 from ringlog.client.cluster_info import ClusterStatus, Plan
 from ringlog.client.errors import RinglogError
+from ringlog.services.console.overview import balancer_of
 from ringlog.tools.cli import cluster_balance, replicas
 from ringlog.tools.cli import plan as plan_commands
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import counted, print_json, print_table, say, time_text
 from ringlog.tools.cli.recover import recover
-from ringlog.tools.console.overview import balancer_of
 from ringlog.tools.launch.cluster_command import local
 
 MAX_SHOWN_PROBLEMS = 50

@@ -7,10 +7,10 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from ringlog.services.console.clients import Clients
 from ringlog.tools.cli.options import bootstrap_option, require_extra, schema_registry_option
 from ringlog.tools.cli.output import without_warnings
 from ringlog.tools.cli.serving import Listening, listen_options
-from ringlog.tools.console.clients import Clients
 
 
 @click.command(name="console")
@@ -43,7 +43,7 @@ def command(
     listening = Listening("console", **options)
     endpoint, tls = listening.checked()
     require_extra("the console", "console", "starlette", "uvicorn", "jinja2")
-    from ringlog.tools.console.app import log, serving
+    from ringlog.services.console.app import log, serving
 
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     log.setLevel(logging.INFO)

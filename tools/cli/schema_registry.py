@@ -36,8 +36,8 @@ def command(
     endpoint, tls = listening.checked()
     libraries = ("fastavro", "avro", "jsonschema", "grpc_tools", "starlette", "uvicorn")
     require_extra("the schema registry", "schemas", *libraries)
-    from ringlog.tools.schema_registry.app import serving
-    from ringlog.tools.schema_registry.store import log
+    from ringlog.services.schema_registry.app import serving
+    from ringlog.services.schema_registry.store import log
 
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     log.setLevel(logging.INFO)

@@ -14,12 +14,9 @@ from rich.text import Text
 
 from ringlog.client import RinglogError
 from ringlog.client.runtime.units import DURATION
-from ringlog.tools.cli.exits import one_line
-from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option
-from ringlog.tools.cli.output import escape_text, time_text, without_warnings
-from ringlog.tools.console.charts import ring_shares
-from ringlog.tools.console.clients import Clients
-from ringlog.tools.console.overview import (
+from ringlog.services.console.charts import ring_shares
+from ringlog.services.console.clients import Clients
+from ringlog.services.console.overview import (
     REFRESH_S,
     Monitor,
     Overview,
@@ -27,6 +24,9 @@ from ringlog.tools.console.overview import (
     compact,
     size_text,
 )
+from ringlog.tools.cli.exits import one_line
+from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option
+from ringlog.tools.cli.output import escape_text, time_text, without_warnings
 
 _COLOURS = {"ok": "green", "warn": "yellow", "bad": "red"}
 _BARS = "▁▂▃▄▅▆▇█"

@@ -13,9 +13,9 @@ from msgspec.structs import replace
 from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.mirror import LINEAGE_SETTING
+from ringlog.services.mirror.promotion import Promoter
+from ringlog.services.mirror.status import differences_between, with_problems
 from ringlog.tools.launch.ports import HOST, free_port
-from ringlog.tools.mirror.promotion import Promoter
-from ringlog.tools.mirror.status import differences_between, with_problems
 from tests.fixtures.mirror import mirroring, site_client
 from tests.fixtures.waiting import until
 from tests.property.combined import checks, steps
@@ -69,8 +69,8 @@ class PairRun(Run):
 def pair_run(folder, rng):
     """Yield the run of a new pair, whose mirror looks for changes more often than in production."""
     with ExitStack() as stack:
-        stack.enter_context(patch("ringlog.tools.mirror.run.STEP_S", 0.15))
-        stack.enter_context(patch("ringlog.tools.mirror.reconciliation.INTERVAL_MS", 300))
+        stack.enter_context(patch("ringlog.services.mirror.run.STEP_S", 0.15))
+        stack.enter_context(patch("ringlog.services.mirror.reconciliation.INTERVAL_MS", 300))
         sites = []
         for name in ("first", "second"):
             sites.append(site := System(folder / name, f"{HOST}:{free_port()}"))

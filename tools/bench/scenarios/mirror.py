@@ -21,6 +21,7 @@ from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import RinglogError, UnknownTopic
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.runtime.config import ClientConfig
+from ringlog.services.mirror.sites import SiteClient, wait_for
 from ringlog.tools.bench.cluster_processes import running_broker, watched_broker
 from ringlog.tools.bench.process_usage import peak_rss_bytes
 from ringlog.tools.bench.scenarios.produce import FLUSH_TIMEOUT_S, TOPIC, cap_batch_records
@@ -30,7 +31,6 @@ from ringlog.tools.launch.broker_process import PROGRAM, BrokerProcess
 from ringlog.tools.launch.delaying_proxy import delayed
 from ringlog.tools.launch.ports import HOST, free_port
 from ringlog.tools.launch.zookeeper_server import ZooKeeperServer
-from ringlog.tools.mirror.sites import SiteClient, wait_for
 
 POLL_S = 0.005
 STEADY_RECORDS = 10_000

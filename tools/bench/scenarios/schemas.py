@@ -15,6 +15,7 @@ from statistics import median
 import msgspec
 
 from ringlog.client import BatchProducer
+from ringlog.services.schema_registry.state import FORMAT, Entry, Registered, State
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.outcome import Grid
 from ringlog.tools.bench.peers.driver import TIMEOUT_S, invalid
@@ -23,7 +24,6 @@ from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.broker_process import PROGRAM
 from ringlog.tools.launch.peer_servers import Server
 from ringlog.tools.launch.ports import HOST, free_port
-from ringlog.tools.schema_registry.state import FORMAT, Entry, Registered, State
 
 TOPIC = "schemas"
 FIELDS = 10
@@ -43,7 +43,7 @@ def measure(folder: Path | None, *, schemas: int, runs: int) -> dict[str, Grid]:
 
 
 def _fill(address: str, count: int) -> None:
-    from ringlog.tools.schema_registry.formats import checked  # needs the `schemas` extra
+    from ringlog.services.schema_registry.formats import checked  # needs the `schemas` extra
 
     state = State()
     fields = [{"name": f"field_{number}", "type": "string"} for number in range(FIELDS)]

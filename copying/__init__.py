@@ -1,0 +1,1 @@
+"""What backup, restore, mirror and import share: backup formats, object stores and the target."""

@@ -1,0 +1,1 @@
+"""Production services that run beside the brokers: mirror, import, console and schema registry."""

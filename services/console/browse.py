@@ -1,0 +1,147 @@
+"""Read one page of a topic's records, without a group and with bounded time and memory.
+
+The partitions are read lazily in growing chunks and merged by timestamp. A page ends with a cursor,
+which holds the offset at which each partition continues.
+"""
+
+import heapq
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from ringlog.client import Consumer, DeadlineExceeded, Record, TopicPartition
+from ringlog.client.topic_info import PartitionInfo
+from ringlog.services.console.payloads import Payload, one_line, payload
+
+PAGE_RECORDS = 25
+PREVIEW_LENGTH = 2048
+SEARCH_S = 3.0
+"""A search for a key stops after this time, and can be continued from its cursor."""
+_MAX_CHUNK_RECORDS = 4096
+_MAX_CHUNK_BYTES = 4 << 20
+_READ_TIMEOUT_S = 15
+
+
+class Preview(NamedTuple):
+    """The beginning of a record, small enough to list."""
+
+    topic: str
+    partition: int
+    offset: int
+    timestamp: int
+    key: str | None
+    line: str
+    value: Payload
+    size_bytes: int
+    headers: list[tuple[str, str]]
+
+
+class RecordPage(NamedTuple):
+    """The records of one page. `cursor` is None if there are no more."""
+
+    records: list[Preview]
+    examined: int
+    cursor: dict[int, int] | None
+
+
+def preview(record: Record) -> Preview:
+    """Shorten a record for display in a list."""
+    return Preview(
+        record.topic,
+        record.partition,
+        record.offset,
+        record.timestamp,
+        None if record.key is None else one_line(record.key),
+        one_line(record.value),
+        payload(record.value, length=PREVIEW_LENGTH),
+        len(record.value or b""),
+        [(one_line(name.encode()), one_line(value)) for name, value in record.headers[:20]],
+    )
+
+
+def read_page(
+    consumer: Consumer,
+    topic: str,
+    partitions: Sequence[PartitionInfo],
+    cursor: Mapping[int, int],
+    *,
+    key: bytes | None,
+    backwards: bool,
+    readable: Callable[[Record], Record],
+) -> RecordPage:
+    """Read the records after `cursor`, or before it if `backwards`, that have `key` if given."""
+    positions = dict(cursor)
+    found: list[Preview] = []
+    examined, until_s = 0, time.monotonic() + SEARCH_S
+    records = merged(consumer, topic, partitions, cursor, is_search=bool(key), backwards=backwards)
+    for record in records:
+        is_late = key is not None and examined and time.monotonic() > until_s
+        if len(found) == PAGE_RECORDS or is_late:
+            return RecordPage(found, examined, positions)
+        examined += 1
+        positions[record.partition] = record.offset + (not backwards)
+        shown = readable(record)
+        if key is None or key in {record.key, shown.key}:
+            found.append(preview(shown))
+    return RecordPage(found, examined, None)
+
+
+def merged(
+    consumer: Consumer,
+    topic: str,
+    partitions: Sequence[PartitionInfo],
+    cursor: Mapping[int, int],
+    *,
+    is_search: bool,
+    backwards: bool = True,
+) -> Iterator[Record]:
+    """Return the records before or after `cursor`, ordered by their timestamps."""
+    first_chunk = _MAX_CHUNK_RECORDS if is_search else PAGE_RECORDS * 2
+    first_chunk = first_chunk // max(1, len(partitions)) + 1
+    streams = [
+        _scan(consumer, topic, row, cursor[row.partition], first_chunk, backwards=backwards)
+        for row in partitions
+    ]
+    return iter(heapq.merge(*streams, key=lambda one: one.timestamp, reverse=backwards))
+
+
+def read_range(
+    consumer: Consumer, where: TopicPartition, start: int, end: int, most: int = 1
+) -> list[Record]:
+    """Return the first `most` records of one partition with start <= offset < end."""
+    consumer.assign([where])
+    consumer.seek(where, start)
+    records: list[Record] = []
+    until_s = time.monotonic() + _READ_TIMEOUT_S
+    while len(records) < most and start <= (position := consumer.position(where)) < end:
+        if time.monotonic() > until_s:
+            why = consumer.health().why or "no records arrived"
+            raise DeadlineExceeded(f"cannot read {where}: {why}", hint="try again")
+        records += consumer.poll(0.2, min(end - position, most - len(records)))
+    return [record for record in records if record.offset < end]
+
+
+def _scan(
+    consumer: Consumer, topic: str, row: PartitionInfo, at: int, chunk: int, *, backwards: bool
+) -> Iterator[Record]:
+    """Yield a partition's records from offset `at`, as far as the bounds in `row`."""
+    first, last = row.log_start, row.high_watermark
+    at = min(max(at, first), last)
+    record_bytes = 1 + row.size_bytes // max(1, last - first)
+    where, stride = TopicPartition(topic, row.partition), 1
+    while at != (first if backwards else last):
+        chunk = max(1, min(chunk, _MAX_CHUNK_RECORDS, _MAX_CHUNK_BYTES // record_bytes))
+        if backwards:
+            # In a compacted log, `stride` estimates the number of offsets for each record.
+            start = max(first, at - chunk * stride)
+            records = read_range(consumer, where, start, at, chunk + 1)
+            if len(records) > chunk:
+                stride = max(1, stride // 4)
+                continue
+            yield from reversed(records)
+            at, stride = start, stride * 4 if len(records) < chunk / 4 else stride
+        else:
+            records = read_range(consumer, where, at, last, chunk)
+            yield from records
+            at = records[-1].offset + 1 if len(records) == chunk else last
+        chunk *= 4

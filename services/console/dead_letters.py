@@ -1,0 +1,171 @@
+"""The pages that explain, redrive and purge dead letters."""
+
+import hashlib
+import re
+from collections import Counter
+from collections.abc import Callable
+
+from msgspec import structs
+from starlette.responses import Response
+
+from ringlog.client import InvalidArgument
+from ringlog.client.group_info import DeadLetter
+from ringlog.services.console.browse import Preview, preview
+from ringlog.services.console.overview import plural
+from ringlog.services.console.visit import Outcome, Visit, url, whole_number
+
+MAX_LISTED = 5_000
+MAX_LISTED_BYTES = 64 << 20
+_PAGE_LETTERS = 20
+_PLACE = re.compile(r"^(cannot deserialize \S+ at offset \d+: |\S+: the record at offset \d+ is )")
+"""How the reason for an invalid value or envelope begins."""
+_EXCEPTION_TYPE = re.compile(r"(?:(?:[\w<>]+\.)+\w+|_?[A-Z]\w*)(?=: )")
+
+
+def listing(visit: Visit) -> Response:
+    """List the topics and groups that have dead letters, those with the most pending first."""
+    rows = visit.session.monitor.latest().dead_letters
+    page = visit.page(sorted(rows, key=lambda row: -(row.pending or 0)))
+    return visit.render("dead_letters", page=page)
+
+
+def detail(visit: Visit) -> Response:
+    """Show the oldest dead letters of a topic and group, grouped by kind of failure."""
+    topic, group_id, pending = visit.text("topic"), visit.text("group"), not visit.text("all")
+    stored_in = [
+        row.stored_in
+        for row in visit.session.monitor.latest().dead_letters
+        if (row.topic, row.group_id) == (topic, group_id)
+    ]
+    letter_bytes = max((row.size_bytes // max(1, row.records) for row in stored_in), default=0)
+    limit = min(MAX_LISTED, 1 + MAX_LISTED_BYTES // (1 + letter_bytes))
+    letters = visit.admin.list_dead_letters(topic, group_id, limit, pending=pending)
+    total = len(letters)
+    if total == limit:
+        total = visit.admin.count_dead_letters(topic, group_id, pending=pending)
+    reasons = Counter(map(_kind, letters))
+    return visit.render(
+        "dead_letter_reasons",
+        topic=topic,
+        group_id=group_id,
+        total=total,
+        listed=len(letters),
+        stored_in=stored_in,
+        reasons=visit.page(reasons.most_common(), "reasons", 10),
+        waiting=Counter(_kind(letter) for letter in letters if not letter.redriven),
+        examples={_kind(letter): letter.reason for letter in letters},
+        page=visit.page(list(filter(_selection(visit), letters)), size=_PAGE_LETTERS),
+        reason_id=_reason_id,
+        letter_id=_letter_id,
+        original=lambda letter: _original(visit, letter),
+    )
+
+
+def redrive_form(visit: Visit) -> Response:
+    """Preview a redrive of the selected dead letters."""
+    topic, group_id = visit.text("topic"), visit.text("group")
+    is_selected, reasons, ends = _selection(visit), Counter[str](), dict[str, int]()
+    source = topic  # the address names the dead-letter topic if its source was deleted
+
+    def count(letter: DeadLetter) -> bool:
+        nonlocal source
+        if selected := is_selected(letter):
+            reasons[_kind(letter)] += 1
+            source, ends[_stored_at(letter)] = letter.topic, letter.record.offset + 1
+        return selected
+
+    result = visit.admin.redrive(topic, group_id, match=count, dry_run=True)
+    readers = [
+        name
+        for name, row in visit.session.monitor.latest().groups.items()
+        if any(partition.topic == source for partition in row.info.partitions)
+    ]
+    return visit.render(
+        "dead_letter_redrive",
+        topic=topic,
+        group_id=group_id,
+        result=result,
+        reasons=visit.page(reasons.most_common(), "reasons", 10),
+        source=source,
+        previewed=" ".join(f"{where}={end}" for where, end in ends.items()),
+        others=[name for name in readers if name != group_id],
+    )
+
+
+def redrive(visit: Visit) -> Outcome:
+    """Redrive the dead letters that the preview covered, and none that arrived after it."""
+    topic, group_id = visit.text("topic"), visit.text("group")
+    pairs = (pair.partition("=") for pair in visit.text("previewed").split())
+    if not (ends := {where: whole_number(end, "offset") for where, _, end in pairs}):
+        raise InvalidArgument("nothing was redriven", hint="confirm the preview")
+    is_selected = _selection(visit)
+    result = visit.admin.redrive(
+        topic,
+        group_id,
+        match=lambda one: is_selected(one) and one.record.offset < ends.get(_stored_at(one), 0),
+        only_this_group=visit.text("receivers") == "group",
+    )
+    warnings = [f"The redrive stopped early: {result.stopped}"] if result.stopped else []
+    if result.refused:
+        warnings.append(f"{plural(result.refused, 'record')} cannot be redriven: {result.why}")
+    source = visit.text("source")
+    text = f"Redrove {plural(result.redriven, 'record')} of group {group_id} to {source}."
+    return Outcome(text, url("dead-letters", topic, group_id), warnings)
+
+
+def purge_form(visit: Visit) -> Response:
+    """Ask for confirmation before deleting dead letters."""
+    topic, group_id = visit.text("topic"), visit.text("group")
+    total = visit.admin.count_dead_letters(topic, group_id)
+    pending = visit.admin.count_dead_letters(topic, group_id, pending=True)
+    return visit.render(
+        "confirm",
+        title="Purge dead letters",
+        effect=f"This deletes all dead letters of group {group_id} in topic {topic}. It has "
+        f"{total:,} now, of which {pending:,} have not been redriven.",
+        name=group_id,
+        back=url("dead-letters", topic, group_id),
+    )
+
+
+def purge(visit: Visit) -> Outcome:
+    """Delete all dead letters of a topic and group."""
+    topic, group_id = visit.text("topic"), visit.text("group")
+    visit.require_confirmation(group_id)
+    count = visit.admin.purge_dead_letters(topic, group_id)
+    text = f"Purged {plural(count, 'dead letter')} of group {group_id} in {topic}."
+    return Outcome(text, url("dead-letters"))
+
+
+def _selection(visit: Visit) -> Callable[[DeadLetter], bool]:
+    """Return a test for the dead letters that the request's filters select."""
+    reason, search, one = map(visit.text, ("reason", "search", "letter"))
+    return lambda letter: (
+        (not reason or _reason_id(_kind(letter)) == reason)
+        and (not one or _letter_id(letter) == one)
+        and search.lower() in letter.reason.lower()
+    )
+
+
+def _kind(letter: DeadLetter) -> str:
+    """Return the exception type that a reason names, or else the reason itself."""
+    reason = _PLACE.sub("", letter.reason)
+    return found[0] if (found := _EXCEPTION_TYPE.match(reason)) else reason
+
+
+def _reason_id(reason: str) -> str:
+    """Return a name for a reason that is safe in links, even if the reason is empty."""
+    return hashlib.blake2b(reason.encode(), digest_size=8).hexdigest()
+
+
+def _stored_at(letter: DeadLetter) -> str:
+    return f"{letter.record.topic}:{letter.record.partition}"
+
+
+def _letter_id(letter: DeadLetter) -> str:
+    return f"{_stored_at(letter)}:{letter.record.offset}"
+
+
+def _original(visit: Visit, letter: DeadLetter) -> Preview:
+    """Return the record without the headers that the broker added."""
+    return preview(visit.clients.readable(structs.replace(letter.record, headers=letter.headers)))

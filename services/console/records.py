@@ -1,0 +1,192 @@
+"""The pages that browse, tail and send records."""
+
+from collections.abc import AsyncIterator, Sequence
+
+import msgspec
+from starlette.concurrency import run_in_threadpool
+from starlette.responses import Response, StreamingResponse
+
+from ringlog.client import Consumer, InvalidArgument, RinglogError, TopicPartition
+from ringlog.client.errors import OffsetOutOfRange, UnknownPartition
+from ringlog.client.group_info import DeadLetter
+from ringlog.client.topic_info import PartitionInfo, TopicInfo
+from ringlog.services.console import browse
+from ringlog.services.console.payloads import payload
+from ringlog.services.console.topics import described
+from ringlog.services.console.visit import (
+    TEMPLATES,
+    Outcome,
+    Visit,
+    offsets_text,
+    parse_offsets,
+    url,
+    whole_number,
+)
+
+MAX_PARTITIONS = 64
+"""The number of partitions that are browsed together."""
+_READ_WAIT_MS = 10
+_TAIL_WAIT_S = 0.5
+
+
+def listing(visit: Visit) -> Response:
+    """Show a page of records, from the newest, the oldest, an offset or a time."""
+    topic = described(visit)
+    page, chosen = browse.RecordPage([], 0, None), topic.info.partitions[:0]
+    try:
+        chosen = chosen_partitions(visit.text("partitions"), topic.info)
+        readable = [row for row in chosen if row.high_watermark >= 0]
+        with visit.clients.consumer(wait_ms=_READ_WAIT_MS) as consumer:
+            page = browse.read_page(
+                consumer,
+                topic.info.name,
+                readable,
+                _starts(visit, consumer, readable) | parse_offsets(visit.text("cursor")),
+                key=visit.fields.get("key", "").encode() or None,
+                backwards=visit.text("start") in {"", "newest"},
+                readable=visit.clients.readable,
+            )
+    except RinglogError as error:
+        visit.error = error
+    cursor = page.cursor and offsets_text(page.cursor)
+    return visit.render(
+        "topic_records", topic=topic, page=page, cursor=cursor, chosen=chosen, step=MAX_PARTITIONS
+    )
+
+
+def chosen_partitions(text: str, topic: TopicInfo) -> tuple[PartitionInfo, ...]:
+    """Return the partitions named by a number, by a range such as `0-9`, or by nothing."""
+    if not text:
+        return topic.partitions[:MAX_PARTITIONS]
+    first, _, last = text.partition("-")
+    start, end = (whole_number(one.strip(), "partition") for one in (first, last or first))
+    if not (chosen := topic.partitions[start : end + 1]):
+        raise UnknownPartition(
+            f"topic {topic.name} has no partition {text}",
+            hint=f"its partitions are 0-{len(topic.partitions) - 1}",
+        )
+    return chosen[:MAX_PARTITIONS]
+
+
+def _starts(visit: Visit, consumer: Consumer, rows: Sequence[PartitionInfo]) -> dict[int, int]:
+    """Return the offset of each partition at which the first page starts."""
+    ends = {row.partition: row.high_watermark for row in rows}
+    match visit.text("start"):
+        case "" | "newest":
+            return ends
+        case "oldest":
+            return dict.fromkeys(ends, 0)
+        case "offset":
+            return dict.fromkeys(ends, visit.required_number("offset"))
+        case "time":
+            partitions = [TopicPartition(visit.text("topic"), number) for number in ends]
+            found = consumer.offsets_for_times(dict.fromkeys(partitions, visit.time_ms("time")))
+            return ends | {one.partition: at for one, at in found.items() if at is not None}
+        case other:
+            raise InvalidArgument(f"cannot start at {other!r}", hint="choose a start in the form")
+
+
+def detail(visit: Visit) -> Response:
+    """Show one record, or download its value."""
+    topic, offset = described(visit), visit.required_number("offset")
+    (row,) = chosen_partitions(str(visit.required_number("partition")), topic.info)
+    if row.error is not None:
+        raise row.error
+    where, found = TopicPartition(topic.info.name, row.partition), []
+    if row.log_start <= offset < row.high_watermark:
+        with visit.clients.consumer(wait_ms=_READ_WAIT_MS) as consumer:
+            found = browse.read_range(consumer, where, offset, offset + 1)
+    if not found:
+        raise OffsetOutOfRange(
+            f"{where} has no record at offset {offset}",
+            hint=f"the partition starts at offset {row.log_start} and ends before "
+            f"{row.high_watermark}; compaction, a repair or a transaction may have left gaps",
+        )
+    record = found[0]
+    if visit.text("download"):
+        headers = {"Content-Disposition": f'attachment; filename="{where}-{offset}.bin"'}
+        return Response(record.value, headers=headers, media_type="application/octet-stream")
+    shown = visit.clients.readable(record)
+    return visit.render(
+        "topic_record",
+        topic=topic,
+        record=record,
+        key=payload(shown.key, visit.number("key_part") or 1),
+        value=payload(shown.value, visit.number("part") or 1),
+        headers=visit.page(record.headers),
+        header_text=lambda data: payload(data, length=browse.PREVIEW_LENGTH),
+        letter=DeadLetter.of(record) if topic.is_dead_letter_topic else None,
+    )
+
+
+def tail(visit: Visit) -> Response:
+    """Show the page that receives `tail_events`."""
+    return visit.render("topic_tail", topic=described(visit))
+
+
+def tail_events(visit: Visit) -> Response:
+    """Stream new records as server-sent events. A busy topic is sampled rather than queued."""
+    template = TEMPLATES.get_template("tail_rows.html")
+
+    def start(consumer: Consumer) -> dict[str, object]:
+        consumer.subscribe(visit.text("topic"))
+        return {}
+
+    def poll(consumer: Consumer) -> dict[str, object]:
+        records = consumer.poll(_TAIL_WAIT_S, browse.PAGE_RECORDS)
+        while records and len(records) < browse.PAGE_RECORDS:
+            if not (more := consumer.poll(0, browse.PAGE_RECORDS - len(records))):
+                break
+            records += more
+        if skipped := len(records) == browse.PAGE_RECORDS:
+            consumer.seek_to_end()
+        shown = map(visit.clients.readable, reversed(records))
+        html = template.render(records=[browse.preview(one) for one in shown])
+        if records:
+            visit.session.closed.wait(_TAIL_WAIT_S)
+        return {"html": html, "skipped": skipped, "problem": consumer.health().why}
+
+    async def events() -> AsyncIterator[dict[str, object]]:
+        with visit.clients.consumer(wait_ms=500) as consumer:
+            step = start
+            try:
+                while not visit.session.closed.is_set():
+                    yield await run_in_threadpool(step, consumer)
+                    step = poll
+            except RinglogError as error:
+                yield {"problem": str(error)}
+
+    return event_stream(events())
+
+
+def event_stream(events: AsyncIterator[dict[str, object]]) -> Response:
+    """Send each object as a server-sent event."""
+    lines = (b"data: " + msgspec.json.encode(one) + b"\n\n" async for one in events)
+    return StreamingResponse(lines, media_type="text/event-stream")
+
+
+def send_form(visit: Visit) -> Response:
+    """Show the form for a test record."""
+    return visit.render("topic_send", topic=described(visit))
+
+
+def send(visit: Visit) -> Outcome:
+    """Send one record and wait until it is stored."""
+    headers = []
+    for line in filter(str.strip, visit.text("headers").splitlines()):
+        name, equals, value = line.partition("=")
+        if not (equals and name.strip()):
+            raise InvalidArgument(f"{line!r} is not a header", hint="write NAME=VALUE on each line")
+        headers.append((name.strip(), value))
+    with visit.clients.producer() as producer:
+        stored = producer.send(
+            visit.text("topic"),
+            visit.fields.get("value", "").replace("\r\n", "\n"),  # browsers send CRLF for newlines
+            visit.fields.get("key") or None,
+            headers,
+            visit.number("partition"),
+        ).result()
+    return Outcome(
+        f"Sent a record to {stored.topic}-{stored.partition} at offset {stored.offset}.",
+        url("topics", stored.topic, "records", stored.partition, stored.offset),
+    )

@@ -1,0 +1,90 @@
+"""Predicts from a user's ACLs which changes the brokers would refuse, so that none is offered.
+
+The brokers still decide. `broker.security.authorizer` has the rules that this module follows.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+import msgspec
+
+from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DELETED_SOURCE
+from ringlog.client.protocol.access import Acl
+from ringlog.client.protocol.scheduled import SUFFIX
+from ringlog.registry.access import Operation, Resource, Rule
+from ringlog.registry.model import is_internal_name
+from ringlog.services.console.overview import Overview
+
+_ON_TOPICS = {
+    "send": [Operation.WRITE],
+    "partitions": [Operation.ALTER],
+    "settings": [Operation.ALTER],
+    "delete": [Operation.DELETE],
+    "redrive": [Operation.READ, Operation.WRITE],
+    "purge": [Operation.DELETE],
+}
+_Need = tuple[Operation, Resource, str]
+
+
+class Rights(NamedTuple):
+    """The rules of one user who is not built in."""
+
+    rules: Sequence[Rule]
+    overview: Overview
+
+    @classmethod
+    def of(cls, acls: Sequence[Acl], overview: Overview) -> "Rights":
+        """Convert the rules that a broker has listed."""
+        return cls([msgspec.convert(msgspec.structs.astuple(one), Rule) for one in acls], overview)
+
+    def missing(self, segments: Sequence[str]) -> str:
+        """Describe a right that the user lacks for the change at an address, or return ""."""
+        if list(segments) == ["new-topic"]:
+            names = (one.pattern for one in self.rules)
+            may_create = any(self._has(Operation.CREATE, Resource.TOPIC, name) for name in names)
+            return "" if may_create else "create topics"
+        lacked = (" ".join(need).rstrip() for need in self._needs(segments) if not self._has(*need))
+        return next(lacked, "")
+
+    def _needs(self, segments: Sequence[str]) -> Iterator[_Need]:
+        match segments:
+            case ["topics", topic, change]:
+                yield from self._on_topic(change, topic)
+            case ["dead-letters", topic, group, change]:
+                yield from self._on_topic(change, topic)
+                yield Operation.READ, Resource.GROUP, group
+            case ["transactions", transactional_id]:
+                yield Operation.READ, Resource.GROUP, transactional_id
+            case ["groups", group, "delete"]:
+                yield Operation.DELETE, Resource.GROUP, group
+            case ["groups", group, "reset"]:
+                yield Operation.READ, Resource.GROUP, group
+                row = self.overview.groups.get(group)
+                rows = row.info.partitions if row else ()
+                needs = [(Operation.READ, Resource.TOPIC, one.topic) for one in rows]
+                if not any(self._has(*need) for need in needs):  # a reset takes one topic
+                    yield from needs
+            case _:
+                pass
+
+    def _on_topic(self, change: str, name: str) -> Iterator[_Need]:
+        topics, source = self.overview.topics, name.removesuffix(SUFFIX)
+        config = topics[name].info.config if name in topics else {}
+        if DEAD_LETTER_OF in config:
+            uuid, _, group = config[DEAD_LETTER_OF].partition(":")
+            names = (one for one, row in topics.items() if row.info.topic_uuid.hex() == uuid)
+            source = next(names, config.get(DELETED_SOURCE, ""))
+            yield Operation.READ, Resource.GROUP, group
+        if not source or is_internal_name(name):
+            yield Operation.ALTER, Resource.CLUSTER, ""
+            return
+        for operation in _ON_TOPICS.get(change, ()):
+            yield operation, Resource.TOPIC, source
+            if "deny" in self._effects(operation, Resource.TOPIC, name):
+                yield operation, Resource.TOPIC, name
+
+    def _has(self, operation: Operation, resource: Resource, name: str) -> bool:
+        return self._effects(operation, resource, name) == {"allow"}
+
+    def _effects(self, operation: Operation, resource: Resource, name: str) -> set[str]:
+        return {one.effect for one in self.rules if one.applies(operation, resource, name)}

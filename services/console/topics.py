@@ -1,0 +1,127 @@
+"""The pages that list, create, change and delete topics."""
+
+from starlette.responses import Response
+
+from ringlog.broker.config.topic import FIXED_AT_CREATION, IMPLEMENTED, SETTINGS
+from ringlog.client import RinglogError
+from ringlog.client.admin.compaction import moved_keys_warning
+from ringlog.services.console.overview import TopicRow, in_parallel, plural, topic_row
+from ringlog.services.console.visit import Outcome, Visit, url
+
+SCHEDULED_SHOWN = 200
+
+
+def described(visit: Visit) -> TopicRow:
+    """Describe the topic that the address names."""
+    name = visit.text("topic")
+    sampled = visit.session.monitor.latest().topics.get(name)
+    return topic_row(visit.admin.describe_topic(name), sampled.rate if sampled else 0)
+
+
+def listing(visit: Visit) -> Response:
+    """List the topics whose names contain the search text."""
+    wanted = visit.text("search").lower()
+    topics = visit.session.monitor.latest().topics
+    rows = [row for name, row in topics.items() if wanted in name.lower()]
+    return visit.render("topics", page=visit.page(rows))
+
+
+def create_form(visit: Visit) -> Response:
+    """Show the form for a new topic."""
+    return visit.render("topic_create", settings=IMPLEMENTED)
+
+
+def create(visit: Visit) -> Outcome:
+    """Create a topic."""
+    made = visit.admin.create_topic(
+        visit.text("name"),
+        visit.required_number("partitions"),
+        visit.number("replication_factor"),
+        {name: visit.text(name) for name in SETTINGS if visit.text(name)},
+    )
+    text = f"Created topic {made.name} with {plural(made.partitions, 'partition')}."
+    return Outcome(text, url("topics", made.name), made.warnings)
+
+
+def scheduled(visit: Visit) -> Response:
+    """Show the scheduled records that are due first."""
+    topic = described(visit)
+    found = visit.admin.list_scheduled(topic.info.name, SCHEDULED_SHOWN)
+    return visit.render("scheduled", topic=topic, page=visit.page(found), most=SCHEDULED_SHOWN)
+
+
+def partitions(visit: Visit) -> Response:
+    """Show a page of partitions, and ask each follower how far its log reaches."""
+    topic = described(visit)
+    page = visit.page(topic.info.partitions)
+    brokers = visit.session.monitor.latest().brokers
+    reachable = {broker.broker_id for broker in brokers if broker.connected}
+    digests = in_parallel(
+        lambda replica: visit.admin.digest_replica(topic.info.name, *replica),
+        [
+            (row.partition, broker_id)
+            for row in page.rows
+            for broker_id in row.replicas
+            if broker_id in reachable and broker_id != row.leader and row.high_watermark >= 0
+        ],
+    )
+    ends = {row.partition: row.high_watermark + row.held_back for row in page.rows}
+    lags = {
+        replica: max(0, ends[replica[0]] - digest.log_end)
+        for replica, digest in digests.items()
+        if not isinstance(digest, RinglogError)
+    }
+    return visit.render("topic_partitions", topic=topic, page=page, lags=lags)
+
+
+def add_partitions(visit: Visit) -> Outcome:
+    """Increase a topic's partition count."""
+    name, total = visit.text("topic"), visit.required_number("total")
+    config = visit.admin.describe_topic(name).config
+    visit.admin.add_partitions(name, total)
+    text = f"Topic {name} now has {total} partitions."
+    if warning := moved_keys_warning(name, config):
+        text += f" Warning: {warning}."
+    return Outcome(text, url("topics", name, "partitions"))
+
+
+def settings(visit: Visit) -> Response:
+    """Show a topic's settings."""
+    topic = described(visit)
+    return visit.render("topic_settings", topic=topic, settings=SETTINGS, fixed=FIXED_AT_CREATION)
+
+
+def alter(visit: Visit) -> Outcome:
+    """Apply only the settings that the user edited, so that concurrent changes are kept."""
+    topic = visit.text("topic")
+    changes = {
+        name: visit.text(name) or None
+        for name in SETTINGS
+        if name in visit.fields and visit.text(name) != visit.text(f"was.{name}")
+    }
+    if not changes:
+        return Outcome("No setting was changed.", url("topics", topic, "settings"))
+    visit.admin.alter_topic(topic, changes)
+    listed = ", ".join(f"{name} to {value or 'its default'}" for name, value in changes.items())
+    return Outcome(f"Set {listed} for topic {topic}.", url("topics", topic, "settings"))
+
+
+def delete_form(visit: Visit) -> Response:
+    """Ask for confirmation before deleting a topic."""
+    topic = described(visit)
+    name = topic.info.name
+    return visit.render(
+        "confirm",
+        title=f"Delete topic {name}",
+        effect=f"This deletes the topic and its {plural(topic.records, 'record')}.",
+        name=name,
+        back=url("topics", name),
+    )
+
+
+def delete(visit: Visit) -> Outcome:
+    """Delete a topic."""
+    name = visit.text("topic")
+    visit.require_confirmation(name)
+    visit.admin.delete_topic(name)
+    return Outcome(f"Deleted topic {name}.", url("topics"))

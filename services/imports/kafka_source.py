@@ -1,0 +1,236 @@
+"""Reads topics, settings, batches and group offsets from Kafka.
+
+Only requests that change nothing are sent. FindCoordinator is not among them, since it can create
+`__consumer_offsets`.
+"""
+
+import re
+import warnings
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeVar
+
+from ringlog.client.protocol.groups import GroupSettings
+from ringlog.client.protocol.mirror import GroupProgress
+from ringlog.copying.target import Chunk, Key
+from ringlog.registry.model import is_internal_name
+from ringlog.services.imports.kafka_batches import committed_chunk
+from ringlog.services.imports.kafka_connection import KafkaConnection, check
+from ringlog.services.imports.kafka_settings import SourceSetting
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore", DeprecationWarning)  # about how it loads its schemas
+    from kafka.protocol.admin import DescribeConfigsRequest, ListGroupsRequest
+    from kafka.protocol.consumer import FetchRequest, ListOffsetsRequest, OffsetFetchRequest
+    from kafka.protocol.metadata import MetadataRequest
+
+T = TypeVar("T")
+
+FETCH_BYTES = 8 << 20
+MIN_FETCH_BYTES = 1 << 20
+EARLIEST, LATEST = -2, -1
+READ_UNCOMMITTED, READ_COMMITTED = 0, 1
+
+_TOPIC = 2
+_OUT_OF_RANGE, _LEADER_NOT_AVAILABLE, _GROUP_REFUSED, _NO_SUCH_GROUP = 1, 5, 30, 69
+
+
+class SourceTopic(NamedTuple):
+    """A topic of the source."""
+
+    name: str
+    origin: str
+    partitions: int
+    replication_factor: int
+    settings: dict[str, SourceSetting]
+
+
+class KafkaSource:
+    """A Kafka cluster, of which the topics that match a pattern are read."""
+
+    def __init__(
+        self, connection: KafkaConnection, pattern: str, warn: Callable[[str], None]
+    ) -> None:
+        """`warn` gets a line for each thing that is left out, and for lasting failures."""
+        self.connection, self._pattern, self._warn = connection, re.compile(pattern), warn
+        self._leaders: dict[Key, int] = {}
+        self._metadata: Any = None
+
+    def _retried(self, action: Callable[[], T]) -> T:
+        def attempt() -> T:
+            if self._metadata is None:
+                self._metadata = self._read_metadata()
+            try:
+                return action()
+            except BaseException:
+                self._metadata = None
+                raise
+
+        return self.connection.retried(attempt, self._warn)
+
+    def _read_metadata(self) -> object:
+        request = MetadataRequest(topics=None, allow_auto_topic_creation=False, min_version=2)
+        (found,) = self.connection.send([(None, request)])
+        self._leaders = {
+            (topic.name, row.partition_index): row.leader_id
+            for topic in found.topics
+            for row in topic.partitions
+        }
+        return found
+
+    def topics(self) -> list[SourceTopic]:
+        """Return the selected topics as they are now."""
+        self._metadata = None
+        return self._retried(self._topics)
+
+    def _topics(self) -> list[SourceTopic]:
+        selected = {}
+        for topic in self._metadata.topics:
+            if topic.is_internal or not self._pattern.fullmatch(topic.name):
+                continue
+            if is_internal_name(topic.name):
+                self._warn(f"topic {topic.name!r} is left out, because its name is reserved")
+            else:
+                check(topic.error_code, f"topic {topic.name!r}")
+                selected[topic.name] = topic
+        resources = [(_TOPIC, name, None) for name in sorted(selected)]
+        request = DescribeConfigsRequest(resources=resources, min_version=1)
+        topics = []
+        for row in self.connection.send([(None, request)])[0].results if resources else ():
+            check(row.error_code, f"the settings of topic {row.resource_name!r}")
+            topic = selected[row.resource_name]
+            origin = f"kafka:{self._metadata.cluster_id}:{topic.topic_id or topic.name}"
+            settings = {
+                one.name: SourceSetting(one.value, one.config_source)
+                for one in row.configs
+                if one.value is not None
+            }
+            factor = min(len(one.replica_nodes) for one in topic.partitions)
+            topics.append(SourceTopic(topic.name, origin, len(topic.partitions), factor, settings))
+        return topics
+
+    def has(self, key: Key) -> bool:
+        """Return False if the partition has been found to be deleted."""
+        return key in self._leaders
+
+    def _by_leader(self, keys: Iterable[Key]) -> dict[int, dict[str, list[int]]]:
+        """Group partitions by leader and topic. Those of deleted topics are left out."""
+        found: dict[int, dict[str, list[int]]] = defaultdict(lambda: defaultdict(list))
+        for name, number in keys:
+            if (leader := self._leaders.get((name, number))) is not None:
+                check(_LEADER_NOT_AVAILABLE if leader < 0 else 0, f"{name}-{number}")
+                found[leader][name].append(number)
+        return found
+
+    def offsets(
+        self, keys: Sequence[Key], which: int, isolation: int = READ_COMMITTED
+    ) -> dict[Key, int]:
+        """Return the `EARLIEST` or `LATEST` offsets."""
+        of_topic = ListOffsetsRequest.ListOffsetsTopic
+
+        def request(topics: Mapping[str, list[int]]) -> object:
+            rows = [
+                of_topic(
+                    name=name,
+                    partitions=[
+                        of_topic.ListOffsetsPartition(partition_index=number, timestamp=which)
+                        for number in numbers
+                    ],
+                )
+                for name, numbers in topics.items()
+            ]
+            return ListOffsetsRequest(
+                replica_id=-1, isolation_level=isolation, topics=rows, min_version=2
+            )
+
+        def ask() -> dict[Key, int]:
+            requests = [(node, request(one)) for node, one in self._by_leader(keys).items()]
+            found = {}
+            for topic in (one for each in self.connection.send(requests) for one in each.topics):
+                for row in topic.partitions:
+                    check(row.error_code, f"{topic.name}-{row.partition_index}")
+                    found[topic.name, row.partition_index] = row.offset
+            return found
+
+        return self._retried(ask)
+
+    def fetch(self, offsets: Mapping[Key, int], max_bytes: int) -> dict[Key, Chunk | None]:
+        """Read committed batches, favouring the first partitions. None means out of range."""
+        of_topic = FetchRequest.FetchTopic
+
+        def request(topics: Mapping[str, list[int]], total_bytes: int) -> object:
+            each_bytes = max(1, total_bytes // min(4, sum(map(len, topics.values()))))
+            rows = [
+                of_topic(
+                    topic=name,
+                    partitions=[
+                        of_topic.FetchPartition(
+                            partition=n,
+                            fetch_offset=offsets[name, n],
+                            partition_max_bytes=each_bytes,
+                        )
+                        for n in numbers
+                    ],
+                )
+                for name, numbers in topics.items()
+            ]
+            # Later versions name topics by id, which older clusters do not have.
+            return FetchRequest(
+                replica_id=-1, max_wait_ms=0, min_bytes=1, max_bytes=total_bytes,
+                isolation_level=READ_COMMITTED, topics=rows, min_version=4, max_version=12,
+            )  # fmt: skip
+
+        def ask() -> dict[Key, Chunk | None]:
+            leaders, found = self._by_leader(offsets), dict[Key, Chunk | None]()
+            share = min(max_bytes, max(MIN_FETCH_BYTES, max_bytes // max(1, len(leaders))))
+            for response in self.connection.send(
+                [(n, request(one, share)) for n, one in leaders.items()]
+            ):
+                check(response.error_code, "a fetch")
+                for topic, row in (
+                    (one, row) for one in response.responses for row in one.partitions
+                ):
+                    key = (topic.topic, row.partition_index)
+                    found[key] = _chunk(key, row, offsets[key])
+            return found
+
+        return self._retried(ask)
+
+    def group_offsets(self, pattern: str) -> list[GroupProgress]:
+        """Return the committed offsets of the groups whose id matches."""
+
+        def ask() -> list[GroupProgress]:
+            nodes = [broker.node_id for broker in self._metadata.brokers]
+            listed = self.connection.send([(node, ListGroupsRequest()) for node in nodes])
+            rows: list[GroupProgress] = []
+            for node, response in zip(nodes, listed, strict=True):
+                check(response.error_code, "the list of groups")
+                for group in response.groups:
+                    if re.fullmatch(pattern, group.group_id, re.DOTALL):
+                        rows += self._offsets_of(node, group.group_id)
+            return rows
+
+        return self._retried(ask)
+
+    def _offsets_of(self, node: int, group_id: str) -> Iterable[GroupProgress]:
+        request = OffsetFetchRequest(group_id=group_id, topics=None, min_version=2, max_version=7)
+        (response,) = self.connection.send([(node, request)])
+        if response.error_code == _GROUP_REFUSED:
+            self._warn(f"group {group_id!r} is left out, because the user may not describe it")
+        elif response.error_code != _NO_SUCH_GROUP:  # which share groups give
+            check(response.error_code, f"group {group_id!r}")
+        for topic, row in ((one, row) for one in response.topics for row in one.partitions):
+            check(row.error_code, f"group {group_id!r}")
+            if row.committed_offset >= 0:
+                yield GroupProgress(
+                    *(group_id, GroupSettings(), topic.name, b"", row.partition_index),
+                    *(row.committed_offset, row.metadata or "", []),
+                )
+
+
+def _chunk(key: Key, row: Any, offset: int) -> Chunk | None:  # noqa: ANN401  kafka-python's type
+    if row.error_code == _OUT_OF_RANGE:
+        return None
+    check(row.error_code, f"{key[0]}-{key[1]}")
+    aborted = [(one.first_offset, one.producer_id) for one in row.aborted_transactions or ()]
+    return committed_chunk(key, bytes(row.records or b""), offset, aborted)

@@ -1,0 +1,233 @@
+"""Makes the standby's topics, settings and partition counts follow the primary's.
+
+Each call takes one step for every topic, based on two surveys, and the next surveys show the
+result. A topic is marked as mirrored on the primary before its copy is created, so every topic
+that a standby can take over is one that the primary stops writing.
+"""
+
+import re
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from msgspec import structs
+
+from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
+from ringlog.client.errors import (
+    InvalidArgument,
+    MirrorConflict,
+    RinglogError,
+    StaleTopic,
+    TopicExists,
+    UnknownTopic,
+)
+from ringlog.client.network.requests import AT_CONTROLLER, AtLeader
+from ringlog.client.protocol.messages import (
+    LATEST,
+    DeleteTopicRequest,
+    Done,
+    ListOffsetsPartition,
+    ListOffsetsRequest,
+    ListOffsetsResponse,
+)
+from ringlog.client.protocol.mirror import (
+    LINEAGE_SETTING,
+    Lineage,
+    MirrorTopicRequest,
+    Site,
+    SiteTopic,
+    as_setting,
+    lineage_of,
+)
+from ringlog.client.protocol.scheduled import target_of
+from ringlog.services.mirror.records import Route
+from ringlog.services.mirror.sites import CHANGE_TIMEOUT_MS, SiteClient, Survey, log
+
+DEFAULT_REPLICAS = 3
+
+
+class TopicPlan(NamedTuple):
+    """What one step found."""
+
+    routes: list[Route]
+    """The topics whose records can be copied now."""
+    outdated: list[Route]
+    """The copies that missed a promotion, and need a failback first."""
+    problems: dict[str, str]
+    """Why a selected topic is not being copied, by name."""
+    is_complete: bool
+    """Whether nothing was left to change."""
+
+
+def check_pattern(pattern: str) -> None:
+    """Raise InvalidArgument unless `pattern` is a regular expression."""
+    try:
+        re.compile(pattern)
+    except re.error as error:
+        raise InvalidArgument(
+            f"--topics {pattern!r} is not a regular expression: {error}",
+            hint="for example 'orders|payments' or 'shop\\..*'",
+        ) from None
+
+
+def owner_of(topic: SiteTopic, survey: Survey) -> tuple[SiteTopic | None, str]:
+    """Return the topic and the group whose dead letters a topic holds, or (None, "")."""
+    uuid, _, group_id = topic.config.get(DEAD_LETTER_OF, "").partition(":")
+    owners = (one for one in survey.topics.values() if one.topic_uuid.hex() == uuid)
+    return next(owners, None) if uuid else None, group_id
+
+
+def selected(source: Survey, pattern: str) -> Iterator[SiteTopic]:
+    """Yield the topics that match or are mirrored already, with the topics that they own."""
+
+    def is_selected(topic: SiteTopic | None) -> bool:
+        if topic is None:
+            return False
+        if (lineage := lineage_of(topic.config)) is not None:
+            return lineage.state != "saved"
+        if name := target_of(topic.name, topic.config):
+            return is_selected(source.topics.get(name))
+        return bool(re.fullmatch(pattern, topic.name)) or is_selected(owner_of(topic, source)[0])
+
+    return filter(is_selected, source.topics.values())
+
+
+def conflict(site: SiteClient, topic: SiteTopic, copy: SiteTopic | None) -> str:
+    """Return why the target's topic of the same name cannot become the copy, or ""."""
+    if copy is None:
+        return ""
+    ours, theirs = lineage_of(topic.config), lineage_of(copy.config)
+    if theirs is not None:
+        if ours is not None and ours.origin == theirs.origin:
+            return ""
+        why = "is a copy of another topic of that name"
+    elif _has_records(site, copy):
+        why = "already holds other records"
+    elif copy.partitions > topic.partitions:
+        why = "has more partitions than the source's"
+    else:
+        return ""
+    other_way = ", or leave it out with --topics" if ours is None else ""
+    return (
+        f"topic {topic.name!r} on the target {why} (read what you need, then delete it there"
+        f"{other_way})"
+    )
+
+
+def _has_records(site: SiteClient, topic: SiteTopic) -> bool:
+    rows = [
+        ListOffsetsPartition(topic.name, topic.topic_uuid, number, LATEST)
+        for number in range(topic.partitions)
+    ]
+    responses = site.client.call_all(
+        [(AtLeader(row.topic, row.partition), ListOffsetsRequest([row])) for row in rows],
+        timeout_ms=CHANGE_TIMEOUT_MS,
+    )
+    return any(one.expect(ListOffsetsResponse).results[0].offset != 0 for one in responses)
+
+
+def change(site: Site, topic: SiteTopic, config: dict[str, str | None]) -> MirrorTopicRequest:
+    """Return the request that applies `config`, or grows the topic to its count if it is empty."""
+    return MirrorTopicRequest(
+        *(site.version, topic.name, topic.topic_uuid, topic.partitions),
+        *(topic.replication_factor, config, CHANGE_TIMEOUT_MS),
+    )
+
+
+def set_lineage(site: Site, topic: SiteTopic, lineage: Lineage) -> MirrorTopicRequest:
+    """Return the request that stores a topic's lineage."""
+    return change(site, topic, {LINEAGE_SETTING: as_setting(lineage)})
+
+
+def sync_topics(
+    source: SiteClient, target: SiteClient, here: Survey, there: Survey, held: Collection[str] = ()
+) -> TopicPlan:
+    """Take the next step for every selected topic but those `held`, based on the two surveys."""
+    routes, outdated, problems = [], [], {}
+    marks, changes, emptied = [], [], []
+    for topic in (one for one in selected(here, here.record.topics) if one.name not in held):
+        ours, copy = lineage_of(topic.config), there.topics.get(topic.name)
+        theirs = None if copy is None else lineage_of(copy.config)
+        if why := conflict(target, topic, copy):
+            problems[topic.name] = why
+        elif ours is None or ours.state != "mirrored":
+            lineage = ours or Lineage(topic.topic_uuid.hex(), here.record.epoch)
+            marks.append(
+                set_lineage(here.record, topic, structs.replace(lineage, state="mirrored"))
+            )
+        elif copy and theirs and theirs.promotions != ours.promotions:
+            outdated.append(Route(topic, copy, ours.origin))
+        elif copy and _has_lost_records(copy, here, there):
+            emptied.append(copy)
+        else:
+            changes += copy_changes(topic, copy, here, there)
+            routes += [Route(topic, copy, ours.origin)] if copy and theirs else []
+    changes += _deletions(here, there, held)
+    for name, error in (source.change_topics(marks) | target.change_topics(changes)).items():
+        if not isinstance(error, MirrorConflict | TopicExists):  # a second mirror was faster
+            problems[name] = f"topic {name!r} cannot be mirrored: {error}"
+    for copy in emptied:
+        log.warning("the in-memory copy of topic %r was lost in a restart; copying anew", copy.name)
+        try:
+            delete_topic(target, copy, there.record.version)
+        except RinglogError as error:
+            problems[copy.name] = f"topic {copy.name!r} cannot be copied anew: {error}"
+    return TopicPlan(
+        routes, outdated, problems, not (marks or changes or outdated or emptied or held)
+    )
+
+
+def delete_topic(site: SiteClient, topic: SiteTopic, site_version: int | None = None) -> None:
+    """Delete a topic, unless a second mirror has deleted or replaced it already."""
+    request = DeleteTopicRequest(topic.name, topic.topic_uuid, CHANGE_TIMEOUT_MS, site_version)
+    with suppress(UnknownTopic, StaleTopic):
+        site.client.call(AT_CONTROLLER, request, timeout_ms=CHANGE_TIMEOUT_MS).expect(Done)
+
+
+def _has_lost_records(copy: SiteTopic, here: Survey, there: Survey) -> bool:
+    """Return True if a restart made an in-memory copy skip offsets that the source still uses."""
+    return any(
+        there.partitions[key].lost_below > here.partitions[key].log_start
+        for key in ((copy.name, number) for number in range(copy.partitions))
+        if key in here.partitions and key in there.partitions
+    )
+
+
+def copy_changes(
+    topic: SiteTopic, copy: SiteTopic | None, here: Survey, there: Survey
+) -> list[MirrorTopicRequest]:
+    """Return the next request that makes `copy` like `topic`, if it is not."""
+    config: dict[str, str | None] = dict(topic.config)
+    if (ours := lineage_of(topic.config)) is not None:
+        theirs = None if copy is None else lineage_of(copy.config)
+        wanted = structs.replace(ours, copy=theirs and theirs.copy)
+        stored = copy.config[LINEAGE_SETTING] if copy and wanted == theirs else None
+        config[LINEAGE_SETTING] = stored or as_setting(wanted)
+    owner, group_id = owner_of(topic, here)
+    if owner is not None and owner.name in there.topics:
+        config[DEAD_LETTER_OF] = f"{there.topics[owner.name].topic_uuid.hex()}:{group_id}"
+    if copy is None:
+        factor = min(topic.replication_factor, len(there.brokers))
+        factor = factor if factor > DEFAULT_REPLICAS else -1
+        new = structs.replace(topic, topic_uuid=b"", replication_factor=factor)
+        log.info("creating the copy of topic %s", topic.name)
+        return [change(there.record, new, config)]
+    names = {*config, *copy.config}
+    if changed := {n: config.get(n) for n in names if config.get(n) != copy.config.get(n)}:
+        return [change(there.record, copy, changed)]
+    if copy.partitions < topic.partitions:
+        return [change(there.record, structs.replace(copy, partitions=topic.partitions), {})]
+    return []
+
+
+def _deletions(here: Survey, there: Survey, held: Collection[str]) -> Iterator[MirrorTopicRequest]:
+    """Report the copies whose topic the primary no longer has, and note that in their lineage."""
+    for copy, lineage in there.mirrored():
+        if copy.name in held:
+            continue
+        topic = here.topics.get(copy.name)
+        original = None if topic is None else lineage_of(topic.config)
+        if lineage.state == "mirrored" and (original is None or original.origin != lineage.origin):
+            text = "topic %r was deleted on the source, or never reached it; its copy is kept"
+            log.warning(text, copy.name)
+            yield set_lineage(there.record, copy, structs.replace(lineage, state="deleted"))

@@ -1,0 +1,1 @@
+"""The commands that copy a cluster's data: `backup`, `restore`, `import` and `mirror`."""
