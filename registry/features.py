@@ -17,8 +17,8 @@ from ringlog import __version__
 from ringlog.registry.errors import FeatureRefused
 from ringlog.registry.model import FIRST_FEATURE_LEVEL, BrokerInfo
 
-FEATURE_LEVEL: Final = 3
-"""The highest level that this version supports."""
+FEATURE_LEVEL: Final = 4
+"""The highest level that this version supports. To test for a feature, use that feature's level."""
 
 REGISTERED_VERSION: Final = f"{__version__}+level{FEATURE_LEVEL}"
 """The `software_version` in this broker's registration."""
@@ -47,6 +47,7 @@ UNDERSCORE_NAMES: Final = Feature(3, "create a topic whose name begins with two 
 CHOSEN_REPLICAS: Final = Feature(3, "choose the brokers of a partition")
 MIXED_GROUPS: Final = Feature(3, "mix classic and KIP-848 members in a group")
 USER_PATCHES: Final = Feature(3, "change users through Kafka's protocol")
+SELF_HEALING: Final = Feature(3, "move replicas automatically")
 BACKUP: Final = Feature(3, "make a backup")
 TRANSACTIONS: Final = Feature(3, "use transactions")
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value

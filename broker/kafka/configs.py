@@ -36,7 +36,7 @@ from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol import messages as native
 from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.registry.access import Operation, Resource
-from ringlog.registry.features import FEATURE_LEVEL, topic_feature, version_and_level
+from ringlog.registry.features import topic_feature, version_and_level
 from ringlog.registry.model import TopicInfo
 
 CLEANUP_POLICY = "cleanup.policy"
@@ -45,16 +45,19 @@ MIN_INSYNC_REPLICAS = "min.insync.replicas"
 _SHOWN = {name: one for name, one in SETTINGS.items() if one.kind != "import"}
 """MirrorMaker would copy the marks of an import to a Kafka, which refuses unknown settings."""
 
+_KAFKA_SETTINGS_LEVEL = 3
+"""The feature level of the settings that Kafka clients send with their default values."""
+
 _Entry = kafka.DescribeConfigsResourceResult
 
 
 def _may_roll_back(gateway: Gateway) -> bool:
-    """Return True if the cluster has run an earlier release, and still can."""
+    """Return True if the cluster has run release 0.2.0 or earlier, and still can."""
     registry = gateway.context.registry
     members, groups = registry.membership(), registry.view().topics.get(GROUPS_TOPIC)
-    if members.feature_level >= FEATURE_LEVEL:
+    if members.feature_level >= _KAFKA_SETTINGS_LEVEL:
         return False
-    if any(version_and_level(one)[1] < FEATURE_LEVEL for one in members.brokers):
+    if any(version_and_level(one)[1] < _KAFKA_SETTINGS_LEVEL for one in members.brokers):
         return True
     is_upgraded = groups is not None and groups.request_id == OLD_GROUPS_REQUEST_ID
     return is_upgraded and not gateway.context.config.auto_raise_feature_level
@@ -65,14 +68,14 @@ def to_store(
 ) -> dict[str, str | None]:
     """Return the settings to send to the controller.
 
-    During an upgrade, those that need the new feature level are left out if they change nothing.
+    During an upgrade, those that need feature level 3 are left out if they change nothing.
     Kafka Streams sends some with every topic, and must neither fail nor rule out a rollback.
     """
 
     def is_needless(name: str, value: str | None) -> bool:
         setting = SETTINGS.get(name)
         feature = topic_feature({name: setting.default}) if setting else None
-        if setting is None or feature is None or feature.level < FEATURE_LEVEL:
+        if setting is None or feature is None or feature.level < _KAFKA_SETTINGS_LEVEL:
             return False
         if name == MIN_INSYNC_REPLICAS:
             return value in {None, *map(str, range(1, replication_factor // 2 + 2))}
