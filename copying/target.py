@@ -23,11 +23,11 @@ from ringlog.client.errors import (
     InvalidGroup,
     RinglogError,
     UnknownTopic,
-    error_from,
 )
 from ringlog.client.group.offset_ranges import pairs
 from ringlog.client.network.engine import RequestSpec
 from ringlog.client.network.io_thread import Client
+from ringlog.client.network.partition_read import batches_in, partition_read
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, AtLeader, Response, Route
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
@@ -238,12 +238,8 @@ class Target:
     def read(self, key: Key, offset: int) -> Buffer:
         """Return the batch that contains an offset, or nothing if it has been deleted."""
         where = m.FetchPartition(key[0], self._uuids[key[0]], key[1], offset, 1)
-        request = m.FetchRequest(0, 1, 1, [where], reads_gaps=True)
-        response = self._client.call(AtLeader(*key), request, timeout_ms=TIMEOUT_MS)
-        (row,) = response.expect(m.FetchResponse).results
-        if row.error is not None and offset >= row.log_start:
-            raise error_from(row.error)
-        return response.frames[row.frame] if row.frame >= 0 else b""
+        response = self._client.call(*partition_read(where), timeout_ms=TIMEOUT_MS)
+        return batches_in(response, offset)
 
     def write_groups(self, rows: Iterable[mi.GroupProgress]) -> dict[str, RinglogError]:
         """Store the groups' progress, cut off at `ends`. The rows' topic UUIDs are ignored.

@@ -6,6 +6,7 @@ from typing import NamedTuple
 from ringlog.client.errors import RinglogError, error_from
 from ringlog.client.network.engine import RequestSpec
 from ringlog.client.network.io_thread import Client
+from ringlog.client.network.partition_read import batches_in, partition_read
 from ringlog.client.network.requests import AtLeader, Response
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC
@@ -86,13 +87,9 @@ class Source:
         requests = []
         for number, offset in offsets.items():
             where = m.FetchPartition(topic.name, topic.topic_uuid, number, offset, max_bytes)
-            request = m.FetchRequest(500, 1, max_bytes, [where], reads_gaps=True)
-            requests.append((AtLeader(topic.name, number), request))
+            requests.append(partition_read(where, wait_ms=500))
         for number, response in zip(offsets, self._call(requests), strict=True):
-            (row,) = response.expect(m.FetchResponse).results
-            if row.error is not None and offsets[number] >= row.log_start:
-                raise error_from(row.error)
-            yield number, response.frames[row.frame] if row.frame >= 0 else b""
+            yield number, batches_in(response, offsets[number])
 
     def _call(self, requests: Sequence[RequestSpec]) -> Iterator[Response]:
         for at in range(0, len(requests), REQUESTS_AT_ONCE):

@@ -28,13 +28,13 @@ from ringlog.broker.runtime.coroutines import Pending, Task
 from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.topic_tasks import TopicQueues
 from ringlog.client.errors import (
-    BrokerError,
     InvalidTimestamp,
     OutOfOrderSequence,
     RinglogError,
     error_from,
     reworded,
 )
+from ringlog.client.network.partition_read import batches_in, partition_read
 from ringlog.client.network.requests import AT_CONTROLLER, AtLeader, Response, Route
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.groups import PrepareGroupRequest
@@ -153,9 +153,6 @@ class _Copier:
                 await self._copy(letters)
             except RinglogError as error:
                 self._report(error)
-                if isinstance(error, BrokerError) and error.refresh_metadata:
-                    # The client refreshes metadata for request errors, but not partition errors.
-                    self._writer.client.refresh([letters.topic, letters.dead_letter_topic])
                 slept: Pending[None] = Pending()
                 await self._wait(slept, backoff_ms, partial(slept.complete, None))
                 backoff_ms = min(2 * backoff_ms, MAX_BACKOFF_MS)
@@ -202,14 +199,11 @@ class _Copier:
             row = m.FetchPartition(
                 letters.topic, letters.topic_uuid, letters.partition, unread[0], most
             )
-            fetch = m.FetchRequest(0, 0, most, [row], reads_gaps=True)
-            answer = await self._request(AtLeader(letters.topic, letters.partition), fetch)
+            answer = await self._request(*partition_read(row))
+            frame = batches_in(answer, unread[0])
             result = answer.expect(m.FetchResponse).results[0]
-            if result.error is not None:
-                if unread[0] >= result.log_start:
-                    raise error_from(result.error)
+            if result.error is not None:  # the offset is below the log start
                 return 1 + max(offset for offset in unread if offset < result.log_start)
-            frame = answer.frames[result.frame] if result.frame >= 0 else b""
             await self._on_worker(letters, "read", partial(batch.add, frame))
         return 0
 

@@ -328,15 +328,13 @@ class LogEndTracker:
         """
         ends: dict[Key, LatestEnd | ErrorInfo] = {}
 
-        def answered(topic: str, keys: list[Key], answer: Response) -> None:
+        def answered(keys: list[Key], answer: Response) -> None:
             if isinstance(answer.body, ListOffsetsResponse):
                 rows = answer.body.results
                 ends.update(
                     (key, row.error or LatestEnd(row.offset, row.leader_epoch))
                     for key, row in zip(keys, rows, strict=True)
                 )
-                if any(row.error is not None for row in rows):
-                    self._client.refresh([topic])
             else:
                 error = answer.error
                 why = ErrorInfo(0, "no response was received" if error is None else error.cause)
@@ -361,7 +359,7 @@ class LogEndTracker:
                     [ListOffsetsPartition(topic, *key, LATEST) for key in keys], uncommitted=True
                 ),
                 timeout_ms=FETCH_LATEST_TIMEOUT_MS if waits else LEADERLESS_TIMEOUT_MS,
-                on_done=partial(answered, topic, keys),
+                on_done=partial(answered, keys),
             )
 
     def on_leaders_changed(self) -> None:

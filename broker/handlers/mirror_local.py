@@ -12,8 +12,9 @@ from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.site import SiteGuard
 from ringlog.broker.runtime.interface import Handler, Reply
 from ringlog.client.errors import BrokerError, InvalidRequest, MirrorConflict, RequestTimedOut
-from ringlog.client.network.requests import AtLeader, Response
-from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
+from ringlog.client.network.partition_read import partition_read
+from ringlog.client.network.requests import Response
+from ringlog.client.protocol.messages import FetchPartition, FetchResponse
 from ringlog.client.protocol.mirror import UNKNOWN, MirrorAppendRequest, MirrorPartition
 from ringlog.storage.records.batch import iter_batches, read_header
 from ringlog.storage.records.gaps import clip_gap
@@ -47,8 +48,6 @@ def read_local_sources(append: Handler, context: Context, guard: SiteGuard) -> H
                     filled = structs.replace(request, partitions=rows)
                     append(filled, read, reply, context.runtime.now_ms())
             except BrokerError as error:
-                # A leader may have moved.
-                context.internal_client.refresh([one.topic for one in waiting.values()])
                 reply.fail(error)
 
         for index, source in list(waiting.items()):
@@ -58,8 +57,7 @@ def read_local_sources(append: Handler, context: Context, guard: SiteGuard) -> H
                 source.topic, source.topic_uuid, row.partition, offset, READ_BYTES
             )
             context.internal_client.request(
-                AtLeader(source.topic, row.partition),
-                FetchRequest(0, 1, READ_BYTES, [where], reads_gaps=True),
+                *partition_read(where),
                 timeout_ms=READ_TIMEOUT_MS,
                 on_done=partial(on_read, index),
             )

@@ -23,9 +23,10 @@ from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.metrics.catalogue import Sample
 from ringlog.broker.metrics.reactor_calls import ReactorCalls
 from ringlog.client.admin.dead_letter_topic import DeadLetterTopic, RedrivenOffsets
-from ringlog.client.network.requests import AtLeader, Response
+from ringlog.client.network.partition_read import partition_read
+from ringlog.client.network.requests import Response
 from ringlog.client.protocol.groups import coordinator_partition
-from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
+from ringlog.client.protocol.messages import FetchPartition, FetchResponse
 from ringlog.registry.model import TopicInfo, TopicState
 from ringlog.storage.records.batch import iter_batches
 
@@ -155,8 +156,7 @@ class GroupSampler:
             row = wanted[index][0]
             where = FetchPartition(row.topic, *row.key, offset, max_bytes)
             self._context.internal_client.request(
-                AtLeader(row.topic, row.key[1]),
-                FetchRequest(0, 1, max_bytes, [where], reads_gaps=True),
+                *partition_read(where),
                 timeout_ms=READ_TIMEOUT_MS,
                 on_done=partial(answered, index, max_bytes),
             )
@@ -169,8 +169,6 @@ class GroupSampler:
                 read(index, headers[-1].next_offset, 1024 * max_bytes)  # as after a transaction
                 return
             found[index] = -1 if first is None else first.base_timestamp
-            if not has_batch:  # the leader may have moved
-                self._context.internal_client.refresh([wanted[index][0].topic])
             if len(found) == len(wanted):
                 done(found)
 

@@ -4,6 +4,9 @@ It uses the ordinary client protocol and the client listener, so leaders need no
 for coordinators. Each request's callback runs exactly once, on the reactor thread, and never inside
 `request`. The underlying client is created on first use, so a broker without consumer groups has
 none.
+
+The client follows leaders itself: any error that shows a moved leader refreshes its metadata. The
+error of a single partition is still returned at once, so that callers can report it and retry.
 """
 
 from collections.abc import Callable, Sequence
@@ -37,9 +40,6 @@ class InternalClient(Protocol):
     ) -> None:
         """Send a request, retrying until the timeout, and pass the result to `on_done`."""
 
-    def refresh(self, topics: Sequence[str]) -> None:
-        """Refresh the metadata of `topics`, after a response showed that a leader has changed."""
-
     def close(self) -> None:
         """Close the client. Pending requests either fail or never call back."""
 
@@ -63,9 +63,6 @@ class NullInternalClient:
         del route, body, frames, timeout_ms
         answer = Response(error=NoBrokerReachable("this broker has no internal client"), sent=False)
         self._runtime.post(partial(on_done, answer))
-
-    def refresh(self, topics: Sequence[str]) -> None:
-        """Do nothing."""
 
     def close(self) -> None:
         """Do nothing."""
@@ -106,12 +103,6 @@ class NetworkInternalClient:
             self._ensure_client().submit(request)
         except RinglogError as error:
             self._runtime.post(partial(on_done, Response(error=error, sent=False)))
-
-    def refresh(self, topics: Sequence[str]) -> None:
-        """Refresh the metadata of `topics`, if the client has been started."""
-        client = self._client
-        if client is not None and not self._closed:
-            client.post(lambda now_ms: client.network.refresh(topics, now_ms))
 
     def close(self) -> None:
         """Close the client without waiting for it, since the process is about to exit."""

@@ -98,7 +98,6 @@ class Outbox:
                 return
             if not has_failed:
                 _log.warning("scheduled records wait for %s-%d: %s", self._topic, number, error)
-            context.internal_client.refresh([self._topic])  # its leader may have moved
             retry = partial(self.send, number, batch, has_failed=True)
             context.runtime.call_at(context.runtime.monotonic_ms() + RETRY_MS, retry)
 

@@ -15,12 +15,12 @@ from ringlog.client.consumer import dead_letters
 from ringlog.client.errors import CorruptRecord, OffsetNotAvailable, RinglogError, error_from
 from ringlog.client.group_info import DeadLetter
 from ringlog.client.network.operations import SendRequests, Steps
+from ringlog.client.network.partition_read import PartitionRead, partition_read
 from ringlog.client.network.requests import AtLeader, Response
 from ringlog.client.protocol.messages import (
     EARLIEST,
     LATEST,
     FetchPartition,
-    FetchRequest,
     FetchResponse,
     ListOffsetsPartition,
     ListOffsetsRequest,
@@ -63,6 +63,17 @@ class DeadLetterTopic(NamedTuple):
     def redrive_group(self) -> str:
         """The id of the group that tracks which of these dead letters were redriven."""
         return redrive_group_of(self.group_id)
+
+
+class PlainTopic(NamedTuple):
+    """Any other topic to read. An empty `topic_uuid` means the topic that has the name now."""
+
+    name: str
+    topic_uuid: bytes
+    partitions: int
+
+
+TopicToRead = DeadLetterTopic | PlainTopic
 
 
 def redrive_group_of(group_id: str) -> str:
@@ -167,10 +178,10 @@ def _read_source_topic(dlq: DeadLetterTopic, timeout_ms: int) -> Steps[str]:
     return ""
 
 
-def list_offset_bounds(dlq: DeadLetterTopic, timeout_ms: int) -> Steps[list[tuple[int, int]]]:
+def list_offset_bounds(topic: TopicToRead, timeout_ms: int) -> Steps[list[tuple[int, int]]]:
     """Return the start and end offset of each partition, or raise the first partition error."""
     ends, errors = yield from try_list_offset_bounds(
-        dlq.name, dlq.topic_uuid, range(dlq.partitions), timeout_ms
+        topic.name, topic.topic_uuid, range(topic.partitions), timeout_ms
     )
     if errors:
         raise errors[min(errors)]
@@ -221,7 +232,7 @@ def try_list_offset_bounds(
 
 
 def fetch_records(
-    dlq: DeadLetterTopic, offsets: dict[int, int], timeout_ms: int
+    topic: TopicToRead, offsets: dict[int, int], timeout_ms: int
 ) -> Steps[dict[int, FetchedRecords]]:
     """Fetch at least one batch from each given partition and offset, in parallel.
 
@@ -238,32 +249,29 @@ def fetch_records(
         if not missing:
             return fetched_by_partition
         responses = yield SendRequests(
-            [
-                (AtLeader(dlq.name, number), _fetch_request(dlq, number, offset))
-                for number, offset in missing.items()
-            ],
+            [_read_at(topic, number, offset) for number, offset in missing.items()],
             timeout_ms,
         )
         for (number, offset), response in zip(missing.items(), responses, strict=True):
-            fetched = _parse_fetch_response(dlq, number, offset, response)
+            fetched = _parse_fetch_response(topic, number, offset, response)
             if fetched is not None:
                 fetched_by_partition[number] = fetched
     if len(fetched_by_partition) < len(offsets):
         number = min(offsets.keys() - fetched_by_partition.keys())
         raise OffsetNotAvailable(
-            f"{dlq.name}-{number} returned no records at offset {offsets[number]}",
+            f"{topic.name}-{number} returned no records at offset {offsets[number]}",
             hint="try again; ringlog transaction list shows if a transaction holds them up",
         )
     return fetched_by_partition
 
 
-def _fetch_request(dlq: DeadLetterTopic, number: int, offset: int) -> FetchRequest:
-    target = FetchPartition(dlq.name, dlq.topic_uuid, number, offset, FETCH_BYTES)
-    return FetchRequest(FETCH_WAIT_MS, 1, FETCH_BYTES, [target], reads_gaps=True)
+def _read_at(topic: TopicToRead, number: int, offset: int) -> PartitionRead:
+    target = FetchPartition(topic.name, topic.topic_uuid, number, offset, FETCH_BYTES)
+    return partition_read(target, wait_ms=FETCH_WAIT_MS)
 
 
 def _parse_fetch_response(
-    dlq: DeadLetterTopic, number: int, offset: int, response: Response
+    topic: TopicToRead, number: int, offset: int, response: Response
 ) -> FetchedRecords | None:
     result = response.expect(FetchResponse).results[0]
     if result.error is not None:
@@ -271,17 +279,17 @@ def _parse_fetch_response(
     if result.frame < 0:
         return None
     try:
-        return _decode_batches(dlq, number, offset, response.frames[result.frame])
+        return _decode_batches(topic, number, offset, response.frames[result.frame])
     except CorruptBatch as error:
         raise CorruptRecord(
-            f"{dlq.name}-{number} at offset {offset}: {error}", hint=error.hint
+            f"{topic.name}-{number} at offset {offset}: {error}", hint=error.hint
         ) from error
 
 
 def _decode_batches(
-    dlq: DeadLetterTopic, number: int, offset: int, frame: Buffer
+    topic: TopicToRead, number: int, offset: int, frame: Buffer
 ) -> FetchedRecords | None:
-    make = partial(Record, dlq.name, number)
+    make = partial(Record, topic.name, number)
     records: list[Record] = []
     copies: set[int] = set()
     at, end = 0, offset

@@ -34,6 +34,7 @@ from ringlog.client.admin.dead_letter_topic import (
     FetchedRecords,
     OffsetBounds,
     PartitionErrors,
+    PlainTopic,
     RedrivenOffsets,
     fetch_records,
     try_list_offset_bounds,
@@ -260,7 +261,7 @@ class Redrive:
         """Read a compacted source partition to fill `_latest`, unless that was already done."""
         if self._latest is not None:
             return
-        source = self._dlq._replace(name=self._dlq.topic, topic_uuid=b"")
+        source = PlainTopic(self._dlq.topic, topic_uuid=b"", partitions=self._dlq.partitions)
         # A newer value may be behind an unfinished transaction, so wait for that too.
         bounds, errors = yield from try_list_offset_bounds(
             source.name, b"", [number], self._timeout_ms, uncommitted=True

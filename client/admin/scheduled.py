@@ -5,7 +5,7 @@ import heapq
 import msgspec
 
 from ringlog.client.admin.dead_letter_topic import (
-    DeadLetterTopic,
+    PlainTopic,
     fetch_records,
     list_offset_bounds,
 )
@@ -33,7 +33,7 @@ def list_scheduled(topic: str, max_records: int, timeout_ms: int) -> Steps[list[
     response = yield from send_request(ANY_BROKER, request, timeout_ms=timeout_ms)
     if not response.expect(s.PrepareScheduleResponse).exists:
         return []
-    log = DeadLetterTopic(topic + s.SUFFIX, b"", 1, topic, "")  # the reader needs only its name
+    log = PlainTopic(topic + s.SUFFIX, topic_uuid=b"", partitions=1)
     ((offset, end),) = yield from list_offset_bounds(log, timeout_ms)
     pending: dict[bytes, tuple[int, int]] = {}
     while offset < end:

@@ -574,12 +574,15 @@ class NetworkClient:
     ) -> None:
         error = self._pool.sites.on_reply(body, error, now_ms) or request.retriable_error_in(body)
         request.lost |= isinstance(error, UNKNOWN_OUTCOME)
+        is_final = error is None or not error.retriable or isinstance(error, _NOT_RETRIED)
+        if is_final and request.shows_stale_route(body, error):
+            self._refresh_route(request, now_ms)  # or the caller's next request would fail too
         if error is None:
             response = Response(body, frames, lost=request.lost, address=request.address)
             self._requests.finish(request, response)
             if isinstance(body, MetadataResponse):
                 self._apply_metadata(body, now_ms)
-        elif not request.retry or not error.retriable or isinstance(error, _NOT_RETRIED):
+        elif is_final or not request.retry:
             self._requests.fail(request, error)
             if isinstance(error, RegistryUnavailable) and isinstance(request.route, AtController):
                 self.refresh((), now_ms)  # the other brokers may have elected a new controller

@@ -224,6 +224,19 @@ class Request:
         errors = [error_from(row.error) for row in body.results if row.error is not None]
         return next((error for error in errors if error.retriable), None)
 
+    def shows_stale_route(self, body: Message | None, error: BrokerError | None) -> bool:
+        """Return True if a final response shows that the metadata behind the route is out of date.
+
+        Callers with `retry=False` track leaders themselves.
+        """
+        if not (self.retry and isinstance(self.route, AtLeader)):
+            return False
+        if error is not None:
+            return error.refresh_metadata
+        return isinstance(body, _PER_PARTITION_RESPONSES) and any(
+            error_from(row.error).refresh_metadata for row in body.results if row.error is not None
+        )
+
     def cancel_timers(self) -> None:
         """Cancel the deadline timer and the attempt timer."""
         for timer in (self.timer, self.attempt_timer):

@@ -8,7 +8,10 @@ A transaction ends with a gap, so a gap must match too, unless compaction or dam
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
+from msgspec import structs
+
 from ringlog.client.errors import ErrorCode, ErrorInfo
+from ringlog.client.network.partition_read import partition_read
 from ringlog.client.network.requests import AtLeader, Response
 from ringlog.client.protocol.messages import (
     COMPACTED,
@@ -104,7 +107,7 @@ def divergences(same: Mapping[Key, bool]) -> dict[Key, str]:
 
 def batch_request(where: FetchPartition) -> FetchRequest:
     """Return the request for the one batch at an offset."""
-    return FetchRequest(0, 1, 1, [where], reads_gaps=True)
+    return partition_read(structs.replace(where, max_bytes=1)).request
 
 
 def header_in(response: Response, offset: int) -> BatchHeader | ErrorInfo | None:
@@ -143,9 +146,7 @@ def _last_with_records(source: SiteClient, prefix: Prefix) -> BatchHeader | None
         row = FetchPartition(
             topic.name, topic.topic_uuid, prefix.partition, offset, LOOK_BACK_BYTES
         )
-        request = FetchRequest(0, 1, LOOK_BACK_BYTES, [row], reads_gaps=True)
-        leader = AtLeader(row.topic, row.partition)
-        frames = source.client.call(leader, request, timeout_ms=CHANGE_TIMEOUT_MS).frames
+        frames = source.client.call(*partition_read(row), timeout_ms=CHANGE_TIMEOUT_MS).frames
         if not frames:
             break
         headers = (one for _, one in iter_batches(frames[0]) if one.base_offset < prefix.end)

@@ -56,16 +56,6 @@ class SimulatedInternalClient:
         request = Request(route, body, frames, timeout_ms=timeout_ms, on_done=answered)
         client.later(THREAD_HANDOFF_US, Kind.CALL, lambda _: client.submit(request))
 
-    def refresh(self, topics: Sequence[str]) -> None:
-        """Refresh the client's metadata for these topics."""
-        client = self._client
-        if client is not None:
-            client.later(
-                THREAD_HANDOFF_US,
-                Kind.CALL,
-                lambda _: client.post(lambda now_ms: client.network.refresh(topics, now_ms)),
-            )
-
     def close(self) -> None:
         """Close the client and drop its pending requests."""
         if self._client is not None:

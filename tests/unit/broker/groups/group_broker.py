@@ -46,7 +46,6 @@ class LoopbackClient:
         self.bench: Bench | None = None
         self.refuse: Callable[[m.Message], RinglogError | None] = lambda _body: None
         """Returns an error with which to fail a request, or None to send it."""
-        self.refreshed: list[list[str]] = []
         self.asked: list[m.Message] = []
         self.last_timeout_ms = 0
         self.closed = False
@@ -83,9 +82,6 @@ class LoopbackClient:
             bench.send(API_OF[type(body)], body, frames, CallbackReply(answered))
 
         bench.post(send)
-
-    def refresh(self, topics: Sequence[str]) -> None:
-        self.refreshed.append(list(topics))
 
     def close(self) -> None:
         self.closed = True

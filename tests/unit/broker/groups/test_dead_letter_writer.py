@@ -252,11 +252,10 @@ def test_nothing_is_written_before_its_sequence_has_committed():
     assert world.copied() == [0, 1, 2]
 
 
-def test_failed_step_is_retried_with_backoff_and_fresh_metadata():
+def test_failed_step_is_retried_with_backoff():
     world = World()
     world.answer(m.ProduceRequest, Response(error=NotLeader("elsewhere")))
     world.reject([5])
-    assert [TOPIC, DLQ] in world.client.refreshed
     for attempts in range(1, 8):
         world.bench.advance(min(INITIAL_BACKOFF_MS << (attempts - 1), MAX_BACKOFF_MS) - 1)
         assert len(world.writes) == attempts

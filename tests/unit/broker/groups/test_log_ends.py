@@ -32,7 +32,6 @@ class World:
     def __init__(self) -> None:
         self.now_ms = 0
         self.timers = TimerHeap()
-        self.refreshed: list[list[str]] = []
         self.asked: list[tuple[int, WatchEndsRequest, OnResponse]] = []
         self.questions: list[tuple[AtLeader, Message, OnResponse]] = []
         """Requests sent by `fetch_latest`."""
@@ -62,9 +61,6 @@ class World:
         assert isinstance(route, AtBroker)
         assert isinstance(body, WatchEndsRequest)
         self.asked.append((route.broker_id, body, on_done))
-
-    def refresh(self, topics: Sequence[str]) -> None:
-        self.refreshed.append(list(topics))
 
     def close(self) -> None:
         """Do nothing."""
@@ -196,8 +192,6 @@ def test_fetch_latest_returns_the_current_end_or_an_error() -> None:
         {key: ErrorInfo(11, "no")},
         {key: ErrorInfo(0, "away")},
     ]
-    # The leaders have changed. Without a metadata refresh, the next request would be misrouted too.
-    assert world.refreshed == [["t"]]
 
 
 def test_request_level_damage_error_applies_only_to_the_routing_partition() -> None:

@@ -2,15 +2,20 @@
 
 import itertools
 
+import pytest
+
 from ringlog.client.errors import (
     BrokerStopping,
     DeadlineExceeded,
+    NotLeader,
     PartitionDamaged,
     UnknownPartition,
     UnknownTopic,
 )
 from ringlog.client.network.metadata_refresh import ELECTION_POLLS
+from ringlog.client.network.partition_read import partition_read
 from ringlog.client.network.requests import AtLeader
+from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.messages import ApiKey, InitProducerIdRequest, InitProducerIdResponse
 from tests.unit.client.session_world import SessionWorld, ready
 
@@ -103,3 +108,18 @@ def test_request_waits_for_a_moving_partition_and_reports_its_error() -> None:
     assert response is not None
     assert isinstance(response.error, DeadlineExceeded)
     assert "moving" in response.error.cause
+
+
+@pytest.mark.parametrize("error", [NotLeader("moved"), UnknownPartition("no longer here")])
+def test_partition_error_is_returned_and_the_next_request_goes_to_the_new_leader(error):
+    world = ready()
+    read = partition_read(m.FetchPartition("t", b"", 0, 0, 1))
+    first = world.ask(*read)
+    refusal = m.FetchResponse([m.FetchResult(-1, -1, -1, error.info())])
+    world.reply(world.take(ApiKey.FETCH), refusal)
+    assert world.answer_of(first).body == refusal
+    world.leaders["t"] = [2, 2]
+    world.wait(200)
+    world.reply_metadata()
+    second = world.ask(*read)
+    assert (first.tried[0], second.tried[0]) == (1, 2)
