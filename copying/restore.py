@@ -7,7 +7,6 @@ from typing import NamedTuple
 
 from msgspec.structs import astuple, replace
 
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.errors import GroupNotEmpty, UnknownGroup, UnknownTopic, UserExists
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol import access as a
@@ -15,10 +14,10 @@ from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.mirror import IMPORT_SOURCE, GroupProgress
+from ringlog.client.protocol.owned_topics import DEAD_LETTERS, Ownership, owner_of
 from ringlog.client.protocol.scheduled import (
     PrepareScheduleRequest,
     PrepareScheduleResponse,
-    target_of,
 )
 from ringlog.copying.archive import Archive
 from ringlog.copying.backups import ORIGIN, Pack, matching, read_packs, time_of
@@ -79,8 +78,8 @@ class Restore:
         self._choice = choice
         self._warn = warn
         self._brokers = len(target.admin.describe_cluster().brokers)
+        self._ownership = Ownership(checkpoint.topics)
         self._by_name = {one.name: one for one in checkpoint.topics}
-        self._by_uuid = {one.topic_uuid.hex(): one for one in checkpoint.topics}
 
     def run(self, on_progress: Callable[[int, int], None]) -> list[Restored]:
         """Restore, and open the topics to producers. Raises ImportRefused."""
@@ -116,7 +115,7 @@ class Restore:
         ]
 
     def _items(self) -> Iterator[_Item]:
-        """Yield the chosen topics, and their dead-letter topics unless the target has them."""
+        """Yield the chosen topics, and those that they own unless the target has them."""
         chosen = {one.name for one in matching(self._checkpoint, self._choice.pattern)}
         for saved in self._checkpoint.topics:
             source = None if self._choice.suffix else self._source_of(saved)
@@ -132,15 +131,20 @@ class Restore:
                 yield item
 
     def _source_of(self, saved: TopicBackup) -> TopicBackup | None:
-        uuid = saved.config.get(DEAD_LETTER_OF, "").partition(":")[0]
-        name = saved.config.get(DELETED_SOURCE) or target_of(saved.name, saved.config)
-        return self._by_uuid.get(uuid) or self._by_name.get(name)
+        owner = owner_of(saved)
+        if not owner.kind.is_copied_with_owner:
+            return None
+        source = self._ownership.owning(saved.name)
+        if source is None and owner.kind is DEAD_LETTERS:
+            return self._by_name.get(owner.topic)  # its source was deleted and created again
+        return source
 
     def _item(self, saved: TopicBackup, copy: Copy, source: TopicBackup | None) -> _Item:
         own = {k: v for k, v in saved.config.items() if not k.startswith(("import.", "ringlog."))}
         config = {**own, **self._choice.config}
+        kind = owner_of(saved).kind
         # A dead-letter topic is created with as many partitions as its source.
-        like = source.done if source and DEAD_LETTER_OF in saved.config else None
+        like = source.done if source and kind is DEAD_LETTERS else None
         partitions = max(len(copy.partitions), len(like.partitions) if like else 0)
         factor = min(saved.replication_factor, self._brokers)
         replicas, wanted = factor or min(self._brokers, 3), int(own.get(_MIN_INSYNC, 1))
@@ -153,7 +157,7 @@ class Restore:
             config,
             factor or None,
         )
-        return _Item(saved, copy, topic, source.name if source else "")
+        return _Item(saved, copy, topic, source.name if source and kind.is_made_by_broker else "")
 
     def _check(self, items: Sequence[_Item], rows: Sequence[GroupProgress]) -> None:
         """Refuse a target that is not ready, before anything is changed."""
@@ -190,7 +194,7 @@ class Restore:
         target.open(one.topic for one in items if not one.source)
         existing = {*target.topics, *target.admin.list_topics()}
         for saved, _, topic, source in items:
-            group_id = saved.config.get(DEAD_LETTER_OF, "").partition(":")[2]
+            group_id = owner_of(saved).group_id
             if source in existing and not group_id:
                 asked = PrepareScheduleRequest(source, create=True, timeout_ms=TIMEOUT_MS)
                 target.call(AT_CONTROLLER, asked).expect(PrepareScheduleResponse)

@@ -18,11 +18,11 @@ from ringlog.broker.backup.source import Bounds
 from ringlog.broker.backup.uploader import Deferred, Upload, Writer
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
 from ringlog.broker.config.broker import BrokerConfig
-from ringlog.broker.groups.internal_topics import owner_of
 from ringlog.client.admin.dead_letter_topic import redrive_group_of
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
 from ringlog.client.protocol.mirror import GroupProgress
+from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
 from ringlog.client.protocol.scheduled import target_of
 from ringlog.copying.archive import StoreFailed
 from ringlog.copying.formats import Checkpoint, Copy, TopicBackup
@@ -195,9 +195,10 @@ class Round:
             held |= self._writer.source.transactional_groups
         late_sources = {topics[name].topic_uuid.hex() for name in late}
         for topic in topics.values():
-            source, _, group_id = owner_of(topic).partition(":")
-            if source and (topic.name in late or source in late_sources):
-                held |= {group_id, redrive_group_of(group_id)}
+            owner = owner_of(topic)
+            is_late = topic.name in late or owner.uuid_hex in late_sources
+            if owner.kind is DEAD_LETTERS and is_late:
+                held |= {owner.group_id, redrive_group_of(owner.group_id)}
         yield from (row for row in rows if row.group_id not in held)
         for row in self._last.groups:
             if row.group_id in held or coordinator_partition(row.group_id) in failed:

@@ -21,10 +21,10 @@ from collections.abc import Iterable, Mapping
 from difflib import get_close_matches
 from typing import Literal, TypeVar
 
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.protocol.mirror import IMPORT_FINISHED, IMPORT_SOURCE, MIRROR_SETTINGS
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.protocol.scheduled import SCHEDULED_FOR
 from ringlog.client.runtime.units import parse_integer
 from ringlog.storage.log.config import CompactionConfig, FlushPolicy, LogConfig

@@ -21,15 +21,18 @@ from ringlog.broker.cluster.topic_lifecycle import replication_factor_of, settin
 from ringlog.broker.config.topic import max_batch_bytes_of
 from ringlog.broker.groups.state.settings import OFF, check_dead_letter_topic_name
 from ringlog.broker.replicas.manager import unknown_topic
-from ringlog.client.admin.dead_letter_topic import (
-    DEAD_LETTER_OF,
-    DELETED_SOURCE,
-    dead_letter_topic_name,
-)
-from ringlog.client.consumer.dead_letters import DEAD_LETTER_SUFFIX
+from ringlog.client.admin.dead_letter_topic import dead_letter_topic_name
 from ringlog.client.errors import DeadLetterTopicTaken, InvalidGroup, InvalidTopicName, StaleTopic
 from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC, PrepareGroupRequest
-from ringlog.client.protocol.scheduled import SUFFIX
+from ringlog.client.protocol.owned_topics import (
+    DEAD_LETTER_OF,
+    DEAD_LETTERS,
+    Owner,
+    apparent_owner,
+    dead_letter_owner,
+    is_name_for_broker,
+    owner_of,
+)
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import (
     TopicInfo,
@@ -83,7 +86,7 @@ def can_auto_create(name: str) -> bool:
     Names with the dead-letter suffix are excluded, because they could block a real dead-letter
     topic. So are those of companions, whose records an ordinary topic would never deliver.
     """
-    return not (is_internal_name(name) or name.endswith((DEAD_LETTER_SUFFIX, SUFFIX)))
+    return not (is_internal_name(name) or is_name_for_broker(name))
 
 
 def check_group_id(group_id: str) -> None:
@@ -95,11 +98,6 @@ def check_group_id(group_id: str) -> None:
             f"{group_id[:MAX_TOPIC_NAME_LENGTH]!r} is not a valid group id",
             hint=f"use 1 to {MAX_TOPIC_NAME_LENGTH} letters, digits, '.', '_' and '-'",
         ) from error
-
-
-def dead_letter_owner(topic_uuid: bytes, group_id: str) -> str:
-    """Return the `ringlog.dead_letter_of` value for a source topic and a group."""
-    return f"{topic_uuid.hex()}:{group_id}"
 
 
 def dead_letter_name(setting: str, topic: str, group_id: str) -> str:
@@ -179,7 +177,7 @@ def _source(name: str, topics: Mapping[str, TopicInfo]) -> TopicInfo:
 def _dead_letter_spec(
     name: str, topic: TopicInfo, group_id: str, max_batch_bytes: int
 ) -> TopicSpec:
-    if DEAD_LETTER_OF in topic.config:
+    if owner_of(topic).kind is DEAD_LETTERS:
         raise InvalidGroup(
             f"topic {topic.name!r} is a dead-letter topic and cannot have one of its own",
             hint="set dead_letter_topic=None for a group that reads it; failing records are "
@@ -231,43 +229,29 @@ def _check_owner(need: TopicSpec, topic: TopicInfo | None, topics: Mapping[str, 
     if topic.state is TopicState.DELETING:
         raise StaleTopic(f"topic {topic.name!r} is being deleted", hint="try again in a moment")
     owner = owner_of(topic)
-    source, _, group_id = owner.partition(":")
-    new_source, _, new_group_id = need.owner.partition(":")
+    wanted = apparent_owner(need.name, need.owner)
     names = {one.topic_uuid.hex(): name for name, one in topics.items()}
-    is_usable = owner == need.owner or (
-        group_id == new_group_id
-        and source not in names
-        and topic.config.get(DELETED_SOURCE) in {None, names.get(new_source)}
+    can_adopt = owner.uuid_hex not in names and owner.topic in {"", names.get(wanted.uuid_hex)}
+    is_usable = owner.group_id == wanted.group_id and (
+        owner.uuid_hex == wanted.uuid_hex or can_adopt
     )
     if topic.name != need.name or not is_usable:
         whose = (
             f"holds the dead letters of {_format_owner(owner, topics)}"
-            if owner
+            if owner.kind is DEAD_LETTERS
             else "is not a dead-letter topic"
         )
         raise DeadLetterTopicTaken(
-            f"dead letters of {_format_owner(need.owner, topics)} would go to {need.name!r}, "
+            f"dead letters of {_format_owner(wanted, topics)} would go to {need.name!r}, "
             f"but topic {topic.name!r} {whose}",
             hint="set dead_letter_topic to another name or, if the existing topic is no "
             f"longer needed, run ringlog topic delete {topic.name}",
         )
 
 
-def _format_owner(owner: str, topics: Mapping[str, TopicInfo]) -> str:
+def _format_owner(owner: Owner, topics: Mapping[str, TopicInfo]) -> str:
     """Format a dead-letter topic's owner for an error message."""
-    topic_uuid, _, group_id = owner.partition(":")
-    names = (name for name, topic in topics.items() if topic.topic_uuid.hex() == topic_uuid)
+    names = (name for name, topic in topics.items() if topic.topic_uuid.hex() == owner.uuid_hex)
     name = next(names, None)
     topic = "a topic that was deleted" if name is None else f"topic {name!r}"
-    return f"group {group_id!r} and {topic}"
-
-
-def owner_of(topic: TopicInfo) -> str:
-    """Return a dead-letter topic's owner as `<topic UUID in hex>:<group>`, or "" for others."""
-    return topic.config.get(DEAD_LETTER_OF, "")
-
-
-def dead_letter_topics_of(source: TopicInfo, topics: Mapping[str, TopicInfo]) -> list[str]:
-    """Return the names of the dead-letter topics that any group has for `source`."""
-    prefix = dead_letter_owner(source.topic_uuid, "")
-    return [name for name, topic in topics.items() if owner_of(topic).startswith(prefix)]
+    return f"group {owner.group_id!r} and {topic}"

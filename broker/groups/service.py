@@ -18,9 +18,7 @@ from ringlog.broker.groups.dead_letter_batch import DeadLetters
 from ringlog.broker.groups.dead_letter_writer import DeadLetterWriter
 from ringlog.broker.groups.internal_topics import (
     OLD_GROUPS_REQUEST_ID,
-    dead_letter_owner,
     dead_letter_size_limit,
-    owner_of,
     required_topics,
 )
 from ringlog.broker.groups.log import GroupLog
@@ -36,6 +34,7 @@ from ringlog.broker.runtime.topic_tasks import TopicQueues
 from ringlog.client.errors import BrokerError, ErrorInfo
 from ringlog.client.protocol.groups import GROUPS_TOPIC, PrepareGroupRequest
 from ringlog.client.protocol.messages import ApiKey
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, dead_letter_owner
 from ringlog.registry.features import DEAD_LETTER_BATCHES
 from ringlog.registry.model import RegistryState, TopicState
 
@@ -172,7 +171,8 @@ class GroupService:
         wanted = dead_letter_size_limit(source.config if source else {}, largest)
         if shape is None or topic is None or letters.partition >= shape.partitions:
             return None, wanted
-        is_ours = owner_of(topic) == dead_letter_owner(letters.topic_uuid, letters.group_id)
+        owner = dead_letter_owner(letters.topic_uuid, letters.group_id)
+        is_ours = topic.config.get(DEAD_LETTER_OF) == owner
         return (min(max_batch_bytes_of(topic.config), largest) if is_ours else None), wanted
 
     def may_batch_dead_letters(self, waiting: int) -> bool:

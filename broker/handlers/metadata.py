@@ -21,7 +21,7 @@ from ringlog.broker.cluster.replication_factor import warnings_of
 from ringlog.broker.cluster.routing import Leader, Routing
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of, settings_of
 from ringlog.broker.config.topic import max_batch_bytes_of
-from ringlog.broker.groups.internal_topics import can_auto_create, owner_of
+from ringlog.broker.groups.internal_topics import can_auto_create
 from ringlog.broker.peers.gossip import Gossip
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.slots import ReplicaSlot
@@ -48,6 +48,7 @@ from ringlog.client.protocol.messages import (
     TopicMetadata,
 )
 from ringlog.client.protocol.mirror import lineage_of
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, owner_of
 from ringlog.registry.interface import NO_BROKER
 from ringlog.registry.model import TopicInfo, TopicState
 
@@ -103,7 +104,7 @@ class MetadataHandlers:
         if names and request.purpose == "write" and not self._context.config.auto_create_topics:
             known = self._context.registry.view().topics
             self._context.missing_topics.note(name for name in names if name not in known)
-        request = MetadataRequest(names, request.for_use)
+        request = MetadataRequest(names, request.for_use, request.purpose)
         if names is not None and self._context.config.auto_create_topics:
             known = self._context.registry.view().topics
             unknown = [name for name in names if name not in known and can_auto_create(name)]
@@ -118,7 +119,12 @@ class MetadataHandlers:
         members = self._context.registry.membership()
         names = request.topics
         if names is None:
-            names = [topic.name for topic in topics.values() if not topic.is_internal]
+            names = [
+                topic.name
+                for topic in topics.values()
+                if not topic.is_internal
+                and (request.purpose == "list" or owner_of(topic).kind.is_listed)
+            ]
         for name in names if request.for_use else ():
             if name in topics and topics[name].state is TopicState.CREATING:
                 reply.fail(self._routing.unknown_topic_error(name))
@@ -280,8 +286,9 @@ def _metadata(topic: TopicInfo, leaders: Sequence[Leader]) -> TopicMetadata:
     rows = [_partition(number, leader, topic) for number, leader in enumerate(leaders)]
     limit_bytes = max_batch_bytes_of(topic.config)
     lineage = lineage_of(topic.config)
+    dead_letter_of = topic.config.get(DEAD_LETTER_OF, "")
     return TopicMetadata(
-        *(topic.name, topic.topic_uuid, rows, None, owner_of(topic), limit_bytes),
+        *(topic.name, topic.topic_uuid, rows, None, dead_letter_of, limit_bytes),
         promotions=() if lineage is None else lineage.promotions,
     )
 

@@ -39,16 +39,12 @@ from ringlog.broker.config.topic import (
 from ringlog.broker.groups.internal_topics import (
     TopicSpec,
     adoption_changes,
-    dead_letter_topics_of,
-    owner_of,
     reject_internal_name,
     required_topics,
 )
 from ringlog.broker.replicas.manager import PartitionManager, unknown_topic
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Timer
-from ringlog.broker.scheduled.companions import companion_of
-from ringlog.client.admin.dead_letter_topic import DELETED_SOURCE
 from ringlog.client.errors import (
     BrokerError,
     InvalidConfig,
@@ -70,6 +66,12 @@ from ringlog.client.protocol.messages import (
     Message,
 )
 from ringlog.client.protocol.mirror import MIRROR_SETTINGS, deletion_mark, lineage_of
+from ringlog.client.protocol.owned_topics import (
+    DEAD_LETTER_OF,
+    DEAD_LETTERS,
+    DELETED_SOURCE,
+    Ownership,
+)
 from ringlog.client.protocol.scheduled import SCHEDULED_FOR, SUFFIX, creation_hint
 from ringlog.registry.errors import RegistryError, TopicMissing
 from ringlog.registry.features import DEAD_LETTER_OWNERS
@@ -100,9 +102,12 @@ class TopicHandlers:
         self._controller = cluster.controller
         self._routing = cluster.routing
         self._pending: dict[_PendingResponse, None] = {}
+        self.deleting: set[str] = set()
+        """Topics whose deletion has begun, although the registry may still show them as online."""
 
     def abandon(self, error: BrokerError) -> None:
         """Fail all pending requests with `error`."""
+        self.deleting.clear()
         for response in list(self._pending):
             response.fail(error)
 
@@ -290,36 +295,46 @@ class TopicHandlers:
         self.require_controller()
         reject_internal_name(request.name)
         mark, view = self._deletion_mark(request), self._context.registry.view()
-        topic, companion = view.topics.get(request.name), companion_of(request.name, view.topics)
+        topic = view.topics.get(request.name)
         is_copy = (site := site_in(view)) is not None and site.role == "standby"
         is_meant = topic is not None and request.topic_uuid in {b"", topic.topic_uuid}
-        ended = self.respond_when_done(reply, request.timeout_ms, "deleting")
+        respond = self.respond_when_done(reply, request.timeout_ms, "deleting")
+        owned = []
+        if is_meant and not is_copy:
+            ownership = Ownership(view.topics.values())
+            owned = ownership.followers([request.name], lambda kind: kind.is_deleted_with_owner)
 
-        def then(_topic: TopicInfo | None = None, error: Exception | None = None) -> None:
-            if error is None or isinstance(error, TopicMissing):
-                self._delete(request, mark, ended)
-            else:
+        def ended(deleted: TopicInfo | None, error: Exception | None) -> None:
+            self.deleting.discard(request.name)
+            respond(deleted, error)
+
+        def step(_topic: TopicInfo | None = None, error: Exception | None = None) -> None:
+            if error is not None and not isinstance(error, TopicMissing):
                 ended(None, error)
+            elif owned:
+                one = owned.pop()
+                first = DeleteTopicRequest(one.name, one.topic_uuid, request.timeout_ms)
+                self._delete(first, self._deletion_mark(first), step)
+            else:
+                self._delete(request, mark, ended)
 
-        if companion is None or is_copy or not is_meant:
-            then()
-        else:
-            first = DeleteTopicRequest(companion.name, companion.topic_uuid, request.timeout_ms)
-            self._delete(first, self._deletion_mark(first), then)
+        self.deleting.add(request.name)
+        step()
 
     def _delete(self, request: DeleteTopicRequest, mark: str | None, ended: OnComplete) -> None:
         registry = self._context.registry
         topics, left = registry.view().topics, []
         level = registry.membership().feature_level
         if request.name in topics and level >= DEAD_LETTER_OWNERS.level:
-            left = dead_letter_topics_of(topics[request.name], topics)
+            ownership = Ownership(topics.values())
+            left = ownership.followers([request.name], lambda kind: kind is DEAD_LETTERS)
 
         def step(_topic: TopicInfo | None = None, error: Exception | None = None) -> None:
             # A dead-letter topic that was deleted meanwhile needs no change.
             if error is not None and not isinstance(error, TopicMissing):
                 ended(None, error)
             elif left:
-                self._controller.alter(left.pop(), {DELETED_SOURCE: request.name}, step)
+                self._controller.alter(left.pop().name, {DELETED_SOURCE: request.name}, step)
             else:
                 self._controller.delete(request.name, request.topic_uuid, ended)
 
@@ -427,7 +442,7 @@ class TopicHandlers:
 
         def make() -> None:
             present = self._context.registry.view().topics.get(need.name)
-            if present is not None and owner_of(present) != need.owner:
+            if present is not None and present.config.get(DEAD_LETTER_OF, "") != need.owner:
                 self._controller.alter(need.name, adoption_changes(need, present), adopted)
                 return
             first = len(present.partitions) if present is not None else 0

@@ -18,6 +18,7 @@ from ringlog.broker.kafka.messages import core as kafka
 from ringlog.broker.kafka.security.operations import authorized_operations
 from ringlog.client.errors import BrokerError, UnknownTopic
 from ringlog.client.protocol import messages as native
+from ringlog.client.protocol.owned_topics import owner_of
 from ringlog.registry.access import Operation, Resource
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import TopicState, check_topic_name
@@ -97,11 +98,13 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
 
 
 def visible_topics(call: Call) -> list[str]:
-    """Return the topics that the user may describe, except the internal ones."""
+    """Return the topics that the user may describe, except internal and unlisted ones."""
     return [
         name
         for name, topic in call.gateway.context.registry.view().topics.items()
-        if not topic.is_internal and call.allows(Operation.DESCRIBE, Resource.TOPIC, name)
+        if not topic.is_internal
+        and owner_of(topic).kind.is_listed
+        and call.allows(Operation.DESCRIBE, Resource.TOPIC, name)
     ]
 
 

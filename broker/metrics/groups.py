@@ -16,7 +16,6 @@ from typing import NamedTuple
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.groups.context import CoordinatorContext
-from ringlog.broker.groups.internal_topics import owner_of
 from ringlog.broker.groups.log_ends import Ends, Key
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.ledger import Ledger
@@ -27,6 +26,7 @@ from ringlog.client.network.partition_read import partition_read
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.client.protocol.messages import FetchPartition, FetchResponse
+from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
 from ringlog.registry.model import TopicInfo, TopicState
 from ringlog.storage.records.batch import iter_batches
 
@@ -205,12 +205,12 @@ class GroupSampler:
 
 def _as_dead_letter_topic(topic: TopicInfo, names: Mapping[str, str]) -> DeadLetterTopic | None:
     """Describe a dead-letter topic. If its source was deleted, it stands in for the source."""
-    source, _, group_id = owner_of(topic).partition(":")
-    if not source or topic.state is not TopicState.ONLINE:
+    owner = owner_of(topic)
+    if owner.kind is not DEAD_LETTERS or topic.state is not TopicState.ONLINE:
         return None
     partitions = sum(not row.creating for row in topic.partitions)
-    source_name = names.get(source, topic.name)
-    return DeadLetterTopic(topic.name, topic.topic_uuid, partitions, source_name, group_id)
+    source_name = names.get(owner.uuid_hex, topic.name)
+    return DeadLetterTopic(topic.name, topic.topic_uuid, partitions, source_name, owner.group_id)
 
 
 def _redrive_progress(dlq: DeadLetterTopic, group: Group | None) -> Iterator[_Progress]:

@@ -30,7 +30,6 @@ from ringlog.broker.replicas.slots import HostedTopic, ReplicaSlot
 from ringlog.broker.runtime.error_codes import DAMAGE, broker_error
 from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.metrics import CoreMetrics
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_SUFFIX
 from ringlog.client.errors import (
     BrokerError,
     DiskFull,
@@ -39,6 +38,7 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.protocol.groups import GROUPS_TOPIC
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX
 from ringlog.client.protocol.scheduled import SUFFIX, creation_hint
 from ringlog.registry.model import is_internal_name
 from ringlog.storage.errors import DiskFull as StorageFull

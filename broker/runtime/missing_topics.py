@@ -11,8 +11,7 @@ from itertools import islice
 import msgspec
 
 from ringlog.broker.runtime.log_throttle import LimitedLog
-from ringlog.client.consumer.dead_letters import DEAD_LETTER_SUFFIX
-from ringlog.client.protocol.scheduled import SUFFIX
+from ringlog.client.protocol.owned_topics import is_name_for_broker
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import check_topic_name, is_internal_name
 
@@ -74,7 +73,7 @@ def _can_be_created(name: str) -> bool:
         check_topic_name(name)
     except BadTopicName:
         return False
-    return not (is_internal_name(name) or name.endswith((DEAD_LETTER_SUFFIX, SUFFIX)))
+    return not (is_internal_name(name) or is_name_for_broker(name))
 
 
 def _warning(name: str) -> str:

@@ -5,10 +5,11 @@ from collections.abc import Mapping
 
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
 from ringlog.broker.config.topic import max_batch_bytes_of
-from ringlog.broker.groups.internal_topics import TopicSpec, owner_of, reject_internal_name
+from ringlog.broker.groups.internal_topics import TopicSpec, reject_internal_name
 from ringlog.broker.replicas.manager import unknown_topic
 from ringlog.client.errors import InvalidRequest, InvalidTopicName, StaleTopic
 from ringlog.client.protocol import scheduled as s
+from ringlog.client.protocol.owned_topics import owner_of
 from ringlog.registry.model import TopicInfo, TopicState
 from ringlog.storage.records.batch import HEADER_SIZE
 from ringlog.storage.records.codec import Record, record_size
@@ -32,7 +33,7 @@ def checked_target(name: str, topics: Mapping[str, TopicInfo]) -> TopicInfo:
         raise unknown_topic(name)
     if topic.state is not TopicState.ONLINE or (other and other.state is TopicState.DELETING):
         raise StaleTopic(f"topic {name!r} is being changed", hint="try again in a moment")
-    if owner_of(topic) or s.SCHEDULED_FOR in topic.config:
+    if owner_of(topic).kind.is_made_by_broker:
         raise InvalidTopicName(f"topic {name!r} holds dead letters or scheduled records itself")
     if len(name + s.SUFFIX) > MAX_TOPIC_NAME_LENGTH:
         longest = MAX_TOPIC_NAME_LENGTH - len(s.SUFFIX)

@@ -3,6 +3,7 @@
 - Everything is denied unless a rule allows it, and a `deny` rule overrides any `allow` rule.
 - The built-in users, whose keys are in the broker's key file, may do everything. Only they are
   served while the stored users and ACLs cannot be read.
+- `client.protocol.owned_topics` says whose rules apply to each kind of topic.
 - An operation on a dead-letter topic needs the same right on its source topic, and the right to
   read (or, to describe it, describe) its group. That also holds after the source was deleted. If
   the source's name is unknown, the operation needs the right to alter the cluster.
@@ -17,17 +18,16 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from ringlog.broker.runtime.audit import AuditLog
+from ringlog.broker.security.grants import denial, is_granted
 from ringlog.broker.security.keys import KEY_CHARACTERS, KeyRing
 from ringlog.client.admin.dead_letter_topic import (
-    DEAD_LETTER_OF,
-    DELETED_SOURCE,
     REDRIVE_KEPT_LENGTH,
     REDRIVE_SUFFIX,
     redrive_group_of,
 )
 from ringlog.client.errors import NotAuthorized
 from ringlog.client.protocol.groups import GROUPS_TOPIC
-from ringlog.client.protocol.scheduled import SUFFIX
+from ringlog.client.protocol.owned_topics import Acls, Owner, apparent_owner, owner_of
 from ringlog.registry.access import (
     SUPERUSERS,
     UNREADABLE_HINT,
@@ -36,7 +36,7 @@ from ringlog.registry.access import (
     Rule,
     User,
 )
-from ringlog.registry.model import RegistryState, TopicInfo, is_internal_name
+from ringlog.registry.model import RegistryState, is_internal_name
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 MAX_CACHED = 50_000
@@ -194,11 +194,14 @@ class Authorizer:
             return self._missing(user, Need(Operation.ALTER, Resource.CLUSTER))
         if self._denial(user, need) is not None:
             return need
-        topic = self._state.topics.get(name) if resource is Resource.TOPIC else None
-        if topic is not None and DEAD_LETTER_OF in topic.config:
-            return self._missing_for_dead_letters(user, need, topic)
-        if resource is Resource.TOPIC and name.endswith(SUFFIX) and name.count(SUFFIX) == 1:
-            return self._missing(user, need._replace(name=name.removesuffix(SUFFIX)))
+        if resource is Resource.TOPIC:
+            topic = self._state.topics.get(name)
+            owner = apparent_owner(name) if topic is None else owner_of(topic)
+            if owner.kind.acls is Acls.OWNER_AND_GROUP:
+                return self._missing_for_dead_letters(user, need, owner)
+            # A request can repeat the suffix in a name of any length, so bound the recursion.
+            if owner.kind.acls is Acls.OWNER and apparent_owner(owner.topic).kind is not owner.kind:
+                return self._missing(user, need._replace(name=owner.topic))
         if resource is Resource.GROUP and name.endswith(REDRIVE_SUFFIX):
             return self._missing_for_redrives(user, need)
         return None if self._is_allowed(user, need) else need
@@ -220,26 +223,23 @@ class Authorizer:
             return None
         return need._replace(name=ids[0])
 
-    def _missing_for_dead_letters(self, user: str, need: Need, topic: TopicInfo) -> Need | None:
-        source_uuid, _, group = topic.config[DEAD_LETTER_OF].partition(":")
-        names = (t.name for t in self._state.topics.values() if t.topic_uuid.hex() == source_uuid)
-        source = next(names, topic.config.get(DELETED_SOURCE))
-        if source is None:
+    def _missing_for_dead_letters(self, user: str, need: Need, owner: Owner) -> Need | None:
+        topics = self._state.topics.values()
+        source = next((t.name for t in topics if t.topic_uuid.hex() == owner.uuid_hex), owner.topic)
+        if not source:
             return self._missing(user, Need(Operation.ALTER, Resource.CLUSTER))
         on_group = need.operation if need.operation is Operation.DESCRIBE else Operation.READ
-        needs = [need._replace(name=source), Need(on_group, Resource.GROUP, group)]
+        needs = [need._replace(name=source), Need(on_group, Resource.GROUP, owner.group_id)]
         if need.operation is Operation.CREATE:
             # A group that names its dead-letter topic asks to create it at every join.
             needs[:1] = [need, Need(Operation.READ, Resource.TOPIC, source)]
         return next((one for one in needs if not self._is_allowed(user, one)), None)
 
     def _is_allowed(self, user: str, need: Need) -> bool:
-        effects = {rule.effect for rule in self._rules.get(user, ()) if rule.applies(*need)}
-        return effects == {"allow"}
+        return is_granted(self._rules.get(user, ()), *need)
 
     def _denial(self, user: str, need: Need) -> Rule | None:
-        rules = self._rules.get(user, ())
-        return next((one for one in rules if one.effect == "deny" and one.applies(*need)), None)
+        return denial(self._rules.get(user, ()), *need)
 
 
 def _describe(need: Need) -> str:

@@ -20,7 +20,6 @@ from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Handler, Reply
 from ringlog.broker.security.actions import AuditedReply, Record, recorder
 from ringlog.broker.security.authorizer import Authorizer, Need
-from ringlog.client.consumer.dead_letters import DEAD_LETTER_SUFFIX
 from ringlog.client.errors import BrokerError, ErrorInfo, NotAuthorized
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import cluster as c
@@ -32,6 +31,7 @@ from ringlog.client.protocol import replicas as r
 from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.protocol.compaction import CompactRequest
+from ringlog.client.protocol.owned_topics import is_name_for_broker
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
 from ringlog.client.runtime.credentials import BROKER
 from ringlog.registry.access import Operation, Resource
@@ -378,7 +378,7 @@ class _Guard:
             return request  # the handler rejects it
         for name in names:
             is_new = name not in self._state.topics and authorizer.auto_create
-            is_new = is_new and name != g.GROUPS_TOPIC and not name.endswith(DEAD_LETTER_SUFFIX)
+            is_new = is_new and name != g.GROUPS_TOPIC and not is_name_for_broker(name)
             if not self._sees(TOPIC, name):
                 suggest = request.purpose if request.purpose in {READ, WRITE} else ""
                 error = authorizer.refusal(user, Need(DESCRIBE, TOPIC, name), suggest=suggest)

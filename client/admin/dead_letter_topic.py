@@ -27,6 +27,7 @@ from ringlog.client.protocol.messages import (
     ListOffsetsResponse,
     TopicMetadata,
 )
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX, DEAD_LETTERS, apparent_owner
 from ringlog.client.record import Record
 from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.records.batch import check_batch
@@ -34,12 +35,7 @@ from ringlog.storage.records.codec import decode_as
 from ringlog.storage.records.one_group import only_group
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH, Buffer
 
-DEAD_LETTER_OF = "ringlog.dead_letter_of"
-"""Topic setting that marks a dead-letter topic: `<source topic UUID in hex>:<group id>`."""
-DELETED_SOURCE = "ringlog.deleted_source"
-"""Setting of a dead-letter topic that holds the name of its source topic once that is deleted."""
 AUTO = dead_letters.AUTO
-DEAD_LETTER_SUFFIX = dead_letters.DEAD_LETTER_SUFFIX
 REDRIVE_SUFFIX = ".redrive"
 REDRIVE_KEPT_LENGTH = 224
 """The characters of a long group id that fit in its redrive group's id, before the hash."""
@@ -143,8 +139,8 @@ def find_dead_letter_topics(
     """
     found = []
     for row in topics:
-        source, _, owner = row.dead_letter_of.partition(":")
-        if source and owner == group_id:
+        owner = apparent_owner(row.name, row.dead_letter_of)
+        if owner.kind is DEAD_LETTERS and owner.group_id == group_id:
             dlq = yield from resolve_dead_letter_topic(row, topics, timeout_ms)
             if dlq.topic == topic:
                 found.append(dlq)
@@ -159,9 +155,9 @@ def resolve_dead_letter_topic(
     If the source topic was deleted, its name is read from the headers of a dead letter. If there is
     no dead letter either, the result's `topic` is empty.
     """
-    source, _, owner = row.dead_letter_of.partition(":")
-    name = next((one.name for one in topics if one.topic_uuid.hex() == source), "")
-    dlq = DeadLetterTopic(row.name, row.topic_uuid, len(row.partitions), name, owner)
+    owner = apparent_owner(row.name, row.dead_letter_of)
+    name = next((one.name for one in topics if one.topic_uuid.hex() == owner.uuid_hex), "")
+    dlq = DeadLetterTopic(row.name, row.topic_uuid, len(row.partitions), name, owner.group_id)
     return dlq if name else dlq._replace(topic=(yield from _read_source_topic(dlq, timeout_ms)))
 
 

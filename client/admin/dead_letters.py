@@ -43,6 +43,7 @@ from ringlog.client.protocol.messages import (
     MetadataResponse,
     TopicMetadata,
 )
+from ringlog.client.protocol.owned_topics import apparent_owner
 from ringlog.client.runtime.arguments import topic_name
 from ringlog.client.runtime.config import check_functions, check_number, check_text
 
@@ -308,12 +309,12 @@ class DeadLetterCalls(GroupAdminCalls):
         topic_name(topic)
         check_text("group_id", group_id)
         response = yield from send_request(
-            ANY_BROKER, MetadataRequest(None), timeout_ms=self._timeout_ms
+            ANY_BROKER, MetadataRequest(None, purpose="list"), timeout_ms=self._timeout_ms
         )
         topics = response.expect(MetadataResponse).topics
         dlqs = yield from find_dead_letter_topics(topics, topic, group_id, self._timeout_ms)
         for row in () if dlqs else topics:
-            if row.name == topic and row.dead_letter_of.partition(":")[2] == group_id:
+            if row.name == topic and apparent_owner(topic, row.dead_letter_of).group_id == group_id:
                 dlqs = [(yield from resolve_dead_letter_topic(row, topics, self._timeout_ms))]
                 topic = dlqs[0].topic
                 break

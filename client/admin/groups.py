@@ -210,7 +210,7 @@ class GroupAdminCalls:
         says which of them comes first.
         """
         response = yield from send_request(
-            ANY_BROKER, MetadataRequest(None), timeout_ms=self._timeout_ms
+            ANY_BROKER, MetadataRequest(None, purpose="list"), timeout_ms=self._timeout_ms
         )
         hint = "list the topics with ringlog topic list"
         if any(row.name == group_id for row in response.expect(MetadataResponse).topics):

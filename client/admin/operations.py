@@ -295,7 +295,9 @@ class AdminCalls(TransactionCalls):
 
     def list_topics(self) -> Steps[list[str]]:
         """Implement `Admin.list_topics`."""
-        found = (yield from self._ask(ANY_BROKER, MetadataRequest(None))).expect(MetadataResponse)
+        found = (yield from self._ask(ANY_BROKER, MetadataRequest(None, purpose="list"))).expect(
+            MetadataResponse
+        )
         return sorted(topic.name for topic in found.topics)
 
     def describe_topic(self, name: str) -> Steps[TopicInfo]:

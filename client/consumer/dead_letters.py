@@ -15,13 +15,13 @@ from ringlog.client.protocol.groups import (
     coordinator_partition,
 )
 from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX
 from ringlog.client.record import Record
 from ringlog.storage.records.batch import BatchHeader
 from ringlog.storage.records.lazy import LazyRecords
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, only_group
 
 AUTO = "auto"
-DEAD_LETTER_SUFFIX = ".dlq"
 VISIBILITY_CHECKS = 100
 
 

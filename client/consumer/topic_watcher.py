@@ -15,7 +15,7 @@ from ringlog.client.group.member import GroupCore
 from ringlog.client.network.engine import Host
 from ringlog.client.network.requests import ANY_BROKER, Request, Response
 from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse, TopicMetadata
-from ringlog.client.protocol.scheduled import SUFFIX
+from ringlog.client.protocol.owned_topics import apparent_owner
 from ringlog.client.runtime.arguments import topic_names
 
 WATCH_MS = 3_000
@@ -44,13 +44,14 @@ def subscription(topics: Topics | None, pattern: object = None) -> Topics:
 
 
 def matching(pattern: re.Pattern[str], metadata: MetadataResponse) -> list[TopicMetadata]:
-    """Return the online topics that match, by name.
-
-    Dead-letter topics never match, or a group would consume its own failures. Neither do the
-    companion topics of scheduled records.
-    """
-    usable = (one for one in metadata.topics if one.error is None and not one.dead_letter_of)
-    found = (one for one in usable if pattern.fullmatch(one.name) and not one.name.endswith(SUFFIX))
+    """Return the online topics that match, by name, except the kinds that patterns skip."""
+    found = (
+        one
+        for one in metadata.topics
+        if one.error is None
+        and pattern.fullmatch(one.name)
+        and apparent_owner(one.name, one.dead_letter_of).kind.matches_patterns
+    )
     return sorted(found, key=lambda one: one.name)
 
 

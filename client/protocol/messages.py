@@ -165,7 +165,10 @@ class MetadataRequest(Message):
     for_use: bool = False
     """Fail the whole request with a retriable error if a topic is still being created."""
     purpose: str = ""
-    """`read` or `write` if the client is about to do that. A refusal then suggests this right."""
+    """`read` or `write` if the client is about to do that. A refusal then suggests this right.
+
+    With `list`, a request for all topics also returns those that no pattern may subscribe to.
+    """
 
 
 class BrokerEndpoint(Message):

@@ -4,7 +4,7 @@ The key is the record's id, and a tombstone cancels it. Headers say when and how
 broker's own records have keys that begin with a zero byte.
 """
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from ringlog.client.protocol.struct import Int64, Message
@@ -65,7 +65,7 @@ def creation_hint(companion: str) -> str:
     )
 
 
-def target_of(name: str, config: dict[str, str]) -> str:
+def target_of(name: str, config: Mapping[str, str]) -> str:
     """Return the topic for which this one holds scheduled records, or ""."""
     target = config.get(SCHEDULED_FOR, "")
     return target if name == target + SUFFIX else ""  # a renamed copy delivers nothing

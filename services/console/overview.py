@@ -16,11 +16,12 @@ from functools import cached_property
 from typing import Literal, NamedTuple, TypeVar
 
 from ringlog.client import Admin, RinglogError, UnknownGroup, UnknownTopic
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, REDRIVE_SUFFIX
+from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
 from ringlog.client.cluster_info import BalancerStatus, BrokerStatus, ClusterStatus
 from ringlog.client.errors import NotAuthorized, own_copy
 from ringlog.client.group_info import GroupInfo
 from ringlog.client.protocol.access import Acl
+from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
 from ringlog.client.topic_info import TopicInfo
 
 log = logging.getLogger("ringlog.console")
@@ -337,7 +338,7 @@ def topic_row(info: TopicInfo, rate: float = 0) -> TopicRow:
         sum(row.size_bytes for row in known),
         len(info.partitions) - len(known),
         rate,
-        bool(info.config.get(DEAD_LETTER_OF)),
+        owner_of(info).kind is DEAD_LETTERS,
     )
 
 
@@ -398,18 +399,16 @@ def _tracks_redrives(group: GroupInfo, topics: Mapping[str, TopicRow]) -> bool:
 
 def _dead_letter_rows(admin: Admin, topics: Mapping[str, TopicRow]) -> list[DeadLetterRow]:
     names = {row.info.topic_uuid.hex(): name for name, row in topics.items()}
-    owners = {
-        name: row.info.config[DEAD_LETTER_OF].split(":", 1)
-        for name, row in topics.items()
-        if row.is_dead_letter_topic
-    }
+    owners = {name: owner_of(row.info) for name, row in topics.items() if row.is_dead_letter_topic}
     counts = in_parallel(
-        lambda name: admin.count_dead_letters(name, owners[name][1], pending=True), owners
+        lambda name: admin.count_dead_letters(name, owners[name].group_id, pending=True), owners
     )
     known = {name: count for name, count in counts.items() if isinstance(count, int)}
     return [
-        DeadLetterRow(names.get(source, name), group_id, topics[name], known.get(name))
-        for name, (source, group_id) in owners.items()
+        DeadLetterRow(
+            names.get(owner.uuid_hex, name), owner.group_id, topics[name], known.get(name)
+        )
+        for name, owner in owners.items()
     ]
 
 

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DELETED_SOURCE
+from ringlog.broker.security.grants import denial, is_granted
 from ringlog.client.protocol.access import Acl
-from ringlog.client.protocol.scheduled import SUFFIX
+from ringlog.client.protocol.owned_topics import Acls, apparent_owner, owner_of
 from ringlog.registry.access import Operation, Resource, Rule
 from ringlog.registry.model import is_internal_name
 from ringlog.services.console.overview import Overview
@@ -68,23 +68,20 @@ class Rights(NamedTuple):
                 pass
 
     def _on_topic(self, change: str, name: str) -> Iterator[_Need]:
-        topics, source = self.overview.topics, name.removesuffix(SUFFIX)
-        config = topics[name].info.config if name in topics else {}
-        if DEAD_LETTER_OF in config:
-            uuid, _, group = config[DEAD_LETTER_OF].partition(":")
-            names = (one for one, row in topics.items() if row.info.topic_uuid.hex() == uuid)
-            source = next(names, config.get(DELETED_SOURCE, ""))
-            yield Operation.READ, Resource.GROUP, group
+        topics = self.overview.topics
+        owner = owner_of(topics[name].info) if name in topics else apparent_owner(name)
+        source = owner.topic if owner.kind.acls is Acls.OWNER else name
+        if owner.kind.acls is Acls.OWNER_AND_GROUP:
+            names = {row.info.topic_uuid.hex(): one for one, row in topics.items()}
+            source = names.get(owner.uuid_hex, owner.topic)
+            yield Operation.READ, Resource.GROUP, owner.group_id
         if not source or is_internal_name(name):
             yield Operation.ALTER, Resource.CLUSTER, ""
             return
         for operation in _ON_TOPICS.get(change, ()):
             yield operation, Resource.TOPIC, source
-            if "deny" in self._effects(operation, Resource.TOPIC, name):
+            if denial(self.rules, operation, Resource.TOPIC, name) is not None:
                 yield operation, Resource.TOPIC, name
 
     def _has(self, operation: Operation, resource: Resource, name: str) -> bool:
-        return self._effects(operation, resource, name) == {"allow"}
-
-    def _effects(self, operation: Operation, resource: Resource, name: str) -> set[str]:
-        return {one.effect for one in self.rules if one.applies(operation, resource, name)}
+        return is_granted(self.rules, operation, resource, name)

@@ -41,7 +41,7 @@ from ringlog.services.mirror.sites import (
     SiteClient,
     Survey,
 )
-from ringlog.services.mirror.topics import owner_of, selected
+from ringlog.services.mirror.topics import dead_letter_source, selected
 
 
 class _Waiting(NamedTuple):
@@ -93,7 +93,7 @@ class GroupCopier:
         dead_letters = [
             (topic.name, owner.name, group_id)
             for topic in selected(here, here.record.topics)
-            for owner, group_id in [owner_of(topic, here)]
+            for owner, group_id in [dead_letter_source(topic, here)]
             if owner is not None
         ]
         if self.error is None:  # do not revive a group that was deleted while it waited

@@ -12,7 +12,6 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
 from ringlog.client.errors import (
     InvalidArgument,
     MirrorConflict,
@@ -38,6 +37,13 @@ from ringlog.client.protocol.mirror import (
     SiteTopic,
     as_setting,
     lineage_of,
+)
+from ringlog.client.protocol.owned_topics import (
+    DEAD_LETTER_OF,
+    DEAD_LETTERS,
+    Ownership,
+    dead_letter_owner,
+    owner_of,
 )
 from ringlog.client.protocol.scheduled import target_of
 from ringlog.services.mirror.records import Route
@@ -70,26 +76,31 @@ def check_pattern(pattern: str) -> None:
         ) from None
 
 
-def owner_of(topic: SiteTopic, survey: Survey) -> tuple[SiteTopic | None, str]:
+def dead_letter_source(topic: SiteTopic, survey: Survey) -> tuple[SiteTopic | None, str]:
     """Return the topic and the group whose dead letters a topic holds, or (None, "")."""
-    uuid, _, group_id = topic.config.get(DEAD_LETTER_OF, "").partition(":")
-    owners = (one for one in survey.topics.values() if one.topic_uuid.hex() == uuid)
-    return next(owners, None) if uuid else None, group_id
+    owner = owner_of(topic)
+    if owner.kind is not DEAD_LETTERS:
+        return None, ""
+    sources = (one for one in survey.topics.values() if one.topic_uuid.hex() == owner.uuid_hex)
+    return next(sources, None), owner.group_id
 
 
 def selected(source: Survey, pattern: str) -> Iterator[SiteTopic]:
     """Yield the topics that match or are mirrored already, with the topics that they own."""
-
-    def is_selected(topic: SiteTopic | None) -> bool:
-        if topic is None:
-            return False
-        if (lineage := lineage_of(topic.config)) is not None:
-            return lineage.state != "saved"
-        if name := target_of(topic.name, topic.config):
-            return is_selected(source.topics.get(name))
-        return bool(re.fullmatch(pattern, topic.name)) or is_selected(owner_of(topic, source)[0])
-
-    return filter(is_selected, source.topics.values())
+    topics = []
+    names = set()
+    for topic in source.topics.values():
+        lineage = lineage_of(topic.config)
+        if lineage is not None and lineage.state == "saved":
+            continue
+        topics.append(topic)
+        # A companion is never chosen alone, because its copy waits for that of its topic.
+        is_chosen = re.fullmatch(pattern, topic.name) and not target_of(topic.name, topic.config)
+        if lineage is not None or is_chosen:
+            names.add(topic.name)
+    owned = Ownership(topics).followers(names, lambda kind: kind.is_copied_with_owner)
+    names.update(topic.name for topic in owned)
+    return (topic for topic in topics if topic.name in names)
 
 
 def conflict(site: SiteClient, topic: SiteTopic, copy: SiteTopic | None) -> str:
@@ -203,9 +214,9 @@ def copy_changes(
         wanted = structs.replace(ours, copy=theirs and theirs.copy)
         stored = copy.config[LINEAGE_SETTING] if copy and wanted == theirs else None
         config[LINEAGE_SETTING] = stored or as_setting(wanted)
-    owner, group_id = owner_of(topic, here)
+    owner, group_id = dead_letter_source(topic, here)
     if owner is not None and owner.name in there.topics:
-        config[DEAD_LETTER_OF] = f"{there.topics[owner.name].topic_uuid.hex()}:{group_id}"
+        config[DEAD_LETTER_OF] = dead_letter_owner(there.topics[owner.name].topic_uuid, group_id)
     if copy is None:
         factor = min(topic.replication_factor, len(there.brokers))
         factor = factor if factor > DEFAULT_REPLICAS else -1

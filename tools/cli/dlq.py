@@ -6,8 +6,8 @@ from collections.abc import Callable
 import click
 
 from ringlog.client import Admin, RinglogError
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
 from ringlog.client.group_info import DeadLetter
+from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
 from ringlog.client.topic_info import TopicInfo
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
@@ -49,10 +49,10 @@ def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
         topics = [admin.describe_topic(name) for name in admin.list_topics()]
         names = {topic.topic_uuid.hex(): topic.name for topic in topics}
         for topic in topics:
-            source, _, group_id = topic.config.get(DEAD_LETTER_OF, "").partition(":")
-            if source:
-                counts = _counts(admin, topic, group_id)
-                rows.append((topic.name, names.get(source), group_id, *counts))
+            owner = owner_of(topic)
+            if owner.kind is DEAD_LETTERS:
+                counts = _counts(admin, topic, owner.group_id)
+                rows.append((topic.name, names.get(owner.uuid_hex), owner.group_id, *counts))
     if as_json:
         keys = ("topic", "source", "group_id", "letters", "pending")
         print_json([dict(zip(keys, row, strict=True)) for row in rows])
@@ -241,7 +241,7 @@ def purge(topic: str, group_id: str | None, bootstrap_servers: str | None, *, ye
 
 def _group_of(admin: Admin, name: str) -> str:
     """Return the group whose dead letters the topic `name` holds."""
-    group_id = admin.describe_topic(name).config.get(DEAD_LETTER_OF, "").partition(":")[2]
+    group_id = owner_of(admin.describe_topic(name)).group_id
     if not group_id:
         raise click.UsageError(f"GROUP_ID is required, because {name} is not a dead-letter topic")
     return group_id
@@ -251,7 +251,7 @@ def _warn_about_other_groups(admin: Admin, topic: str, group_id: str, verb: str)
     """Warn that other groups reading the topic will receive the redriven records again."""
     try:
         groups = admin.list_groups()
-        if DEAD_LETTER_OF in admin.describe_topic(topic).config:
+        if owner_of(admin.describe_topic(topic)).kind is DEAD_LETTERS:
             topic = next((row.topic for row in admin.list_dead_letters(topic, group_id, 1)), topic)
     except RinglogError as error:
         # The redrive itself succeeded, so only warn.

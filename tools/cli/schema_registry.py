@@ -5,6 +5,7 @@ from typing import Any
 
 import click
 
+from ringlog.client.protocol.owned_topics import SCHEMAS_TOPIC
 from ringlog.tools.cli.options import bootstrap_option, require_extra
 from ringlog.tools.cli.serving import Listening, listen_options
 
@@ -13,7 +14,7 @@ from ringlog.tools.cli.serving import Listening, listen_options
 @listen_options(8081)
 @click.option(
     "--topic",
-    default="_ringlog_schemas",
+    default=SCHEMAS_TOPIC,
     show_default=True,
     help="Topic that stores the schemas. It is created if necessary.",
 )

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import click
 import msgspec
 
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_SUFFIX
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin, parse_settings

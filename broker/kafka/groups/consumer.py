@@ -39,7 +39,7 @@ from ringlog.client.protocol.groups import (
     GroupHeartbeatResponse,
     PartitionSet,
 )
-from ringlog.client.protocol.scheduled import SUFFIX
+from ringlog.client.protocol.owned_topics import apparent_owner
 from ringlog.registry.access import Operation, Resource
 from ringlog.registry.model import is_internal_name
 
@@ -146,7 +146,10 @@ def _matching(pattern: str, names: tuple[str, ...]) -> list[str]:
     except re2.error as error:
         message = f"the subscription is not a valid RE2 pattern, or is too large: {error}"
         raise Refused(Code.INVALID_REGULAR_EXPRESSION, message[:500]) from None
-    usable = (one for one in names if not (is_internal_name(one) or one.endswith(SUFFIX)))
+    # These are the topics that a member of a classic group would find in the metadata.
+    usable = (
+        one for one in names if not is_internal_name(one) and apparent_owner(one).kind.is_listed
+    )
     return [one for one in usable if compiled.fullmatch(one)]
 
 

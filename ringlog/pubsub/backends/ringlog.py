@@ -14,6 +14,7 @@ from typing import Any
 from ringlog import client
 from ringlog.client.consumer.shared_consumer import SharedConsumer
 from ringlog.client.network.shared_io import SharedIo
+from ringlog.client.protocol.owned_topics import CHUNKS_SUFFIX, DEAD_CHUNKS_SUFFIX
 from ringlog.pubsub import chunks
 from ringlog.pubsub.backend import Backend, ChunkStore, Delivery, Receiver, Sender, Subscription
 from ringlog.pubsub.config import Config
@@ -113,8 +114,8 @@ class _Chunks(ChunkStore):
     def __init__(self, backend: "RinglogBackend", topic: Topic) -> None:
         self._backend = backend
         self._topic = topic
-        self._source = topic.flat.removesuffix("..chunks")
-        self._kept = f"{self._source}..dead-chunks"
+        self._source = topic.flat.removesuffix(CHUNKS_SUFFIX)
+        self._kept = self._source + DEAD_CHUNKS_SUFFIX
         self._prepared = False
         self._consumer: client.Consumer | None = None
 

@@ -10,9 +10,9 @@ from unittest.mock import patch
 
 from msgspec.structs import replace
 
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.mirror import LINEAGE_SETTING
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF
 from ringlog.services.mirror.promotion import Promoter
 from ringlog.services.mirror.status import differences_between, with_problems
 from ringlog.tools.launch.ports import HOST, free_port

@@ -15,11 +15,11 @@ from itertools import groupby
 from operator import attrgetter
 
 from ringlog.client import Admin, Consumer, Record
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF, DEAD_LETTER_SUFFIX
 from ringlog.client.consumer.config import GROUP_DEFAULT
 from ringlog.client.consumer.group_operations import MAX_DELAY_MS
 from ringlog.client.errors import InvalidArgument, InvalidGroup, UnknownGroup
 from ringlog.client.group_info import GroupProgress
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX, DEAD_LETTERS, owner_of
 from ringlog.client.topic_info import TopicInfo
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS
 from ringlog.tools.cli.output import check_stdout_reader
@@ -51,7 +51,7 @@ def read_as_member(
             )
             for topic in topics
         ]
-        reads_dead_letters = any(DEAD_LETTER_OF in topic.config for topic in found)
+        reads_dead_letters = any(owner_of(topic).kind is DEAD_LETTERS for topic in found)
         ends = {topic.name: _end_offsets(topic) for topic in found if until_end}
 
         def why_not() -> str:
@@ -109,7 +109,7 @@ def _checked_topic(
     if from_beginning:
         _reject_group_with_offsets(admin, group_id, topic)
     found = topic_with_leaders(admin, topic) if until_end else admin.describe_topic(topic)
-    if DEAD_LETTER_OF in found.config:
+    if owner_of(found).kind is DEAD_LETTERS:
         _reject_dead_lettering_group(admin, group_id, topic)
     return found
 

@@ -13,8 +13,8 @@ from ringlog.broker.config.topic import (
     reject_unknown,
     settings_table,
 )
-from ringlog.client.admin.dead_letter_topic import DEAD_LETTER_OF
 from ringlog.client.errors import InvalidConfig
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF
 from ringlog.registry.features import topic_feature
 from ringlog.storage.log.config import LogConfig
 

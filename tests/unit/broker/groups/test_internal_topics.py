@@ -10,8 +10,6 @@ from ringlog.broker.groups.internal_topics import (
     can_auto_create,
     check_group_id,
     dead_letter_name,
-    dead_letter_owner,
-    owner_of,
     reject_internal_name,
 )
 from ringlog.client.errors import (
@@ -31,6 +29,7 @@ from ringlog.client.errors import (
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, dead_letter_owner
 from ringlog.registry.model import TopicInfo, TopicState
 from tests.unit.broker.cluster_bench import ClusterBench
 from tests.unit.broker.core_bench import Bench, FakeReply, batch
@@ -130,7 +129,9 @@ def test_dead_letter_topic_mirrors_its_source_and_has_an_owner(bench: Bench) -> 
     assert described.config["retention.ms"] == described.config["retention.bytes"] == "-1"
     assert described.config["max.message.bytes"] == str(20_000 + HEADER_ALLOWANCE_BYTES)
     assert described.config["ringlog.dead_letter_of"] == f"{uuid.hex()}:billing"
-    assert owner_of(topics(bench)["orders.billing.dlq"]) == dead_letter_owner(uuid, "billing")
+    assert topics(bench)["orders.billing.dlq"].config[DEAD_LETTER_OF] == dead_letter_owner(
+        uuid, "billing"
+    )
     assert bench.produce(batch(), topic="orders.billing.dlq", partition=2) == [0]
 
 
@@ -156,7 +157,7 @@ def test_repeated_request_creates_nothing_even_after_a_restart(bench: Bench) -> 
     bench = bench.restarted()
     assert prepare(bench, "a") == ["a.g.dlq"]
     assert topics(bench) == made
-    assert owner_of(topics(bench)["a.g.dlq"]).endswith(":g")
+    assert topics(bench)["a.g.dlq"].config[DEAD_LETTER_OF].endswith(":g")
 
 
 def test_concurrent_requests_get_the_same_topics(bench: Bench) -> None:
@@ -188,7 +189,7 @@ def test_no_topic_is_created_when_dead_letters_are_disabled(bench: Bench) -> Non
 def test_configured_dead_letter_topic_name_is_used(bench: Bench) -> None:
     bench.create()
     assert prepare(bench, "t", dead_letters="letters") == ["letters"]
-    assert owner_of(topics(bench)["letters"]).endswith(":g")
+    assert topics(bench)["letters"].config[DEAD_LETTER_OF].endswith(":g")
 
 
 def test_dead_letter_topic_grows_with_its_source(bench: Bench) -> None:
@@ -271,7 +272,7 @@ def test_dead_letter_topic_of_a_deleted_topic_passes_only_to_the_same_group(benc
         assert prepare(bench, "t", dead_letters="letters") == ["letters"]
     after = topics(bench)["letters"]
     assert (after.topic_uuid, len(after.partitions)) == (before.topic_uuid, 3)
-    assert owner_of(after) == f"{topic_uuid.hex()}:g"
+    assert after.config[DEAD_LETTER_OF] == f"{topic_uuid.hex()}:g"
 
 
 def test_colliding_name_counts_as_taken(bench: Bench) -> None:
@@ -299,7 +300,7 @@ def test_users_cannot_set_the_dead_letter_owner(bench: Bench) -> None:
         bench.request(m.ApiKey.ALTER_TOPIC, body, m.Done)
     # Changing the topic's other settings keeps the owner.
     bench.alter("t.g.dlq", segment_bytes="20000")
-    assert owner_of(topics(bench)["t.g.dlq"]).endswith(":g")
+    assert topics(bench)["t.g.dlq"].config[DEAD_LETTER_OF].endswith(":g")
 
 
 def test_topic_being_deleted_gives_a_retriable_error(bench: Bench) -> None:

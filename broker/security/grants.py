@@ -1,0 +1,67 @@
+"""Decides whether one user's rules grant a right on a name. The console uses it too."""
+
+from collections.abc import Sequence
+
+from ringlog.client.protocol.owned_topics import Acls, apparent_owner
+from ringlog.registry.access import Operation, Resource, Rule
+
+
+def is_granted(rules: Sequence[Rule], operation: Operation, resource: Resource, name: str) -> bool:
+    """Return True if a rule allows the operation, and none denies it.
+
+    For a topic that has only its owner's ACLs, the caller must ask about the owner instead.
+    """
+    if denial(rules, operation, resource, name) is not None:
+        return False
+    allowing = [rule for rule in rules if rule.applies(operation, resource, name)]
+    if resource is not Resource.TOPIC:
+        return bool(allowing)
+    owner = apparent_owner(name)
+    if owner.kind.acls is Acls.OWN_OR_OWNER and not allowing:
+        return _allows(rules, operation, resource, owner.topic)
+    if owner.kind.acls is Acls.OWN_WITH_LIMITED_WILDCARDS and allowing:
+        is_named = any(rule.pattern == name for rule in allowing)
+        return is_named or _wildcard_covers_schemas(rules, operation, name)
+    return bool(allowing)
+
+
+def denial(
+    rules: Sequence[Rule], operation: Operation, resource: Resource, name: str
+) -> Rule | None:
+    """Return a rule that denies the operation, if there is one."""
+    names = [name]
+    # A consumer that must not write to a topic still stores the chunks of its dead letters.
+    if resource is Resource.TOPIC and operation not in {Operation.CREATE, Operation.WRITE}:
+        owner = apparent_owner(name)
+        if owner.kind.acls is Acls.OWN_OR_OWNER:
+            names.append(owner.topic)
+    for rule in rules:
+        if rule.effect == "deny" and any(rule.applies(operation, resource, one) for one in names):
+            return rule
+    return None
+
+
+def _wildcard_covers_schemas(rules: Sequence[Rule], operation: Operation, name: str) -> bool:
+    """Return True if a wildcard rule counts for the schema registry's topic.
+
+    That topic has the schemas of all subjects, while the registry shows a user only those of the
+    topics that the user may describe. Wildcards cannot simply be ignored, because a registry or a
+    mirror may have its own rights from one.
+    """
+    if _allows(rules, Operation.ALTER, Resource.CLUSTER, ""):
+        return True  # this user can grant itself any right
+    if operation in {Operation.DELETE, Operation.ALTER}:
+        return False  # a short retention deletes the schemas too
+    on_topics = [rule for rule in rules if rule.resource is Resource.TOPIC]
+    hiding = {Operation.DESCRIBE, Operation.ALL}
+    if any(rule.effect == "deny" and rule.operation in hiding for rule in on_topics):
+        return False
+    sees_all_subjects = any(rule.effect == "allow" and rule.pattern == "*" for rule in on_topics)
+    can_run_registry = all(
+        _allows(rules, needed, Resource.TOPIC, name) for needed in (Operation.READ, Operation.WRITE)
+    )
+    return sees_all_subjects or can_run_registry
+
+
+def _allows(rules: Sequence[Rule], operation: Operation, resource: Resource, name: str) -> bool:
+    return {rule.effect for rule in rules if rule.applies(operation, resource, name)} == {"allow"}
