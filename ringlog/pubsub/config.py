@@ -11,6 +11,8 @@ from ringlog.pubsub.backends import BACKENDS
 
 log = logging.getLogger(__name__)
 
+DEFAULT_PULSAR_ADMIN_URL = "http://localhost:8080"
+
 
 class _DefaultHost(str):
     """A host that the user did not give. It keeps this type as the default of a flag."""
@@ -59,13 +61,31 @@ class Config:
         if (names := self.pubsub_topic_names) not in ("unique", "plain"):
             raise ValueError(f"Unknown pubsub_topic_names {names!r}. Valid values: unique, plain.")
 
+    @property
+    def has_default_pulsar(self) -> bool:
+        """Whether both Pulsar addresses are the localhost defaults, and so name one broker."""
+        is_default_admin = self.pulsar_admin_url in (None, DEFAULT_PULSAR_ADMIN_URL)
+        return is_default_admin and self.pulsar_host == Config.pulsar_host
+
     def check_login(self) -> None:
-        """Raise `ValueError` if a Pulsar token would go to the default host."""
-        has_token = self.pubsub_backend == "pulsar" and self.pulsar_api_key
-        if has_token and isinstance(self.pulsar_host, _DefaultHost):
+        """Warn if a Pulsar token goes to an address that the user did not give.
+
+        Raise `ValueError` if the admin URL shows that the token is meant for another broker.
+        """
+        if self.pubsub_backend != "pulsar" or not self.pulsar_api_key:
+            return
+        lacks_host = isinstance(self.pulsar_host, _DefaultHost)
+        if self.has_default_pulsar and (lacks_host or not self.pulsar_admin_url):
+            log.warning(
+                "Sending pulsar_api_key to the default addresses %s and %s. Set pulsar_host and "
+                "pulsar_admin_url to confirm them.",
+                self.pulsar_host,
+                DEFAULT_PULSAR_ADMIN_URL,
+            )
+        elif lacks_host:
             raise ValueError(
-                "pulsar_api_key is set but pulsar_host is not, and a token is never sent to a "
-                "default address. Set pulsar_host or PULSAR_HOST, even if the broker is at "
+                "pulsar_api_key is set but pulsar_host is not, and pulsar_admin_url is not the "
+                "default broker's. Set pulsar_host or PULSAR_HOST, even if the broker is at "
                 f"{self.pulsar_host}."
             )
 

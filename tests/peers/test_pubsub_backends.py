@@ -107,14 +107,15 @@ def test_pulsar_token_goes_only_to_given_addresses(monkeypatch):
 
     def tokens(admin_url):
         seen.clear()
-        settings = {"pulsar_host": f"pulsar://{HOST}:{free_port()}", "pulsar_admin_url": admin_url}
+        settings = {"pulsar_host": host, "pulsar_admin_url": admin_url}
         with get_pubsub(pubsub_backend="pulsar", pulsar_api_key="t", **settings) as pubsub:
             assert not pubsub.topic_exists("jobs")
         return [{token for server, token in seen if server is each} for each in (first, second)]
 
+    host = f"pulsar://{HOST}:{free_port()}"
     first, second = (HTTPServer((HOST, 0), Redirecting) for _ in range(2))
     urls = [f"http://{HOST}:{each.server_port}" for each in (first, second)]
-    monkeypatch.setattr("ringlog.pubsub.backends.pulsar._DEFAULT_ADMIN_URL", urls[0])
+    monkeypatch.setattr("ringlog.pubsub.backends.pulsar.DEFAULT_PULSAR_ADMIN_URL", urls[0])
     monkeypatch.delenv("PULSAR_ADMIN_URL", raising=False)
     with ExitStack() as stack:
         for each in (first, second):
@@ -123,6 +124,8 @@ def test_pulsar_token_goes_only_to_given_addresses(monkeypatch):
         assert tokens(None) == [{None}, {None}]
         assert tokens(urls[0]) == [{"Bearer t"}, {None}]
         assert tokens(",".join(urls)) == [{"Bearer t"}, {"Bearer t"}]
+        monkeypatch.setattr("ringlog.pubsub.config.Config.pulsar_host", host)  # now the default
+        assert tokens(None) == [{"Bearer t"}, {None}]
 
 
 class TestRabbitMQ(OutsideConformance):

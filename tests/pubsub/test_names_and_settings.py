@@ -84,7 +84,7 @@ def test_flags_override_the_environment_which_overrides_defaults(monkeypatch):
     assert "hunter2" not in parser.format_help() + repr(config)
 
 
-def test_token_is_not_sent_to_a_default_host(monkeypatch):
+def test_token_goes_to_the_default_host_only_with_the_default_admin_url(monkeypatch, caplog):
     backend, secret, host = "pulsar", "pulsar_api_key", "pulsar_host"
     for name in vars(Config()):
         monkeypatch.delenv(name.upper(), raising=False)
@@ -93,6 +93,14 @@ def test_token_is_not_sent_to_a_default_host(monkeypatch):
     add_args(parser)
     default = str(getattr(Config(), host))
     login = {"pubsub_backend": backend, secret: "hunter2"}
+    for chosen in (login, vars(parser.parse_args([])) | login):
+        caplog.clear()
+        with pytest.raises(MissingExtra):
+            get_pubsub(**chosen)
+        assert "Sending pulsar_api_key to the default addresses" in caplog.text
+        assert "hunter2" not in caplog.text
+
+    login["pulsar_admin_url"] = "http://pulsar.invalid:8080"
     for chosen in (login, vars(parser.parse_args([])) | login):
         with pytest.raises(ValueError, match=f"{secret} is set but {host} is not"):
             get_pubsub(**chosen)

@@ -16,7 +16,7 @@ from urllib.parse import quote, urlsplit
 import pulsar
 
 from ringlog.pubsub.backend import Backend, Delivery, Receiver, Sender, Subscription
-from ringlog.pubsub.config import Config
+from ringlog.pubsub.config import DEFAULT_PULSAR_ADMIN_URL, Config
 from ringlog.pubsub.errors import LoginRefused, SubscriptionBusy
 from ringlog.pubsub.names import Topic, flatten
 
@@ -25,7 +25,6 @@ T = TypeVar("T")
 _TIMEOUT_S = 15
 _MIN_QUEUE = 100
 """With a tiny queue, the broker drops non-persistent messages, and a failover can stall."""
-_DEFAULT_ADMIN_URL = "http://localhost:8080"
 _UNCHUNKED_BYTES = 100_000
 """A message up to this size is assumed to be whole. The client does not say whether it was."""
 _UNAUTHORIZED, _NOT_FOUND, _CONFLICT = 401, 404, 409
@@ -194,7 +193,7 @@ class PulsarBackend(Backend):
     def _check_login(self) -> None:
         """Ask the admin API, because the client library reports a refused login as a timeout."""
         try:
-            if self.config.pulsar_admin_url:
+            if self.config.pulsar_admin_url or self.config.has_default_pulsar:
                 self._admin("GET", "clusters")
         except LoginRefused:
             raise
@@ -235,7 +234,7 @@ class PulsarBackend(Backend):
 
     def _admin(self, method: str, path: str, body: object = None, allow: int = 0) -> Any:
         """Call the admin API and return its reply, or None if its status is `allow`."""
-        first = (self.config.pulsar_admin_url or _DEFAULT_ADMIN_URL).split(",")[0]
+        first = (self.config.pulsar_admin_url or DEFAULT_PULSAR_ADMIN_URL).split(",")[0]
         url = f"{first.rstrip('/')}/admin/v2/{path}"
         if not url.startswith(("http://", "https://")):
             raise ValueError("pulsar_admin_url must start with http:// or https://.")
@@ -271,13 +270,12 @@ class _Redirects(urllib.request.HTTPRedirectHandler):
 
 
 class _Token(urllib.request.BaseHandler):
-    """Adds the token to requests for the addresses that the user gave, and to no others."""
+    """Adds the token to requests for the configured broker's addresses, and to no others."""
 
     def __init__(self, config: Config) -> None:
         self._token = config.pulsar_api_key
-        self._origins = {
-            urlsplit(url.strip())[:2] for url in (config.pulsar_admin_url or "").split(",")
-        }
+        urls = DEFAULT_PULSAR_ADMIN_URL if config.has_default_pulsar else config.pulsar_admin_url
+        self._origins = {urlsplit(url.strip())[:2] for url in (urls or "").split(",")}
 
     def http_request(self, request: urllib.request.Request) -> urllib.request.Request:
         if self._token and urlsplit(request.full_url)[:2] in self._origins:
