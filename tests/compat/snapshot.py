@@ -21,11 +21,13 @@ from pathlib import Path
 from unittest import mock
 
 import click
+import kombu
 
 from ringlog.broker.config import BrokerConfig, setting_names
 from ringlog.broker.metrics.catalogue import METRICS, PREFIX
 from ringlog.client import Admin, Consumer
 from ringlog.services.console import app
+from ringlog.services.schema_registry.api import ROUTES
 from ringlog.tools.cli import cli
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.broker import InProcessBroker
@@ -35,7 +37,7 @@ RELEASES = {path.stem[4:]: json.loads(path.read_text()) for path in sorted(FOLDE
 # A module's API is its `__all__`, or else the names that it defines and that the docs mention.
 MODULES = """
     client client.cluster_info client.group_info client.topic_info client.tracing envelope
-    idempotency pubsub queue testing
+    idempotency pubsub queue schemas testing
 """
 PROTOCOL_METHODS = """
     __enter__ __exit__ __aenter__ __aexit__ __iter__ __next__ __aiter__ __anext__ __await__
@@ -184,12 +186,15 @@ def describe_metrics():
 
 
 def describe_routes():
-    """Return the console's routes, and the paths that a broker answers over HTTP."""
+    """Return the routes of the console and the schema registry, and a broker's HTTP paths."""
     routes = [
         f"console {method} {re.sub('{.*?}', '{}', route.path)}"
         for route in app._application(mock.Mock()).routes
         for method in sorted(getattr(route, "methods", {"GET"}) - {"HEAD"})
     ]
+    for route in ROUTES:
+        method, _, path = route.partition(" ")
+        routes.append(f"schema registry {method} /{re.sub('[A-Z]+', '{}', path)}")
     port = free_port()
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -200,6 +205,18 @@ def describe_routes():
                 connection.request("GET", path)
                 routes += [f"broker GET {path}"] * (connection.getresponse().status != 404)
     return {route: {} for route in routes}
+
+
+def describe_celery():
+    """Return what the URL and options of `ringlog.celery` mean. The package exports no names."""
+    importlib.import_module("ringlog.celery")
+    given = {"bootstrap_servers": ["a:1", "b:2"], "credentials": "app.key"}
+    entries = {}
+    for url, options in (("ringlog://", {}), ("ringlog://h:1/shop", {}), ("ringlog://h", given)):
+        transport = kombu.Connection(url, transport_options=options).transport  # does not connect
+        entries[" ".join([url, *options])] = {"value": literal(transport.options[:3])}
+    entries["exchange types"] = {"choices": sorted(transport.implements.exchange_type)}
+    return entries
 
 
 def describe_topic_and_group_settings():
@@ -264,6 +281,7 @@ SECTIONS = {
     "topic and group settings": describe_topic_and_group_settings,
     "HTTP routes": describe_routes,
     "metrics": describe_metrics,
+    "ringlog.celery": describe_celery,
 }
 
 

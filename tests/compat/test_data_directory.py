@@ -6,14 +6,21 @@ from pathlib import Path
 import pytest
 
 from ringlog.tools.cli import main
-from tests.compat import level_2_data, sample_data
+from tests.compat import level_2_data, level_3_data, sample_data
 from tests.fixtures.broker import InProcessBroker
 
 # The groups in the archives have been empty for longer than the default retention.
 SETTINGS = {"group_offsets_retention_ms": 2**53}
 
 
-@pytest.mark.parametrize(("release", "others"), [("0_1_0", []), ("0_2_0", [level_2_data])])
+@pytest.mark.parametrize(
+    ("release", "others"),
+    [
+        ("0_1_0", []),
+        ("0_2_0", [level_2_data]),
+        pytest.param("0_3_0", [level_3_data], marks=pytest.mark.full),
+    ],
+)
 def test_broker_opens_the_data_of_a_release(release, others, tmp_path):
     def verify():
         return {main(["log", "verify", str(data)]) for data in tmp_path.rglob("data")}

@@ -6,6 +6,7 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -27,13 +28,14 @@ from tests.kafka import clients as kafka
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(400)]
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMITS = {"0.1.0": "42502f6", "0.2.0": "ed08206a"}
+COMMITS = {"0.1.0": "42502f6", "0.2.0": "ed08206a", "0.3.0": "537fc51f"}
 only_0_1_0 = pytest.mark.parametrize("release", ["0.1.0"], indirect=True)
 RUN_CLI = "from ringlog.tools.cli import main; sys.exit(main())"
-# This broker has one more feature, which needs level 3.
-RUN_WITH_LEVEL_3 = (
+# This broker has two more features, which need levels 3 and 4.
+RUN_WITH_FEATURES = (
     "from ringlog.registry.features import TOPIC_FEATURES, Feature; "
-    f"TOPIC_FEATURES['retention.ms=333333'] = Feature(3, 'test'); {RUN_CLI}"
+    "TOPIC_FEATURES['retention.ms=333333'] = Feature(3, 'test'); "
+    f"TOPIC_FEATURES['retention.ms=444444'] = Feature(4, 'test'); {RUN_CLI}"
 )
 RUN_SAMPLE = f"import runpy; runpy.run_path({sample_data.__file__!r}, run_name='__main__')"
 
@@ -191,6 +193,42 @@ def test_mixed_cluster_stores_each_dead_letter_once(release, zookeeper, tmp_path
         assert admin.cluster_status().feature_level == 1
 
 
+@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
+def test_transactions_and_scheduled_records_span_a_rolling_upgrade(links, zookeeper, tmp_path):
+    programs = {broker_id: python(link, RUN_CLI) for broker_id, link in links.items()}
+    options = {"transactional_id": "id", "transaction_timeout_ms": 120_000}
+    expected = []
+
+    def stored():
+        with Consumer(bootstrap_servers=cluster.addresses) as reader:
+            return sorted(record.value for record in reader.replay("load"))
+
+    with (
+        LocalCluster(tmp_path / "cluster", zookeeper.hosts, programs=programs) as cluster,
+        cluster.admin() as admin,
+        BatchProducer(cluster.addresses, **options) as producer,
+        BatchProducer(cluster.addresses) as plain,
+    ):
+        wait_for_brokers(cluster)
+        admin.create_topic("load", partitions=3, replication_factor=3)
+        for broker_id, link in links.items():
+            plain.schedule("load", b"later %d" % broker_id, delay_ms=2000).result(90)
+            with producer.transaction() as tx:
+                for partition in range(3):
+                    tx.send("load", b"%d" % broker_id, partition=partition).result(90)
+                cluster.stop_broker(broker_id)
+                link.unlink()
+                link.symlink_to(ROOT)
+                cluster.start_broker(broker_id)
+                wait_until(lambda: replicas_are_in_sync(admin), "the replicas to catch up")
+            with suppress(KeyError), producer.transaction() as tx:
+                tx.send("load", b"aborted").result(90)
+                raise KeyError
+            expected.extend([b"%d" % broker_id] * 3 + [b"later %d" % broker_id])
+            wait_until(lambda: stored() == sorted(expected), "the records")
+        assert admin.cluster_status().feature_level == 3
+
+
 @only_0_1_0
 def test_kafka_listener_is_allowed_only_after_the_upgrade(links, release, zookeeper, tmp_path):
     programs = {broker_id: python(link, RUN_CLI) for broker_id, link in links.items()}
@@ -277,7 +315,11 @@ def test_old_client_gets_an_error_at_the_first_gap(release, tmp_path, group_id):
 
 @pytest.mark.parametrize(
     ("release", "level", "supported", "too_new"),
-    [("0.1.0", 1, {}, gaps.COMPACT), ("0.2.0", 2, gaps.COMPACT, {"retention.ms": 333333})],
+    [
+        ("0.1.0", 1, {}, gaps.COMPACT),
+        ("0.2.0", 2, gaps.COMPACT, {"retention.ms": 333333}),
+        ("0.3.0", 3, {"segment.ms": 500}, {"retention.ms": 444444}),
+    ],
     indirect=["release"],
 )
 def test_release_runs_until_a_newer_feature_is_used(
@@ -290,7 +332,7 @@ def test_release_runs_until_a_newer_feature_is_used(
         cluster.start_broker(3)
         wait_for_brokers(cluster)
 
-    new = python(ROOT, RUN_WITH_LEVEL_3)
+    new = python(ROOT, RUN_WITH_FEATURES)
     # Broker 3 starts last, so that a new broker is the controller.
     programs = {1: new, 2: new, 3: python(links[3], RUN_CLI)}
     with (
