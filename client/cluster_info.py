@@ -150,7 +150,7 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     moves: tuple[PlanMove, ...] = ()
     """The reassignments in progress (at most 1,000). Available even if the plans cannot be read."""
     is_at_risk: bool = False
-    """True if an internal topic has too few replicas, so that losing one broker can stop it."""
+    """True if an internal or owned topic has too few replicas. A warning names it."""
 
     @property
     def is_healthy(self) -> bool:

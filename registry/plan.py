@@ -34,7 +34,7 @@ class PlanKind(enum.StrEnum):
     REPLACE = "replace"
     WEIGHT = "weight"
     REPLICATION = "replication"
-    """Raise the replication factor of one topic."""
+    """Raise the replication factor of one topic, and of those that it owns."""
     ASSIGNMENT = "assignment"
     """Move partitions to the brokers that a client has chosen. Needs feature level 3."""
 

@@ -11,6 +11,7 @@ from collections.abc import Collection
 
 from ringlog.broker.cluster.topic_lifecycle import durability_warning, replication_factor_of
 from ringlog.client.errors import InvalidReplicationFactor
+from ringlog.client.protocol.owned_topics import Replicas, owner_of
 from ringlog.registry.model import TopicInfo
 
 USE_DEFAULT = -1
@@ -134,9 +135,10 @@ def two_replica_warning(topic: TopicInfo) -> str:
 
 
 def internal_topic_warning(topic: TopicInfo, brokers: int) -> str:
-    """Return a warning if an internal topic dates from a cluster of fewer brokers, else ""."""
+    """Return a warning if one of ringlog's own topics dates from a smaller cluster, else ""."""
     factor, wanted = replication_factor_of(topic), default_factor(brokers)
-    if not topic.is_internal or factor >= wanted:
+    follows_cluster = topic.is_internal or owner_of(topic).kind.replicas is Replicas.CLUSTER
+    if not follows_cluster or factor >= wanted:
         return ""
     return (
         f"topic {topic.name}: replication factor {factor} in a cluster of {brokers} brokers, so "

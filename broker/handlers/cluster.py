@@ -14,6 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
+from ringlog.broker.cluster.owned_replicas import left_behind_warnings
 from ringlog.broker.cluster.replication_factor import internal_topic_warning, warnings_of
 from ringlog.broker.cluster.routing import Leader
 from ringlog.broker.cluster.site import SiteGuard
@@ -77,6 +78,7 @@ class ClusterHandlers:
         moves = list(self._moves(view, members))
         brokers = self._brokers(view, members, leading)
         risks = [internal_topic_warning(topic, len(brokers)) for topic in view.topics.values()]
+        risks += left_behind_warnings(view)
         warnings = [
             *self._down_broker_warnings(view, members),
             *self._full_disk_warnings(members),

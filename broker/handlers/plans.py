@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from ringlog.broker.cluster import replication_factor
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
+from ringlog.broker.cluster.owned_replicas import changed_factors, owned_factors
 from ringlog.broker.cluster.reassignment import check_disk_space
 from ringlog.broker.cluster.reassignment_status import Progress, movable
 from ringlog.broker.config.broker import MIN_COPY_BYTES_PER_SECOND
@@ -44,6 +45,7 @@ from ringlog.registry.placement.planner import (
     make_assignment_plan,
     make_plan,
     make_replication_plan,
+    with_owned_topics,
 )
 from ringlog.registry.plan import Move, MoveState, Plan, PlanKind, PlanState, by_state, state_of
 
@@ -183,6 +185,13 @@ class PlanHandlers:
         brokers = self._registry.membership().brokers
         return [one for one in brokers if one.broker_id in named or not record.is_drained(one)]
 
+    def _enough_takers(self, request: MakePlanRequest, factor: int) -> list[BrokerInfo]:
+        """Return at least `factor` brokers, with the drained ones only if necessary, or raise."""
+        brokers = self._registry.membership().brokers
+        replication_factor.check(factor, len(brokers))
+        takers = self._takers(request)
+        return takers if len(takers) >= factor else list(brokers)
+
     def _check_controller(self) -> None:
         refusal = self._cluster.routing.controller_error()
         if refusal is not None:
@@ -199,10 +208,15 @@ class PlanHandlers:
             )
         if request.kind == PlanKind.ASSIGNMENT:
             plan = make_assignment_plan(request.targets or (), view, brokers, plan_id, now_ms)
+            if owned := owned_factors(changed_factors(plan.moves, view), view):
+                takers = self._enough_takers(request, max(owned.values()))
+                plan = with_owned_topics(plan, owned, view, takers)
         else:
-            replication_factor.check(factor, len(brokers))
-            takers = wanted if len(wanted := self._takers(request)) >= factor else brokers
-            plan = make_replication_plan(request.topic, factor, view, takers, plan_id, now_ms)
+            takers = self._enough_takers(request, factor)
+            owned = owned_factors({request.topic: factor}, view)
+            plan = make_replication_plan(
+                request.topic, factor, view, takers, plan_id, now_ms, owned=owned
+            )
         for name, count in sorted({(move.topic, len(move.after)) for move in plan.moves}):
             parse_settings(view.topics[name].config, replication_factor=count)
             check_min_insync(view.topics[name].config, count)

@@ -18,6 +18,7 @@ from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.controller import OnComplete
 from ringlog.broker.cluster.deletions import records_deletions
 from ringlog.broker.cluster.member import Cluster
+from ringlog.broker.cluster.owned_replicas import inherited_factor
 from ringlog.broker.cluster.replication_factor import (
     DEFAULT_REPLICATION_FACTOR,
     USE_DEFAULT,
@@ -145,7 +146,8 @@ class TopicHandlers:
 
         def create() -> None:
             self.require_controller()
-            factor = self._fixed_factor(USE_DEFAULT)
+            inherited = inherited_factor(name, self._context.registry.view())
+            factor = self._fixed_factor(inherited or USE_DEFAULT)
             info = self.new_topic(name, self._config.default_partitions, factor, {}, b"", now_ms)
             self._controller.create(info, ended)
 
@@ -174,7 +176,7 @@ class TopicHandlers:
             # This is a retry. The topic passed the checks when it was created.
             assignments = present.partitions
         else:
-            factor = self._factor(replication_factor, config)
+            factor = self._factor(name, replication_factor, config)
             self._check_batch_size(config)
             self._check_limits(partitions * factor, new_topic=True)
             self._partitions.check_space_for(max(0, partitions))
@@ -199,12 +201,14 @@ class TopicHandlers:
             request_id=request_id,
         )
 
-    def _factor(self, requested: int, config: Mapping[str, str]) -> int:
+    def _factor(self, name: str, requested: int, config: Mapping[str, str]) -> int:
         """Validate a new topic's settings and replication factor, and return the factor."""
         up, down = self._brokers()
         if len(up) == 1 and not self._config.zookeeper:
             check_standalone(requested, self._context.broker_id)
         is_weak = parse_settings(config, replication_factor=1).can_lose_records
+        if requested == USE_DEFAULT and not is_weak:
+            requested = inherited_factor(name, self._context.registry.view()) or USE_DEFAULT
         factor = choose(requested, len(up), is_weak=is_weak, offline=down)
         parse_settings(config, replication_factor=factor)
         check_min_insync(config, factor)

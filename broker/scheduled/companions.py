@@ -8,6 +8,7 @@ from ringlog.broker.config.topic import max_batch_bytes_of
 from ringlog.broker.groups.internal_topics import TopicSpec, reject_internal_name
 from ringlog.broker.replicas.manager import unknown_topic
 from ringlog.client.errors import InvalidRequest, InvalidTopicName, StaleTopic
+from ringlog.client.producer.partitioners import NAMED_PARTITIONERS
 from ringlog.client.protocol import scheduled as s
 from ringlog.client.protocol.owned_topics import owner_of
 from ringlog.registry.model import TopicInfo, TopicState
@@ -86,7 +87,10 @@ def _check_record(record: Record, limits: s.PrepareScheduleResponse, partitions:
     if record.value is None:
         return
     _, number, key, headers = s.pending_of(record_id, record.headers)
-    if number is not None and number >= partitions:
+    partitioner = s.partitioner_name(record.headers)
+    if partitioner and partitioner not in NAMED_PARTITIONERS:
+        raise ValueError(f"its partitioner must be one of {', '.join(NAMED_PARTITIONERS)}")
+    if not partitioner and number is not None and number >= partitions:
         raise ValueError(f"the topic has no partition {number}")
     if key is None and limits.needs_key:
         raise ValueError("it has no key, but the topic is compacted")

@@ -7,14 +7,14 @@ at a time, and never from the reactor.
 
 import sqlite3
 import weakref
-import zlib
 from collections.abc import Collection
 from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
 
-from ringlog.client.protocol.scheduled import RESERVED_PREFIX, Header, pending_of
+from ringlog.client.producer.partitioners import NAMED_PARTITIONERS, crc32_partition
+from ringlog.client.protocol.scheduled import RESERVED_PREFIX, Header, partitioner_name, pending_of
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import decode_records
@@ -77,7 +77,10 @@ class Index:
                 with suppress(ValueError):  # only an import can store a malformed record
                     if value is not None:
                         due_ms, number, key, headers = pending_of(record_id, record.headers)
-                        number = zlib.crc32(key or record_id) if number is None else number
+                        named = NAMED_PARTITIONERS.get(partitioner_name(record.headers))
+                        if named or number is None:
+                            choose = named or crc32_partition
+                            number = choose(record_id if key is None else key, partitions)
                         content = msgspec.msgpack.encode((key, value, headers))
                         place = (due_ms, number % partitions)
                         rows[record_id] = (record.offset, record_id, *place, content)

@@ -67,6 +67,10 @@ class _Then(NamedTuple):
             self.call()
 
 
+def _count_partitions(topic: TopicInfo) -> int:
+    return sum(not row.creating for row in topic.partitions)
+
+
 class Scheduler:
     """Reactor thread only. Once it is closed, a new one must start from the log."""
 
@@ -75,6 +79,8 @@ class Scheduler:
         self._services, self._runtime = services, services.context.runtime
         self._outbox = Outbox(services.context, topic, self.wake)
         self._index: Index | None = None
+        self._partition_count = 0
+        """The number of the topic's partitions over which the index has placed the keys."""
         self._last = _Step(0)
         self._recent: deque[tuple[int, Collection[bytes]]] = deque()
         """The end offset and the ids of each batch from `_known_from` on that the index lacks."""
@@ -132,7 +138,7 @@ class Scheduler:
             if offset < min(end, log.written.offset)
             else None
         )
-        count = sum(not row.creating for row in target.partitions)
+        count = self._partition_count = self._partition_count or _count_partitions(target)
         state = (log.log_start, self._known_from, services.now_ms(), list(self._outbox.busy))
         self._is_stepping = True
         services.workers.run(partial(self._step, plan, count, *state), partial(self._done, target))
@@ -181,6 +187,10 @@ class Scheduler:
             self._recent_ids -= len(self._recent.popleft()[1])
         if partition.log.end.offset != self._known_end or not self._services.may_deliver(partition):
             self.close()
+            return
+        latest = self._services.context.registry.view().topics.get(self.topic, target)
+        if _count_partitions(latest) != self._partition_count:
+            self.close()  # keys now belong to other partitions, so the index must be built again
             return
         for number, batch in (step.recovered or {}).items():
             self._outbox.send(number, batch)

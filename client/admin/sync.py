@@ -322,11 +322,12 @@ class Admin(NotCopyable):
     def make_replication_plan(self, topic: str, replication_factor: int) -> Plan:
         """Compute and store a plan that raises a topic's replication factor.
 
+        It includes the topic's dead letters, scheduled records and pub/sub chunks.
         Start the plan with `apply_plan`.
 
         Raises:
             InvalidReplicationFactor: Too few brokers are up.
-            InvalidRequest: The topic already has that many replicas or more.
+            InvalidRequest: The topic has more replicas, or no replica is missing.
             InvalidConfig: The topic's `storage` or `flush.policy` allows only one replica.
             NeedsCluster, UnknownTopic, LimitExceeded, RegistryUnavailable, RegistryLost.
         """

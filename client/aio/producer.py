@@ -34,7 +34,7 @@ from ringlog.client.aio.waiting import (
     wait_for_completion,
     wait_for_release,
 )
-from ringlog.client.errors import ClientForked, DeadlineExceeded, RinglogError
+from ringlog.client.errors import ClientForked, DeadlineExceeded, RinglogError, UnknownTopic
 from ringlog.client.health import Health
 from ringlog.client.metrics import ProducerMetrics
 from ringlog.client.network import shutdown
@@ -345,17 +345,18 @@ class AsyncBatchProducer(NotCopyable):
         )
         self._client.check_loop()
         cached = send_path.cached_topic(existing_topic(topic), draft.record, partition)
+        scheduling.forget_refusing_limits(topic, draft)
         if cached is None or not scheduling.is_prepared(topic):  # it may have been recreated
             cached = await self._look_up(topic, draft.record, partition)
         await self._prepare(topic)
-        delivery = await self._add(topic + SUFFIX, scheduling.record(cached, draft, partition), 0)
+        delivery = await self._add_to_companion(topic, scheduling.record(cached, draft, partition))
         return AsyncScheduledDelivery(delivery.batch, delivery.index, draft.id)
 
     async def cancel_scheduled(self, topic: str, id: str) -> AsyncDelivery:  # noqa: A002 as above
         """See `BatchProducer.cancel_scheduled`."""
         record = cancellation(id)
         await self._prepare(topic)
-        return await self._add(topic + SUFFIX, record, 0)
+        return await self._add_to_companion(topic, record)
 
     def transaction(self) -> "AsyncTransaction":
         """See `BatchProducer.transaction`. Use the result in `async with`.
@@ -363,6 +364,13 @@ class AsyncBatchProducer(NotCopyable):
         Cancelling the block aborts. Cancelling its commit leaves the outcome unknown.
         """
         return AsyncTransaction(self)
+
+    async def _add_to_companion(self, topic: str, record: Record) -> AsyncDelivery:
+        try:
+            return await self._add(topic + SUFFIX, record, 0)
+        except UnknownTopic:  # the client has learned of its deletion since `_prepare`
+            await self._prepare(topic)
+            return await self._add(topic + SUFFIX, record, 0)
 
     async def _prepare(self, topic: str) -> None:
         self._client.check_loop()

@@ -41,6 +41,12 @@ class WantPartitions(NamedTuple):
     topic: str
 
 
+class WantCompanion(NamedTuple):
+    """Create the companion `topic`, which is missing although scheduled records wait for it."""
+
+    topic: str
+
+
 class Encoded(NamedTuple):
     """Update the buffer space charged to a batch that has just been encoded."""
 
@@ -56,4 +62,13 @@ class Completed(NamedTuple):
     error: RinglogError | None
 
 
-Effect = Produce | Withdraw | WantProducerId | WantMetadata | WantPartitions | Encoded | Completed
+Effect = (
+    Produce
+    | Withdraw
+    | WantProducerId
+    | WantMetadata
+    | WantPartitions
+    | WantCompanion
+    | Encoded
+    | Completed
+)

@@ -34,6 +34,7 @@ from ringlog.client.producer.effects import (
     Effect,
     Encoded,
     Produce,
+    WantCompanion,
     WantMetadata,
     WantPartitions,
     WantProducerId,
@@ -246,6 +247,8 @@ class ProducerAgent:
                 session.refresh(topics, now_ms)
             case WantPartitions(topic):
                 self._creator.create(topic, now_ms)
+            case WantCompanion(topic):
+                self._creator.create_companion(topic, self._sender.on_companion_refused, now_ms)
             case Withdraw(request):
                 session.withdraw(request)
 

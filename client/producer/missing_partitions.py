@@ -3,15 +3,20 @@
 A site that is promoted by force lacks what the mirror had not copied yet. Sending the records to
 other partitions instead would break the order of their keys. While the creation fails, as it does
 for a user without the right, the batches wait for an operator until their delivery timeout.
+
+The companion of scheduled records is also missing after its topic was deleted and created again.
 """
 
 import logging
 import random
+from collections.abc import Callable
 
-from ringlog.client.errors import InvalidPartitions, TopicExists
+from ringlog.client.errors import BrokerError, InvalidPartitions, RinglogError, TopicExists
 from ringlog.client.network.engine import Host
 from ringlog.client.network.requests import AT_CONTROLLER, Request, Response
 from ringlog.client.protocol.messages import AddPartitionsRequest, CreateTopicRequest, Message
+from ringlog.client.protocol.owned_topics import apparent_owner
+from ringlog.client.protocol.scheduled import PrepareScheduleRequest
 from ringlog.client.runtime.log_throttle import LogThrottle
 
 log = logging.getLogger("ringlog.client")
@@ -50,4 +55,24 @@ class PartitionCreator:
                 log.warning(text, topic, count, response.error)
 
         self._not_before_ms[topic] = now_ms + timeout_ms
+        network.submit(Request(AT_CONTROLLER, body, timeout_ms=timeout_ms, on_done=on_done), now_ms)
+
+    def create_companion(
+        self, name: str, on_refused: Callable[[str, RinglogError], None], now_ms: int
+    ) -> None:
+        """Have the controller create a companion. `on_refused` gets its name and a final error."""
+        if now_ms < self._not_before_ms.get(name, now_ms):
+            return
+        network = self._client.network
+        timeout_ms = self._client.config.request_timeout_ms
+        topic = apparent_owner(name).topic
+
+        def on_done(response: Response, now_ms: int) -> None:
+            self._not_before_ms[name] = now_ms + RETRY_MS
+            network.refresh([topic, name], now_ms)
+            if isinstance(response.error, BrokerError) and not response.error.retriable:
+                on_refused(name, response.error)
+
+        self._not_before_ms[name] = now_ms + timeout_ms
+        body = PrepareScheduleRequest(topic, create=True, timeout_ms=timeout_ms)
         network.submit(Request(AT_CONTROLLER, body, timeout_ms=timeout_ms, on_done=on_done), now_ms)

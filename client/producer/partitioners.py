@@ -61,7 +61,7 @@ def murmur2(data: bytes) -> int:
     return value ^ (value >> 15)
 
 
-_NAMED: dict[str, Partitioner] = {
+NAMED_PARTITIONERS: dict[str, Partitioner] = {
     "crc32": crc32_partition,
     "murmur2": murmur2_partition,
     "md5": md5_partition,
@@ -78,11 +78,12 @@ def partitioner(chosen: str | Partitioner) -> Partitioner:
         if callable(chosen):
             check_function("partitioner", chosen)
             return _checked(chosen)
-    elif chosen in _NAMED:
-        return _NAMED[chosen]
+    elif chosen in NAMED_PARTITIONERS:
+        return NAMED_PARTITIONERS[chosen]
     raise InvalidArgument(
         f"invalid partitioner {chosen!r}",
-        hint=f"use one of {', '.join(_NAMED)}, or a callable (key, partitions) -> partition",
+        hint=f"use one of {', '.join(NAMED_PARTITIONERS)}, or a callable "
+        "(key, partitions) -> partition",
     )
 
 

@@ -6,10 +6,11 @@ from datetime import datetime
 from math import ceil
 from typing import NamedTuple
 
-from ringlog.client.errors import InvalidArgument, RecordTooLarge
+from ringlog.client.errors import InvalidArgument, RecordTooLarge, RinglogError
 from ringlog.client.network.operations import Steps, send_request
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER
 from ringlog.client.producer.accumulator import ANY_PARTITION, Record, Topic
+from ringlog.client.producer.partitioners import NAMED_PARTITIONERS
 from ringlog.client.producer.send_path import SendPath
 from ringlog.client.producer.serializers import Headers, to_bytes
 from ringlog.client.protocol import scheduled as s
@@ -17,6 +18,8 @@ from ringlog.client.runtime.arguments import existing_topic, is_too_early
 from ringlog.client.runtime.config import as_int, check_number, check_text
 from ringlog.storage.records.codec import record_size, record_size_bound
 from ringlog.storage.types import NO_TIMESTAMP
+
+_PARTITIONER_NAMES = {function: name.encode() for name, function in NAMED_PARTITIONERS.items()}
 
 
 class Draft(NamedTuple):
@@ -77,25 +80,40 @@ class Scheduling:
             if found.exists:
                 return
 
+    def forget_refusing_limits(self, topic: str, draft: Draft) -> None:
+        """Have `prepare` run again if the known limits refuse a record, as they may be outdated."""
+        if self._refusal(topic, draft) is not None:
+            self._known.pop(topic, None)
+
     def record(self, topic: Topic, draft: Draft, partition: int | None) -> Record:
         """Return the companion's record. Raises if `topic` would refuse its delivery."""
-        record, record_id = draft.record, draft.id.encode()
+        record = draft.record
         chosen = self._send_path.choose_partition(topic, record, partition)
-        headers = (*record.headers, (s.DELIVER_AT, b"%d" % draft.due_ms))
-        size_bytes = record_size(record.value, record.key, (*headers, (s.ID, record_id)))
-        limits = self._known.get(topic.name)
-        if limits and size_bytes > limits.max_record_bytes:
-            self._known.pop(topic.name, None)  # the next call learns of a raised limit
-            raise RecordTooLarge(
+        if (error := self._refusal(topic.name, draft)) is not None:
+            raise error
+        headers = [*record.headers, (s.DELIVER_AT, b"%d" % draft.due_ms), (s.KEY, record.key)]
+        if chosen != ANY_PARTITION:
+            partitioner = _PARTITIONER_NAMES.get(self._send_path.partitioner)
+            if partition is None and partitioner:  # the topic may grow before the record is due
+                headers.append((s.PARTITION, partitioner))
+            headers.append((s.PARTITION, b"%d" % chosen))
+        return _record(record.value, draft.id.encode(), tuple(headers))
+
+    def _refusal(self, topic: str, draft: Draft) -> RinglogError | None:
+        if (limits := self._known.get(topic)) is None:
+            return None
+        record = draft.record
+        headers = (*record.headers, (s.DELIVER_AT, b"%d" % draft.due_ms), (s.ID, draft.id.encode()))
+        size_bytes = record_size(record.value, record.key, headers)
+        if size_bytes > limits.max_record_bytes:
+            return RecordTooLarge(
                 f"the record is {size_bytes} bytes, but at most {limits.max_record_bytes} can be "
-                f"scheduled for topic {topic.name!r}",
+                f"scheduled for topic {topic!r}",
                 hint="raise its max.message.bytes, or store the value elsewhere",
             )
-        if limits and limits.needs_key and record.key is None:
-            self._known.pop(topic.name, None)
-            raise InvalidArgument(f"topic {topic.name!r} is compacted, so a record needs a key")
-        placed = () if chosen == ANY_PARTITION else ((s.PARTITION, b"%d" % chosen),)
-        return _record(record.value, record_id, (*headers, (s.KEY, record.key), *placed))
+        if limits.needs_key and record.key is None:
+            return InvalidArgument(f"topic {topic!r} is compacted, so a record needs a key")
+        return None
 
 
 def cancellation(record_id: str) -> Record:

@@ -41,6 +41,7 @@ from ringlog.client.errors import (
     ProducerFenced,
     RinglogError,
     UnknownPartition,
+    UnknownTopic,
     error_from,
 )
 from ringlog.client.network.metadata import NO_LEADER, MetadataCache
@@ -53,6 +54,7 @@ from ringlog.client.producer.effects import (
     Effect,
     Encoded,
     Produce,
+    WantCompanion,
     WantMetadata,
     WantPartitions,
     WantProducerId,
@@ -75,6 +77,7 @@ from ringlog.client.producer.split import (
     too_large,
 )
 from ringlog.client.protocol.messages import ProduceResponse
+from ringlog.client.protocol.owned_topics import SCHEDULED, apparent_owner
 from ringlog.client.runtime.backoff import Backoff
 from ringlog.client.runtime.timers import TimedCall, Timers
 from ringlog.storage.records.codec import seal_batch
@@ -195,6 +198,11 @@ class Sender:
         waiting, self._waiting_for_id = self._waiting_for_id, {}
         for queue in waiting:
             self._back_off(queue, error, now_ms)
+
+    def on_companion_refused(self, topic: str, error: RinglogError) -> None:
+        """Fail the batches of a companion that cannot be created, as when its topic is gone."""
+        if (queue := self.queues.get((topic, 0))) is not None:
+            self._fail_all(queue, error)
 
     def on_metadata(self, now_ms: int) -> None:
         """Recheck the leaders of the active partitions after a metadata response."""
@@ -367,6 +375,12 @@ class Sender:
             return NO_LEADER
         is_left_behind = queue.partition < self._metadata.left_behind.get(queue.topic, 0)
         missing = self._metadata.missing(queue.topic)
+        if missing is not None and _is_companion(queue):
+            # It was deleted with its topic, which may have been created again.
+            self._effects.append(WantCompanion(queue.topic))
+            self._leaderless[queue] = None
+            self._want_metadata(queue)
+            return NO_LEADER
         if missing is not None and not is_left_behind:
             self._fail_all(queue, error_from(missing))
             return NO_LEADER
@@ -551,7 +565,7 @@ class Sender:
             queue, batch, error, broker_id, self._metadata
         ) or self._split(queue, batch, error):
             return
-        elif error.retriable:
+        elif error.retriable or (isinstance(error, UnknownTopic) and _is_companion(queue)):
             self._retry(queue, batch, error, broker_id, now_ms)
         else:
             if isinstance(error, ProducerFenced):
@@ -566,6 +580,9 @@ class Sender:
         self, queue: PartitionQueue, batch: Batch, error: RinglogError, broker_id: int, now_ms: int
     ) -> None:
         leader_watch.record_failure(queue, error, broker_id)
+        if isinstance(error, UnknownTopic) and _is_companion(queue):
+            self._effects.append(WantCompanion(queue.topic))
+            queue.last_ack_ms = None  # the new companion has no producer state
         if queue.needs_leader:
             self._want_metadata(queue)
         if not leader_watch.follow_known_leader(queue, batch, error, self._metadata):
@@ -707,6 +724,10 @@ class Sender:
 
     def _want_metadata(self, queue: PartitionQueue) -> None:
         self._effects.append(WantMetadata((queue.topic,)))
+
+
+def _is_companion(queue: PartitionQueue) -> bool:
+    return apparent_owner(queue.topic).kind is SCHEDULED
 
 
 def _unfinished_parts(batch: Batch) -> Iterator[Batch]:

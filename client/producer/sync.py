@@ -29,6 +29,7 @@ from ringlog.client.errors import (
     ClientForked,
     DeadlineExceeded,
     RinglogError,
+    UnknownTopic,
 )
 from ringlog.client.health import Health
 from ringlog.client.metrics import ProducerMetrics
@@ -338,7 +339,7 @@ class BatchProducer(NotCopyable):
             value: As for `send`, but not None.
             key: As for `send`.
             headers: As for `send`.
-            partition: As for `send`. It is chosen now.
+            partition: As for `send`. A built-in partitioner chooses it at delivery, your own now.
             delay_ms: The time until the record is due.
             deliver_at: Instead, the due time: a `datetime` with a time zone, or Unix milliseconds.
                 A time in the past means now.
@@ -352,10 +353,11 @@ class BatchProducer(NotCopyable):
             send_path.record_of(topic, value, key, headers), delay_ms, deliver_at, id
         )
         cached = send_path.cached_topic(existing_topic(topic), draft.record, partition)
+        scheduling.forget_refusing_limits(topic, draft)
         if cached is None or not scheduling.is_prepared(topic):  # it may have been recreated
             cached = self._look_up(topic, draft.record, partition)
         self._prepare(topic)
-        delivery = self._add(topic + SUFFIX, scheduling.record(cached, draft, partition), 0)
+        delivery = self._add_to_companion(topic, scheduling.record(cached, draft, partition))
         return ScheduledDelivery(delivery.batch, delivery.index, draft.id)
 
     def cancel_scheduled(self, topic: str, id: str) -> Delivery:  # noqa: A002 as in `schedule`
@@ -365,7 +367,7 @@ class BatchProducer(NotCopyable):
         """
         record = cancellation(id)
         self._prepare(topic)
-        return self._add(topic + SUFFIX, record, 0)
+        return self._add_to_companion(topic, record)
 
     def transaction(self) -> "Transaction":
         """Return a context manager whose sends and acks take effect together or not at all.
@@ -382,6 +384,13 @@ class BatchProducer(NotCopyable):
             NotAuthorized, UnsupportedVersion, ClientClosed, ClientForked: It cannot begin.
         """
         return Transaction(self)
+
+    def _add_to_companion(self, topic: str, record: Record) -> Delivery:
+        try:
+            return self._add(topic + SUFFIX, record, 0)
+        except UnknownTopic:  # the client has learned of its deletion since `_prepare`
+            self._prepare(topic)
+            return self._add(topic + SUFFIX, record, 0)
 
     def _prepare(self, topic: str) -> None:
         if not self._scheduling.is_prepared(topic):

@@ -85,7 +85,7 @@ class DescribeClusterResponse(Message):
     moves: list[PlanMove]
     """Reassignments in progress, at most 1,000."""
     is_at_risk: bool = False
-    """True if an internal topic has too few replicas. A warning names it."""
+    """True if an internal or owned topic has too few replicas. A warning names it."""
 
 
 class MakePlanRequest(Message):

@@ -19,7 +19,11 @@ DELIVER_AT = "ringlog.deliver_at"
 KEY = "ringlog.key"
 """The delivered record's key, which may be null. The default is the id."""
 PARTITION = "ringlog.partition"
-"""The delivered record's partition. The default depends on the CRC-32 of its key, or of the id."""
+"""The delivered record's partition. The default depends on the CRC-32 of its key, or of the id.
+
+The last header of this name is a number. An earlier one may name a built-in partitioner, which then
+places the key at delivery instead. Release 0.3.0 reads only the number, and removes both headers.
+"""
 ID = "ringlog.schedule_id"
 """Added to the delivered record."""
 OWN_HEADERS = frozenset({DELIVER_AT, KEY, PARTITION, ID})
@@ -82,6 +86,12 @@ def pending_of(record_id: bytes, headers: Sequence[Header]) -> Pending:
         own.get(KEY, record_id),
         [*kept, (DELIVER_AT, b"%d" % due_ms), (ID, record_id)],
     )
+
+
+def partitioner_name(headers: Sequence[Header]) -> str:
+    """Return the partitioner that a record names in its `PARTITION` headers, or ""."""
+    values = [value or b"" for name, value in headers if name == PARTITION]
+    return values[0].decode(errors="replace") if len(values) > 1 else ""
 
 
 def _number(headers: dict[str, bytes | None], name: str) -> int:

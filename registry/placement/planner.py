@@ -23,8 +23,10 @@ not registered count with weight 1.
 - A plan that would move nothing is rejected.
 """
 
-from collections.abc import Sequence
+from collections.abc import Collection, Mapping, Sequence
 from math import ceil
+
+from msgspec.structs import replace
 
 from ringlog.registry.errors import BadReplicationFactor, PlanRefused, PlanStale, TopicMissing
 from ringlog.registry.model import MAX_WEIGHT, BrokerInfo, RegistryState, TopicState
@@ -129,14 +131,16 @@ def make_replication_plan(
     brokers: Sequence[BrokerInfo],
     plan_id: str,
     now_ms: int,
+    *,
+    owned: Collection[str] = (),
 ) -> Plan:
-    """Compute a plan that gives each partition of a topic `factor` replicas.
+    """Compute a plan that gives each partition of a topic, and of those `owned`, `factor` replicas.
 
     The caller must check that at least `factor` `brokers` are registered.
 
     Raises:
         TopicMissing: The topic does not exist.
-        PlanRefused: The topic is being created, or has that many replicas or more.
+        PlanRefused: The topic is being created, has more replicas, or no replica is missing.
     """
     layout = Layout(state, brokers)
     topic = next((one for one in layout.topics if one.topic.name == name), None)
@@ -149,12 +153,14 @@ def make_replication_plan(
         raise PlanRefused(
             f"partitions of topic {name!r} are still being created", hint="try again in a moment"
         )
-    if factor <= (current := min(map(len, topic.rows))):
+    current = min(map(len, topic.rows))
+    _spread_leaders(layout, topic, _add_replicas(layout, topic, factor))
+    moves = (*topic.moves(), *_owned_moves(layout, dict.fromkeys(owned, factor)))
+    if factor < current or not moves:
         raise PlanRefused(
             f"topic {name!r} has replication factor {current}, which can only be raised",
             hint="for fewer replicas, create a new topic and copy the records to it",
         )
-    _spread_leaders(layout, topic, _add_replicas(layout, topic, factor))
     return Plan(
         plan_id=plan_id,
         kind=PlanKind.REPLICATION,
@@ -163,9 +169,31 @@ def make_replication_plan(
         weight=0,
         registry_version=state.version,
         created_ms=now_ms,
-        moves=layout.moves(),
+        moves=moves,
         replicas=layout.replicas,
     )
+
+
+def with_owned_topics(
+    plan: Plan, factors: Mapping[str, int], state: RegistryState, brokers: Sequence[BrokerInfo]
+) -> Plan:
+    """Add the moves that raise topics to `factors`, for the partitions that the plan leaves alone.
+
+    The caller must check that there are enough `brokers`.
+    """
+    chosen = {(move.topic, move.partition) for move in plan.moves}
+    moves = _owned_moves(Layout(state, brokers), factors)
+    added = [move for move in moves if (move.topic, move.partition) not in chosen]
+    return replace(plan, moves=(*plan.moves, *added))
+
+
+def _owned_moves(layout: Layout, factors: Mapping[str, int]) -> list[Move]:
+    moves: list[Move] = []
+    for topic in layout.topics:
+        if factor := factors.get(topic.topic.name):
+            _spread_leaders(layout, topic, _add_replicas(layout, topic, factor))
+            moves += topic.moves()
+    return moves
 
 
 def chosen_move(

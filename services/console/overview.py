@@ -139,7 +139,7 @@ class Overview:
         if severe := sum(finding.level == "bad" for finding in self.findings):
             return Finding("bad", f"Not healthy: {plural(severe, 'problem')} to resolve")
         if self.status is not None and self.status.is_at_risk:
-            return Finding("warn", "At risk: an internal topic has too few replicas")
+            return Finding("warn", "At risk: an internal or owned topic has too few replicas")
         if self.findings:
             return Finding("warn", f"Healthy, with {plural(len(self.findings), 'warning')}")
         if self.status is None:

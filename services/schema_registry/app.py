@@ -15,6 +15,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from ringlog.broker.config.endpoint import Endpoint
 from ringlog.client import DeadlineExceeded, InvalidArgument, RinglogError
 from ringlog.client.errors import ReadOnly
+from ringlog.client.protocol.owned_topics import SCHEMAS, SCHEMAS_TOPIC, apparent_owner
 from ringlog.client.runtime.credentials import CredentialsSource, credentials_from
 from ringlog.schemas.registry import CHALLENGE, CONTENT_TYPE
 from ringlog.services.http_server import checking_host, listening, running
@@ -44,6 +45,13 @@ def serving(
     key = credentials_from(credentials, os.environ)
     with listening(listen) as (listener, bound), closing(Store(servers, topic, key or "")) as store:
         logins = Logins(store, key)
+        if logins.is_required and apparent_owner(topic).kind is not SCHEMAS:
+            log.warning(
+                "wildcard ACLs can read and delete topic %r, because its name does not begin with "
+                "%s; deny it to the users who have such a rule",
+                topic,
+                SCHEMAS_TOPIC,
+            )
         if requires_login and not logins.is_required:
             raise InvalidArgument(
                 f"anyone who can reach {listen} could change schemas, as the brokers use no keys",

@@ -90,7 +90,7 @@ def test_no_ordinary_topic_takes_the_place_of_a_companion(tmp_path):
         producer.schedule("t", b"deleted", delay_ms=HOUR_MS).result()
         admin.delete_topic("t")
         admin.create_topic("t", 1)
-        until(lambda: not producer.schedule("t", b"new", b"k", delay_ms=0).exception())
+        producer.schedule("t", b"new", b"k", delay_ms=0).result()
         assert values(broker) == [b"new"]
         producer.schedule("automatic", b"v", delay_ms=0).result()
 

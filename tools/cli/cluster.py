@@ -55,7 +55,8 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
     - `healthy, with warnings`: everything works, but for example a broker
       is down, a replica cannot vote or a topic has a weak flush policy.
     - `AT RISK`: everything works, but an internal topic such as `__groups`
-      has too few replicas, so losing one broker can stop all groups.
+      has too few replicas, or a topic's dead letters, scheduled records
+      or chunks have fewer than the topic.
     - `NOT healthy`: a partition has no reachable leader or rejects records
       because a disk is full, a topic is being created or deleted, the
       registry has a problem, or there is no controller.

@@ -9,7 +9,14 @@ import msgspec
 
 from ringlog.client import Admin
 from ringlog.client.cluster_info import Plan, PlanMove
-from ringlog.client.errors import RinglogError, UnknownTopic
+from ringlog.client.errors import (
+    InvalidReplicationFactor,
+    InvalidRequest,
+    NeedsCluster,
+    NotAuthorized,
+    RinglogError,
+    UnknownTopic,
+)
 from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.client.runtime.units import RATE
 from ringlog.tools.cli.exits import Exit
@@ -166,11 +173,18 @@ def apply(
 
 def raise_replication_factor(admin: Admin, topic: str, factor: int, *, wait: bool) -> int:
     """Create and run the plan for `topic alter --replication-factor`. Return the exit code."""
-    if admin.describe_topic(topic).replication_factor == factor:
+    has_factor = admin.describe_topic(topic).replication_factor == factor
+    try:
+        plan = admin.make_replication_plan(topic, factor)  # the topics that it owns may have fewer
+    except (InvalidRequest, NeedsCluster, InvalidReplicationFactor, NotAuthorized) as error:
+        if not has_factor:
+            raise
         say(f"{topic} already has replication factor {factor}")
+        if isinstance(error, InvalidReplicationFactor | NotAuthorized):
+            say(f"warning: the topics that it owns were not checked: {error}")
         return Exit.DONE
-    plan = admin.make_replication_plan(topic, factor)
-    say(f"plan {plan.plan_id} adds {counted(_moves(plan), 'replica')} to {topic}")
+    names = ", ".join(dict.fromkeys(move.topic for move in plan.moves))
+    say(f"plan {plan.plan_id} adds {counted(_moves(plan), 'replica')} to {names}")
     if factor == 2:
         say("warning: with 2 replicas, losing either broker stops writes; 3 tolerate one failure")
     with contextlib.suppress(UnknownTopic):  # no group has run yet

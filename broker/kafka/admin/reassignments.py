@@ -1,11 +1,13 @@
 """AlterPartitionReassignments and ListPartitionReassignments (KIP-455), on ringlog's plans.
 
 The moves of one request become one plan, which starts at once. As with any plan, only one runs at a
-time, and it is cancelled as a whole. A request must name all its unfinished moves to cancel it.
+time, and it is cancelled as a whole. A request must name all its unfinished moves to cancel it,
+except those of owned topics, which the broker adds when their owner gets more replicas.
 """
 
 from contextlib import suppress
 
+from ringlog.broker.cluster.owned_replicas import owned_names
 from ringlog.broker.kafka.admin.replicas import by_topic
 from ringlog.broker.kafka.calls import Call, Handlers, timeout_of
 from ringlog.broker.kafka.controller import CLUSTER_CODES, PLACEMENT_CODES, at_controller
@@ -127,11 +129,12 @@ async def _cancel(
 ) -> dict[_Key, Outcome]:
     idle = Outcome()
     idle.code, idle.message = Code.NO_REASSIGNMENT_IN_PROGRESS, "the partition is not being moved"
+    owned = owned_names({name for name, _ in keys}, call.gateway.context.registry.view())
     with attempt(CLUSTER_CODES) as outcome:
-        if active.keys() - keys:
+        if any(name not in owned for name, _ in active.keys() - keys):
             cause = f"plan {plan_id} also moves other partitions, and is cancelled as a whole"
             raise Refused(Code.INVALID_REQUEST, f"{cause}; name all of them")
-        if active:
+        if active.keys() & keys:
             request = native.CancelPlanRequest(plan_id, timeout_ms)
             await at_controller(call, request, native.PlanDescription, timeout_ms)
     return {key: outcome if key in active else idle for key in sorted(keys)}

@@ -82,8 +82,8 @@ def command() -> None:
 @click.option(
     "--topics",
     metavar="PATTERN",
-    help="Mirror the topics whose whole name matches this regular expression, and their dead "
-    "letters. Default: as in the last run, at first all topics.",
+    help="Mirror the topics whose whole name matches this regular expression, and the topics "
+    "that they own. Default: as in the last run, at first all topics.",
 )
 @click.option(
     "--arbiter",

@@ -1,0 +1,1 @@
+"""Tests of the topics that belong to another topic or to ringlog."""
