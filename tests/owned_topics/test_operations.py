@@ -13,7 +13,7 @@ from ringlog.broker.kafka.messages import admin as messages
 from ringlog.broker.kafka.messages import core
 from ringlog.client import Admin, BatchProducer, Consumer, RinglogError
 from ringlog.client.errors import NotAuthorized
-from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse
+from ringlog.client.protocol.messages import ApiKey, MetadataRequest, MetadataResponse
 from ringlog.schemas import SchemaRegistry
 from ringlog.storage.records.codec import encode_batch
 from tests.backup.conftest import Site, contents
@@ -148,10 +148,12 @@ def test_each_operation_follows_the_acls_of_the_kind(
             admin.deny("user", "all", topic=denied)
         unlisted = {SCHEDULED} if protocol is kafka else set()
         assert set(calls["list"]()) - {"t"} == may_use - unlisted
+        # A companion has one partition, and Kafka deletes no records of a compacted topic.
+        impossible = {"grow", "truncate"} if protocol is kafka else {"grow"}
         for operation in (*USES, *CHANGES):
             permitted = may_use if operation in USES else may_change
             expected = {name: "done" if name in permitted else "denied" for name in ALL}
-            if operation == "grow" and SCHEDULED in permitted:
+            if operation in impossible and SCHEDULED in permitted:
                 expected[SCHEDULED] = "refused"
             assert {name: outcome(calls[operation], name) for name in ALL} == expected, operation
         assert set(admin.list_topics()) == {"t"} | ALL - may_change
@@ -209,9 +211,9 @@ def test_kafka_consumers_get_scheduled_records_only_by_name(
 def test_native_patterns_skip_dead_letters_and_scheduled_records(broker):
     create_all(broker.address)
     with Consumer(re.compile(".*"), bootstrap_servers=broker.address) as consumer:
-        assert {one.topic for one in until(consumer.assignment)} == {"t", SCHEMAS, *CHUNKS}
+        assert {one.topic for one in until(lambda: consumer.assignment)} == {"t", SCHEMAS, *CHUNKS}
     with broker.client() as client:  # a consumer of 0.2.0 matches its pattern against these
-        listed = client.call(MetadataRequest(), MetadataResponse)[0].topics
+        listed = client.call(ApiKey.METADATA, MetadataRequest(), MetadataResponse)[0].topics
     assert {one.name for one in listed} == {"t"} | ALL - {SCHEDULED}
 
 
@@ -238,4 +240,6 @@ def test_a_restore_brings_owned_topics_with_their_owner(tmp_path, capfd):
         site.restore(target, "--suffix", ".old")
         with Consumer(re.compile(r".*\.old"), bootstrap_servers=target.address) as consumer:
             assert f"{SCHEDULED}.old" in admin.list_topics()
-            assert f"{SCHEDULED}.old" not in {one.topic for one in until(consumer.assignment)}
+            assert f"{SCHEDULED}.old" not in {
+                one.topic for one in until(lambda: consumer.assignment)
+            }
