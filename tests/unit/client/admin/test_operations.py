@@ -138,7 +138,7 @@ def test_read_only_call_without_a_response_is_a_plain_timeout() -> None:
     with pytest.raises(DeadlineExceeded):
         play(CALLS.list_topics(), Response(error=DeadlineExceeded("late"), lost=True))
     names, asked = play(CALLS.list_topics(), Response(topic_of(1)))
-    assert (names, asked) == (["t"], [(ANY_BROKER, MetadataRequest(None))])
+    assert (names, asked) == (["t"], [(ANY_BROKER, MetadataRequest(None, purpose="list"))])
 
 
 def test_none_resets_a_setting_to_its_default() -> None:
