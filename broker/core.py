@@ -11,6 +11,7 @@ not block the reactor.
 
 import logging
 from collections.abc import Callable, Mapping
+from functools import partial
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
@@ -50,6 +51,7 @@ from ringlog.broker.replicas.scrubber import Scrubber
 from ringlog.broker.runtime.fair_queue import FairQueue
 from ringlog.broker.runtime.interface import Handler, Timer
 from ringlog.broker.runtime.metrics import CoreMetrics
+from ringlog.broker.scheduled.full_disk import OUTBOX_SHARE
 from ringlog.broker.scheduled.service import ScheduleService
 from ringlog.broker.transactions.service import TransactionService
 from ringlog.client.errors import BrokerError, BrokerStopping, RequestTimedOut
@@ -182,7 +184,12 @@ class BrokerCore:
     def _make_schedules(self) -> ScheduleService:
         partitions, produce = self.partitions, self._produce
         schedules = ScheduleService(
-            self._context, partitions, self.site, self._retention_clock, produce.append_copy
+            self._context,
+            partitions,
+            self.site,
+            self._retention_clock,
+            append=partial(produce.append_copy, reserve_share=OUTBOX_SHARE),
+            cleaner=self._cleaner,
         )
         produce.produce_scheduled = schedules.produce
         for_groups = partitions.on_term
@@ -383,7 +390,10 @@ class BrokerCore:
         left = left or self._open_partitions()
         now_ms = self._retention_clock.now_ms()
         self._retention_clock.save()
-        for partition in left[:RETENTION_SLICE]:
+        for done, partition in enumerate(left[:RETENTION_SLICE]):
+            if partition.expire_producers():
+                self._schedule_retention(left[done:])  # that was enough work for one tick
+                return
             if self.site.may_expire(partition.key.topic):
                 is_copy = self.site.follows_log_start(partition.key.topic)
                 partition.apply_retention(now_ms, is_copy=is_copy)

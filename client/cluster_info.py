@@ -231,7 +231,7 @@ class Plan(msgspec.Struct, frozen=True):
     def percent(self) -> int:
         """The plan's progress from 0 to 100, with all moves weighted equally."""
         there = sum(100 if move.state == "dropped" else move.percent for move in self.moves)
-        return there // len(self.moves)
+        return there // len(self.moves) if self.moves else 100
 
     @classmethod
     def of(cls, found: cluster.PlanDescription) -> Self:

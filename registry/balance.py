@@ -3,7 +3,7 @@
 Older releases never read this record. While one of them is the controller, nothing is balanced.
 """
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Self
 
 import msgspec
@@ -53,6 +53,11 @@ class Balance(msgspec.Struct, frozen=True):
 
     def _weight(self, broker: BrokerInfo) -> int:
         return next((one.weight for one in self.marks if one.applies(broker)), broker.weight)
+
+    def without_open_marks(self, broker_ids: Collection[int]) -> Self:
+        """Drop the marks of these brokers that would also drain a new broker with the same id."""
+        kept = (one for one in self.marks if one.directory_id or one.broker_id not in broker_ids)
+        return replace(self, marks=tuple(kept))
 
     def after(self, plan: Plan, broker: BrokerInfo) -> Self:
         """Return the record after an operator has applied or cancelled a plan about `broker`."""

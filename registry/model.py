@@ -172,11 +172,21 @@ class RegistryState(msgspec.Struct, frozen=True):
     access: AccessState = AccessState()
 
     def holders(self) -> set[int]:
-        """Return the ids of brokers that hold a replica or a deleted topic's directory."""
-        pending = {broker for row in self.deleted.values() for broker in row.pending}
-        return pending.union(
-            *(row.holders for topic in self.topics.values() for row in topic.partitions)
-        )
+        """Return the ids of the brokers that belong to the cluster even while they are down.
+
+        A broker that has only a deleted topic's directories may be gone for good. It counts only
+        if no topic is left, because having no replica then shows nothing.
+        """
+        return self.replica_holders() if self.topics else self.awaited_for_deletions()
+
+    def replica_holders(self) -> set[int]:
+        """Return the ids of the brokers that hold a replica, or are receiving one."""
+        rows = (row for topic in self.topics.values() for row in topic.partitions)
+        return {broker for row in rows for broker in row.holders}
+
+    def awaited_for_deletions(self) -> set[int]:
+        """Return the ids of the brokers that have yet to remove a deleted topic's directories."""
+        return {broker for row in self.deleted.values() for broker in row.pending}
 
 
 def check_topic_name(name: str) -> None:

@@ -322,7 +322,7 @@ def decode(frames: Sequence[Buffer]) -> list[Addressed]:
 
 def encode_start(start: StartState) -> Payload:
     """Encode a start-state as the payload of a `Reset`."""
-    return (_encoder.encode(start),)
+    return (_encoder.encode(start.expanded()),)
 
 
 def decode_start(payload: Payload) -> StartState:

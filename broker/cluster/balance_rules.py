@@ -18,7 +18,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from ringlog.broker.cluster.reassignment_status import MoveChecker, movable
-from ringlog.registry.balance import Balance
+from ringlog.registry.balance import DRAINED, Balance
 from ringlog.registry.errors import PlanRefused
 from ringlog.registry.features import SELF_HEALING, version_and_level
 from ringlog.registry.model import BrokerInfo, RegistryState
@@ -92,6 +92,25 @@ def decide(now: Situation, checker: MoveChecker, plan_id: str, now_ms: int) -> D
         return Decision("; ".join(reasons), is_stuck=bool(due))
     filling = _fill(now, checker, plan_id, now_ms) if now.mode == "full" else None
     return filling or Decision("it has nothing to do", is_final=True)
+
+
+def to_forget(now: Situation) -> set[int]:
+    """Return the decommissioned brokers that are empty and stopped, but have left traces.
+
+    A broker that was only healed may return, and must then learn which topics were deleted. So only
+    an operator's plan leads here, and it does so whatever the mode.
+    """
+    awaited = now.view.awaited_for_deletions()
+    directories = {one.broker_id: one.directory_id for one in now.known}
+    return {
+        mark.broker_id
+        for mark in now.record.marks
+        if mark.weight == DRAINED
+        and mark.broker_id not in now.up_ms
+        and mark.broker_id not in now.gone_ms  # which lists those that hold replicas
+        and mark.directory_id in {"", directories.get(mark.broker_id, mark.directory_id)}
+        and (mark.broker_id in awaited or not mark.directory_id)
+    }
 
 
 def _supervise(now: Situation, plan: Plan, checker: MoveChecker, due: list[int]) -> Decision:

@@ -10,7 +10,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from ringlog.broker.cluster.balance_rules import Decision, Situation, decide
+from ringlog.broker.cluster.balance_rules import Decision, Situation, decide, to_forget
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.reassignment import Reassigner
 from ringlog.broker.cluster.reassignment_status import MoveChecker
@@ -125,7 +125,7 @@ class Balancer:
     def _situation(self) -> Situation:
         view, members = self._registry.view(), self._registry.membership()
         now_ms, registered = self._runtime.monotonic_ms(), {b.broker_id for b in members.brokers}
-        holders = {b for t in view.topics.values() for row in t.partitions for b in row.holders}
+        holders = view.replica_holders()
         states = {(one, self._routing.is_alive(one, members)) for one in holders | registered}
         since = self._since_ms = {state: self._since_ms.get(state, now_ms) for state in states}
         gone_ms, up_ms = (
@@ -170,8 +170,27 @@ class Balancer:
         self._is_deciding = True
         if self._loaded_epoch != epoch:
             runtime.run(self._registry.balance, loaded)
+        elif retired := to_forget(situation):
+            self._forget(retired)
         else:
             runtime.run(lambda: self._decide(situation), decided)
+
+    def _forget(self, retired: set[int]) -> None:
+        def work() -> None:
+            for row in self._registry.view().deleted.values():
+                if awaited := retired.intersection(row.pending):
+                    self._registry.confirm_deleted(row.topic.topic_uuid, sorted(awaited))
+            # The marks go last, so that a new controller can finish this.
+            self.update(lambda record: record.without_open_marks(retired))
+
+        def done(_none: None, error: Exception | None) -> None:
+            self._is_deciding = False
+            if error is None:
+                _log.info("forgot the decommissioned brokers %s", sorted(retired))
+            else:
+                _log.info("the balancer will try again: %s", error)
+
+        self._runtime.run(self.guarded(work), done)
 
     def _act(self, decision: Decision) -> None:
         before, self.decision = self.decision, decision

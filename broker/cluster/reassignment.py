@@ -360,7 +360,7 @@ def _check_topics(plan: Plan, view: RegistryState) -> None:
     refusals = [
         unmovable_error(view.topics[name]) for name in sorted({m.topic for m in plan.moves})
     ]
-    if all(refusals) and refusals[0] is not None:
+    if refusals and all(refusals) and refusals[0] is not None:
         raise refusals[0]
 
 

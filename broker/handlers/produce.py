@@ -33,6 +33,7 @@ from ringlog.broker.replicas.partition import Partition, Produced
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Runtime, Timer
 from ringlog.broker.runtime.metrics import CoreMetrics, Durations
+from ringlog.broker.scheduled.full_disk import reserve_share_of
 from ringlog.client.errors import (
     BatchTooLarge,
     BrokerError,
@@ -280,7 +281,10 @@ class ProduceHandler:
         if self._partitions.closing is not None:
             raise self._partitions.closing
         size_bytes = len(checked.batch)
-        self._check_limits(partition, size_bytes)
+        try:
+            self._check_limits(partition, size_bytes)
+        except DiskFull as full:
+            self._use_reserve(partition, size_bytes, reserve_share_of(partition, checked), full)
         if partition.log.config.compaction is not None:
             self._check_feature_level(checked.batch)
         if partition.settings.scheduled_for:
@@ -312,12 +316,21 @@ class ProduceHandler:
             )
 
     def append_copy(
-        self, partition: Partition, batch: memoryview, header: BatchHeader, now_ms: int
+        self,
+        partition: Partition,
+        batch: memoryview,
+        header: BatchHeader,
+        now_ms: int,
+        *,
+        reserve_share: float = 0,
     ) -> None:
         """Append a batch for the mirror or a scheduler, within the limits of a produced one."""
         if self._partitions.closing is not None:
             raise self._partitions.closing
-        self._check_limits(partition, header.size_bytes)
+        try:
+            self._check_limits(partition, header.size_bytes)
+        except DiskFull as full:
+            self._use_reserve(partition, header.size_bytes, reserve_share, full)
         if partition.log.config.compaction is not None:
             with suppress(BrokerError):  # an old broker on the standby must not stop the copying
                 self._check_feature_level(batch)
@@ -342,11 +355,16 @@ class ProduceHandler:
                 "to be committed",
                 hint="try again in a moment",
             )
-        try:
-            self._check_space(partition, size_bytes)
-        except DiskFull:
+        self._check_space(partition, size_bytes)
+
+    def _use_reserve(
+        self, partition: Partition, size_bytes: int, share: float, full: DiskFull
+    ) -> None:
+        """Raise `full`, unless the batch fits into the share of the reserve that it may use."""
+        may_use = share > 0 and not partition.settings.in_memory
+        if not (may_use and self._partitions.space.fits_in_reserve(size_bytes, share)):
             self._metrics.disk_full_refusals += 1
-            raise
+            raise full
 
     def _check_space(self, partition: Partition, size_bytes: int) -> None:
         if partition.settings.in_memory:

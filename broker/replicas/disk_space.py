@@ -13,6 +13,8 @@
 - Consumer group logs may use the reserve, so that consumers continue while producers are rejected.
   They may not use its last part, because they grow even without new records and would leave no
   space for deletions. Leaders stop at that last part, and followers at a quarter of it.
+- Cancelling and delivering scheduled records may use a part of the reserve too
+  (`broker.scheduled.full_disk`).
 """
 
 from ringlog.client.errors import DiskFull
@@ -169,6 +171,12 @@ class DiskSpace:
                 "them" + (f"; {inodes} are needed" if inodes else ""),
                 hint=INODES_HINT,
             )
+
+    def fits_in_reserve(self, size_bytes: int, share: float) -> bool:
+        """Return True if a write would use at most `share` of the reserve."""
+        kept = 1 - share
+        has_bytes = self.free_bytes - size_bytes >= kept * self.reserve_bytes
+        return has_bytes and not self._lacks_inodes(round(kept * self.reserve_inodes))
 
     def group_log_error(self, *, as_follower: bool = False) -> DiskFull | None:
         """Return an error if there is no space for consumer group logs, else None."""

@@ -121,9 +121,25 @@ class Partition:
     """
 
     __slots__ = (
-        "_commit_waits", "_confirm_waits", "_driver", "_listener", "_log_start_waits",
-        "_proposed_log_start", "_retained_from", "_stored_waits", "_tickets", "_unreadable",
-        "_was_leader", "closed_by", "group", "is_abandoned", "key", "log", "settings", "topic_uuid",
+        "_commit_waits",
+        "_confirm_waits",
+        "_driver",
+        "_idle_below",
+        "_listener",
+        "_log_start_waits",
+        "_proposed_log_start",
+        "_retained_from",
+        "_stored_waits",
+        "_tickets",
+        "_unreadable",
+        "_was_leader",
+        "closed_by",
+        "group",
+        "is_abandoned",
+        "key",
+        "log",
+        "settings",
+        "topic_uuid",
         "writers",
     )  # fmt: skip
 
@@ -152,6 +168,7 @@ class Partition:
         self._commit_waits: CommitWaits[Wait] = CommitWaits()
         self._stored_waits: CommitWaits[Wait] = CommitWaits()
         self._confirm_waits: dict[int, Wait] = {}
+        self._idle_below = Offset(0)
         self._tickets = 0
         self._log_start_waits: CommitWaits[Wait] = CommitWaits()
         self._proposed_log_start = log.log_start
@@ -435,6 +452,17 @@ class Partition:
                 self._retained_from = min(log_start, self.stable_end)
                 self._propose_log_start(self._retained_from)
         self.pump()
+
+    def expire_producers(self) -> bool:
+        """Compress the producers that have been idle since the last call that returned False.
+
+        Returns:
+            True if this took a while, and there may be more to do.
+        """
+        if self.closed_by is None and self.log.expire_producers(self._idle_below):
+            return True
+        self._idle_below = self.log.end.offset
+        return False
 
     def close_segment(self, now_ms: int) -> None:
         """Roll the active segment. `now_ms` is wall-clock time."""

@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.site import SiteGuard
+from ringlog.broker.replicas.cleaner import Cleaner
 from ringlog.broker.replicas.manager import PartitionManager, unknown_topic
 from ringlog.broker.replicas.partition import Partition, Produced
 from ringlog.broker.replicas.retention_clock import RetentionClock
 from ringlog.broker.runtime.interface import Timer
 from ringlog.broker.runtime.topic_tasks import SerialQueue
 from ringlog.broker.scheduled.companions import check_records
+from ringlog.broker.scheduled.full_disk import compact_now
 from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.storage.records.batch import BatchHeader
 from ringlog.storage.records.codec import decode_records
@@ -35,8 +37,11 @@ class ScheduleService:
         partitions: PartitionManager,
         site: SiteGuard,
         clock: RetentionClock,
+        *,
         append: Callable[[Partition, memoryview, BatchHeader, int], None],
+        cleaner: Cleaner,
     ) -> None:
+        self._cleaner = cleaner
         self.schedulers: dict[Partition, Scheduler | None] = {}
         """For each companion that this broker leads."""
         self._context, self._partitions, self._site = context, partitions, site
@@ -87,6 +92,8 @@ class ScheduleService:
             is_wanted = leads and self._may_deliver(partition)
             is_current = scheduler and scheduler.term == partition.leader_epoch
             if scheduler and is_current and is_wanted and not scheduler.is_closed:
+                if self._partitions.space.is_full or partition.group.majority_space_problem():
+                    compact_now(partition, self._cleaner, self._context.runtime.now_ms())
                 continue
             if scheduler:
                 scheduler.close()

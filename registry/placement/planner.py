@@ -64,6 +64,10 @@ def make_plan(
     match kind:
         case PlanKind.JOIN:
             _join(layout, broker_id)
+        case PlanKind.DECOMMISSION if (
+            broker_id in state.awaited_for_deletions() - state.replica_holders()
+        ):
+            pass  # there is nothing to move, but the plan tells the cluster to forget the broker
         case PlanKind.DECOMMISSION:
             _decommission(layout, broker_id)
         case PlanKind.REPLACE:

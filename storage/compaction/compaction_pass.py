@@ -160,7 +160,7 @@ class CompactionPass:
 
     def _compact(self) -> Iterator[None]:
         self._end = yield from self._map_keys()
-        rows = self._producers.snapshot().producers
+        rows = self._producers.snapshot().expanded().producers
         self._remembered = {batch.base_offset for row in rows for batch in row.batches}
         left = [one for one in reversed(self._segments) if one.base_offset < self._end]
         while left:
@@ -326,7 +326,7 @@ def has_compacted_copies(log: PartitionLog) -> bool:
     Release 0.2.0 left them only for remembered producers, because it dropped the others' epochs.
     """
     clean = log.compaction.clean
-    rows = log.producers.snapshot().producers if clean and log.knows_producers else ()
+    rows = log.producers.snapshot().expanded().producers if clean and log.knows_producers else ()
     return any(
         row.producer_epoch == ONE_GROUP_EPOCH
         and log.log_start <= row.batches[0].base_offset < clean

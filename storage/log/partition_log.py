@@ -215,6 +215,10 @@ class PartitionLog:
         """The transactions at the log end. Only available if `knows_producers` is True."""
         return self._history.table.transactions or _NO_TRANSACTIONS
 
+    def expire_producers(self, idle_below: Offset) -> bool:
+        """Compress some producers that last wrote below an offset. Return True if it did."""
+        return self._history.expire(idle_below, self.end.offset)
+
     def stable_end(self, high_watermark: Offset) -> Offset:
         """Return the last stable offset (see `committed_view`), or 0 while it is unknown."""
         if self.markers is None:
@@ -678,7 +682,6 @@ class PartitionLog:
             offset, base=self.base, dropped=dropped,
             configuration=None if stored is None else decode_voters(stored.body),
             epoch_at=before.epoch_at, raft_log=self.raft_log,
-            producers=self._history.snapshot() if dropped else None,
         ))  # fmt: skip
 
     def reset(self, start: StartState, *, now_ms: int) -> None:

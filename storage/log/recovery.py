@@ -40,7 +40,7 @@ from ringlog.storage.state.partition_identity import (
     load_partition_identity,
     save_partition_identity,
 )
-from ringlog.storage.state.producer_state import ProducerTable, share_rows
+from ringlog.storage.state.producer_state import ProducerTable
 from ringlog.storage.state.raft_log import RAFT_LOG_NAME, RaftLog, scan_entries
 from ringlog.storage.state.raft_state import FIRST_TERM, RaftState, load_raft_state, save_raft_state
 from ringlog.storage.state.start_state import StartState, load_start_state, save_start_state
@@ -343,8 +343,8 @@ def _build_log(
     found: FoundSegments,
     report: RecoveryReport,
 ) -> RecoveredLog:
-    if found.producers is not None and disk.start is not None:
-        found.producers.restore(share_rows(found.producers.snapshot(), disk.start.producers))
+    if found.producers is not None:
+        found.producers.restore(found.producers.snapshot().compressed())
     if disk.start is not None and (state := disk.start.compaction):
         # After a repair has shortened the log, the records that refill it may not be compacted.
         capped = state.capped(max(found.end_offset, state.horizon))

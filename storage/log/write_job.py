@@ -40,7 +40,6 @@ from ringlog.storage.state.producer_state import (
     SNAPSHOT_NAME,
     ProducerTable,
     TableSnapshot,
-    share_rows,
 )
 from ringlog.storage.state.raft_log import RaftLog
 from ringlog.storage.state.start_state import StartState, allow_transactions
@@ -232,7 +231,6 @@ class MoveLogStart:
         "_dropped",
         "_epoch_at",
         "_log_start",
-        "_producers",
         "_remaining_entries",
         "_term_before",
         "start",
@@ -247,7 +245,6 @@ class MoveLogStart:
         configuration: Members | None,
         epoch_at: EpochAt,
         raft_log: RaftLog,
-        producers: TableSnapshot | None,
     ) -> None:
         """Capture the move.
 
@@ -258,7 +255,6 @@ class MoveLogStart:
             configuration: The membership at `base`, if a dropped control entry changed it.
             epoch_at: Returns the leader epoch for an offset, including dropped offsets.
             raft_log: The control entries that remain after trimming to `base`.
-            producers: The producer state at the log end, used only to share equal rows in memory.
         """
         self._log_start = log_start
         self._base = base
@@ -267,7 +263,6 @@ class MoveLogStart:
         self._epoch_at = epoch_at
         self._term_before = raft_log.term_before(base)
         self._remaining_entries = raft_log.copy()
-        self._producers = producers or TableSnapshot()
         self.start: StartState | None = None
 
     def run(self, disk: PartitionDisk) -> None:
@@ -310,7 +305,7 @@ class MoveLogStart:
             # producers. Those that have not written since may then use any sequence.
             table = ProducerTable()
         table.transactions = old.producers.transactions or None
-        return share_rows(table.snapshot(), self._producers)
+        return table.snapshot().compressed()
 
 
 class Reset:
@@ -319,7 +314,7 @@ class Reset:
     __slots__ = ("_active", "_dropped", "start")
 
     def __init__(self, start: StartState, active: Segment, dropped: tuple[Segment, ...]) -> None:
-        self.start = msgspec.structs.replace(start, reset_under_way=False)
+        self.start = msgspec.structs.replace(start.compressed(), reset_under_way=False)
         self._active = active
         self._dropped = dropped
 

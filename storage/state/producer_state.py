@@ -6,6 +6,9 @@ least recently active producer is evicted by count and never by time. Restoring 
 applying the later batches gives the same table as applying all batches. The sequence rules follow
 Kafka's KIP-98 and KIP-360.
 
+The rows of idle producers expire into a compressed form (`idle_producers`). That changes no answer
+of the table, so each replica may do it at any time.
+
 `ProducerHistory` keeps two snapshots and the batches since the older one, so that a short
 truncation can be undone in memory. After a deeper truncation, the table is unknown until a job has
 rebuilt it from disk. Snapshots share their rows with the table, and cost 8 bytes and about 20 ns
@@ -20,6 +23,7 @@ table has transactions (`storage.state.transaction_state`).
 """
 
 import struct
+from itertools import islice, takewhile
 from typing import Final
 
 import msgspec
@@ -28,6 +32,13 @@ from msgspec import UNSET, UnsetType
 
 from ringlog.storage.errors import ProducerFenced, SequenceError
 from ringlog.storage.records.batch import LOST_FLAG, TRANSACTIONAL_FLAG, BatchHeader
+from ringlog.storage.state.idle_producers import (
+    BLOCK_ROWS,
+    NO_IDLE_PRODUCERS,
+    BatchSnapshot,
+    IdleProducers,
+    ProducerSnapshot,
+)
 from ringlog.storage.state.transaction_state import TransactionState
 from ringlog.storage.types import NO_PRODUCER_ID, Buffer, Offset, Position, ProducerId
 
@@ -36,28 +47,11 @@ SNAPSHOT_FORMAT = 2
 MAX_SEQUENCE = 2**31 - 1
 """Largest sequence number, after which sequences wrap to 0."""
 
+EXPIRED_AT_ONCE: Final = 4 * BLOCK_ROWS
+"""The most rows that one call of `expire` compresses, since it runs on the reactor."""
+
 _SNAPSHOT_HEAD = struct.Struct(">BI")
 _SNAPSHOT_POSITION = struct.Struct(">qq")
-
-
-class BatchSnapshot(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The sequence range and offset of one of a producer's recent batches."""
-
-    base_sequence: int
-    """Sequence number of the first record."""
-    last_sequence: int
-    """Sequence number of the last record."""
-    base_offset: Offset
-    """Offset of the first record."""
-
-
-class ProducerSnapshot(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """One producer's row in the table. It is immutable, so tables and snapshots can share it."""
-
-    producer_id: ProducerId
-    producer_epoch: int
-    batches: tuple[BatchSnapshot, ...]
-    """The recent batches of this epoch, oldest first. Never empty."""
 
 
 class TableSnapshot(msgspec.Struct, frozen=True):
@@ -67,6 +61,21 @@ class TableSnapshot(msgspec.Struct, frozen=True):
     """The rows, with the least recently active producer first."""
     transactions: TransactionState | UnsetType = UNSET
     """Set only if the log has had a transactional batch."""
+    idle: IdleProducers | UnsetType = UNSET
+    """The rows before `producers`. They cannot be encoded, so use `expanded` first."""
+
+    def expanded(self) -> "TableSnapshot":
+        """Return the stored form, in which `producers` has all rows."""
+        if not self.idle:
+            return self
+        return TableSnapshot((*self.idle, *self.producers), self.transactions)
+
+    def compressed(self) -> "TableSnapshot":
+        """Return the form to keep in memory if all producers are idle."""
+        if len(self.producers) < BLOCK_ROWS:
+            return self
+        idle = (self.idle or NO_IDLE_PRODUCERS).extended(self.producers)
+        return TableSnapshot((), self.transactions, idle)
 
 
 def next_sequence(sequence: int, count: int = 1) -> int:
@@ -74,38 +83,24 @@ def next_sequence(sequence: int, count: int = 1) -> int:
     return (sequence + count) & MAX_SEQUENCE
 
 
-def share_rows(snapshot: TableSnapshot, other: TableSnapshot) -> TableSnapshot:
-    """Return a copy of `snapshot` that reuses equal row objects from `other`, to save memory.
-
-    A log keeps the tables for both its base and its end. A producer that last wrote below the base
-    has the same row in both.
-    """
-    known = {row.producer_id: row for row in other.producers}
-    return TableSnapshot(
-        tuple(
-            known[row.producer_id] if known.get(row.producer_id) == row else row
-            for row in snapshot.producers
-        ),
-        snapshot.transactions,
-    )
-
-
 class ProducerTable:
     """The producer state of one partition. Not thread-safe."""
 
-    __slots__ = ("_max_producers", "_remembered", "_rows", "transactions")
+    __slots__ = ("_idle", "_max_producers", "_remembered", "_rows", "transactions")
 
     def __init__(self, max_producers: int = 10_000, remembered: int = 16) -> None:
         self._max_producers = max_producers
         self._remembered = remembered
         self._rows: dict[ProducerId, ProducerSnapshot] = {}
+        self._idle = NO_IDLE_PRODUCERS
+        """Each of these last wrote before every producer in `_rows`."""
         self.transactions: TransactionState | None = None
 
     def __len__(self) -> int:
-        return len(self._rows)
+        return len(self._rows) + len(self._idle)
 
     def __contains__(self, producer_id: ProducerId) -> bool:
-        return producer_id in self._rows
+        return producer_id in self._rows or producer_id in self._idle
 
     def check(self, header: BatchHeader) -> Offset | None:
         """Check a produced batch's epoch and sequence numbers, without changing the table.
@@ -127,7 +122,7 @@ class ProducerTable:
                 expected=0,
                 hint="the producer must obtain a producer id before it sends sequence numbers",
             )
-        row = self._rows.get(header.producer_id)
+        row = self._rows.get(header.producer_id) or self._idle.get(header.producer_id)
         if row is None:
             # The producer is new or was evicted, so any sequence number is accepted.
             return None
@@ -163,18 +158,44 @@ class ProducerTable:
                 return
         rows = self._rows
         # Remove and reinsert the row, to keep the dict ordered by most recent batch.
-        row = rows.pop(producer_id, None)
+        row = rows.pop(producer_id, None) or self._admit(producer_id)
         epoch = header.producer_epoch
         last_sequence = next_sequence(header.base_sequence, header.last_offset_delta)
         before = () if row is None or row.producer_epoch != epoch else row.batches
         batches = (*before, BatchSnapshot(header.base_sequence, last_sequence, base_offset))
         rows[producer_id] = ProducerSnapshot(producer_id, epoch, batches[-self._remembered :])
-        if len(rows) > self._max_producers:
-            del rows[next(iter(rows))]
+
+    def _admit(self, producer_id: ProducerId) -> ProducerSnapshot | None:
+        """Take out the row of an idle producer, or else make room for a new one."""
+        row = self._idle.get(producer_id)
+        if row is not None:
+            self._idle = self._idle.without(producer_id)
+        elif len(self) >= self._max_producers:
+            self._evict()
+        return row
+
+    def _evict(self) -> None:
+        if self._idle:
+            self._idle = self._idle.without_oldest()
+        else:
+            del self._rows[next(iter(self._rows))]
+
+    def expire(self, offset: Offset) -> bool:
+        """Compress some producers that last wrote below `offset`. Return False if too few did."""
+        oldest = islice(self._rows.values(), EXPIRED_AT_ONCE)
+        idle = list(takewhile(lambda row: row.batches[-1].base_offset < offset, oldest))
+        if len(idle) < BLOCK_ROWS:
+            return False
+        self._idle = self._idle.extended(idle)
+        # A new dict, because one does not shrink when its entries are deleted.
+        self._rows = dict(islice(self._rows.items(), len(idle), None))
+        return True
 
     def snapshot(self) -> TableSnapshot:
         """Return an immutable copy of the table."""
-        return TableSnapshot(tuple(self._rows.values()), self.transactions or UNSET)
+        return TableSnapshot(
+            tuple(self._rows.values()), self.transactions or UNSET, self._idle or UNSET
+        )
 
     def restore(self, snapshot: TableSnapshot) -> None:
         """Replace the table's contents with `snapshot`, trimmed to this table's limits."""
@@ -184,6 +205,9 @@ class ProducerTable:
             is_long = len(row.batches) > limit
             kept = msgspec.structs.replace(row, batches=row.batches[-limit:]) if is_long else row
             self._rows[row.producer_id] = kept
+        self._idle = snapshot.idle or NO_IDLE_PRODUCERS
+        while len(self) > self._max_producers:
+            self._evict()
 
     def encode_snapshot(self, position: Position, *, seed: int = 0) -> bytes:
         """Encode the table as a snapshot file.
@@ -192,7 +216,9 @@ class ProducerTable:
             position: The log position that the table describes.
             seed: The partition seed, which makes the file invalid for other partitions.
         """
-        body = _SNAPSHOT_POSITION.pack(*position) + msgspec.msgpack.encode(self.snapshot())
+        body = _SNAPSHOT_POSITION.pack(*position) + msgspec.msgpack.encode(
+            self.snapshot().expanded()
+        )
         snapshot_format = 1 if self.transactions is None else SNAPSHOT_FORMAT
         return _SNAPSHOT_HEAD.pack(snapshot_format, crc32c(body, seed)) + body
 
@@ -282,6 +308,14 @@ class ProducerHistory:
                 self._rotate(offset)
             self._table.note(header, offset)
         self._batches.append((header, offset))
+
+    def expire(self, idle_below: Offset, end: Offset) -> bool:
+        """Like `ProducerTable.expire`. The log ends at `end`."""
+        if not self.is_known or not self._table.expire(idle_below):
+            return False
+        # The snapshots would keep the plain rows. A truncation below `end` now reads the disk.
+        self._begin_at(self._table.snapshot(), end)
+        return True
 
     def restart(self, snapshot: TableSnapshot, offset: Offset) -> None:
         """Discard the history and restart from `snapshot`, the table at log end `offset`."""

@@ -57,6 +57,14 @@ class StartState(msgspec.Struct, frozen=True, kw_only=True):
         """The log position of the base."""
         return Position(self.base_offset, self.base_own)
 
+    def expanded(self) -> "StartState":
+        """Return the form to store or send."""
+        return msgspec.structs.replace(self, producers=self.producers.expanded())
+
+    def compressed(self) -> "StartState":
+        """Return the form to keep in memory, since the producers at the base are rarely read."""
+        return msgspec.structs.replace(self, producers=self.producers.compressed())
+
 
 def allow_gaps(state: StartState) -> StartState:
     """Return `state` in format 2. It must be saved before a batch with gaps is written."""
@@ -65,7 +73,7 @@ def allow_gaps(state: StartState) -> StartState:
 
 def allow_transactions(state: StartState) -> StartState:
     """Return `state` in format 3. It must be saved before a transactional batch is written."""
-    producers = TableSnapshot(state.producers.producers, TransactionState())
+    producers = msgspec.structs.replace(state.producers, transactions=TransactionState())
     return msgspec.structs.replace(state, producers=producers)
 
 
@@ -83,7 +91,7 @@ def save_start_state(
     write_state(
         directory,
         START_STATE_NAME,
-        state,
+        state.expanded(),
         format=_format_of(state),
         seed=seed,
         sync_names=sync_names,
@@ -114,4 +122,4 @@ def load_start_state(
         )
     if repair and has_damaged_copy:
         save_start_state(directory, state, seed=seed)
-    return state
+    return state.compressed()

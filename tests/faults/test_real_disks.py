@@ -14,7 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, DeadlineExceeded
+from ringlog.client import Admin, BatchProducer, Consumer, DeadlineExceeded
+from ringlog.client.protocol.scheduled import ID
 from tests.fixtures.processes import CliBroker, running
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
@@ -90,3 +91,38 @@ def test_broker_serves_more_partitions_than_max_open_files(tmp_path: Path) -> No
         lines = b"".join(b"%d\n" % number for number in range(20 * partitions))
         broker.output_of("produce", "t", stdin=lines)
         assert sorted(broker.everything_in("t").split()) == sorted(lines.split())
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("end", ["delivery", "cancel"])
+def test_disk_that_scheduled_records_have_filled_recovers(mount, end):
+    settings = {"DISK_RESERVE_BYTES": str(16 * MIB), "DISK_CHECK_INTERVAL_MS": "50"}
+    broker = CliBroker(mount, **{f"RINGLOG_{name}": value for name, value in settings.items()})
+    with broker, Admin(broker.address) as admin:
+        admin.create_topic("t", 2)
+        ids = []
+        producer = BatchProducer(broker.address)
+        delay_ms = 4_000 if end == "delivery" else 3_600_000
+        while "disk_reserve_bytes" not in broker.log():
+            sent = producer.schedule("t", os.urandom(200_000), delay_ms=delay_ms)
+            until(lambda sent=sent: sent.done() or "disk_reserve_bytes" in broker.log())
+            if sent.done():
+                ids.append(sent.id)
+        with contextlib.suppress(DeadlineExceeded):
+            producer.close(0)
+        assert len(ids) > 10
+        (mount / "other").write_bytes(bytes(MIB // 2))  # not even a cancel fits above the reserve
+        until(lambda: admin.describe_broker(broker.address).free_bytes < 16 * MIB)
+        if end == "cancel":
+            with BatchProducer(broker.address) as producer:
+                for record_id in ids:
+                    producer.cancel_scheduled("t", record_id).result(WAIT_TIMEOUT_S)
+                producer.send("t", os.urandom(900_000)).result(WAIT_TIMEOUT_S)
+            return
+
+        def delivered():
+            with Consumer(bootstrap_servers=broker.address) as consumer:
+                return [dict(one.headers)[ID].decode() for one in consumer.replay("t")]
+
+        until(lambda: set(delivered()) >= set(ids))
+        assert len(delivered()) <= len(ids) + 1

@@ -106,7 +106,7 @@ async def describe_producers(
                     *(one.producer_id, one.producer_epoch, one.batches[-1].last_sequence, -1, -1),
                     opened[one.producer_id][0] if one.producer_id in opened else -1,
                 )
-                for one in log.producers.snapshot().producers
+                for one in log.producers.snapshot().expanded().producers
             ]
         rows.append((name, kafka.PartitionResponse(number, outcome.code, outcome.message, states)))
     return kafka.DescribeProducersResponse(0, [kafka.TopicResponse(*row) for row in by_topic(rows)])

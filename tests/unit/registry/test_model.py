@@ -205,13 +205,14 @@ def test_topic_records_the_version_of_its_last_change() -> None:
     assert (state.topics["a"].version, state.topics["b"].version) == (10, 9)
 
 
-def test_holders_include_replicas_and_pending_deletions() -> None:
+def test_holders_include_pending_deletions_only_if_no_topic_is_left() -> None:
     state = model.create_topic(
         RegistryState(), topic("a", partitions=(Assignment((1, 2)), Assignment((2,))))
     )
     state = model.create_topic(state, topic("b"))
     state = model.remove_topic(state, "b", state.topics["b"].topic_uuid, pending=(9,))
-    assert state.holders() == {1, 2, 9}
+    assert state.holders() == {1, 2}
+    assert model.remove_topic(state, "a", state.topics["a"].topic_uuid).holders() == {9}
 
 
 def test_only_one_of_two_concurrent_partition_additions_applies() -> None:

@@ -147,7 +147,8 @@ class LivenessChecker:
             for begin, seen in group.checker.committed.items():
                 if begin >= base and mine.get(begin) != seen:
                     raise Violation("CA2", f"{replica.name} lost the entry at {begin}")
-            if replica.log.producers.snapshot() != self._leader(group).log.producers.snapshot():
+            expected = self._leader(group).log.producers.snapshot().expanded()
+            if replica.log.producers.snapshot().expanded() != expected:
                 raise Violation(
                     "CA8", f"the producer state of {replica.name} differs from the leader's"
                 )

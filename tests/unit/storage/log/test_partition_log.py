@@ -155,7 +155,7 @@ def test_log_start_moves_immediately_and_the_base_by_whole_segments() -> None:
 
 
 @pytest.mark.parametrize("then", ["goes on", "is stopped", "is killed"])
-def test_producer_row_is_shared_between_base_and_end(then: str) -> None:
+def test_producers_are_known_at_the_base_and_at_the_end(then: str) -> None:
     harness = started()
     for producer in (1, 2, 3):
         harness.append(1, producer, 1)
@@ -173,8 +173,6 @@ def test_producer_row_is_shared_between_base_and_end(then: str) -> None:
     at_end = harness.log.producers.snapshot()
     assert start.producers == replay(harness.model.origin, entries[:-1])
     assert at_end == replay(harness.model.origin, entries)
-    at_base = {id(row) for row in start.producers.producers}
-    assert [row.producer_id for row in at_end.producers if id(row) in at_base] == [1, 3]
 
 
 def test_duplicate_batch_is_detected_after_a_deep_truncation() -> None:

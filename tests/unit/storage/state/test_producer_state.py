@@ -1,5 +1,7 @@
 """The producer table: duplicates, sequence order, epochs, eviction and snapshots."""
 
+import random
+
 import msgspec
 import pytest
 
@@ -11,7 +13,6 @@ from ringlog.storage.state.producer_state import (
     TableSnapshot,
     decode_snapshot,
     next_sequence,
-    share_rows,
 )
 from ringlog.storage.types import LeaderEpoch, Offset, Position, ProducerId
 
@@ -149,15 +150,6 @@ def test_restoring_with_smaller_limits_keeps_the_newest() -> None:
     assert [kept.base_offset for kept in rows[1].batches] == [6, 7, 8]
 
 
-def test_sharing_rows_changes_neither_rows_nor_their_order() -> None:
-    one, two, three = (batch(0, producer_id=n) for n in (1, 2, 3))
-    mine = table_of((one, 0), (two, 1), (three, 2)).snapshot()
-    other = table_of((three, 2), (two, 1), (batch(1, producer_id=2), 3), (batch(0), 4)).snapshot()
-    shared = share_rows(mine, other)
-    assert shared == mine
-    assert shared.producers[2] is other.producers[0]
-
-
 def test_snapshot_file_is_loaded_completely_or_not_at_all() -> None:
     table = table_of((batch(0, count=3), 5), (batch(9, producer_id=8, epoch=2), 8))
     position = Position(Offset(9), 4)
@@ -170,3 +162,39 @@ def test_snapshot_file_is_loaded_completely_or_not_at_all() -> None:
         flipped = bytearray(data)
         flipped[place] ^= 0x10
         assert decode_snapshot(flipped, seed=99) is None
+
+
+def answer(table, header):
+    try:
+        return table.check(header)
+    except (SequenceError, ProducerFenced) as error:
+        return str(error)
+
+
+def test_expiry_changes_no_answer_and_no_stored_byte():
+    rng = random.Random(1)
+    plain = ProducerTable(max_producers=600, remembered=3)
+    expiring = ProducerTable(max_producers=600, remembered=3)
+    expiries = 0
+    for offset in range(6_000):
+        # The bytes of these ids also occur across two neighbouring ids.
+        producer_id = rng.randrange(200) << rng.choice([0, 8, 16, 48])
+        header = batch(rng.randrange(3), producer_id=producer_id, epoch=int(rng.random() < 0.1))
+        assert (producer_id in expiring) == (producer_id in plain)
+        assert answer(expiring, header) == answer(plain, header)
+        if answer(plain, header) is None:
+            plain.note(header, offset)
+            expiring.note(header, offset)
+        if offset % 100 == 0:
+            expiries += expiring.expire(offset - 20)
+            expiring.restore(expiring.snapshot())
+            end = Position(offset, 0)
+            assert expiring.encode_snapshot(end) == plain.encode_snapshot(end)
+    assert expiries > 5
+    assert len(expiring) == 600
+
+
+def test_active_producers_do_not_expire():
+    table = table_of(*((batch(0, producer_id=n), n) for n in range(300)))
+    assert table.expire(200)
+    assert [row.producer_id for row in table.snapshot().producers] == list(range(200, 300))

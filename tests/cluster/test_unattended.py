@@ -1,0 +1,85 @@
+"""What must not pile up in a cluster that runs for long: retired brokers and old producers."""
+
+import pytest
+
+from ringlog.client import Admin
+from ringlog.client.network.io_thread import Client
+from ringlog.client.network.requests import AtLeader
+from ringlog.client.protocol import messages as m
+from ringlog.client.runtime.config import ClientConfig
+from ringlog.replication.messages import decode_start, encode_start
+from ringlog.storage.records.codec import encode_batch
+from ringlog.testing import LocalCluster
+from ringlog.tools.cli import main
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.waiting import until
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.mark.parametrize("mode", ["off", "heal"])
+def test_decommissioned_broker_is_forgotten(tmp_path, mode):
+    with (
+        LocalCluster(4, directory=tmp_path, heal_after_ms=2_000, auto_balance=mode) as cluster,
+        Admin(cluster.address) as admin,
+    ):
+
+        def registered():
+            return {one.broker_id: one.registered for one in admin.cluster_status().brokers}
+
+        admin.create_topic("orders", 4, 3)
+        admin.create_topic("scratch", 4, 3)
+        dead, other, _ = sorted({1, 2, 3, 4} - {admin.cluster_status().controller})
+        assert main(["cluster", "balance", "pause", "-b", cluster.address]) == 0
+        cluster.kill(dead)
+        until(lambda: not registered()[dead])
+        admin.delete_topic("scratch")
+        assert main(["cluster", "balance", "resume", "-b", cluster.address]) == 0
+        if mode == "heal":
+            until(lambda: dead not in registered() and not admin.list_plans()[0].is_under_way)
+        assert admin.cluster_status().pending_deletions == 1
+
+        plan = admin.make_plan("decommission", dead)
+        assert main(["cluster", "apply", plan.plan_id, "--wait", "-b", cluster.address]) == 0
+        until(lambda: admin.cluster_status().pending_deletions == 0)
+        cluster.kill(other)
+        until(lambda: not registered()[other])
+        admin.create_topic("later", 6, 3)
+        assert all(dead not in row.replicas for row in admin.describe_topic("later").partitions)
+
+
+def run_jobs(broker, count):
+    """Send one batch from each of `count` producers, and return the offsets."""
+    client = Client(ClientConfig((broker.address,)))
+    request = m.ProduceRequest(m.ACKS_ALL, 10_000, [m.ProducePartition("t", b"", 0)] * count)
+    batches = [
+        encode_batch([bytes(200)], timestamps=1, producer_id=n, producer_epoch=0, base_sequence=0)
+        for n in range(count)
+    ]
+    try:
+        response = client.call(AtLeader("t", 0), request, batches, timeout_ms=20_000)
+    finally:
+        client.close(0)
+    return [row.base_offset for row in response.expect(m.ProduceResponse).results]
+
+
+def test_expired_producers_cannot_store_a_batch_twice(tmp_path):
+    offsets = list(range(300))
+    with (
+        InProcessBroker(tmp_path, retention_check_interval_ms=20) as broker,
+        Admin(broker.address) as admin,
+    ):
+        admin.create_topic("t", 1, config={"segment.bytes": "16384", "retention.ms": "-1"})
+        assert run_jobs(broker, 300) == offsets
+        log = broker.core.partitions.find("t", b"", 0).log
+        until(lambda: not log.producers.snapshot().producers)
+        assert run_jobs(broker, 300) == offsets
+
+        admin.delete_records("t", 0, 290)
+        until(lambda: log.start_state.producers.idle)
+        sent_to_a_follower = decode_start(encode_start(log.start_state))
+        assert len(sent_to_a_follower.producers.producers) == log.base.offset
+    for cache in tmp_path.rglob("producer-snapshot*"):
+        cache.unlink()
+    with InProcessBroker(tmp_path) as broker:
+        assert run_jobs(broker, 301) == [*offsets, 300]
