@@ -50,6 +50,7 @@ USER_PATCHES: Final = Feature(3, "change users through Kafka's protocol")
 SELF_HEALING: Final = Feature(3, "move replicas automatically")
 BACKUP: Final = Feature(3, "make a backup")
 TRANSACTIONS: Final = Feature(3, "use transactions")
+FEWER_REPLICAS: Final = Feature(4, "lower a replication factor")
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
     "cleanup.policy=*compact*": Feature(2, "use cleanup.policy=compact"),
     "ringlog.mirror.*": Feature(2, "mirror topics"),

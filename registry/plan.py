@@ -34,7 +34,7 @@ class PlanKind(enum.StrEnum):
     REPLACE = "replace"
     WEIGHT = "weight"
     REPLICATION = "replication"
-    """Raise the replication factor of one topic, and of those that it owns."""
+    """Change the replication factor of one topic, and of those that it owns."""
     ASSIGNMENT = "assignment"
     """Move partitions to the brokers that a client has chosen. Needs feature level 3."""
 
@@ -63,6 +63,11 @@ class Move(msgspec.Struct, frozen=True):
     after: tuple[int, ...]
     generation: int
     """Generation of the assignment that the move starts from."""
+
+    @property
+    def shrinks(self) -> bool:
+        """Whether the partition ends up with fewer replicas."""
+        return len(self.after) < len(self.before)
 
 
 class MoveState(enum.StrEnum):

@@ -16,6 +16,7 @@ first matching row decides:
 A reachable voter is removed only after all wanted replicas are voters, so the number of complete
 copies never drops. An unreachable voter is removed before a learner is promoted, as in etcd. The
 other order would temporarily need three live voters out of four instead of two out of three.
+A reachable voter stays while the others need it for a reachable majority.
 Without failures, each step brings the membership closer to the target, so the process ends.
 
 See the Raft thesis, sections 4.1 (single-server changes) and 4.2 (learners).
@@ -91,5 +92,15 @@ def next_step(now: Configuration, wanted: Collection[str], leader: LeaderView) -
     if any(member not in now.voters for member in wanted):
         return None
     if leaving:
-        return Step(StepAction.REMOVE, leaving[0])
+        return _removal(now, leaving, leader)
     return None if leader.me in wanted else Step(StepAction.TRANSFER_LEADERSHIP, leader.me)
+
+
+def _removal(now: Configuration, leaving: list[str], leader: LeaderView) -> Step | None:
+    """Return the removal of a voter, unless that would stop the partition."""
+    down = [voter for voter in now.voters if voter != leader.me and not leader.is_up(voter)]
+    for voter in leaving:
+        if voter in down:
+            return Step(StepAction.REMOVE, voter)
+    keeps_majority = 2 * len(down) < len(now.voters) - 1
+    return Step(StepAction.REMOVE, leaving[0]) if keeps_majority else None

@@ -200,7 +200,9 @@ class MoveChecker:
         topic, where = view.topics[move.topic], f"{move.topic}-{move.partition}"
         if (refusal := unmovable_error(topic)) is not None:
             return f"{refusal}; {refusal.hint}"
-        if down := [one for one in move.after if one not in move.before and not self.is_up(one)]:
+        # A partition that shrinks depends on each replica that it keeps.
+        needed = [one for one in move.after if move.shrinks or one not in move.before]
+        if down := [one for one in needed if not self.is_up(one)]:
             return f"the target of {where}, {_brokers(down)}, is down; start it, or cancel the plan"
         rows = list(self._gossip.states_of(move.topic_uuid).get(move.partition, {}).items())
         if any(row.state is ReplicaStatus.LEADING and self.is_up(one) for one, row in rows):

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from ringlog.broker.cluster import replication_factor
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
-from ringlog.broker.cluster.owned_replicas import changed_factors, owned_factors
+from ringlog.broker.cluster.owned_replicas import changed_factors, owned_factors, owned_names
 from ringlog.broker.cluster.reassignment import check_disk_space
 from ringlog.broker.cluster.reassignment_status import Progress, movable
 from ringlog.broker.config.broker import MIN_COPY_BYTES_PER_SECOND
@@ -38,7 +38,7 @@ from ringlog.client.protocol.cluster import (
 )
 from ringlog.client.protocol.messages import Done, Message
 from ringlog.registry.errors import NeedsCluster, PlanStale
-from ringlog.registry.features import CHOSEN_REPLICAS
+from ringlog.registry.features import CHOSEN_REPLICAS, FEWER_REPLICAS
 from ringlog.registry.model import BrokerInfo, RegistryState
 from ringlog.registry.placement.planner import (
     check_fits,
@@ -98,6 +98,8 @@ class PlanHandlers:
             check_disk_space(plan, self._cluster.move_space)
             if kind is PlanKind.ASSIGNMENT:
                 registry.require_feature_level(CHOSEN_REPLICAS)
+            if any(move.shrinks for move in plan.moves):
+                registry.require_feature_level(FEWER_REPLICAS)
             registry.store_plan(plan)
             return self._describe(plan, {})
 
@@ -198,7 +200,7 @@ class PlanHandlers:
             raise refusal
 
     def _replication_plan(self, request: MakePlanRequest, plan_id: str, now_ms: int) -> Plan:
-        """Compute a plan that may add replicas, with the checks that a new topic must pass."""
+        """Compute a plan that may add or remove replicas, with the checks for a new topic."""
         config, factor = self._context.config, request.replication_factor
         view, brokers = self._registry.view(), self._registry.membership().brokers
         if not config.zookeeper:
@@ -210,12 +212,20 @@ class PlanHandlers:
             plan = make_assignment_plan(request.targets or (), view, brokers, plan_id, now_ms)
             if owned := owned_factors(changed_factors(plan.moves, view), view):
                 takers = self._enough_takers(request, max(owned.values()))
-                plan = with_owned_topics(plan, owned, view, takers)
+                lowered = owned_names({one.topic for one in plan.moves if one.shrinks}, view)
+                plan = with_owned_topics(plan, owned, view, takers, lowered=lowered)
         else:
             takers = self._enough_takers(request, factor)
             owned = owned_factors({request.topic: factor}, view)
             plan = make_replication_plan(
-                request.topic, factor, view, takers, plan_id, now_ms, owned=owned
+                request.topic,
+                factor,
+                view,
+                takers,
+                plan_id,
+                now_ms,
+                owned=owned,
+                allow_fewer=request.allow_fewer,
             )
         for name, count in sorted({(move.topic, len(move.after)) for move in plan.moves}):
             parse_settings(view.topics[name].config, replication_factor=count)

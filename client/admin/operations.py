@@ -474,11 +474,20 @@ class AdminCalls(TransactionCalls):
         )
         return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
 
-    def make_replication_plan(self, topic: str, replication_factor: int) -> Steps[Plan]:
+    def make_replication_plan(
+        self, topic: str, replication_factor: int, *, allow_fewer: bool = False
+    ) -> Steps[Plan]:
         """Implement `Admin.make_replication_plan`."""
         factor = check_number("replication_factor", replication_factor, 1, _MAX_INT16)
         body = MakePlanRequest(
-            "replication", -1, -1, 0, self._timeout_ms, topic_name(topic), factor
+            "replication",
+            -1,
+            -1,
+            0,
+            self._timeout_ms,
+            topic_name(topic),
+            factor,
+            allow_fewer=bool(allow_fewer),
         )
         return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
 

@@ -319,19 +319,23 @@ class Admin(NotCopyable):
         """
         return self._run(self._calls.make_plan(kind, broker_id, by, weight))
 
-    def make_replication_plan(self, topic: str, replication_factor: int) -> Plan:
-        """Compute and store a plan that raises a topic's replication factor.
+    def make_replication_plan(
+        self, topic: str, replication_factor: int, *, allow_fewer: bool = False
+    ) -> Plan:
+        """Compute and store a plan that changes a topic's replication factor.
 
-        It includes the topic's dead letters, scheduled records and pub/sub chunks.
-        Start the plan with `apply_plan`.
+        It includes the topic's dead letters, scheduled records and pub/sub chunks. It removes
+        replicas only with `allow_fewer`. Start the plan with `apply_plan`.
 
         Raises:
             InvalidReplicationFactor: Too few brokers are up.
-            InvalidRequest: The topic has more replicas, or no replica is missing.
+            InvalidRequest: The topic needs no change, or has more replicas without `allow_fewer`.
             InvalidConfig: The topic's `storage` or `flush.policy` allows only one replica.
             NeedsCluster, UnknownTopic, LimitExceeded, RegistryUnavailable, RegistryLost.
         """
-        return self._run(self._calls.make_replication_plan(topic, replication_factor))
+        return self._run(
+            self._calls.make_replication_plan(topic, replication_factor, allow_fewer=allow_fewer)
+        )
 
     def list_plans(self) -> list[Plan]:
         """Return the stored reassignment plans, newest first.

@@ -101,11 +101,13 @@ class MakePlanRequest(Message):
     """The new weight for `weight`, otherwise 0."""
     timeout_ms: Int64
     topic: str = ""
-    """For `replication`: the topic that gets more replicas."""
+    """For `replication`: the topic to change."""
     replication_factor: Int64 = 0
     """For `replication`: the new number of replicas of each partition."""
     targets: list[tuple[str, Int64, list[Int64]]] | None = None
     """For `assignment`: the topic, number and new brokers of each partition to move."""
+    allow_fewer: bool = False
+    """For `replication`: whether the plan may remove replicas."""
 
 
 class PlanDescription(Message):

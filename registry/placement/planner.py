@@ -20,6 +20,8 @@ not registered count with weight 1.
   exceed the bound only as far as the old broker did.
 - Raising a replication factor only adds replicas, each to the least loaded broker in the rack with
   the fewest. Preferred leaders then shift from brokers that have more than their share.
+- Lowering one only removes replicas: first those of brokers that are down or drained, then those
+  that share a rack, then those of the most loaded brokers.
 - A plan that would move nothing is rejected.
 """
 
@@ -28,7 +30,7 @@ from math import ceil
 
 from msgspec.structs import replace
 
-from ringlog.registry.errors import BadReplicationFactor, PlanRefused, PlanStale, TopicMissing
+from ringlog.registry.errors import PlanRefused, PlanStale, TopicMissing
 from ringlog.registry.model import MAX_WEIGHT, BrokerInfo, RegistryState, TopicState
 from ringlog.registry.placement.assign import check_chosen
 from ringlog.registry.placement.layout import Layout, TopicLayout, load_keys, with_weight, without
@@ -137,6 +139,7 @@ def make_replication_plan(
     now_ms: int,
     *,
     owned: Collection[str] = (),
+    allow_fewer: bool = False,
 ) -> Plan:
     """Compute a plan that gives each partition of a topic, and of those `owned`, `factor` replicas.
 
@@ -144,7 +147,8 @@ def make_replication_plan(
 
     Raises:
         TopicMissing: The topic does not exist.
-        PlanRefused: The topic is being created, has more replicas, or no replica is missing.
+        PlanRefused: The topic is being created, needs no change, or has more replicas without
+            `allow_fewer`.
     """
     layout = Layout(state, brokers)
     topic = next((one for one in layout.topics if one.topic.name == name), None)
@@ -158,13 +162,16 @@ def make_replication_plan(
             f"partitions of topic {name!r} are still being created", hint="try again in a moment"
         )
     current = min(map(len, topic.rows))
-    _spread_leaders(layout, topic, _add_replicas(layout, topic, factor))
-    moves = (*topic.moves(), *_owned_moves(layout, dict.fromkeys(owned, factor)))
-    if factor < current or not moves:
+    if factor < current and not allow_fewer:
         raise PlanRefused(
-            f"topic {name!r} has replication factor {current}, which can only be raised",
-            hint="for fewer replicas, create a new topic and copy the records to it",
+            f"topic {name!r} has replication factor {current}, and {factor} would delete replicas",
+            hint="to do that, add --allow-fewer (in Python, allow_fewer=True)",
         )
+    _set_factor(layout, topic, factor, allow_fewer=allow_fewer)
+    factors = dict.fromkeys(owned, factor)
+    moves = (*topic.moves(), *_owned_moves(layout, factors, lowered=owned if allow_fewer else ()))
+    if not moves:
+        raise PlanRefused(f"topic {name!r} already has replication factor {current}")
     return Plan(
         plan_id=plan_id,
         kind=PlanKind.REPLICATION,
@@ -179,23 +186,30 @@ def make_replication_plan(
 
 
 def with_owned_topics(
-    plan: Plan, factors: Mapping[str, int], state: RegistryState, brokers: Sequence[BrokerInfo]
+    plan: Plan,
+    factors: Mapping[str, int],
+    state: RegistryState,
+    brokers: Sequence[BrokerInfo],
+    *,
+    lowered: Collection[str] = (),
 ) -> Plan:
-    """Add the moves that raise topics to `factors`, for the partitions that the plan leaves alone.
+    """Add the moves that bring topics to `factors`, for the partitions that the plan leaves alone.
 
-    The caller must check that there are enough `brokers`.
+    Only the topics in `lowered` lose replicas. There must be enough `brokers`.
     """
     chosen = {(move.topic, move.partition) for move in plan.moves}
-    moves = _owned_moves(Layout(state, brokers), factors)
+    moves = _owned_moves(Layout(state, brokers), factors, lowered=lowered)
     added = [move for move in moves if (move.topic, move.partition) not in chosen]
     return replace(plan, moves=(*plan.moves, *added))
 
 
-def _owned_moves(layout: Layout, factors: Mapping[str, int]) -> list[Move]:
+def _owned_moves(
+    layout: Layout, factors: Mapping[str, int], *, lowered: Collection[str]
+) -> list[Move]:
     moves: list[Move] = []
     for topic in layout.topics:
         if factor := factors.get(topic.topic.name):
-            _spread_leaders(layout, topic, _add_replicas(layout, topic, factor))
+            _set_factor(layout, topic, factor, allow_fewer=topic.topic.name in lowered)
             moves += topic.moves()
     return moves
 
@@ -211,7 +225,7 @@ def chosen_move(
 
     Raises:
         TopicMissing: The partition does not exist yet.
-        BadReplicationFactor: The brokers are invalid, or fewer than the partition has.
+        BadReplicationFactor: The brokers are invalid.
     """
     topic = state.topics.get(name)
     rows = topic.partitions if topic and topic.state is TopicState.ONLINE else ()
@@ -219,12 +233,6 @@ def chosen_move(
         raise TopicMissing(f"partition {TopicPartition(name, number)} does not exist")
     row = rows[number]
     check_chosen(after, {*row.replicas, *(broker.broker_id for broker in brokers)})
-    if len(after) < len(row.replicas):
-        raise BadReplicationFactor(
-            f"{TopicPartition(name, number)} has {len(row.replicas)} replicas, and that number "
-            "can only be raised",
-            hint="for fewer replicas, create a new topic and copy the records to it",
-        )
     return Move(name, topic.topic_uuid, number, row.replicas, tuple(after), row.generation)
 
 
@@ -302,6 +310,32 @@ def _add_replicas(layout: Layout, topic: TopicLayout, wanted: int) -> list[int]:
             )
             layout.set_row(topic, number, [*row, taker])
     return short
+
+
+def _remove_replicas(layout: Layout, topic: TopicLayout, wanted: int) -> list[int]:
+    """Cut each partition down to `wanted` replicas, and return the partitions that had more."""
+    long = [number for number, row in enumerate(topic.rows) if len(row) > wanted]
+    usable = {member.broker_id for member in layout.registered}
+    for number in long:
+        while len(row := topic.rows[number]) > wanted:
+            keys = load_keys(layout.members, topic.load, layout.load)
+            leaving = max(
+                row,
+                key=lambda one: (
+                    one not in usable,
+                    layout.in_rack_of(row, one, without=one),
+                    keys[one],
+                ),
+            )
+            layout.set_row(topic, number, [one for one in row if one != leaving])
+    return long
+
+
+def _set_factor(layout: Layout, topic: TopicLayout, factor: int, *, allow_fewer: bool) -> None:
+    changed = _add_replicas(layout, topic, factor)
+    if allow_fewer:
+        changed += _remove_replicas(layout, topic, factor)
+    _spread_leaders(layout, topic, changed)
 
 
 def _spread_leaders(layout: Layout, topic: TopicLayout, numbers: Sequence[int]) -> None:

@@ -1,8 +1,8 @@
-"""What must not pile up in a cluster that runs for long: retired brokers and old producers."""
+"""A cluster that runs for long: retired brokers, changed replication factors and old producers."""
 
 import pytest
 
-from ringlog.client import Admin
+from ringlog.client import Admin, BatchProducer
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol import messages as m
@@ -11,6 +11,7 @@ from ringlog.replication.messages import decode_start, encode_start
 from ringlog.storage.records.codec import encode_batch
 from ringlog.testing import LocalCluster
 from ringlog.tools.cli import main
+from tests.cluster.steady_load import SteadyLoad
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
 
@@ -46,6 +47,35 @@ def test_decommissioned_broker_is_forgotten(tmp_path, mode):
         until(lambda: not registered()[other])
         admin.create_topic("later", 6, 3)
         assert all(dead not in row.replicas for row in admin.describe_topic("later").partitions)
+
+
+def test_replication_factors_are_lowered_and_all_raised_under_load(tmp_path, capfd):
+    with LocalCluster(3, directory=tmp_path) as cluster, Admin(cluster.address) as admin:
+
+        def alter(*arguments):
+            return main(["topic", "alter", *arguments, "-b", cluster.address])
+
+        def factors(*names):
+            return {len(row.replicas) for n in names for row in admin.describe_topic(n).partitions}
+
+        addresses = cluster.address.split(",")
+        admin.create_topic("orders", 3, 3)
+        admin.create_topic("weak", config={"flush.policy": "os"})
+        with BatchProducer(cluster.address) as producer:
+            producer.schedule("orders", b"tomorrow", delay_ms=86_400_000).result()
+        with SteadyLoad(addresses, "orders", 3) as load:
+            assert alter("orders", "--replication-factor", "1", "--allow-fewer") == 0
+            assert factors("orders", "orders.ringlog-scheduled") == {1}
+            load.advance()
+            assert alter("--all", "--replication-factor", "3") == 1
+            assert "1 topic still below 3: weak" in capfd.readouterr().err
+            assert factors("orders", "orders.ringlog-scheduled") == {3}
+            admin.delete_topic("weak")
+            assert alter("--all", "--replication-factor", "2") == 0
+            assert factors("orders") == {3}
+            load.advance()
+        load.check_stored(addresses)
+        assert [one.value for one in admin.list_scheduled("orders")] == [b"tomorrow"]
 
 
 def run_jobs(broker, count):

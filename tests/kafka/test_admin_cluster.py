@@ -74,7 +74,7 @@ def test_replicas_are_chosen_moved_and_elected(brokers):
         until(lambda: [row for _, row in placement(wire)] == [[2, 1], [3, 2]])
         produce(brokers[0].kafka, [{"partition": 0, "value": b"kept"}])
 
-        assert move(wire, {0: [1], 1: [1, 9], 5: [1, 2]}) == {0: 39, 1: 39, 5: 3}
+        assert move(wire, {0: [1, 1], 1: [1, 9], 5: [1, 2]}) == {0: 39, 1: 39, 5: 3}
         assert move(wire, {0: [3, 1], 1: [2, 3]}) == {0: 0, 1: 0}
         until(lambda: [row for _, row in placement(wire)] == [[3, 1], [2, 3]] and not moving(wire))
         assert [one.value() for one in consume(brokers[0].kafka, 1)] == [b"kept"]
@@ -82,6 +82,11 @@ def test_replicas_are_chosen_moved_and_elected(brokers):
         native.transfer_leader("t", 1, 3)
         until(lambda: elect() == 0 or placement(wire)[1][0] == 2)
         until(lambda: elect() == Code.ELECTION_NOT_NEEDED and placement(wire)[1][0] == 2)
+
+        until(lambda: not native.list_plans()[0].is_under_way)
+        assert move(wire, {0: [1]}) == {0: 0}
+        until(lambda: placement(wire)[0] == (1, [1]) and not moving(wire))
+        assert [one.value() for one in consume(brokers[0].kafka, 1)] == [b"kept"]
 
 
 def test_a_reassignment_is_cancelled_only_as_a_whole(brokers):

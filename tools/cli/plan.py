@@ -10,6 +10,7 @@ import msgspec
 from ringlog.client import Admin
 from ringlog.client.cluster_info import Plan, PlanMove
 from ringlog.client.errors import (
+    InvalidConfig,
     InvalidReplicationFactor,
     InvalidRequest,
     NeedsCluster,
@@ -18,6 +19,7 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.client.protocol.groups import GROUPS_TOPIC
+from ringlog.client.protocol.mirror import SITE_TOPIC
 from ringlog.client.runtime.units import RATE
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Amount, bootstrap_option, json_option, open_admin
@@ -171,11 +173,14 @@ def apply(
         return _run(admin, plan_id, max_bytes_per_second, wait=wait)
 
 
-def raise_replication_factor(admin: Admin, topic: str, factor: int, *, wait: bool) -> int:
+def change_replication_factor(
+    admin: Admin, topic: str, factor: int, *, wait: bool, allow_fewer: bool = False
+) -> int:
     """Create and run the plan for `topic alter --replication-factor`. Return the exit code."""
     has_factor = admin.describe_topic(topic).replication_factor == factor
     try:
-        plan = admin.make_replication_plan(topic, factor)  # the topics that it owns may have fewer
+        # Also if it has that factor, because the topics that it owns may have another.
+        plan = admin.make_replication_plan(topic, factor, allow_fewer=allow_fewer)
     except (InvalidRequest, NeedsCluster, InvalidReplicationFactor, NotAuthorized) as error:
         if not has_factor:
             raise
@@ -184,7 +189,10 @@ def raise_replication_factor(admin: Admin, topic: str, factor: int, *, wait: boo
             say(f"warning: the topics that it owns were not checked: {error}")
         return Exit.DONE
     names = ", ".join(dict.fromkeys(move.topic for move in plan.moves))
-    say(f"plan {plan.plan_id} adds {counted(_moves(plan), 'replica')} to {names}")
+    if added := _moves(plan):
+        say(f"plan {plan.plan_id} adds {counted(added, 'replica')} to {names}")
+    if removed := _removals(plan):
+        say(f"plan {plan.plan_id} removes {counted(removed, 'replica')} from {names}")
     if factor == 2:
         say("warning: with 2 replicas, losing either broker stops writes; 3 tolerate one failure")
     with contextlib.suppress(UnknownTopic):  # no group has run yet
@@ -194,6 +202,33 @@ def raise_replication_factor(admin: Admin, topic: str, factor: int, *, wait: boo
                 f"ringlog topic alter {GROUPS_TOPIC} --replication-factor {factor}"
             )
     return _run(admin, plan.plan_id, None, wait=wait)
+
+
+def raise_all_replication_factors(admin: Admin, factor: int) -> int:
+    """Run a plan for each topic with fewer replicas, internal ones first. Return the exit code."""
+    total = admin.cluster_status().topics
+    names = [GROUPS_TOPIC, SITE_TOPIC, *admin.list_topics()]
+    seen = 0
+    left_out = []
+    for name in names:
+        try:
+            current = admin.describe_topic(name).replication_factor
+            seen += 1
+            if current < factor and change_replication_factor(admin, name, factor, wait=True):
+                return Exit.FAILED  # someone has cancelled the plan
+        except UnknownTopic:
+            continue  # an internal topic that has not been needed yet, or a deleted one
+        except InvalidConfig as error:
+            left_out.append(name)
+            say(f"{name} keeps its replication factor: {error}")
+    if left_out:
+        say(f"{counted(len(left_out), 'topic')} still below {factor}: {', '.join(left_out)}")
+    if seen < total:
+        say(f"checked only {seen} of {total} topics; run this again as a user who may see them all")
+    if left_out or seen < total:
+        return Exit.FAILED
+    say(f"every topic has at least {counted(factor, 'replica')}")
+    return Exit.DONE
 
 
 def _run(admin: Admin, plan_id: str, max_bytes_per_second: int | None, *, wait: bool) -> int:
@@ -338,12 +373,19 @@ def _done(plan: Plan) -> str:
 
 
 def _total(plan: Plan) -> str:
+    if _removals(plan) and not _moves(plan):
+        return f"removes {_removals(plan)} of {counted(plan.replicas, 'replica')}"
     return f"{counted(_moves(plan), 'move')} of {counted(plan.replicas, 'replica')}"
 
 
 def _moves(plan: Plan) -> int:
     """Return the number of replicas that the plan creates on another broker."""
     return sum(len(set(move.after) - set(move.before)) for move in plan.moves)
+
+
+def _removals(plan: Plan) -> int:
+    """Return the number of replicas that the plan removes without a successor."""
+    return sum(max(0, len(move.before) - len(move.after)) for move in plan.moves)
 
 
 def _goal(plan: Plan) -> str:

@@ -17,7 +17,7 @@ from ringlog.tools.cli.output import (
     print_table,
     say,
 )
-from ringlog.tools.cli.plan import raise_replication_factor
+from ringlog.tools.cli.plan import change_replication_factor, raise_all_replication_factors
 
 
 @click.group(name="topic")
@@ -143,7 +143,7 @@ def describe(name: str, bootstrap_servers: str | None, *, as_json: bool) -> None
 
 
 @command.command()
-@click.argument("name")
+@click.argument("name", required=False)
 @click.option(
     "--config", "pairs", multiple=True, metavar="NAME=VALUE", help="Setting to change. Repeatable."
 )
@@ -157,20 +157,29 @@ def describe(name: str, bootstrap_servers: str | None, *, as_json: bool) -> None
 @click.option(
     "--replication-factor",
     type=click.IntRange(min=1),
-    help="Raise the number of replicas per partition to this.",
+    help="The new number of replicas per partition.",
+)
+@click.option("--allow-fewer", is_flag=True, help="Let --replication-factor delete replicas.")
+@click.option(
+    "--all",
+    "all_topics",
+    is_flag=True,
+    help="Instead of NAME: raise the replication factor of every topic that has a lower one.",
 )
 @click.option("--no-wait", is_flag=True, help="Do not wait until the new replicas have caught up.")
 @bootstrap_option
 def alter(
-    name: str,
+    name: str | None,
     pairs: tuple[str, ...],
     defaults: tuple[str, ...],
     replication_factor: int | None,
     bootstrap_servers: str | None,
     *,
     no_wait: bool,
+    allow_fewer: bool,
+    all_topics: bool,
 ) -> int:
-    """Change the settings of a topic, or raise its replication factor.
+    """Change the settings of a topic, or its replication factor.
 
     New replicas are copied by a plan while clients keep working. Ctrl-C stops only the wait; use
     `ringlog cluster cancel` to stop the plan.
@@ -179,6 +188,16 @@ def alter(
 
     Example: ringlog topic alter orders --replication-factor 3
     """
+    if all_topics:
+        has_more = name is not None or pairs or defaults or no_wait or allow_fewer
+        if has_more or replication_factor is None:
+            raise click.UsageError(
+                "--all takes --replication-factor N, and no NAME or other change"
+            )
+        with open_admin(bootstrap_servers) as admin:
+            return raise_all_replication_factors(admin, replication_factor)
+    if name is None:
+        raise click.UsageError("Missing argument 'NAME'.")
     if not pairs and not defaults and replication_factor is None:
         raise click.UsageError(
             "nothing to change; give --config NAME=VALUE, --default NAME or --replication-factor N"
@@ -194,7 +213,9 @@ def alter(
             say(f"altered {name}")
         if replication_factor is None:
             return Exit.DONE
-        return raise_replication_factor(admin, name, replication_factor, wait=not no_wait)
+        return change_replication_factor(
+            admin, name, replication_factor, wait=not no_wait, allow_fewer=allow_fewer
+        )
 
 
 @command.command()

@@ -41,6 +41,8 @@ def of(voters: str, learners: str = "") -> Configuration:
         (of("abc", "d"), "abd", Leader(full="d"), (StepAction.PROMOTE, "d")),
         (of("abc", "d"), "abd", Leader(down="c"), None),
         (of("abc", "d"), "abd", Leader(down="c", full="d"), (StepAction.REMOVE, "c")),
+        (of("abc"), "a", Leader(down="c"), (StepAction.REMOVE, "c")),
+        (of("abc"), "ab", Leader(down="b"), None),
         (of("abcd"), "abd", Leader(), (StepAction.REMOVE, "c")),
         (of("abcd"), "bcd", Leader(), (StepAction.TRANSFER_LEADERSHIP, "a")),
         (of("abcd"), "bcd", Leader("b"), (StepAction.REMOVE, "a")),

@@ -223,11 +223,17 @@ def test_replication_plan_skips_partitions_that_have_enough_replicas():
 @pytest.mark.parametrize(
     ("name", "factor", "error", "says"),
     [
-        ("t", 2, PlanRefused, "factor 2, which can only be raised"),
-        ("t", 1, PlanRefused, "factor 2, which can only be raised"),
+        ("t", 2, PlanRefused, "already has replication factor 2"),
+        ("t", 1, PlanRefused, "1 would delete replicas"),
         ("gone", 3, TopicMissing, "'gone' does not exist"),
     ],
 )
 def test_impossible_replication_plan_is_rejected(name, factor, error, says):
     with pytest.raises(error, match=says):
         make_replication_plan(name, factor, STATE, THREE, "c0ffee", 123)
+
+
+def test_lowered_factor_drops_absent_brokers_then_shared_racks_and_keeps_the_balance():
+    state = state_of(topic_of("t", [(9, 0, 1, 2)] * 6))
+    made = make_replication_plan("t", 2, state, brokers_in("abb"), "c0ffee", 123, allow_fewer=True)
+    assert Counter(one for move in made.moves for one in move.after) == {0: 6, 1: 3, 2: 3}
