@@ -7,6 +7,7 @@ import pytest
 
 from ringlog.broker.scheduled.index import Index
 from ringlog.client import Admin, AsyncBatchProducer, BatchProducer, UnknownTopic
+from ringlog.client.errors import InvalidRequest
 from ringlog.client.protocol.scheduled import DELIVER_AT, ID
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.scheduled.test_scheduling import HOUR_MS, stored, values
@@ -78,3 +79,21 @@ def test_scheduling_fails_only_while_the_topic_is_missing(broker):
     with Admin(broker.address) as admin:
         asyncio.run(main(admin))
     assert values(broker) == [b"new"]
+
+
+def test_the_stored_headers_name_a_partitioner_before_the_number(broker):
+    def send(partitioner):
+        headers = [
+            (DELIVER_AT, "0"),
+            ("ringlog.partition", partitioner),
+            ("ringlog.partition", "3"),
+        ]
+        producer.send("t.ringlog-scheduled", b"v", b"key", headers).result()
+
+    with Admin(broker.address) as admin, BatchProducer(broker.address) as producer:
+        admin.create_topic("t", 5)
+        producer.cancel_scheduled("t", "key").result()
+        with pytest.raises(InvalidRequest, match="crc32, murmur2, md5"):
+            send("sha1")
+        send("murmur2")
+    assert [one.partition for one in until(lambda: stored(broker))] == [1]
