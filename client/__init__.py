@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from ringlog.client.aio.delivery import AsyncDelivery, AsyncScheduledDelivery
     from ringlog.client.aio.producer import AsyncBatchProducer, AsyncTransaction
     from ringlog.client.consumer.sync import Consumer
+    from ringlog.client.decisions import RejectRecord, RetryLater
     from ringlog.client.errors import (
         AuthenticationFailed,
         BatchTooLarge,
@@ -171,7 +172,9 @@ __all__ = [
     "RecordTooLarge",
     "RegistryLost",
     "RegistryUnavailable",
+    "RejectRecord",
     "RequestTimedOut",
+    "RetryLater",
     "RinglogError",
     "ScheduledDelivery",
     "ScheduledRecord",
@@ -217,6 +220,8 @@ _MODULES = {
     "ProducerMetrics": "metrics",
     "Record": "record",
     "RecordMetadata": "producer.delivery",
+    "RejectRecord": "decisions",
+    "RetryLater": "decisions",
     "Transaction": "producer.sync",
 }
 """Public name -> defining submodule. The others are errors, `Quota` and `TopicPartition`."""

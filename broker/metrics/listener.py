@@ -60,7 +60,7 @@ class MetricsListener(socketserver.ThreadingTCPServer):
         Args:
             endpoint: The address to listen on.
             post: Runs a callback on the reactor.
-            state: Returns `starting`, `serving` or `stopping`. Called on any thread.
+            state: Returns `starting`, `serving`, `stuck` or `stopping`. Called on any thread.
 
         Raises:
             ListenFailed: The port is in use or privileged, or the address is not local.
@@ -101,7 +101,8 @@ class MetricsListener(socketserver.ThreadingTCPServer):
             return _Page(HTTPStatus.NOT_FOUND, b"not found; use /metrics, /healthz or /readyz\n")
         try:
             if (state := self._state()) != "serving":
-                status = HTTPStatus.OK if path == "/healthz" else HTTPStatus.SERVICE_UNAVAILABLE
+                is_alive = path == "/healthz" and state != "stuck"
+                status = HTTPStatus.OK if is_alive else HTTPStatus.SERVICE_UNAVAILABLE
                 return _Page(status, f"{state}\n".encode())
             if path != "/metrics":
                 self._reactor.scan(iter(()))

@@ -155,6 +155,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         ack_policy: AckPolicy = "manual",
         pause_after_failures: int | None = None,
         pause_counts_retries: bool = True,
+        pause_on: Sequence[type[BaseException]] | None = None,
         max_pause_ms: int = 300_000,
         lease_linger_ms: int = 0,
         deserialization_errors: DeserializationErrors = "fail",
@@ -442,6 +443,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         concurrency: int = 1,
         *,
         until_end: bool = False,
+        spare_handlers: int = 0,
     ) -> None:
         """Await `handler(record)` for each record, in `concurrency` tasks, until closed.
 
@@ -460,11 +462,13 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         group = self._in_group("run")
         check_function("handler", handler, awaited=True)
         check_number("concurrency", concurrency, 1, 1_000)
+        check_number("spare_handlers", spare_handlers, 0, 1_000)
         self._begin_loop(group, _current_task_loop())
         workers = AsyncWorkers(self, handler, concurrency, self._make_scheduler)
         self._cancels.append(workers.cancel)
         try:
             async with workers as scheduler:
+                scheduler.allow_spares(spare_handlers, workers.start_one)
                 await self._run(self._do_feed(scheduler, until_end=until_end))
         finally:
             self._cancels.remove(workers.cancel)

@@ -45,7 +45,7 @@ from ringlog.client.producer.buffer_pool import Ticket
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
 from ringlog.client.producer.delivery import Delivery, RecordMetadata
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
-from ringlog.client.producer.scheduling import Scheduling, cancellation
+from ringlog.client.producer.scheduling import Draft, Scheduling, cancellation
 from ringlog.client.producer.send_path import (
     SendPath,
     closed_error,
@@ -339,10 +339,14 @@ class AsyncBatchProducer(NotCopyable):
         id: str | None = None,  # noqa: A002 the usual word
     ) -> AsyncScheduledDelivery:
         """See `BatchProducer.schedule`."""
+        record = self._send_path.record_of(topic, value, key, headers)
+        draft = self._scheduling.draft(record, delay_ms, deliver_at, id)
+        return await self._schedule(topic, draft, partition)
+
+    async def _schedule(
+        self, topic: str, draft: Draft, partition: int | None
+    ) -> AsyncScheduledDelivery:
         scheduling, send_path = self._scheduling, self._send_path
-        draft = scheduling.draft(
-            send_path.record_of(topic, value, key, headers), delay_ms, deliver_at, id
-        )
         self._client.check_loop()
         cached = send_path.cached_topic(existing_topic(topic), draft.record, partition)
         scheduling.forget_refusing_limits(topic, draft)
@@ -351,6 +355,37 @@ class AsyncBatchProducer(NotCopyable):
         await self._prepare(topic)
         delivery = await self._add_to_companion(topic, scheduling.record(cached, draft, partition))
         return AsyncScheduledDelivery(delivery.batch, delivery.index, draft.id)
+
+    async def schedule_and_wait(
+        self,
+        topic: str,
+        value: object,
+        key: object = None,
+        headers: HeadersLike | None = None,
+        partition: int | None = None,
+        *,
+        delay_ms: int | None = None,
+        deliver_at: datetime | int | None = None,
+        id: str | None = None,  # noqa: A002 as in `schedule`
+        timeout: float,
+    ) -> str:
+        """See `BatchProducer.schedule_and_wait`."""
+        self._client.check_loop()
+        record = self._send_path.record_of(topic, value, key, headers)
+        draft = self._scheduling.draft(record, delay_ms, deliver_at, id)
+        delivery = None
+        limit = asyncio.timeout(check_timeout(timeout))
+        try:
+            async with limit:
+                if not self._agent.is_connected:
+                    await self._look_up(topic, draft.record, partition)
+                delivery = await self._schedule(topic, draft, partition)
+                await delivery
+                return draft.id
+        except TimeoutError:
+            if not limit.expired():
+                raise
+        raise (not_sent_error if delivery is None else unconfirmed_error)(timeout, self.health())
 
     async def cancel_scheduled(self, topic: str, id: str) -> AsyncDelivery:  # noqa: A002 as above
         """See `BatchProducer.cancel_scheduled`."""

@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable
 
 from ringlog.client.aio.waiting import suppress_destroy_warning
 from ringlog.client.consumer.scheduler import HandlerScheduler
-from ringlog.client.consumer.worker_threads import Acknowledger, ack_if_run
+from ringlog.client.consumer.worker_threads import Acknowledger, ack_if_run, answer_failure
 from ringlog.client.fetch.prefetch import RunningRecord
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
@@ -82,10 +82,14 @@ class AsyncWorkers:
         self._has_cancelled = False
 
     async def __aenter__(self) -> HandlerScheduler:
-        self._tasks = [
-            suppress_destroy_warning(_Worker(self._work())) for _ in range(self._concurrency)
-        ]
+        for _ in range(self._concurrency):
+            self.start_one()
         return self._scheduler
+
+    def start_one(self) -> None:
+        """Start a worker task."""
+        self._tasks = [task for task in self._tasks if not task.done()]
+        self._tasks.append(suppress_destroy_warning(_Worker(self._work())))
 
     async def __aexit__(
         self,
@@ -153,6 +157,8 @@ class AsyncWorkers:
         """Mark `before` as done and wait for the next record. Return None to stop the worker."""
         while True:
             with self._scheduler.changed:  # other threads may pause, seek or ack
+                if self._scheduler.retires(before):
+                    return None
                 job = self._scheduler.next(before, monotonic_ms())
             if job is not None or self._scheduler.is_over:
                 return job
@@ -208,7 +214,7 @@ class AsyncWorkers:
                     self._scheduler.end(error)
             raise asyncio.CancelledError from error
         is_answered = self._scheduler.answer_aborted(record, has_raised=True)
-        counts = not is_answered and self._acknowledger.nack(record, reason=error)
+        counts = not is_answered and answer_failure(self._acknowledger, record, error)
         if not isinstance(error, Exception):
             raise error
         self._scheduler.log_error(record, error, monotonic_ms(), counts=counts)

@@ -4,12 +4,21 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 
+from msgspec import structs
+
 from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.lookups import Lookups
 from ringlog.client.consumer.parts import ConsumerParts
 from ringlog.client.consumer.positions import Positions
 from ringlog.client.consumer.topic_watcher import Topics, matching
-from ringlog.client.errors import GroupSettingsDiffer, InvalidArgument, InvalidRequest
+from ringlog.client.errors import (
+    GroupNotEmpty,
+    GroupSettingsDiffer,
+    InvalidArgument,
+    InvalidRequest,
+    NotAuthorized,
+    reworded,
+)
 from ringlog.client.fetch.fetcher import RESETS
 from ringlog.client.fetch.io_driver import Callback
 from ringlog.client.group.rebalance_listener import Callbacks
@@ -76,7 +85,18 @@ class Assignment:
         except GroupSettingsDiffer:
             if config is None or not config.replace_group_settings:
                 raise
-        yield from group.alter(config.settings)
+        try:
+            yield from group.alter(config.settings)
+        except (GroupNotEmpty, NotAuthorized) as error:
+            changes = " ".join(
+                f"--config {name}={'off' if value == '' else value}"
+                for name, value in structs.asdict(config.settings).items()
+                if value is not None
+            )
+            is_in_use = isinstance(error, GroupNotEmpty)
+            first = "stop its consumers, then" if is_in_use else "as a user who may alter it,"
+            hint = f"{first} run: ringlog group alter {config.group_id} {changes}"
+            raise reworded(error, about="the group has other settings", hint=hint) from error
         return (yield from join())
 
     def assign(self, partitions: Iterable[TopicPartition]) -> Operation[None]:

@@ -15,21 +15,24 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, Self
 
+from msgspec import structs
+
 from ringlog import speedups
 from ringlog.client.consumer.assignment import Assignment
 from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.consumer.end_watch import EndWatch
-from ringlog.client.consumer.group_operations import MAX_DELAY_MS, Group
+from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.iterations import LOOP_EXITED, Iteration, replace_abandoned
 from ringlog.client.consumer.lookups import Lookups
 from ringlog.client.consumer.parts import ConsumerParts
 from ringlog.client.consumer.positions import Positions
 from ringlog.client.consumer.scheduler import HandlerScheduler, IdleSemaphore, serving
 from ringlog.client.consumer.status import current_health, current_metrics
+from ringlog.client.decisions import MAX_DELAY_MS
 from ringlog.client.errors import ClientClosed, InvalidArgument
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.fetch.prefetch import stored_bytes
-from ringlog.client.group.failure_pause import is_data_error
+from ringlog.client.group.failure_causes import cause_of
 from ringlog.client.group.failure_reasons import Reason, text_of, traceback_of
 from ringlog.client.group.in_flight import InFlightOwner, InFlightRecords
 from ringlog.client.group.in_flight_blocks import ACKED, Block
@@ -269,6 +272,11 @@ class ConsumerCore(NotCopyable, InFlightOwner):
         with self._changed:
             return current_health(self._parts)
 
+    def group_settings(self) -> dict[str, object]:
+        """Return the settings that the group has now. Empty until the consumer has joined it."""
+        settings = structs.asdict(self._in_group("group_settings").core.member.group_settings)
+        return {name: value for name, value in settings.items() if value is not None}
+
     def metrics(self) -> ConsumerMetrics:
         """Return the consumer's totals and its lag as of the last fetch.
 
@@ -374,10 +382,10 @@ class ConsumerCore(NotCopyable, InFlightOwner):
             return group.defer_ack(partial(self._fail, call, record, kind, delay_ms, reason))
         max_attempts = group.core.member.group_settings.max_attempts or 0
         traceback = traceback_of(reason) if kind == REJECT or record.attempt >= max_attempts else ""
-        is_bad_data = is_data_error(reason)
+        cause = cause_of(reason, group.core.pause.pause_on)
         with self._agent.changed:
             done = group.core.fail(
-                record, kind, delay_ms, text, monotonic_ms(), traceback, is_bad_data=is_bad_data
+                record, kind, delay_ms, text, monotonic_ms(), traceback, cause=cause
             )
         group.wake()
         return done

@@ -92,9 +92,6 @@ leave request. Without that request, the group would wait for the session to exp
 INITIAL_OFFSETS_WAIT_MS = 1_000
 """The maximum time that `close` waits for initial offsets to be stored, as a leader may be down."""
 
-MAX_DELAY_MS = 7 * 86_400_000
-"""The longest delay that `nack` accepts, and the longest time that `extend` accepts."""
-
 NEVER_MS = 2**62
 """The timeout start of a poll batch that is still being built."""
 

@@ -88,6 +88,7 @@ class ConsumerParts:
             config.pause_after_failures,
             config.max_pause_ms,
             counts_retries=config.pause_counts_retries,
+            pause_on=None if config.pause_on is None else tuple(config.pause_on),
         )
         core.leases.linger_ms = config.lease_linger_ms
         core.in_flight.rejects_undecodable = self.config.deserialization_errors == "dead-letter"

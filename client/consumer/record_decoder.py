@@ -53,6 +53,7 @@ from ringlog.client.fetch.prefetch import stored_bytes
 from ringlog.client.group.failure_reasons import reason_of
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.record import Record
+from ringlog.client.runtime import invalid_fields
 from ringlog.client.runtime.config import check_callback_result
 from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.records.batch import check_batch
@@ -448,7 +449,7 @@ _GROUP_HINT = (
 def _failed(record: Record, cause: Exception, hint: str) -> DeserializationFailed:
     error = DeserializationFailed(
         f"cannot deserialize {record.topic}-{record.partition} at offset "
-        f"{record.offset}: {reason_of(cause)}",
+        f"{record.offset}: {invalid_fields.describe(cause) or reason_of(cause)}",
         record=record,
         hint=hint.format(following=record.offset + 1),
     )

@@ -13,13 +13,14 @@ called with the consumer's lock held.
 """
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from operator import attrgetter
 from typing import Protocol
 
-from ringlog.client.errors import DeserializationFailed
+from ringlog.client.decisions import decision_in
+from ringlog.client.errors import DeserializationFailed, RinglogError
 from ringlog.client.fetch.prefetch import PrefetchQueue, RunningRecord
 from ringlog.client.group.aborts import Abort, Fault, Suspects
 from ringlog.client.group.member import GroupCore
@@ -92,7 +93,27 @@ class HandlerScheduler:
         """The earliest time at which a handler can become late."""
         self._abandoned = ahead.in_progress
         """The jobs that handlers of an earlier `run` are still working on."""
+        self._spares = 0
+        self._start_worker: Callable[[], None] = lambda: None
+        self._replaced: dict[int, RunningRecord] = {}
+        """By `id`, the late jobs whose workers a spare has replaced. Those end with their job."""
         core.backlog.handlers, core.backlog.poll_size = size + len(self._abandoned), 0
+
+    def allow_spares(self, count: int, start_worker: Callable[[], None]) -> None:
+        """Let up to `count` late handlers at a time be replaced. Call this before any feeding."""
+        self._spares = count
+        self._start_worker = start_worker
+
+    def retires(self, before: RunningRecord | None) -> bool:
+        """If a spare has replaced the worker of the job `before`, finish it and return True."""
+        if self._replaced.pop(id(before), None) is None:
+            return False
+        if not self.is_over:
+            self._core.backlog.handlers -= 1
+        self.leave(before)
+        self.wake_one()  # for the records that waited for this one's key
+        self._next_check_ms = 0  # another late handler can be replaced now
+        return True
 
     def enter(self) -> None:
         """Mark the current thread or task as a worker of this consumer."""
@@ -192,6 +213,11 @@ class HandlerScheduler:
         `counts` is True if the nack took effect, meaning that the record was unacknowledged and
         still belonged to this member.
         """
+        if (decision := decision_in(error)) is not None:
+            log.info(
+                "%s-%d, offset %d: %r", record.topic, record.partition, record.offset, decision
+            )
+            return
         with self.changed:
             settings = self._core.member.group_settings
             most = settings.max_attempts or MAX_ATTEMPTS
@@ -209,9 +235,9 @@ class HandlerScheduler:
     def check_handlers(self, now_ms: int) -> int:
         """Detect and report hung handlers. Return the time of the next check."""
         member = self._core.member
+        limits = self._current_limits()
         if now_ms < self._next_check_ms and member.hanging is None:
             return self._next_check_ms
-        limits = self._current_limits()
         late: list[RunningRecord] = []
         due = [now_ms + limits.late_ms]
         for job in self._prefetched.in_progress:
@@ -223,11 +249,29 @@ class HandlerScheduler:
             due += (late_ms, lost_ms)
         self._next_check_ms = min(when for when in due if when > now_ms)
         own = [job for job in late if all(job is not one for one in self._abandoned)]
-        found = self._hanging(late, limits) if len(own) == self._size else None
+        hung = [job for job in own if not self._replace(job, limits)]
+        found = self._hanging(late, limits) if len(hung) == self._size else None
         if found != member.hanging:
             report_hanging(member, found, is_first=member.hanging is None)
             self._core.in_flight.needs_step = True
         return self._next_check_ms
+
+    def _replace(self, job: RunningRecord, limits: ProcessingLimits) -> bool:
+        """Return True if a spare worker has taken the place of a late job's, now or earlier."""
+        if id(job) in self._replaced:
+            return True
+        if len(self._replaced) >= self._spares or self.is_over:
+            return False
+        try:
+            self._start_worker()
+        except RinglogError:
+            return False  # no thread is left, so the handler counts as hung
+        self._replaced[id(job)] = job
+        self._core.backlog.handlers += 1
+        record = job.record
+        text = "%s-%d: the handler at offset %d has run for over %d ms; a spare takes its place"
+        log.warning(text, record.topic, record.partition, record.offset, limits.late_ms)
+        return True
 
     def _hanging(self, late: list[RunningRecord], limits: ProcessingLimits) -> Hanging:
         """Build the hung-handler report. In `shared` mode, also return the unstarted leases."""
@@ -258,6 +302,7 @@ class HandlerScheduler:
         settings = self._core.member.group_settings
         if settings is not self._settings:
             self._settings, self._limits = settings, limits_of(settings)
+            self._next_check_ms = 0
         return self._limits
 
     def _late_ms(self, job: RunningRecord, limits: ProcessingLimits) -> int:

@@ -94,6 +94,7 @@ class Consumer(ConsumerCore, Generic[V_co]):
         ack_policy: AckPolicy = "manual",
         pause_after_failures: int | None = None,
         pause_counts_retries: bool = True,
+        pause_on: Sequence[type[BaseException]] | None = None,
         max_pause_ms: int = 300_000,
         lease_linger_ms: int = 0,
         deserialization_errors: DeserializationErrors = "fail",
@@ -340,6 +341,7 @@ class Consumer(ConsumerCore, Generic[V_co]):
         concurrency: int = 1,
         *,
         until_end: bool = False,
+        spare_handlers: int = 0,
     ) -> None:
         """Call `handler(record)` for each record on `concurrency` threads, until closed.
 
@@ -355,7 +357,10 @@ class Consumer(ConsumerCore, Generic[V_co]):
 
         If a handler runs for `max_attempts` times `max_processing_ms`, its record is dead-lettered.
         While every handler has run for longer than `max_processing_ms`, `health()` reports it and
-        other members take over the work that those handlers have not started.
+        other members take over the work that those handlers have not started. With
+        `spare_handlers`, up to that many such handlers are first replaced by new threads.
+
+        A handler can raise `RetryLater` to choose the delay, or `RejectRecord` to give up at once.
 
         Any error that `poll` would raise ends the run, and so does a handler exception that is not
         an `Exception`, such as SystemExit. Running handlers finish before the error is raised.
@@ -369,11 +374,13 @@ class Consumer(ConsumerCore, Generic[V_co]):
         group = self._in_group("run")
         check_function("handler", handler)
         check_number("concurrency", concurrency, 1, 1_000)
+        check_number("spare_handlers", spare_handlers, 0, 1_000)
         self._begin_loop(group, _current_iteration())
         workers = Workers(
             self, handler, concurrency, self._make_scheduler, lambda: self._closes_soon
         )
         with workers as scheduler:
+            scheduler.allow_spares(spare_handlers, workers.start_one)
             self._run(self._do_feed(scheduler, until_end=until_end))
 
     # -- Positions ---------------------------------------------------------------------------

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from ringlog.client.consumer.scheduler import HandlerScheduler
+from ringlog.client.decisions import RejectRecord, decision_in
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.fetch.prefetch import RunningRecord
 from ringlog.client.group.failure_reasons import Reason
@@ -50,6 +51,9 @@ class Acknowledger(Protocol):
 
     def nack(self, record: Record, delay_ms: int | None = None, reason: Reason = "") -> bool:
         """Mark the record as failed."""
+
+    def reject(self, record: Record, reason: Reason = "") -> bool:
+        """Dead-letter the record."""
 
 
 class Workers:
@@ -84,13 +88,14 @@ class Workers:
     def __enter__(self) -> HandlerScheduler:
         try:
             for _ in range(self._concurrency):
-                self._start_one()
+                self.start_one()
         except BaseException as error:
             self.__exit__(type(error), error, error.__traceback__)
             raise
         return self._scheduler
 
-    def _start_one(self) -> None:
+    def start_one(self) -> None:
+        """Start a worker thread, or raise RinglogError."""
         thread = threading.Thread(target=self._work, name="ringlog-handler", daemon=True)
         try:
             thread.start()
@@ -101,7 +106,7 @@ class Workers:
                 hint="lower concurrency, or raise the process's thread limit (ulimit -u, "
                 "pids.max); the consumer can still be used",
             ) from error
-        self._threads.append(thread)
+        self._threads = [*filter(threading.Thread.is_alive, self._threads), thread]
 
     def __exit__(
         self,
@@ -143,6 +148,8 @@ class Workers:
         """Finish the job `before` and wait for the next. Return None when the run has ended."""
         while True:
             with self._scheduler.changed:
+                if self._scheduler.retires(before):
+                    return None
                 job = self._scheduler.next(before, monotonic_ms())
                 if job is not None or self._scheduler.is_over or self._is_closing():
                     return job
@@ -154,13 +161,23 @@ class Workers:
             done = self._handler(record)
         except BaseException as error:
             is_answered = self._scheduler.answer_aborted(record, has_raised=True)
-            counts = not is_answered and self._consumer.nack(record, reason=error)
+            counts = not is_answered and answer_failure(self._consumer, record, error)
             if not isinstance(error, Exception):
                 raise
             self._scheduler.log_error(record, error, monotonic_ms(), counts=counts)
         else:
             if not self._scheduler.answer_aborted(record, has_raised=False):
                 ack_if_run(self._consumer, record, done)
+
+
+def answer_failure(consumer: Acknowledger, record: Record, error: BaseException) -> bool:
+    """Nack or reject a record whose handler has raised. Return False if that had no effect."""
+    decision = decision_in(error)
+    if decision is None:
+        return consumer.nack(record, reason=error)
+    if isinstance(decision, RejectRecord):
+        return consumer.reject(record, decision)
+    return consumer.nack(record, decision.delay_ms, decision)
 
 
 def ack_if_run(consumer: Acknowledger, record: Record, done: object) -> None:

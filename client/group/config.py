@@ -4,7 +4,7 @@ The client checks the name, type and numeric range of each group setting. The co
 allowed strings and the combinations.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import MISSING, dataclass, fields
 from typing import Literal
 
@@ -57,6 +57,12 @@ class GroupConfig:
     succeeded since it first failed. It never does with an exception that points to bad data: a
     ValueError, TypeError, LookupError, AttributeError, ArithmeticError or AssertionError.
     """
+    pause_on: Sequence[type[BaseException]] | None = None
+    """With a list of exception classes, even an empty one, the exception decides about a pause.
+
+    These classes, connection errors and timeouts pause at once. Errors that point to bad data never
+    do. Others do after `pause_after_failures` different records, which must be set too.
+    """
     max_pause_ms: int = MAX_PAUSE_MS
     """The longest pause. After it, failures count again and no pause starts until the next ack."""
     lease_linger_ms: int = 0
@@ -82,6 +88,8 @@ class GroupConfig:
         check_text("group_id", group_id)
         if self.pause_after_failures is not None:
             check_number("pause_after_failures", self.pause_after_failures, 1, 2**31 - 1)
+        if self.pause_on is not None:
+            self._check_pause_on(self.pause_on)
         check_number("max_pause_ms", self.max_pause_ms, 1, 2**31 - 1)
         check_number("lease_linger_ms", self.lease_linger_ms, 0, 1_000)
         for name in ("pause_counts_retries", "replace_group_settings"):
@@ -92,6 +100,16 @@ class GroupConfig:
                 f"unknown ack_policy {self.ack_policy!r}",
                 hint=f"valid values: {', '.join(ACK_POLICIES)}",
             )
+
+    def _check_pause_on(self, classes: object) -> None:
+        if not isinstance(classes, list | tuple) or not all(
+            isinstance(one, type) and issubclass(one, BaseException) for one in classes
+        ):
+            raise InvalidArgument(
+                f"invalid pause_on {classes!r}", hint="pass a list of exception classes"
+            )
+        if self.pause_after_failures is None:
+            raise InvalidArgument("pause_on needs pause_after_failures", hint="set it to 3, say")
 
 
 def group_settings(named: Mapping[str, object]) -> GroupSettings:

@@ -9,12 +9,18 @@ This is a circuit breaker. It is guarded by the consumer's lock and does no I/O.
 
 Without `counts_retries`, the nacks must be of different records. A quiet topic has too few of them,
 so a record's last attempt starts a pause too, unless there is a sign that the record is at fault.
+
+With `pause_on`, the exception decides (`failure_causes`). An outage pauses at once. Bad data
+never pauses, and always uses an attempt. Other failures pause if they are of `after` different
+records. A record whose own dependency is gone for good, such as a webhook's host, must still end as
+a dead letter while other records succeed. So its outage errors are free only for `max_ms`.
 """
 
 import logging
 import sys
 
-from ringlog.client.group.failure_reasons import Reason, sendable
+from ringlog.client.group.failure_causes import Cause, ErrorClasses
+from ringlog.client.group.failure_reasons import sendable
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.record import Record
 
@@ -24,26 +30,26 @@ MAX_PAUSE_MS = 300_000
 MIN_PROBE_MS = 50
 MAX_PROBE_MS = 5_000
 MAX_REMEMBERED = 10_000
-_DATA_ERRORS = (ValueError, TypeError, LookupError, AttributeError, ArithmeticError, AssertionError)
 PAUSE_HINT = (
     "check what the handler depends on; the consumer tries one record at a time without using up "
     "attempts, and resumes at the first ack or after max_pause_ms"
 )
 
 
-def is_data_error(reason: Reason) -> bool:
-    """Return True for an exception that bad data or a bug raises, and an outage seldom does."""
-    return isinstance(reason, _DATA_ERRORS) and not isinstance(reason, OSError)
-
-
 class FailurePause:
     """The pause state of one consumer. Times are monotonic."""
 
     def __init__(
-        self, after: int | None = None, max_ms: int = MAX_PAUSE_MS, *, counts_retries: bool = True
+        self,
+        after: int | None = None,
+        max_ms: int = MAX_PAUSE_MS,
+        *,
+        counts_retries: bool = True,
+        pause_on: ErrorClasses | None = None,
     ) -> None:
         """Pause after `after` failures in a row, or never if it is None."""
         self.after = after
+        self.pause_on = pause_on
         self.why = ""
         """The description of the current pause. Empty if there is none."""
         self.since_ms = 0
@@ -56,6 +62,8 @@ class FailurePause:
         """Grows with each ack that follows a failure."""
         self._failed: dict[tuple[str, int, int], tuple[int, int]] = {}
         """The series of each record's first and latest failure, unless `counts_retries`."""
+        self._outages: dict[tuple[str, int, int], int] = {}
+        """When each record first failed with an outage error."""
         self._probe_ms: int | None = None
         self._has_opened = False
 
@@ -66,26 +74,59 @@ class FailurePause:
         settings: GroupSettings,
         now_ms: int,
         *,
-        is_bad_data: bool = False,
-    ) -> bool:
-        """Count a nack, and return True if it starts a pause."""
-        if self.after is None or self._failures >= self.after:
-            return False
-        is_counted, has_seen_success = (True, True) if self._counts_retries else self._note(record)
+        cause: Cause,
+        has_delay: bool,
+    ) -> int | None:
+        """Note a nack, which may start a pause. If it uses no attempt, return its backoff."""
+        if cause is Cause.DECISION or (cause is Cause.BAD_DATA and self.pause_on is not None):
+            if self.why:  # this probe has shown nothing, so the next need not wait
+                self._probe_ms = now_ms
+            return None
+        assert self.after is not None
+        if not self.why and (has_delay or self._failures >= self.after):
+            return None  # a postponed record is no sign of an outage, or the pause has expired
+        if cause is Cause.OUTAGE:
+            return self._on_outage(record, reason, settings, now_ms)
+        if not self.why and (why := self._count(record, settings, cause)):
+            self._start(why + (reason and f", the last: {sendable(reason)}"), settings, now_ms)
+        return _backoff_ms(now_ms - self.since_ms, settings) if self.why else None
+
+    def _on_outage(
+        self, record: Record, reason: str, settings: GroupSettings, now_ms: int
+    ) -> int | None:
+        place = (record.topic, record.partition, record.offset)
+        # A record that fails again after a pause has ended must not stop the others once more.
+        if not self.why and place not in self._outages:
+            self._start(f"paused after an outage error: {sendable(reason)}", settings, now_ms)
+        waited_ms = now_ms - self._outages.setdefault(place, now_ms)
+        if len(self._outages) > MAX_REMEMBERED:
+            del self._outages[next(iter(self._outages))]
+        if waited_ms >= self._max_ms:
+            return None
+        return _backoff_ms(max(waited_ms, now_ms - self.since_ms if self.why else 0), settings)
+
+    def _count(self, record: Record, settings: GroupSettings, cause: Cause) -> str:
+        """Count a failure. Return why it starts a pause, or an empty string."""
+        counts_retries = self._counts_retries and self.pause_on is None
+        is_counted, has_seen_success = (True, True) if counts_retries else self._note(record)
         self._failures += is_counted
-        is_last_retry = 1 < (settings.max_attempts or 0) <= record.attempt
         if self._failures == self.after:
-            self.why = f"paused after {self.after} consecutive failures"
-        elif is_last_retry and not (has_seen_success or is_bad_data):
-            self._failures = self.after
-            self.why = f"paused after {record.attempt} failures of one record, and no success"
-        else:
-            return False
-        self.why += f", the last: {sendable(reason)}" if reason else ""
-        self.since_ms, self.allowance, self._probe_ms = now_ms, 0, None
+            return f"paused after {self.after} consecutive failures"
+        is_last_retry = 1 < (settings.max_attempts or 0) <= record.attempt
+        is_at_fault = has_seen_success or cause is Cause.BAD_DATA
+        if is_last_retry and not is_at_fault and self.pause_on is None:
+            return f"paused after {record.attempt} failures of one record, and no success"
+        return ""
+
+    def _start(self, why: str, settings: GroupSettings, now_ms: int) -> None:
+        assert self.after is not None
+        self.why = why
+        self.since_ms = now_ms
+        self.allowance = 0
+        self._failures = self.after
+        self._probe_ms = None
         self._interval_ms = max(MIN_PROBE_MS, settings.retry_backoff_ms or 0)
-        log.warning("this consumer has %s; %s", self.why, PAUSE_HINT)
-        return True
+        log.warning("this consumer has %s; %s", why, PAUSE_HINT)
 
     def _note(self, record: Record) -> tuple[bool, bool]:
         """Return whether a failed record is new to this series, and whether it failed before it."""
@@ -109,14 +150,6 @@ class FailurePause:
         if self.why:
             self.allowance = 0
 
-    def retry_delay_ms(self, settings: GroupSettings, now_ms: int) -> int:
-        """Return the backoff for a failure during the pause.
-
-        It grows with the pause, so that the next probes try other records.
-        """
-        delay_ms = max(now_ms - self.since_ms, settings.retry_backoff_ms or 0)
-        return min(delay_ms, settings.retry_backoff_max_ms or 0)
-
     def step(self, now_ms: int) -> bool:
         """Allow a probe or end the pause if it is time. Return True if delivery has reopened."""
         if self.why and now_ms >= self.since_ms + self._max_ms:
@@ -139,3 +172,9 @@ class FailurePause:
 
     def _resume(self) -> None:
         self.why, self.allowance, self._probe_ms, self._has_opened = "", sys.maxsize, None, True
+
+
+def _backoff_ms(waited_ms: int, settings: GroupSettings) -> int:
+    """Return a backoff that grows with the outage, so that the next probes try other records."""
+    delay_ms = max(waited_ms, settings.retry_backoff_ms or 0)
+    return min(delay_ms, settings.retry_backoff_max_ms or 0)

@@ -6,7 +6,9 @@ The conversion must always succeed, even if the string is not valid Unicode or t
 
 import traceback
 
+from ringlog.client.decisions import RejectRecord, RetryLater
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.runtime import invalid_fields
 
 Reason = str | BaseException
 
@@ -29,10 +31,13 @@ def reason_of(error: BaseException) -> str:
         if isinstance(error, BaseExceptionGroup):
             text = "; ".join(map(reason_of, error.exceptions))
         else:
-            text = " ".join(str(error)[:MAX_REASON_CHARACTERS].split())
+            whole = invalid_fields.describe(error) or str(error)
+            text = " ".join(whole[:MAX_REASON_CHARACTERS].split())
     except BaseException:  # noqa: BLE001 a user-defined __str__ can raise anything
         text = ""
     kind = type(error)
+    if kind in {RejectRecord, RetryLater}:
+        return sendable(text or kind.__name__)
     module = "" if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}."
     return sendable(module + kind.__qualname__ + (text and f": {text}"))
 
@@ -53,6 +58,11 @@ def traceback_of(reason: Reason) -> str:
     room_bytes = max(MAX_TRACEBACK_BYTES // 3, MAX_TRACEBACK_BYTES - len((heading + own).encode()))
     causes = _shortened(causes, room_bytes)
     return causes + _shortened(heading + own, MAX_TRACEBACK_BYTES - len(causes.encode()))
+
+
+def overflow_of(reason: str) -> str:
+    """Return a reason that is too long to send, for the place of a traceback, or else ""."""
+    return _shortened(reason, MAX_TRACEBACK_BYTES) if len(reason) > MAX_REASON_CHARACTERS else ""
 
 
 def _shortened(text: str, max_bytes: int) -> str:

@@ -16,7 +16,7 @@ from itertools import groupby
 
 from ringlog.client.fetch.prefetch import stored_bytes
 from ringlog.client.group.ack_timeout import AckTimeouts
-from ringlog.client.group.failure_reasons import sendable
+from ringlog.client.group.failure_reasons import overflow_of, sendable
 from ringlog.client.group.in_flight_blocks import (
     ACKED,
     OPEN,
@@ -355,7 +355,9 @@ class InFlightRecords:
         block, place = found
         deliveries = self.partitions[block.partition]
         if self.rejects_undecodable and why:
-            deliveries.fail(block, place, place + 1, REJECT, sendable(why))
+            deliveries.fail(
+                block, place, place + 1, REJECT, sendable(why), traceback=overflow_of(why)
+            )
         else:
             block.marks[place] = TAKEN
             deliveries.add_acked(record.offset, record.offset + 1)

@@ -27,6 +27,7 @@ from ringlog.client.group.aborts import Aborts, Place
 from ringlog.client.group.ack_sender import AckSender, start_flush, unflushed
 from ringlog.client.group.assigned_partition import AssignedPartition, not_assigned_error
 from ringlog.client.group.coordinator_client import CoordinatorClient, CoordinatorRequest
+from ringlog.client.group.failure_causes import Cause
 from ringlog.client.group.failure_pause import FailurePause
 from ringlog.client.group.gates import blocks_redelivery, set_gate
 from ringlog.client.group.groups_topic import GroupsTopicCheck
@@ -238,21 +239,22 @@ class GroupCore:
         now_ms: int,
         traceback: str = "",
         *,
-        is_bad_data: bool = False,
+        cause: Cause = Cause.UNKNOWN,
     ) -> bool:
         """Nack or reject a record. Return False if it is no longer in flight."""
         if kind == NACK and self.pause.after is not None and self.in_flight.is_open(record):
             self._collect(now_ms)  # an ack since the last failure ends the series
             settings = self.member.group_settings
-            is_postponed = delay_ms >= 0 and not self.pause.why  # which is no sign of an outage
-            if not is_postponed and self.pause.on_failure(
-                record, reason, settings, now_ms, is_bad_data=is_bad_data
-            ):
+            was_paused = self.pause.why
+            backoff_ms = self.pause.on_failure(
+                record, reason, settings, now_ms, cause=cause, has_delay=delay_ms >= 0
+            )
+            if self.pause.why and not was_paused:
                 self._partitions_to_take_back.update(self.partitions)
                 self.needs_wakeup = self.has_events = True
-            if self.pause.why:
+            if backoff_ms is not None:
                 kind = RELEASED
-                delay_ms = self.pause.retry_delay_ms(settings, now_ms) if delay_ms < 0 else delay_ms
+                delay_ms = backoff_ms if delay_ms < 0 else delay_ms
         if not self.in_flight.fail(record, kind, delay_ms, reason, traceback):
             return False
         # Take back the records that `retry_order` makes wait for this one.

@@ -7,6 +7,7 @@ from math import ceil
 from typing import NamedTuple
 
 from ringlog.client.errors import InvalidArgument, RecordTooLarge, RinglogError
+from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.operations import Steps, send_request
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER
 from ringlog.client.producer.accumulator import ANY_PARTITION, Record, Topic
@@ -70,10 +71,12 @@ class Scheduling:
         """Return False if `prepare` must run first."""
         return existing_topic(topic) in self._known and topic + s.SUFFIX in self._send_path.topics
 
-    def prepare(self, topic: str) -> Steps[None]:
+    def prepare(self, topic: str, until_ms: float | None = None) -> Steps[None]:
         """Make sure that the topic's companion exists. Only its creation needs the controller."""
         timeout_ms = self._send_path.max_block_ms
         for route, create in ((ANY_BROKER, False), (AT_CONTROLLER, True)):
+            if until_ms is not None:
+                timeout_ms = max(1, ceil(until_ms - monotonic_ms()))
             request = s.PrepareScheduleRequest(topic, create, timeout_ms)
             response = yield from send_request(route, request, timeout_ms=timeout_ms)
             self._known[topic] = found = response.expect(s.PrepareScheduleResponse)

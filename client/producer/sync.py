@@ -28,6 +28,7 @@ from ringlog.client.errors import (
     ClientClosed,
     ClientForked,
     DeadlineExceeded,
+    NoBrokerReachable,
     RinglogError,
     UnknownTopic,
 )
@@ -295,17 +296,26 @@ class BatchProducer(NotCopyable):
             RinglogError: Any other error means that the record was not stored.
         """
         self._client.check_not_io_thread("send_and_wait()")
-        until_ms, send_path = monotonic_ms() + check_timeout(timeout) * 1000, self._send_path
-        record = send_path.record_of(topic, value, key, headers)
-        cached = send_path.cached_topic(existing_topic(topic), record, partition)
+        until_ms = monotonic_ms() + check_timeout(timeout) * 1000
+        record = self._send_path.record_of(topic, value, key, headers)
+        return self._store_by(topic, record, partition, until_ms, timeout)
+
+    def _look_up_by(self, topic: str, until_ms: float, timeout: float) -> Topic:
+        if self._closed:
+            raise closed_error()
+        lookup, _ = self._send_path.lookups.join(topic)
+        if not lookup.wait(max(0, until_ms - monotonic_ms()) / 1000):
+            raise not_sent_error(timeout, self.health())
+        return self._send_path.lookups.topic_of(lookup)
+
+    def _store_by(
+        self, topic: str, record: Record, partition: int | None, until_ms: float, timeout: float
+    ) -> RecordMetadata:
+        """Send a record and wait for it until `until_ms`. `timeout` is only for the errors."""
+        cached = self._send_path.cached_topic(existing_topic(topic), record, partition)
         if cached is None or not self._agent.is_connected:
-            if self._closed:
-                raise closed_error()
-            lookup, _ = send_path.lookups.join(topic)
-            if not lookup.wait(timeout):
-                raise not_sent_error(timeout, self.health())
-            cached = send_path.lookups.topic_of(lookup)
-        chosen = send_path.choose_partition(cached, record, partition)
+            cached = self._look_up_by(topic, until_ms, timeout)
+        chosen = self._send_path.choose_partition(cached, record, partition)
         try:
             delivery = self._accumulator.offer(cached, chosen, record) or self._accumulator.wait(
                 cached, chosen, record, until_ms - monotonic_ms()
@@ -359,6 +369,55 @@ class BatchProducer(NotCopyable):
         self._prepare(topic)
         delivery = self._add_to_companion(topic, scheduling.record(cached, draft, partition))
         return ScheduledDelivery(delivery.batch, delivery.index, draft.id)
+
+    def schedule_and_wait(
+        self,
+        topic: str,
+        value: object,
+        key: object = None,
+        headers: HeadersLike | None = None,
+        partition: int | None = None,
+        *,
+        delay_ms: int | None = None,
+        deliver_at: datetime | int | None = None,
+        id: str | None = None,  # noqa: A002 as in `schedule`
+        timeout: float,
+    ) -> str:
+        """Like `schedule`, but wait until the record is stored, for `timeout` seconds in all.
+
+        Returns:
+            The record's id. With an `id` of your own, repeating the call before the record is due
+            replaces it, so that is safe even after `DeliveryUnknown`.
+
+        Raises:
+            RinglogError: As for `send_and_wait`.
+        """
+        self._client.check_not_io_thread("schedule_and_wait()")
+        until_ms = monotonic_ms() + check_timeout(timeout) * 1000
+        scheduling = self._scheduling
+        record = self._send_path.record_of(topic, value, key, headers)
+        draft = scheduling.draft(record, delay_ms, deliver_at, id)
+        scheduling.forget_refusing_limits(existing_topic(topic), draft)
+
+        def store() -> None:
+            cached = self._send_path.cached_topic(topic, draft.record, partition)
+            if cached is None or not scheduling.is_prepared(topic):
+                cached = self._look_up_by(topic, until_ms, timeout)
+                try:
+                    operations.run(self._client, None, scheduling.prepare(topic, until_ms))
+                except (DeadlineExceeded, NoBrokerReachable) as error:
+                    raise not_sent_error(timeout, self.health()) from error
+            stored = scheduling.record(cached, draft, partition)
+            self._store_by(topic + SUFFIX, stored, 0, until_ms, timeout)
+
+        was_prepared = scheduling.is_prepared(topic)
+        try:
+            store()
+        except UnknownTopic:
+            if not was_prepared:
+                raise
+            store()  # nothing was stored, and the topic may have been recreated
+        return draft.id
 
     def cancel_scheduled(self, topic: str, id: str) -> Delivery:  # noqa: A002 as in `schedule`
         """Cancel a scheduled record. That is certain if this succeeds before the due time.

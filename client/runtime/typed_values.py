@@ -13,6 +13,7 @@ import msgspec
 import msgspec.inspect
 
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.runtime.invalid_fields import raise_if_several
 
 if TYPE_CHECKING:
     from pydantic import TypeAdapter
@@ -94,7 +95,11 @@ def typed_deserializer(kind: object, deserializer: Decode | str | None) -> Decod
 
 def _decode(decode: Callable[[bytes], object], kind: object, data: bytes | None) -> object:
     if data is not None:
-        return decode(data)
+        try:
+            return decode(data)
+        except msgspec.ValidationError:
+            raise_if_several(partial(msgspec.json.decode, data), kind, _check_as_json)
+            raise
     try:
         return convert(None, kind)
     except ValueError:
@@ -106,7 +111,17 @@ def _decode(decode: Callable[[bytes], object], kind: object, data: bytes | None)
 def _convert_result(deserializer: Decode, kind: object, data: bytes | None) -> object:
     value = deserializer(data)
     # The consumer reports a coroutine as a programming error, not as an invalid record.
-    return value if isinstance(value, CoroutineType) else convert(value, kind)
+    if isinstance(value, CoroutineType):
+        return value
+    try:
+        return convert(value, kind)
+    except msgspec.ValidationError:
+        raise_if_several(lambda: value, kind, convert)
+        raise
+
+
+def _check_as_json(value: object, kind: object) -> object:
+    return json_decoder(kind)(msgspec.json.encode(value))
 
 
 def _is_pydantic(kind: object) -> bool:

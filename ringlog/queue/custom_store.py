@@ -2,8 +2,9 @@
 
 import asyncio
 import contextlib
+import inspect
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol, runtime_checkable
 
@@ -87,8 +88,14 @@ class CustomStore(Store):
         async with contextlib.AsyncExitStack() as stack:
             for backend in self.buckets:
                 if hasattr(backend, "close"):
-                    stack.push_async_callback(backend.close)
+                    stack.push_async_callback(_call_plain_or_async, backend.close)
                 stack.push_async_callback(backend.flush)
+
+
+async def _call_plain_or_async(method: Callable[[], object]) -> None:
+    result = method()
+    if inspect.isawaitable(result):
+        await result
 
 
 class CustomCursor:

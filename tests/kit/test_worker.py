@@ -15,6 +15,7 @@ from ringlog.envelope import Envelope
 from ringlog.tools.cli.worker.function import load
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic
+from tests.fixtures.mirror import Pair
 from tests.fixtures.processes import environment, running
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, runs, until
 
@@ -56,6 +57,18 @@ async def charge_async(order: Order):
         await asyncio.sleep(0.01)
     note("done", order.total)
 
+def lifespan():
+    note("done", "opened")
+    yield
+    note("done", "closed")
+
+async def lifespan_async():
+    note("done", "opened")
+    yield
+    note("done", "closed")
+
+def text(value: str): note("done", value)
+async def blocks_loop(order: Order): charge(order)
 def leave(order): sys.exit(0)
 async def leave_async(order): sys.exit(0)
 def untyped(value): return value
@@ -223,7 +236,7 @@ def test_outage_on_a_quiet_topic_dead_letters_nothing(shop, function):
     shop.send({"total": 1})
     (shop.folder / "down").touch()
     with shop.worker(function, "--until-end") as process:
-        logged(process, "paused after 4 failures of one record.* the database is down")
+        logged(process, "paused after an outage error.* the database is down")
         until(lambda: len(shop.lines("started")) > 4)
         (shop.folder / "down").unlink()
         assert process.wait(WAIT_TIMEOUT_S) == 0
@@ -377,3 +390,83 @@ def test_only_a_batch_job_gives_up_on_a_stopped_broker(tmp_path):
         logged(waiting, "waiting: ")
         waiting.terminate()
         assert (waiting.wait(WAIT_TIMEOUT_S), batch.wait(WAIT_TIMEOUT_S)) == (0, 4)
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("suffix", ["", "_async"])
+def test_lifespan_surrounds_the_jobs(shop, suffix):
+    shop.send({"total": 1})
+    with shop.worker(f"charge{suffix}", "--lifespan", f"shop:lifespan{suffix}") as process:
+        until(lambda: "1" in shop.lines("done"))
+        process.terminate()
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    assert shop.lines("done") == ["opened", "1", "closed"]
+
+
+@pytest.mark.full
+@pytest.mark.parametrize(
+    ("options", "value", "warnings"),
+    [([], '"a"', 1), (["--value-format=text"], '"a"', 0), (["--value-format=json"], "a", 0)],
+)
+def test_value_format(shop, options, value, warnings):
+    shop.send("a", "a")
+    with shop.worker("text", "--until-end", *options) as process:
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+        assert process.stderr.read().count(b"--value-format json") == warnings
+    assert shop.lines("done") == [value] * 2
+
+
+@pytest.mark.full
+def test_new_settings_apply_beside_old_workers_and_outlast_their_restarts(shop):
+    shop.send({"total": 1})
+    options = ("--max-attempts=2", "--processes=1", "--pause-on=OSError")
+    with shop.worker("charge", *options) as old:
+        child = int(logged(old, r"\[(\d+)\] .*max_attempts=2")[1])
+        changed = ("--max-attempts=9", "--max-processing=7", "--retry-backoff=1m")
+        with shop.worker("charge", *changed, "--until-end") as new:
+            assert new.wait(WAIT_TIMEOUT_S) == 0
+        os.kill(child, signal.SIGTERM)
+        assert logged(old, "max_attempts=.*")[0] == "max_attempts=9 and max_processing_ms=7000"
+        with shop.worker("charge", "--mode=shared") as refused:
+            logged(refused, f"ringlog group alter {shop.name} --config group_mode=shared")
+            assert refused.wait(WAIT_TIMEOUT_S) == 3
+
+
+@pytest.mark.parametrize(
+    ("function", "started"),
+    [
+        pytest.param("charge", 5, marks=pytest.mark.long),
+        pytest.param("charge_async", 5, marks=pytest.mark.full),
+        pytest.param("blocks_loop", 1, marks=pytest.mark.long),
+    ],
+)
+def test_worker_that_can_start_no_job_fails_its_health_check_and_exits(shop, function, started):
+    shop.send(*[{"total": 1}] * 9)
+    (shop.folder / "hold").touch()
+    with shop.worker(function, "--max-processing=1", "--metrics-listen=127.0.0.1:0") as process:
+        port = int(logged(process, r":(\d+)/metrics")[1])
+
+        def status():
+            connection = HTTPConnection("127.0.0.1", port)
+            connection.request("GET", "/healthz")
+            with connection.getresponse() as response:
+                return response.status
+
+        until(lambda: status() == 503)
+        logged(process, "exiting, because")
+        assert process.wait(WAIT_TIMEOUT_S) == 1
+    assert len(shop.lines("started")) == started
+
+
+@pytest.mark.full
+def test_follows_a_switch_to_the_standby(tmp_path):
+    with Pair(tmp_path) as pair:
+        shop = Shop(tmp_path, pair.first.address)
+        shop.send({"total": 1})
+        with pair.mirror(), shop.worker("charge", "--standby-servers", pair.second.address):
+            until(lambda: shop.lines("done"))
+            pair.wait_for_copy(shop.name)
+            pair.promote(pair.second)
+            with BatchProducer(pair.second.address) as producer:
+                producer.send(shop.name, b'{"total": 2}')
+            until(lambda: "2" in shop.lines("done"))

@@ -207,3 +207,17 @@ async def test_queue_object_opens_on_first_use(broker):
         await queue.Queue(system, "q").get()
     with pytest.raises(InvalidArgument, match=r"ringlog\.init"):
         await queue.write_queue("q", "id")
+
+
+@with_session
+async def test_close_of_a_backend_may_be_a_plain_method(broker):
+    closed = []
+
+    class Plain(queue.MemoryBackend):
+        def close(self):
+            closed.append(self)
+
+    queue.register_backend("plain", Plain)
+    await queue.write("q", backend="plain", num_buckets=3)
+    await ringlog.shutdown()
+    assert len(closed) == 3

@@ -11,7 +11,16 @@ from collections.abc import Callable, Iterable, Iterator
 
 from ringlog import client
 from ringlog.broker.groups.state.settings import CHOICES, Settings
-from ringlog.client import cluster_info, errors, group_info, health, metrics, record, topic_info
+from ringlog.client import (
+    cluster_info,
+    decisions,
+    errors,
+    group_info,
+    health,
+    metrics,
+    record,
+    topic_info,
+)
 from ringlog.client.admin import sync as admin
 from ringlog.client.admin.compaction import CompactedPartition
 from ringlog.client.admin.transactions import TransactionInfo
@@ -201,6 +210,8 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         fetcher.Lost,
         health.Health,
         metrics.ConsumerMetrics,
+        decisions.RetryLater,
+        decisions.RejectRecord,
     ),
 }
 """The result types of each client class, in page order."""

@@ -55,7 +55,11 @@ def _command(words: str, command: click.Command) -> list[str]:
     # Remove click's "do not rewrap" marker.
     text = inspect.cleandoc(command.help or "").replace("\b\n", "")
     lines = [f"## {' '.join([words, *arguments])}", "", text]
-    options = [option for option in command.params if isinstance(option, click.Option)]
+    options = [
+        option
+        for option in command.params
+        if isinstance(option, click.Option) and not option.hidden
+    ]
     if options:
         lines += ["", "| option | meaning |", "|---|---|"]
     for option in options:

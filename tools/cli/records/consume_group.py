@@ -16,7 +16,7 @@ from operator import attrgetter
 
 from ringlog.client import Admin, Consumer, Record
 from ringlog.client.consumer.config import GROUP_DEFAULT
-from ringlog.client.consumer.group_operations import MAX_DELAY_MS
+from ringlog.client.decisions import MAX_DELAY_MS
 from ringlog.client.errors import InvalidArgument, InvalidGroup, UnknownGroup
 from ringlog.client.group_info import GroupProgress
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX, DEAD_LETTERS, owner_of

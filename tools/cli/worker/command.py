@@ -1,7 +1,10 @@
 """`ringlog worker`: its options, and the consumer settings that they stand for."""
 
 import logging
-from contextlib import ExitStack, suppress
+import os
+from collections.abc import Iterable
+from contextlib import ExitStack, nullcontext, suppress
+from functools import partial
 from typing import Any
 
 import click
@@ -11,12 +14,18 @@ from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.units import DURATION
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option
-from ringlog.tools.cli.worker.function import load
+from ringlog.tools.cli.worker.function import load, load_exception
+from ringlog.tools.cli.worker.lifespan import load_lifespan
 from ringlog.tools.cli.worker.running import Worker
 from ringlog.tools.cli.worker.supervisor import supervise
+from ringlog.tools.cli.worker.values import value_settings
 
 PAUSE_AFTER_FAILURES = 3
 MAX_PORT = 65_535
+DEFAULT_BACKOFF_MAX_MS = 30_000
+GROUP_DURATIONS = ("max_processing", "retry_backoff", "retry_backoff_max")
+GROUP_OPTIONS = ("mode", "max_attempts", *GROUP_DURATIONS)
+"""The options that are stored with the group."""
 
 
 @click.command("worker")
@@ -38,17 +47,33 @@ MAX_PORT = 65_535
 @click.option(
     "--mode",
     type=click.Choice(["ordered", "exclusive", "shared"]),
-    help="The mode of a new group. With shared, several processes can work on one partition.",
+    help="The group's mode. With shared, several processes can work on one partition.",
 )
 @click.option(
     "--max-attempts",
     type=click.IntRange(min=1),
-    help="Attempts before a new group dead-letters a record. Default: 4.",
+    help="Attempts before a record is dead-lettered. A new group has 4.",
 )
 @click.option(
     "--max-processing",
     type=Amount(DURATION, "s", FiniteRange(1, 86_400)),
-    help="Seconds that a call may take before a new group retries its record. Default: 300.",
+    help="Seconds after which a call counts as hung. A new group has 300.",
+)
+@click.option(
+    "--retry-backoff",
+    type=Amount(DURATION, "s", FiniteRange(0, 86_400)),
+    help="Seconds before the first retry, doubled for each further one. A new group has 0.5.",
+)
+@click.option(
+    "--retry-backoff-max",
+    type=Amount(DURATION, "s", FiniteRange(0, 86_400)),
+    help="The longest backoff, in seconds. A new group has 30, or --retry-backoff if that is more.",
+)
+@click.option(
+    "--pause-on",
+    multiple=True,
+    metavar="MODULE:CLASS",
+    help="An exception that means an outage, besides connection errors and timeouts. Repeatable.",
 )
 @click.option(
     "--max-pause",
@@ -74,6 +99,22 @@ MAX_PORT = 65_535
     metavar="HOST:PORT",
     help="Serve /metrics, /healthz and /readyz. Each further process uses the next port.",
 )
+@click.option(
+    "--lifespan",
+    metavar="MODULE:FUNCTION",
+    help="A function that opens resources, yields, and closes them. It runs in each process.",
+)
+@click.option(
+    "--value-format",
+    type=click.Choice(["json", "text"]),
+    help="How values are stored. Default: JSON, unless the function takes str or bytes.",
+)
+@click.option(
+    "--standby-servers",
+    metavar="HOST:PORT,...",
+    help="Brokers of the standby site, where the worker continues after a failover.",
+)
+@click.option("--joined-fd", type=int, hidden=True, help="The pipe to the parent process.")
 @bootstrap_option
 def command(**options: Any) -> int:  # noqa: ANN401 click has converted them
     """Call a Python function for each record, with retries and dead letters.
@@ -92,7 +133,12 @@ def command(**options: Any) -> int:  # noqa: ANN401 click has converted them
     if options["processes"]:
         _log_to_stderr()
         commands = [_child_arguments(options | {"metrics_listen": one}) for one in endpoints]
-        return supervise(commands, options["shutdown_timeout"], until_end=options["until_end"])
+        return supervise(
+            commands,
+            _flags(options, GROUP_OPTIONS),
+            options["shutdown_timeout"],
+            until_end=options["until_end"],
+        )
     with suppress(KeyboardInterrupt), ExitStack() as stack:
         worker = _worker(options)
         _log_to_stderr()
@@ -117,25 +163,41 @@ def _worker(options: dict[str, Any]) -> Worker:
         "group_id": options["group"],
         "group_mode": options["mode"],
         "max_attempts": options["max_attempts"],
-        "value_type": function.value_type,
+        "replace_group_settings": True,
+        "standby_servers": options["standby_servers"],
+        **value_settings(function, options["value_format"]),
         "deserialization_errors": "dead-letter",
     }
-    if options["max_processing"]:
-        settings["max_processing_ms"] = round(options["max_processing"] * 1000)
+    for name in GROUP_DURATIONS:
+        if options[name] is not None:
+            settings[f"{name}_ms"] = round(options[name] * 1000)
+    if settings.get("retry_backoff_ms", 0) > DEFAULT_BACKOFF_MAX_MS:
+        settings.setdefault("retry_backoff_max_ms", settings["retry_backoff_ms"])
+    if options["pause_on"] and not options["max_pause"]:
+        raise InvalidArgument(
+            "--pause-on has no effect with --max-pause 0", hint="omit one of them"
+        )
     if options["max_pause"]:
         settings |= {
             "pause_after_failures": PAUSE_AFTER_FAILURES,
-            "pause_counts_retries": False,  # a bad record must not hold up the others
+            "pause_on": [load_exception(name) for name in options["pause_on"]],
             "max_pause_ms": max(1, round(options["max_pause"] * 1000)),
         }
     return Worker(
-        function,
-        options["topics"],
-        settings,
-        options["concurrency"],
-        options["until_end"],
-        options["shutdown_timeout"],
+        function=function,
+        topics=options["topics"],
+        settings=settings,
+        concurrency=options["concurrency"],
+        until_end=options["until_end"],
+        shutdown_timeout_s=options["shutdown_timeout"],
+        lifespan=nullcontext if options["lifespan"] is None else load_lifespan(options["lifespan"]),
+        on_joined=partial(_tell_supervisor, options["joined_fd"]),
     )
+
+
+def _tell_supervisor(descriptor: int | None) -> None:
+    if descriptor is not None:
+        os.write(descriptor, b"1")
 
 
 def _metrics_endpoints(listen: str | None, count: int) -> list[Endpoint | None]:
@@ -158,9 +220,14 @@ def _metrics_endpoints(listen: str | None, count: int) -> list[Endpoint | None]:
 
 def _child_arguments(options: dict[str, Any]) -> list[str]:
     """Return the command line of one child. It inherits `--credentials` in its environment."""
-    arguments = ["worker", *(f"--topic={topic}" for topic in options["topics"])]
+    arguments = [f"--topic={topic}" for topic in options["topics"]]
+    arguments += [f"--pause-on={name}" for name in options["pause_on"]]
     arguments += ["--until-end"] if options["until_end"] else []
-    for name, value in options.items():
-        if value is not None and name not in {"function", "topics", "until_end", "processes"}:
-            arguments.append(f"--{name.replace('_', '-')}={value}")
+    special = {"function", "topics", "pause_on", "until_end", "processes", *GROUP_OPTIONS}
+    arguments += _flags(options, (name for name in options if name not in special))
     return [*arguments, "--", options["function"]]
+
+
+def _flags(options: dict[str, Any], names: Iterable[str]) -> list[str]:
+    given = (name for name in names if options[name] is not None)
+    return [f"--{name.replace('_', '-')}={options[name]}" for name in given]

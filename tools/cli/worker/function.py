@@ -54,7 +54,7 @@ def load(target: str) -> Function:
     Raises:
         InvalidArgument: It cannot be imported, or cannot be called with one argument.
     """
-    call = _import(target)
+    call = import_object(target)
     if not callable(call) or inspect.isclass(call):
         raise InvalidArgument(f"{target} is not a function", hint=_EXAMPLE)
     inner = inspect.unwrap(call)
@@ -75,7 +75,21 @@ def load(target: str) -> Function:
     return Function(call, _resolve(target, annotation, body), is_async)
 
 
-def _import(target: str) -> object:
+def load_exception(name: str) -> type[BaseException]:
+    """Import the class for `--pause-on`: `module:Class`, `module.Class` or a built-in name."""
+    module, _, attribute = name.rpartition(":" if ":" in name else ".")
+    hint = "for example billing:GatewayDown, or OSError"
+    try:
+        found = import_object(f"{module or 'builtins'}:{attribute}")
+    except InvalidArgument as error:
+        raise InvalidArgument(f"--pause-on: {error.cause}", hint=hint) from error
+    if not isinstance(found, type) or not issubclass(found, BaseException):
+        raise InvalidArgument(f"--pause-on {name} is not an exception class", hint=hint)
+    return found
+
+
+def import_object(target: str) -> object:
+    """Import `module:name`, or raise InvalidArgument."""
     module, _, name = target.partition(":")
     if not all(part.isidentifier() for part in (*module.split("."), *name.split("."))):
         raise InvalidArgument(f"{target!r} does not have the form MODULE:FUNCTION", hint=_EXAMPLE)

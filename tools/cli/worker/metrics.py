@@ -14,7 +14,7 @@ _PREFIX = "ringlog_worker_"
 _COUNTERS = {
     "records_acked": "Records that the function has handled.",
     "records_nacked": "Failed attempts, including timeouts.",
-    "records_rejected": "Records that were dead-lettered because they are invalid.",
+    "records_rejected": "Records that were dead-lettered as invalid or rejected.",
     "fetch_errors": "Failed requests to a partition's leader.",
 }
 
@@ -45,9 +45,13 @@ class _WorkerCollector(Collector):
 @contextmanager
 def serving_metrics(worker: Worker, endpoint: Endpoint) -> Iterator[None]:
     """Serve `/metrics`, `/healthz` and `/readyz`. A worker is ready once it has joined."""
-    listener = MetricsListener(
-        endpoint, lambda call: call(), lambda: "serving" if worker.consumer else "starting"
-    )
+
+    def state() -> str:
+        if worker.watchdog.problem:
+            return "stuck"
+        return "serving" if worker.consumer else "starting"
+
+    listener = MetricsListener(endpoint, lambda call: call(), state)
     with closing(listener):
         listener.export(_WorkerCollector(worker))
         log.info("serving metrics on http://%s/metrics", listener.endpoint)

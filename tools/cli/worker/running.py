@@ -5,7 +5,7 @@ import logging
 import signal
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -20,9 +20,13 @@ from ringlog.client.errors import (
     UnknownTopic,
 )
 from ringlog.tools.cli.worker.function import Function
+from ringlog.tools.cli.worker.lifespan import Lifespan, opened, opened_async
+from ringlog.tools.cli.worker.watchdog import Watchdog
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
 
 RETRY_S = 1.0
+MIN_SPARE_HANDLERS = 4
+"""As many hung calls as `concurrency` can be replaced, and at least this many."""
 
 log = logging.getLogger("ringlog.worker")
 
@@ -38,9 +42,16 @@ class Worker:
     concurrency: int
     until_end: bool
     shutdown_timeout_s: float
+    lifespan: Lifespan
+    on_joined: Callable[[], None]
+    watchdog: Watchdog = field(default_factory=Watchdog, init=False)
     consumer: Consumer | AsyncConsumer | None = field(default=None, init=False)
     """Set once it has joined the group."""
     _waits_for: type | None = field(default=None, init=False)
+
+    @property
+    def _spares(self) -> int:
+        return max(MIN_SPARE_HANDLERS, self.concurrency)
 
     def run(self) -> None:
         """Return when the worker has left its group."""
@@ -48,7 +59,8 @@ class Worker:
             if self.function.is_async:
                 asyncio.run(self._run_async())
             else:
-                self._run_blocking()
+                with opened(self.lifespan):
+                    self._run_blocking()
         except SystemExit as error:  # `main` would take it for success
             raise ClientError(
                 f"the function called sys.exit({error.code!r})",
@@ -68,7 +80,9 @@ class Worker:
                         break
                     time.sleep(RETRY_S)
                 handler = self.function.handler(consumer.reject)
-                consumer.run(handler, self.concurrency, until_end=self.until_end)
+                consumer.run(
+                    handler, self.concurrency, until_end=self.until_end, spare_handlers=self._spares
+                )
             except BaseException as error:  # noqa: BLE001 raised again on the main thread
                 ended.set_exception(error)
             else:
@@ -76,13 +90,17 @@ class Worker:
 
         # `run` waits for its handlers even after `close`, so it must not hold up the exit.
         try:
-            with suppress(KeyboardInterrupt):
+            with suppress(KeyboardInterrupt), self.watchdog.watching(consumer):
                 threading.Thread(target=consume, name="ringlog-worker", daemon=True).start()
                 ended.result()
         finally:
             consumer.close(self._begin_shutdown())
 
     async def _run_async(self) -> None:
+        async with opened_async(self.lifespan):
+            await self._consume_async()
+
+    async def _consume_async(self) -> None:
         consumer: AsyncConsumer = AsyncConsumer(**self.settings)
         loop, stop = asyncio.get_running_loop(), asyncio.Event()
 
@@ -95,7 +113,9 @@ class Worker:
                         break
                     await asyncio.sleep(RETRY_S)
                 handler = self.function.handler(consumer.reject)
-                await consumer.run(handler, self.concurrency, until_end=self.until_end)
+                await consumer.run(
+                    handler, self.concurrency, until_end=self.until_end, spare_handlers=self._spares
+                )
             except (Exception, SystemExit) as error:  # noqa: BLE001 raised again after closing
                 return error
             finally:
@@ -105,7 +125,8 @@ class Worker:
         request_stop = partial(loop.call_soon_threadsafe, stop.set)
         with interrupted_by(signal.SIGINT, *TERMINATION_SIGNALS, hear=request_stop):
             task = asyncio.create_task(consume())
-            await stop.wait()
+            with self.watchdog.watching(consumer, loop):
+                await stop.wait()
             error = task.result() if task.done() else None
             await consumer.close(self._begin_shutdown())
         if error is not None:
@@ -124,7 +145,15 @@ class Worker:
                 log.warning("waiting: %s", error)
         else:
             self.consumer = consumer
-            log.info("reading %s in group %s", ", ".join(self.topics), self.settings["group_id"])
+            self.on_joined()
+            stored = consumer.group_settings()
+            log.info(
+                "reading %s in group %s, with max_attempts=%s and max_processing_ms=%s",
+                ", ".join(self.topics),
+                self.settings["group_id"],
+                stored.get("max_attempts"),
+                stored.get("max_processing_ms"),
+            )
 
     def _begin_shutdown(self) -> float:
         """Return the timeout for `close`, which gives half of it to the handlers."""

@@ -4,6 +4,8 @@ Each child is a new interpreter that imports the function itself, so children sh
 """
 
 import logging
+import os
+import select
 import signal
 import subprocess
 import time
@@ -30,11 +32,34 @@ _NOT_CRASHES = {Exit.USAGE, Exit.REFUSED, Exit.UNREACHABLE}
 log = logging.getLogger("ringlog.worker")
 
 
-class _Child:
-    """One process, through its restarts."""
+class _GroupArguments:
+    """The flags that set the group's settings, which children get only until one has joined.
+
+    Otherwise, a child that is restarted during a deployment would undo the new release's settings.
+    A child reports that it has joined by writing to a pipe.
+    """
 
     def __init__(self, arguments: Sequence[str]) -> None:
         self._arguments = arguments
+        self._reader, self.writer = os.pipe()
+
+    def current(self) -> list[str]:
+        """Return the flags for a child that starts now."""
+        has_joined, _, _ = select.select([self._reader], [], [], 0)
+        return [] if has_joined else [*self._arguments, f"--joined-fd={self.writer}"]
+
+    def close(self) -> None:
+        """Close the pipe."""
+        os.close(self._reader)
+        os.close(self.writer)
+
+
+class _Child:
+    """One process, through its restarts."""
+
+    def __init__(self, arguments: Sequence[str], group: _GroupArguments) -> None:
+        self._arguments = arguments
+        self._group = group
         self._delay_s = 0.0
         self._start_s = time.monotonic()
         self.process: subprocess.Popen[bytes] | None = None
@@ -45,7 +70,8 @@ class _Child:
         if self.process is None:
             if now_s >= self._start_s:
                 self.process = subprocess.Popen(
-                    [*PROGRAM, *self._arguments],
+                    [*PROGRAM, "worker", *self._group.current(), *self._arguments],
+                    pass_fds=[self._group.writer],
                     stdin=subprocess.DEVNULL,
                     start_new_session=True,  # Ctrl-C must reach it only once
                     preexec_fn=child_preexec_fn(),  # noqa: PLW1509 makes one system call
@@ -68,10 +94,15 @@ class _Child:
 
 
 def supervise(
-    commands: Sequence[Sequence[str]], shutdown_timeout_s: float, *, until_end: bool
+    commands: Sequence[Sequence[str]],
+    group_arguments: Sequence[str],
+    shutdown_timeout_s: float,
+    *,
+    until_end: bool,
 ) -> int:
-    """Run `ringlog` once for each list of arguments, and return the exit code for all of them."""
-    children = [_Child(arguments) for arguments in commands]
+    """Run a worker for each list of arguments, and return the exit code for all of them."""
+    group = _GroupArguments(group_arguments)
+    children = [_Child(arguments, group) for arguments in commands]
     with interrupted_by(signal.SIGINT, *TERMINATION_SIGNALS, hear=lambda: None), children_tied():
         try:
             while not is_interrupted():
@@ -81,6 +112,7 @@ def supervise(
                 time.sleep(CHECK_S)
         finally:
             _stop([child.process for child in children if child.process], shutdown_timeout_s)
+            group.close()
     return Exit.DONE
 
 

@@ -1,0 +1,39 @@
+"""The exceptions with which a handler decides what becomes of its record."""
+
+from ringlog.client.runtime.config import check_number
+
+MAX_DELAY_MS = 7 * 86_400_000
+"""The longest delay that `nack` accepts, and the longest time that `extend` accepts."""
+
+
+class RetryLater(Exception):
+    """Raise this in a handler of `run` or `ringlog worker` to retry the record.
+
+    It uses up one attempt, so at the last one the record is dead-lettered. It never starts a pause.
+    """
+
+    def __init__(self, reason: str = "", *, delay_ms: int | None = None) -> None:
+        """`delay_ms` is at most 7 days. None uses the group's backoff."""
+        if not isinstance(reason, str):
+            raise TypeError("the reason must be a string; give a delay as RetryLater(delay_ms=...)")
+        if delay_ms is not None:
+            check_number("delay_ms", delay_ms, 0, MAX_DELAY_MS)
+        super().__init__(reason)
+        self.delay_ms = delay_ms
+
+
+class RejectRecord(Exception):
+    """Raise this in a handler of `run` or `ringlog worker` to dead-letter the record at once.
+
+    Its message becomes the dead letter's reason.
+    """
+
+
+def decision_in(error: object) -> RetryLater | RejectRecord | None:
+    """Return the decision that an exception stands for, also if a `TaskGroup` has wrapped it."""
+    if isinstance(error, BaseExceptionGroup):
+        found = [decision_in(one) for one in error.exceptions]
+        if None in found:
+            return None
+        return next((one for one in found if isinstance(one, RejectRecord)), found[0])
+    return error if isinstance(error, RetryLater | RejectRecord) else None

@@ -1,0 +1,88 @@
+"""A restart of a real PostgreSQL costs a worker no dead letter. Run with `tools/test peers`."""
+
+import os
+import shutil
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+
+from ringlog.client import BatchProducer
+from ringlog.tools.launch.ports import HOST, free_port
+from tests.fixtures.software import require
+from tests.fixtures.waiting import until
+from tests.kit.test_worker import Shop
+
+pytestmark = pytest.mark.peers
+
+FUNCTIONS = """
+import asyncpg, psycopg, sqlalchemy
+
+engine = sqlalchemy.create_engine(URL.replace("postgresql", "postgresql+psycopg2"))
+
+async def open_pool():
+    global pool
+    async with asyncpg.create_pool(URL, min_size=2) as pool:
+        yield
+
+def with_psycopg(number: int):
+    note("started", number)
+    with psycopg.connect(URL) as connection:
+        note("done", *connection.execute(f"SELECT {number}").fetchone())
+
+def with_sqlalchemy(number: int):
+    note("started", number)
+    with engine.connect() as connection:
+        note("done", connection.exec_driver_sql(f"SELECT {number}").scalar())
+
+async def with_asyncpg(number: int):
+    note("started", number)
+    note("done", await pool.fetchval(f"SELECT {number}"))
+"""
+
+
+@pytest.fixture(scope="module")
+def postgres():
+    """Yield a server's URL, and a function that runs a command of pg_ctl on it."""
+    require("postgresql")
+    program = max(Path("/usr/lib/postgresql").glob("*/bin/pg_ctl"))
+    user = "nobody" if os.geteuid() == 0 else None  # PostgreSQL refuses to run as root
+    port = free_port()
+    with tempfile.TemporaryDirectory() as folder:
+
+        def control(action, options=f"-h {HOST} -p {port} -k {folder}"):
+            command = [program, action, "-D", "data", "-l", "log", "-o", options]
+            subprocess.run(command, cwd=folder, user=user, check=True)
+
+        if user:
+            shutil.chown(folder, user)
+        control("init", "-U test -A trust --no-sync")
+        control("start")
+        yield f"postgresql://test@{HOST}:{port}/postgres", control
+        control("stop")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "jobs"),
+    [
+        (["with_psycopg"], 1),
+        (["with_sqlalchemy", "--concurrency", "2"], 50),
+        (["with_asyncpg", "--lifespan", "shop:open_pool"], 1),
+    ],
+)
+def test_restart_costs_no_dead_letter(tmp_path, broker, postgres, arguments, jobs):
+    url, control = postgres
+    shop = Shop(tmp_path, broker.address)
+    with (tmp_path / "shop.py").open("a") as module:
+        module.write(f"URL = {url!r}\n{FUNCTIONS}")
+    shop.send(0)
+    with shop.worker(*arguments, "--max-attempts", "1"), BatchProducer(shop.address) as producer:
+        until(lambda: shop.lines("done"))
+        control("stop")
+        for number in range(jobs):
+            producer.send(shop.name, b"%d" % (number + 1))
+        until(lambda: len(shop.lines("started")) > 3)
+        control("start")
+        until(lambda: len(set(shop.lines("done"))) == jobs + 1)
+    assert shop.dead_letters() == 0

@@ -1,0 +1,88 @@
+"""`--lifespan`: a context manager that is open for as long as a process runs jobs."""
+
+import inspect
+import traceback
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    AsyncExitStack,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
+from typing import Any
+
+from ringlog.client.errors import ClientError, InvalidArgument
+from ringlog.tools.cli.worker.function import import_object
+
+Lifespan = Callable[[], Any]
+
+_HINT = "define a function without parameters that opens the resources, yields, and closes them"
+
+
+def load_lifespan(target: str) -> Lifespan:
+    """Import `module:function`. A generator function needs no decorator."""
+    function: Any = import_object(target)
+    try:
+        inspect.signature(function).bind()
+    except (TypeError, ValueError) as error:
+        raise InvalidArgument(f"cannot call --lifespan {target}: {error}", hint=_HINT) from None
+    if inspect.iscoroutinefunction(function):
+        raise InvalidArgument(f"--lifespan {target} does not yield", hint=_HINT)
+    if inspect.isasyncgenfunction(function):
+        return asynccontextmanager(function)
+    return contextmanager(function) if inspect.isgeneratorfunction(function) else function
+
+
+@contextmanager
+def opened(lifespan: Lifespan) -> Iterator[None]:
+    """Run the block inside the lifespan, which closes normally however the block ends."""
+    stack = ExitStack()
+    with _reporting("opening"):
+        stack.enter_context(_blocking(lifespan()))
+    try:
+        yield
+    finally:
+        with _reporting("closing"):
+            stack.close()
+
+
+@asynccontextmanager
+async def opened_async(lifespan: Lifespan) -> AsyncIterator[None]:
+    """Like `opened`, for a blocking or an async lifespan."""
+    stack = AsyncExitStack()
+    with _reporting("opening"):
+        manager = lifespan()
+        if isinstance(manager, AbstractAsyncContextManager):
+            await stack.enter_async_context(manager)
+        else:
+            stack.enter_context(_blocking(manager))
+    try:
+        yield
+    finally:
+        with _reporting("closing"):
+            await stack.aclose()
+
+
+def _blocking(manager: object) -> AbstractContextManager[object]:
+    if isinstance(manager, AbstractContextManager):
+        return manager
+    if isinstance(manager, AbstractAsyncContextManager):
+        raise InvalidArgument(
+            "an async --lifespan needs an async function", hint="make both async, or neither"
+        )
+    raise InvalidArgument("--lifespan did not yield or return a context manager", hint=_HINT)
+
+
+@contextmanager
+def _reporting(step: str) -> Iterator[None]:
+    try:
+        yield
+    except InvalidArgument:
+        raise
+    except Exception as error:
+        traceback.print_exc()
+        raise ClientError(
+            f"{step} the lifespan raised {error!r}", hint="see the traceback above"
+        ) from error

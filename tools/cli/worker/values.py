@@ -1,0 +1,51 @@
+"""How a worker turns a record's bytes into the value that its function takes."""
+
+import json
+import logging
+from contextlib import suppress
+from typing import Any
+
+from ringlog.client.errors import InvalidArgument
+from ringlog.envelope import Envelope
+from ringlog.tools.cli.worker.function import Function
+
+log = logging.getLogger("ringlog.worker")
+
+
+def value_settings(function: Function, value_format: str | None) -> dict[str, Any]:
+    """Return the consumer's `value_type` and `value_deserializer` for `--value-format`."""
+    kind = function.value_type
+    is_text = kind in (str, str | None)
+    if value_format is None:
+        return {"value_type": kind, "value_deserializer": _TextReader() if is_text else None}
+    if function.annotation is Envelope:
+        raise InvalidArgument("an Envelope names its own format", hint="omit --value-format")
+    if value_format == "json":
+        return {"value_type": kind, "value_deserializer": "json"}
+    if not is_text and kind not in (None, Any):
+        raise InvalidArgument(
+            f"--value-format text cannot give the function a {kind!r}",
+            hint="annotate its parameter as str, or use --value-format json",
+        )
+    return {"value_type": kind if is_text else str | None}
+
+
+class _TextReader:
+    """Decodes text, and warns once if it looks like a JSON string."""
+
+    def __init__(self) -> None:
+        self._has_warned = False
+
+    def __call__(self, data: bytes | None) -> str | None:
+        if data is None:
+            return None
+        text = data.decode()
+        if not self._has_warned and text.startswith('"'):
+            with suppress(ValueError):
+                json.loads(text)
+                self._has_warned = True
+                log.warning(
+                    "a value is a JSON string, and the function receives it with its quotes; pass "
+                    "--value-format json to remove them, or --value-format text to keep them"
+                )
+        return text
