@@ -1,27 +1,41 @@
-"""One cluster's backup in an object store: reading and writing its objects, and deleting old ones.
+"""One cluster's backup in an object store: reading, writing and deleting its objects.
 
 Checkpoints are numbered, and a number can be created only once. Of two brokers that both act as
 controller, one therefore fails to write its checkpoint, and its packs are never referred to.
 """
 
 import re
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import islice
+from typing import NamedTuple
 
 from ringlog.client.errors import RinglogError
 from ringlog.copying import formats
 from ringlog.copying.formats import Checkpoint, Extent, Span
-from ringlog.copying.stores import ObjectStore
+from ringlog.copying.stores import PAGE_KEYS, ObjectStore
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.types import Buffer
 
+CREATE_ATTEMPTS = 3
+
 _PACK = re.compile(r"(?P<span>(?P<number>\d+)-[0-9a-f]+)-(?P<index>\d+)(?P<unfinished>\..*)?")
-_DELETED_AT_ONCE = 1_000
 
 
 class StoreFailed(RinglogError):
     """The object store is unreachable, or has refused a request."""
+
+
+class PackName(NamedTuple):
+    """What the key of a pack says."""
+
+    key: str
+    span: str
+    number: int
+    """The first checkpoint that could list its span."""
+    position: int
+    is_finished: bool
+    """False for a temporary file in a directory."""
 
 
 @contextmanager
@@ -44,10 +58,14 @@ class Archive:
 
     @classmethod
     def all_in(cls, store: ObjectStore) -> list["Archive"]:
-        """Return the backups in a store that have a checkpoint."""
+        """Return the backups in a store, including any without a checkpoint."""
         with _trying_to("list the backups"):
             found = [cls(store, name) for name in sorted(store.folders()) if name != "lost+found"]
-        return [one for one in found if one.numbers()]
+        return [one for one in found if one.exists()]
+
+    def exists(self) -> bool:
+        """Return True if a cluster has written here. The probe is its first and last object."""
+        return self._has(f"{self.cluster_id}/probe") or any(self.ascending())
 
     def probe(self) -> None:
         """Refuse a store that lets an object be created twice."""
@@ -58,101 +76,106 @@ class Archive:
                     hint="use one that supports conditional writes (If-None-Match)",
                 )
 
-    def numbers(self) -> list[int]:
-        """Return the numbers of the checkpoints, newest first."""
+    def ascending(self) -> Iterator[int]:
+        """Yield the numbers of the checkpoints, oldest first. Pages are listed on demand."""
         with _trying_to("list the checkpoints"):
-            names = [key[-13:] for key in self._store.under(f"{self.cluster_id}/checkpoints")]
-        return sorted((int(one[1:]) for one in names if re.fullmatch(r"/\d+", one)), reverse=True)
+            for key in self._store.under(f"{self.cluster_id}/checkpoints"):
+                if re.fullmatch(r"/[0-9]{12}", key[-13:]):
+                    yield int(key[-12:])
+
+    def has_checkpoint(self, number: int) -> bool:
+        """Return True if a checkpoint exists, even if it is corrupt."""
+        return self._has(self.checkpoint_key(number))
 
     def checkpoint(self, number: int) -> Checkpoint:
         """Read a checkpoint. Raises DamagedState if it is missing or corrupt."""
-        key = self._checkpoint_key(number)
+        key = self.checkpoint_key(number)
         return formats.decode_checkpoint(key, self._read(key))
 
-    def checkpoints(self, on_damage: Callable[[DamagedState], None]) -> Iterator[Checkpoint]:
-        """Yield the checkpoints that are intact, newest first."""
-        for number in self.numbers():
+    def last_intact(
+        self, numbers: Sequence[int], on_damage: Callable[[DamagedState], None]
+    ) -> Checkpoint | None:
+        """Return the last of these checkpoints that can be read."""
+        for number in reversed(numbers):
             try:
-                yield self.checkpoint(number)
+                return self.checkpoint(number)
             except DamagedState as error:
                 on_damage(error)
+        return None
+
+    def last_up_to(
+        self, numbers: Sequence[int], time_ms: int, on_damage: Callable[[DamagedState], None]
+    ) -> Checkpoint | None:
+        """Return the last intact one of these checkpoints up to a time, by binary search."""
+        best = None
+        while numbers:
+            middle = len(numbers) // 2
+            found = self.last_intact(numbers[: middle + 1], on_damage)
+            if found is not None and found.time_ms > time_ms:
+                numbers = numbers[: numbers.index(found.number)]
+            else:
+                best = found or best
+                numbers = numbers[middle + 1 :]
+        return best
 
     def add_checkpoint(self, checkpoint: Checkpoint) -> None:
         """Write a checkpoint, unless its number is taken."""
-        key = self._checkpoint_key(checkpoint.number)
-        self._create(key, formats.encode_checkpoint(key, checkpoint))
+        key = self.checkpoint_key(checkpoint.number)
+        self.create(key, formats.encode_checkpoint(key, checkpoint))
 
     def pack(self, topic_uuid: bytes, span: Span, index: int) -> list[tuple[Extent, memoryview]]:
         """Read a pack. Raises DamagedState if it is missing or corrupt."""
-        key = self._pack_key(topic_uuid, span, index)
+        key = self.pack_key(topic_uuid, span, index)
         return list(formats.decode_pack(key, self._read(key)))
 
-    def add_pack(
-        self, topic_uuid: bytes, span: Span, parts: Sequence[tuple[Extent, Buffer]]
-    ) -> int:
-        """Write the next pack of a span, and return its size."""
-        key = self._pack_key(topic_uuid, span, span.packs)
-        data = formats.encode_pack(key, parts)
-        self._create(key, data)
-        return len(data)
+    def packs(self, after: str = "") -> Iterator[PackName]:
+        """Yield the packs in the order of their keys. Pages are listed on demand."""
+        with _trying_to("list the packs"):
+            for key in self._store.under(f"{self.cluster_id}/topics", after):
+                if name := _PACK.fullmatch(key.rpartition("/")[2]):
+                    yield PackName(
+                        key=key,
+                        span=name["span"],
+                        number=int(name["number"]),
+                        position=int(name["index"]),
+                        is_finished=not name["unfinished"],
+                    )
 
-    def expire(self, newest: int, before_ms: int, pause: Callable[[], None]) -> set[str]:
-        """Delete what is not needed to restore a time from `before_ms` on.
+    def delete(self, keys: Iterable[str], pause: Callable[[], None] = lambda: None) -> int:
+        """Delete objects, and return their number. `pause` is called before each request."""
+        left = iter(keys)
+        count = 0
+        with _trying_to("delete objects"):
+            while some := list(islice(left, PAGE_KEYS)):
+                pause()
+                self._store.delete(some)
+                count += len(some)
+        return count
 
-        Args:
-            newest: The checkpoint that the caller has just written. Unless it is still the newest,
-                nothing is deleted.
-            before_ms: The start of the retention period.
-            pause: Called between requests. It may raise to end the work.
+    def delete_all(self) -> int:
+        """Delete the backup, and return the number of objects. It can be repeated."""
+        count = self.delete(self._store.under(f"{self.cluster_id}/checkpoints"))
+        count += self.delete(pack.key for pack in self.packs())
+        return count + self.delete([f"{self.cluster_id}/probe"])
 
-        Returns:
-            The names of the spans that a checkpoint refers to, but that lack a pack.
-        """
-        oldest, packs = self._in_use(newest, before_ms, pause)
-        if not oldest:
-            return set()
-        found = dict.fromkeys(packs, 0)
-
-        def unused() -> Iterator[str]:
-            for key in self._store.under(f"{self.cluster_id}/topics"):
-                name = _PACK.fullmatch(key.rpartition("/")[2])
-                if name is None or int(name["number"]) > newest:  # a successor may be writing
-                    continue
-                if name["unfinished"] or int(name["index"]) >= packs.get(name["span"], 0):
-                    yield key
-                else:
-                    found[name["span"]] += 1
-
-        old = (self._checkpoint_key(n) for n in reversed(self.numbers()) if n < oldest)
-        with _trying_to("delete expired objects"):
-            for keys in (old, unused()):  # in this order, no checkpoint ever lacks a pack
-                while some := list(islice(keys, _DELETED_AT_ONCE)):
-                    self._store.delete(some)
-                    pause()
-        return {name for name, count in packs.items() if found[name] < count}
-
-    def _in_use(
-        self, newest: int, before_ms: int, pause: Callable[[], None]
-    ) -> tuple[int, dict[str, int]]:
-        """Return the oldest checkpoint to keep, or 0, and the packs to keep of each span."""
-        packs, oldest = dict[str, int](), 0
-        for checkpoint in self.checkpoints(lambda _error: None):
-            if not oldest and checkpoint.number != newest:
-                break
-            oldest = checkpoint.number
-            copies = (copy for one in checkpoint.topics for copy in (one.done, one.building))
-            for span in (span for copy in copies if copy for span in copy.spans):
-                packs[span.name] = max(span.packs, packs.get(span.name, 0))
-            if checkpoint.time_ms <= before_ms:
-                break
-            pause()
-        return oldest, packs
-
-    def _checkpoint_key(self, number: int) -> str:
+    def checkpoint_key(self, number: int) -> str:
+        """Return the key of a checkpoint."""
         return f"{self.cluster_id}/checkpoints/{number:012}"
 
-    def _pack_key(self, topic_uuid: bytes, span: Span, index: int) -> str:
-        return f"{self.cluster_id}/topics/{topic_uuid.hex()}/{span.name}-{index:03}"
+    def span_prefix(self, topic_uuid: bytes, span: Span) -> str:
+        """Return the start of the keys of a span's packs."""
+        return f"{self.cluster_id}/topics/{topic_uuid.hex()}/{span.name}"
+
+    def pack_key(self, topic_uuid: bytes, span: Span, index: int) -> str:
+        """Return the key of a pack."""
+        return f"{self.span_prefix(topic_uuid, span)}-{index:03}"
+
+    def _has(self, key: str) -> bool:
+        try:
+            self._read(key)
+        except DamagedState:
+            return False
+        return True
 
     def _read(self, key: str) -> Buffer:
         with _trying_to(f"read {key}"):
@@ -162,8 +185,16 @@ class Archive:
                 cause = "the object is missing"
                 raise DamagedState(cause, path=key, hint=formats.REPAIR_HINT) from None
 
-    def _create(self, key: str, data: bytes) -> None:
+    def create(self, key: str, data: bytes) -> None:
+        """Write an object, unless its key is taken."""
         with _trying_to(f"write {key}"):
-            # A retry after a lost response finds its own object.
-            if not self._store.create(key, data) and self._store.read(key) != data:
-                raise StoreFailed(f"another broker has written {key}", hint="try again")
+            for _ in range(CREATE_ATTEMPTS):
+                # A retry after a lost response finds its own object. S3 also refuses a write
+                # during a conflicting request, which may leave no object, and asks for a retry.
+                if self._store.create(key, data):
+                    return
+                with suppress(FileNotFoundError):
+                    if self._store.read(key) == data:
+                        return
+                    raise StoreFailed(f"another broker has written {key}", hint="try again")
+            raise OSError("the store neither takes the object nor has it")

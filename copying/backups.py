@@ -1,45 +1,19 @@
-"""Finds a checkpoint in an object store, and reads and checks its packs."""
+"""Finds checkpoints in a backup, and reads and checks their packs."""
 
-import re
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from datetime import UTC, datetime
 
-from ringlog.client.protocol.mirror import IMPORT_SOURCE
 from ringlog.copying.archive import Archive
 from ringlog.copying.formats import Checkpoint, Extent, Span, TopicBackup
-from ringlog.copying.stores import open_store
 from ringlog.copying.target import ImportRefused
 from ringlog.storage.errors import DamagedState
 
 READ_AHEAD = 3
-ORIGIN = "backup "
-"""The start of `import.source` in a topic that is being restored."""
 
 Pack = list[tuple[Extent, memoryview]]
-
-
-def find_archive(url: str, cluster_id: str | None, *, besides: str = "") -> Archive:
-    """Return the backup of a cluster, or the only one. That of `besides` is the last choice."""
-    found = Archive.all_in(open_store(url))
-    chosen = [one for one in found if cluster_id in {None, one.cluster_id}]
-    chosen = [one for one in chosen if one.cluster_id != besides] or chosen
-    if len(chosen) == 1:
-        return chosen[0]
-    if not found:
-        raise ImportRefused(
-            f"there is no backup in {url}", hint="give the URL that the brokers had as object_store"
-        )
-    names = ", ".join(f"{one.cluster_id} ({_newest(one)})" for one in found[:20])
-    raise ImportRefused(
-        f"{url} holds backups of the clusters {names}", hint="choose with --cluster"
-    )
-
-
-def _newest(archive: Archive) -> str:
-    newest = next(archive.checkpoints(lambda _error: None), None)
-    return "corrupt" if newest is None else f"last at {time_of(newest.time_ms)}"
 
 
 def time_of(ms: int) -> str:
@@ -47,40 +21,48 @@ def time_of(ms: int) -> str:
     return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds")[:-6] + "Z"
 
 
-def find_checkpoint(
-    archive: Archive, at_ms: int | None, pattern: str | None, warn: Callable[[str], None]
-) -> Checkpoint:
-    """Return the newest checkpoint up to `at_ms` that has a topic that matches `pattern`.
+class History:
+    """The checkpoints that a backup has now. Corrupt ones are passed over with a warning."""
 
-    A cluster also backs up a topic that is being restored into it. Such a partial copy must not
-    hide the complete one when the restore is run again.
-    """
+    def __init__(self, archive: Archive, warn: Callable[[str], None]) -> None:
+        self.numbers = list(archive.ascending())
+        self._archive = archive
+        self._warn = warn
 
-    def on_damage(error: DamagedState) -> None:
+    def newest_intact(self) -> Checkpoint | None:
+        """Return the newest checkpoint that can be read."""
+        return self._archive.last_intact(self.numbers, self._on_damage)
+
+    def oldest_intact(self) -> Checkpoint | None:
+        """Return the oldest checkpoint that can be read."""
+        return self._archive.last_intact(self.numbers[::-1], self._on_damage)
+
+    def at(self, at_ms: int | None) -> Checkpoint:
+        """Return the last intact checkpoint up to a time. With None, the newest must be intact."""
         if at_ms is None:
-            error.hint = "add --at now to use the newest checkpoint that is intact"
-            raise error
-        warn(str(error))
+            try:
+                return self._archive.checkpoint(max(self.numbers, default=0))
+            except DamagedState as error:
+                error.hint = "add --at now to use the newest checkpoint that is intact"
+                raise
+        if found := self._archive.last_up_to(self.numbers, at_ms, self._on_damage):
+            return found
+        oldest = self.oldest_intact()
+        raise ImportRefused(
+            f"the backup has no checkpoint up to {time_of(at_ms)}",
+            hint=f"the oldest is from {time_of(oldest.time_ms)}" if oldest else "none is intact",
+        )
 
-    oldest_ms = 0
-    for checkpoint in archive.checkpoints(on_damage):
-        oldest_ms = checkpoint.time_ms
-        is_in_time = at_ms is None or checkpoint.time_ms <= at_ms
-        sources = [one.config.get(IMPORT_SOURCE, "") for one in matching(checkpoint, pattern)]
-        has_topics = sources and not any(one.startswith(ORIGIN) for one in sources)
-        if is_in_time and (pattern is None or has_topics):
-            return checkpoint
-    what = "" if pattern is None else f" with a topic that matches {pattern!r}"
-    when = "" if at_ms is None else f" up to {time_of(at_ms)}"
-    raise ImportRefused(
-        f"the backup has no checkpoint{when}{what}",
-        hint=f"the oldest is from {time_of(oldest_ms)}" if oldest_ms else "none is intact",
-    )
+    def back_from(self, checkpoint: Checkpoint | None) -> Iterator[Checkpoint]:
+        """Yield a checkpoint, and then each earlier one that may be the last of some topic."""
+        while checkpoint is not None:
+            yield checkpoint
+            number = checkpoint.number - 1 if checkpoint.earlier is None else checkpoint.earlier
+            earlier = self.numbers[: bisect_right(self.numbers, number)]
+            checkpoint = self._archive.last_intact(earlier, self._on_damage)
 
-
-def matching(checkpoint: Checkpoint, pattern: str | None) -> list[TopicBackup]:
-    """Return the topics whose whole name matches, or all."""
-    return [one for one in checkpoint.topics if pattern is None or re.fullmatch(pattern, one.name)]
+    def _on_damage(self, error: DamagedState) -> None:
+        self._warn(str(error))
 
 
 def read_packs(
@@ -105,7 +87,7 @@ def damaged_objects(
     archive: Archive, topics: Sequence[TopicBackup], on_progress: Callable[[int, int], None]
 ) -> list[str]:
     """Read every pack of the topics, and describe those that are missing or corrupt."""
-    spans = [(topic, span) for topic in topics if topic.done for span in topic.done.spans]
+    spans = [(topic, span) for topic in topics for span in topic.spans]
     done, total, found = 0, sum(span.size_bytes for _, span in spans), []
     for topic, size_bytes, pack in read_packs(archive, spans):
         try:

@@ -1,4 +1,4 @@
-"""The objects of a backup, format 1. Field names and orders are a stored format.
+"""The objects of a backup. Field names and orders are a stored format.
 
     <cluster id>/checkpoints/<number>          what can be restored, and from which packs
     <cluster id>/topics/<UUID>/<span>-<index>  a pack: record batches of one topic
@@ -6,6 +6,9 @@
 Each object begins with `RLBK`, the format, and a CRC-32C of its key and the rest. In a checkpoint
 the rest is compressed MessagePack. In a pack it is the size of the list of extents, that list in
 MessagePack, and the batches of each extent.
+
+Format 2 adds tails. Only a checkpoint that has one is written in it, because release 0.3.0 can
+safely ignore the other fields that it does not know.
 """
 
 import struct
@@ -15,15 +18,20 @@ from collections.abc import Iterator, Sequence
 import msgspec
 from crc32c import crc32c
 
-from ringlog.client.protocol.mirror import GroupProgress
+from ringlog.client.protocol.mirror import IMPORT_SOURCE, GroupProgress
 from ringlog.registry.access import AccessState
 from ringlog.storage.errors import DamagedState, StorageError
+from ringlog.storage.state.transaction_state import TransactionState
 from ringlog.storage.types import Buffer
 
-FORMAT = 1
+FIRST_FORMAT = 1
+FORMAT = 2
 _MAGIC = b"RLBK"
 _HEADER = struct.Struct(">4sHI")
 _SIZE = struct.Struct(">I")
+
+ORIGIN = "backup "
+"""The start of `import.source` in a topic that is being restored."""
 
 REPAIR_HINT = (
     "restore the other topics with --topics, or an earlier state with --at; if the cluster is "
@@ -82,6 +90,14 @@ class Copy(msgspec.Struct, frozen=True):
         return sum(span.size_bytes for span in self.spans)
 
 
+class Tail(msgspec.Struct, frozen=True):
+    """The batches that follow a copy and were behind open transactions, as the log stores them."""
+
+    span: Span
+    outcomes: dict[int, TransactionState]
+    """For each partition, the transactions to leave out: those that were aborted or still open."""
+
+
 class TopicBackup(msgspec.Struct, frozen=True):
     """A topic's settings and records."""
 
@@ -94,6 +110,31 @@ class TopicBackup(msgspec.Struct, frozen=True):
     """The copy to restore."""
     building: Copy | None = None
     """An unfinished upload, which the next round continues."""
+    tail: Tail | None = None
+    """Restored after `done`."""
+
+    @property
+    def spans(self) -> tuple[Span, ...]:
+        """The spans to restore, in order."""
+        spans = self.done.spans if self.done else ()
+        return (*spans, self.tail.span) if self.tail else spans
+
+    @property
+    def ends(self) -> list[int]:
+        """The end offset of each partition after a restore."""
+        later = self.tail.span.ends if self.tail else {}
+        partitions = self.done.partitions if self.done else ()
+        return [later.get(number, one.end) for number, one in enumerate(partitions)]
+
+    @property
+    def offsets(self) -> int:
+        """The number of offsets to restore. Compaction and transactions leave some empty."""
+        return sum(self.ends) - sum(one.start for one in self.done.partitions) if self.done else 0
+
+    @property
+    def is_being_restored(self) -> bool:
+        """Whether this is only the partial result of a restore into the backed-up cluster."""
+        return self.config.get(IMPORT_SOURCE, "").startswith(ORIGIN)
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
@@ -108,11 +149,37 @@ class Checkpoint(msgspec.Struct, frozen=True):
     access: AccessState = msgspec.field(default_factory=AccessState)
     problems: tuple[str, ...] = ()
     """Why some parts are older than `time_ms`, or missing."""
+    writer: str = ""
+    """The id of the controller that wrote it. Empty if that ran release 0.3.0."""
+    interval_ms: int = 0
+    earlier: int | None = None
+    """The last checkpoint with a topic that its successor lacks, 0 if none, or None if unknown.
+
+    Following these links finds each deleted topic without reading every checkpoint.
+    """
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the packs that a restore reads."""
+        return sum(span.size_bytes for topic in self.topics for span in topic.spans)
+
+    def spans(self) -> Iterator[tuple[bytes, Span]]:
+        """Yield each span that it refers to, with the UUID of its topic."""
+        for topic in self.topics:
+            for span in (*topic.spans, *(topic.building.spans if topic.building else ())):
+                yield topic.topic_uuid, span
+
+    def link_from(self, topics: Sequence[TopicBackup]) -> int:
+        """Return `earlier` for the next checkpoint, which has these topics."""
+        ours = {one.topic_uuid for one in self.topics if not one.is_being_restored}
+        theirs = {one.topic_uuid for one in topics if not one.is_being_restored}
+        return self.number if self.earlier is None or ours - theirs else self.earlier
 
 
 def encode_checkpoint(key: str, checkpoint: Checkpoint) -> bytes:
     """Return the object for a checkpoint."""
-    return _seal(key, [zlib.compress(msgspec.msgpack.encode(checkpoint))])
+    version = FORMAT if any(one.tail for one in checkpoint.topics) else FIRST_FORMAT
+    return _seal(key, version, [zlib.compress(msgspec.msgpack.encode(checkpoint))])
 
 
 def decode_checkpoint(key: str, data: Buffer) -> Checkpoint:
@@ -123,7 +190,8 @@ def decode_checkpoint(key: str, data: Buffer) -> Checkpoint:
 def encode_pack(key: str, parts: Sequence[tuple[Extent, Buffer]]) -> bytes:
     """Return the object for extents and their batches."""
     extents = msgspec.msgpack.encode([extent for extent, _ in parts])
-    return _seal(key, [_SIZE.pack(len(extents)), extents, *(data for _, data in parts)])
+    batches = (data for _, data in parts)
+    return _seal(key, FIRST_FORMAT, [_SIZE.pack(len(extents)), extents, *batches])
 
 
 def decode_pack(key: str, data: Buffer) -> Iterator[tuple[Extent, memoryview]]:
@@ -142,8 +210,8 @@ def _checksum(key: str, version: int, parts: Sequence[Buffer]) -> int:
     return value
 
 
-def _seal(key: str, parts: Sequence[Buffer]) -> bytes:
-    return b"".join([_HEADER.pack(_MAGIC, FORMAT, _checksum(key, FORMAT, parts)), *parts])
+def _seal(key: str, version: int, parts: Sequence[Buffer]) -> bytes:
+    return b"".join([_HEADER.pack(_MAGIC, version, _checksum(key, version, parts)), *parts])
 
 
 def _unseal(key: str, data: Buffer) -> memoryview:

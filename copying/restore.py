@@ -1,6 +1,5 @@
-"""Restores topics, groups and users from a checkpoint. It only reads the backup."""
+"""Restores topics, groups and users from checkpoints. It only reads the backup."""
 
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
@@ -12,43 +11,51 @@ from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.ancestors import Ancestor, ancestors_of
 from ringlog.client.protocol.chunking import chunk_slices
-from ringlog.client.protocol.mirror import IMPORT_SOURCE, GroupProgress
-from ringlog.client.protocol.owned_topics import DEAD_LETTERS, Ownership, owner_of
+from ringlog.client.protocol.mirror import IMPORT_SOURCE, GroupProgress, lineage_of
+from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
 from ringlog.client.protocol.scheduled import (
     PrepareScheduleRequest,
     PrepareScheduleResponse,
 )
-from ringlog.copying.archive import Archive
-from ringlog.copying.backups import ORIGIN, Pack, matching, read_packs, time_of
-from ringlog.copying.formats import Checkpoint, Copy, TopicBackup
+from ringlog.copying.backups import Pack, read_packs, time_of
+from ringlog.copying.formats import ORIGIN, Copy, TopicBackup
+from ringlog.copying.selection import Chosen, Selection, sources_in
 from ringlog.copying.target import TIMEOUT_MS, Batch, Chunk, ImportRefused, Key, Target, Topic
-from ringlog.storage.records.batch import HEADER_SIZE, BatchHeader, iter_batches, pack_header
+from ringlog.storage.log.committed_view import committed_view
+from ringlog.storage.log.read import ReadResult
+from ringlog.storage.records.batch import (
+    HEADER_SIZE,
+    BatchHeader,
+    iter_batches,
+    pack_header,
+    read_header,
+)
 from ringlog.storage.records.gaps import clip_gap
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH
-from ringlog.storage.types import NO_PRODUCER_ID, Buffer
+from ringlog.storage.types import NO_PRODUCER_ID, Buffer, Offset
 
 _MIN_INSYNC = "min.insync.replicas"
 
 
 class Choice(NamedTuple):
-    """What to restore, and how."""
+    """How to restore."""
 
-    pattern: str | None
-    """Selects topics. None selects all, and the users too."""
     suffix: str
     """Added to the names. Such topics get no groups and no dead letters."""
     config: Mapping[str, str]
 
 
 class Restored(NamedTuple):
-    """A restored topic."""
+    """A topic as it is restored."""
 
     topic: str
     partitions: int
     offsets: int
     groups: int
     up_to: str
+    checkpoint: int
 
 
 class _Item(NamedTuple):
@@ -63,81 +70,109 @@ class Restore:
     """One run. If it is interrupted, the next run continues from what the target has."""
 
     def __init__(
-        self,
-        archive: Archive,
-        checkpoint: Checkpoint,
-        target: Target,
-        choice: Choice,
-        warn: Callable[[str], None],
+        self, selection: Selection, target: Target, choice: Choice, warn: Callable[[str], None]
     ) -> None:
-        self.problems: list[str] = []
-        """What could not be restored."""
-        self._archive = archive
-        self._checkpoint = checkpoint
+        """Make the plan. Nothing is written before `run`."""
+        self.problems = list(selection.problems())
+        """What is not restored as it was asked for."""
+        self._selection = selection
         self._target = target
         self._choice = choice
         self._warn = warn
+        self._is_whole = selection.pattern is None and not choice.suffix
         self._brokers = len(target.admin.describe_cluster().brokers)
-        self._ownership = Ownership(checkpoint.topics)
-        self._by_name = {one.name: one for one in checkpoint.topics}
+        if not choice.suffix:
+            selection.add_followers()
+        self._items = list(self._find_items())
+        self._rows = [] if choice.suffix else list(self._find_rows())
 
-    def run(self, on_progress: Callable[[int, int], None]) -> list[Restored]:
-        """Restore, and open the topics to producers. Raises ImportRefused."""
-        self._target.max_batch_bytes()  # refuses brokers that are too old
-        items = list(self._items())
-        chosen = {} if self._choice.suffix else {one.saved.topic_uuid: one for one in items}
-        is_whole = self._choice.pattern is None and not self._choice.suffix
-        rows = [
-            row
-            for row in self._checkpoint.groups
-            if row.topic_uuid in chosen or (is_whole and not row.topic)
+    def plan(self) -> list[Restored]:
+        """Return the topics that `run` restores."""
+        groups = defaultdict[bytes, set[str]](set)
+        for row in self._rows:
+            groups[row.topic_uuid].add(row.group_id)
+        return [
+            Restored(
+                topic=topic.name,
+                partitions=topic.partitions,
+                offsets=saved.offsets,
+                groups=len(groups[saved.topic_uuid]),
+                up_to=time_of(copy.complete_ms) if copy.complete_ms else "never",
+                checkpoint=self._selection.topics[saved.name].checkpoint.number,
+            )
+            for saved, copy, topic, _ in self._items
         ]
-        self._check(items, rows)
-        self._open(items)
-        self._write(items, on_progress)
-        refused = self._target.write_groups(rows)
-        if is_whole:
+
+    def check(self) -> None:
+        """Raise ImportRefused if the plan is in doubt, or the target is not ready for it."""
+        selection = self._selection
+        selection.point_to_deleted()
+        if not selection.topics and not selection.checkpoint.access.users:
+            raise ImportRefused(
+                f"checkpoint {selection.checkpoint.number} has no topics",
+                hint="see ringlog backup list, and choose with --cluster, --at or --topics",
+            )
+        if not all(one.writer for one in selection.checkpoints()):
+            self._warn("release 0.3.0 wrote this backup, so it may hold part of a transaction")
+        self._target.max_batch_bytes()  # refuses brokers that are too old
+        self._check_target(self._items, self._rows)
+
+    def run(self, on_progress: Callable[[int, int], None]) -> None:
+        """After `check`, restore and open the topics to producers. Raises ImportRefused."""
+        self._open(self._items)
+        self._write(self._items, on_progress)
+        refused = self._target.write_groups(self._rows)
+        if self._is_whole:
             self._add_users()
         if running := [name for name, why in refused.items() if isinstance(why, GroupNotEmpty)]:
             # Once a producer has written, no later run could give these groups their progress.
             raise _consumers_run(running, "the topics stay closed to producers")
         self.problems += [f"a group was left out: {error.cause}" for error in refused.values()]
+        self._rows = [row for row in self._rows if row.group_id not in refused]
+        self.problems += self._target.record_ancestors(self._warn)
         self._target.finish()
-        groups = defaultdict[bytes, set[str]](set)
-        for row in rows:
-            groups[row.topic_uuid] |= {row.group_id} - refused.keys()
-        return [
-            Restored(
-                *(topic.name, topic.partitions, sum(p.end - p.start for p in copy.partitions)),
-                *(len(groups[saved.topic_uuid]), time_of(copy.complete_ms)),
-            )
-            for saved, copy, topic, _ in items
-        ]
 
-    def _items(self) -> Iterator[_Item]:
-        """Yield the chosen topics, and those that they own unless the target has them."""
-        chosen = {one.name for one in matching(self._checkpoint, self._choice.pattern)}
-        for saved in self._checkpoint.topics:
-            source = None if self._choice.suffix else self._source_of(saved)
-            if saved.name not in chosen and (source is None or source.name not in chosen):
+    def _find_items(self) -> Iterator[_Item]:
+        chosen = self._selection.topics
+        sources: dict[str, TopicBackup] = {}
+        if not self._choice.suffix:
+            for checkpoint in reversed(self._selection.checkpoints()):
+                sources |= sources_in(checkpoint.topics)
+            sources |= sources_in([one.saved for one in chosen.values()])
+        for name, one in sorted(chosen.items()):
+            if one.saved.done is None:
+                self.problems.append(f"topic {name!r} was not yet completely in the backup")
                 continue
-            if saved.done is None:
-                self.problems.append(f"topic {saved.name!r} was not yet completely in the backup")
+            item = self._item(one.saved, one.saved.done, sources.get(name))
+            if not one.is_named and self._stays_as_it_is(one, item):
                 continue
-            if saved.config.get(IMPORT_SOURCE):
-                self._warn(f"topic {saved.name!r} was still being imported, so it may lack records")
-            item = self._item(saved, saved.done, source)
-            if saved.name in chosen or not self._target.conflict(item.topic):
-                yield item
+            if one.saved.config.get(IMPORT_SOURCE):
+                self.problems.append(f"topic {name!r} was being imported, so it may lack records")
+            if one.saved.config.get("storage") == "memory":
+                self._warn(f"topic {name!r} has storage=memory, so only its settings come back")
+            yield item
 
-    def _source_of(self, saved: TopicBackup) -> TopicBackup | None:
-        owner = owner_of(saved)
-        if not owner.kind.is_copied_with_owner:
-            return None
-        source = self._ownership.owning(saved.name)
-        if source is None and owner.kind is DEAD_LETTERS:
-            return self._by_name.get(owner.topic)  # its source was deleted and created again
-        return source
+    def _stays_as_it_is(self, follower: Chosen, item: _Item) -> bool:
+        """Return True if the target already has a topic that would come along with its owner."""
+        if not (why := self._target.conflict(item.topic)):
+            return False
+        found = self._target.admin.describe_topic(item.topic.name)
+        if found.topic_uuid != follower.saved.topic_uuid:  # else it has outlived its owner
+            self.problems.append(f"{why}, and is left out; restore it with --topics and --suffix")
+        return True
+
+    def _find_rows(self) -> Iterator[GroupProgress]:
+        """Yield the groups' progress in each topic, from the checkpoint of that topic."""
+        numbers = {
+            one.saved.topic_uuid: self._selection.topics[one.saved.name].checkpoint.number
+            for one in self._items
+        }
+        if self._is_whole:  # the rows that have only a group's settings
+            numbers[b""] = self._selection.checkpoint.number
+        for checkpoint in reversed(self._selection.checkpoints()):  # the newest settings win
+            for row in checkpoint.groups:
+                if numbers.get(row.topic_uuid) == checkpoint.number:
+                    yield row
 
     def _item(self, saved: TopicBackup, copy: Copy, source: TopicBackup | None) -> _Item:
         own = {k: v for k, v in saved.config.items() if not k.startswith(("import.", "ringlog."))}
@@ -150,16 +185,19 @@ class Restore:
         replicas, wanted = factor or min(self._brokers, 3), int(own.get(_MIN_INSYNC, 1))
         if min(wanted, replicas) > replicas // 2 + 1 and _MIN_INSYNC not in self._choice.config:
             config[_MIN_INSYNC] = str(replicas // 2 + 1)  # brokers refuse more than a majority
+        # A later checkpoint does not continue a tail: it may have the transactions left out here.
+        version = saved.tail.span.name if saved.tail else copy.generation
         topic = Topic(
-            saved.name + self._choice.suffix,
-            f"{ORIGIN}{saved.topic_uuid.hex()} {copy.generation}",
-            partitions,
-            config,
-            factor or None,
+            name=saved.name + self._choice.suffix,
+            origin=f"{ORIGIN}{saved.topic_uuid.hex()} {version}",
+            partitions=partitions,
+            config=config,
+            replication_factor=factor or None,
+            ancestors=(*ancestors_of(saved.config), _as_ancestor(saved)),
         )
         return _Item(saved, copy, topic, source.name if source and kind.is_made_by_broker else "")
 
-    def _check(self, items: Sequence[_Item], rows: Sequence[GroupProgress]) -> None:
+    def _check_target(self, items: Sequence[_Item], rows: Sequence[GroupProgress]) -> None:
         """Refuse a target that is not ready, before anything is changed."""
         if conflicts := [why for one in items if (why := self._conflict(one))]:
             more = f"; and {len(conflicts) - 10} more" if len(conflicts) > 10 else ""
@@ -167,7 +205,8 @@ class Restore:
                 "; ".join(conflicts[:10]) + more,
                 hint="nothing was changed; choose other topics with --topics, restore under "
                 "other names with --suffix, or delete these on the target; for a topic that was "
-                "created again, add --at with a time before its deletion",
+                "created again, add --at with a time before its deletion; to continue an "
+                "interrupted restore, add --at with the time that it printed",
             )
         topics = defaultdict[str, set[str]](set)
         for row in rows:
@@ -204,21 +243,14 @@ class Restore:
             elif group_id and not self._choice.suffix:
                 self._warn(f"{topic.name!r} becomes an ordinary topic, as its source is missing")
         target.open(one.topic for one in items)
-        for one in items:
-            kept_ms = int(target.admin.describe_topic(one.topic.name).config["retention.ms"])
-            if 0 <= kept_ms < 2 * (time.time() * 1000 - one.copy.complete_ms):
-                self._warn(
-                    f"most records of {one.topic.name!r} are older than its retention.ms and will "
-                    "be deleted; to keep them, delete the topic and add --config retention.ms=-1"
-                )
 
     def _conflict(self, item: _Item) -> str:
         try:
             rows = self._target.admin.describe_topic(item.topic.name).partitions
         except UnknownTopic:
             return ""
-        pairs = zip(rows, item.copy.partitions, strict=False)
-        is_ahead = any(row.log_end > one.end for row, one in pairs)
+        pairs = zip(rows, item.saved.ends, strict=False)
+        is_ahead = any(row.log_end > end for row, end in pairs)
         why = f"topic {item.topic.name!r} on the target was restored from a later checkpoint"
         return self._target.conflict(item.topic) or (why if is_ahead else "")
 
@@ -226,22 +258,29 @@ class Restore:
         target, by_uuid = self._target, {one.saved.topic_uuid: one for one in items}
         spans = [
             (saved, span)
-            for saved, copy, topic, _ in items
-            for span in copy.spans
+            for saved, _, topic, _ in items
+            for span in saved.spans
             if any(target.ends[topic.name, n] < end for n, end in span.ends.items())
         ]
         done, total = 0, sum(span.size_bytes for _, span in spans)
-        for saved, size_bytes, pack in read_packs(self._archive, spans):
+        for saved, size_bytes, pack in read_packs(self._selection.archive, spans):
             target.write(self._chunks(by_uuid[saved.topic_uuid], pack.result()))
             on_progress(done := done + size_bytes, total)
+        ends = {(one.topic.name, n): end for one in items for n, end in enumerate(one.saved.ends)}
+        target.write({key: Chunk([], end) for key, end in ends.items()})
         rows = {(one.topic.name, n): p for one in items for n, p in enumerate(one.copy.partitions)}
-        target.write({key: Chunk([], one.end) for key, one in rows.items()})
         target.trim({key: one.start for key, one in rows.items()})
 
     def _chunks(self, item: _Item, pack: Pack) -> dict[Key, Chunk]:
         """Return the batches that the target lacks, without those that had been deleted."""
         batches, ends = defaultdict[Key, list[Batch]](list), dict[Key, int]()
-        for extent, data in pack:
+        for extent, stored in pack:
+            data = stored
+            if item.saved.tail and extent.end > item.copy.partitions[extent.partition].end:
+                outcomes = item.saved.tail.outcomes[extent.partition]
+                read = ReadResult(bytes(stored), Offset(extent.end))
+                view = committed_view(read, read_header(stored).base_offset, outcomes)
+                data = memoryview(view.data)
             key, start = (
                 (item.topic.name, extent.partition),
                 item.copy.partitions[extent.partition].start,
@@ -262,7 +301,7 @@ class Restore:
 
     def _add_users(self) -> None:
         """Add the users with their ACLs. One that differs on the target is left as it is."""
-        access, added = self._checkpoint.access, set()
+        access, added = self._selection.checkpoint.access, set()
         for name, user in access.users.items():
             scram = [a.ScramVerifier(*astuple(one)) for one in user.scram]
             body = a.AlterUserRequest(name, create=True, timeout_ms=TIMEOUT_MS, quota=user.quota)
@@ -271,7 +310,7 @@ class Restore:
                 self._target.call(AT_CONTROLLER, body).expect(m.Done)
                 added.add(name)
             except UserExists:
-                self._warn(
+                self.problems.append(
                     f"user {name!r} differs on the target, and keeps its keys and ACLs there"
                 )
         # The denials come first, so that no user ever has more rights than it had.
@@ -280,6 +319,12 @@ class Restore:
         for part in chunk_slices(acls) if acls else ():
             change = a.AlterAclsRequest(acls[part], [], TIMEOUT_MS)
             self._target.call(AT_CONTROLLER, change).expect(m.Done)
+
+
+def _as_ancestor(saved: TopicBackup) -> Ancestor:
+    if (lineage := lineage_of(saved.config)) is None:
+        return Ancestor(ids=(saved.topic_uuid.hex(),))
+    return Ancestor(ids=(saved.topic_uuid.hex(), lineage.origin), promotions=lineage.promotions)
 
 
 def _consumers_run(groups: Sequence[str], state: str) -> ImportRefused:

@@ -13,6 +13,14 @@ from ringlog.copying.store_url import URL_HINT, StoreUrl, parse_store_url
 from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.storage.types import Buffer
 
+PAGE_KEYS = 1_000
+"""The most keys that S3 lists or deletes in one request."""
+
+VERSIONS_NOTE = (
+    "the bucket has versioning, so deleted objects stay until a lifecycle rule expires their "
+    "noncurrent versions"
+)
+
 _KEY_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _VARYING = re.compile(r" in [\d.]+.?s\b|<(RequestId|HostId)>.*?</\1>")
 """Parts of an error that differ with each attempt, so that it would be reported again and again."""
@@ -21,14 +29,17 @@ _VARYING = re.compile(r" in [\d.]+.?s\b|<(RequestId|HostId)>.*?</\1>")
 class ObjectStore(Protocol):
     """Holds objects that never change. Methods block, and raise OSError."""
 
+    keeps_versions: bool
+    """Whether a response has shown that deleted objects stay as noncurrent versions."""
+
     def create(self, key: str, data: Buffer) -> bool:
         """Store an object durably. Return False if the key is taken, perhaps by this call."""
 
     def read(self, key: str) -> Buffer:
         """Return an object, or raise FileNotFoundError."""
 
-    def under(self, prefix: str) -> Iterator[str]:
-        """Yield the keys below a folder, in any order."""
+    def under(self, prefix: str, after: str = "") -> Iterator[str]:
+        """Yield the keys below a folder that sort after `after`, in order."""
 
     def folders(self) -> list[str]:
         """Return the names of the top folders."""
@@ -64,7 +75,9 @@ class _Bucket:
     def __init__(self, url: StoreUrl) -> None:
         from obstore.store import S3Store
 
+        self.keeps_versions = False
         config: Any = {name: url.options[name] for name in url.options.keys() - {"credentials"}}
+        config["checksum_algorithm"] = "SHA256"  # a bucket with Object Lock requires one
         if endpoint := config.get("endpoint"):
             config["aws_endpoint_url_s3"] = endpoint  # or the environment's would take precedence
         with _as_os_error():
@@ -81,19 +94,31 @@ class _Bucket:
 
         with _as_os_error():
             try:
-                self._store.put(key, data, mode="create")
+                result = self._store.put(key, data, mode="create")
             except AlreadyExistsError:
                 return False
+        self._note_version(result["version"])
         return True
 
     def read(self, key: str) -> Buffer:
         with _as_os_error():
-            return memoryview(self._store.get(key).bytes())
+            result = self._store.get(key)
+            self._note_version(result.meta["version"])
+            return memoryview(result.bytes())
 
-    def under(self, prefix: str) -> Iterator[str]:
+    def _note_version(self, version: str | None) -> None:
+        if version not in {None, "", "null"}:
+            self.keeps_versions = True
+
+    def under(self, prefix: str, after: str = "") -> Iterator[str]:
+        previous = ""
         with _as_os_error():
-            for page in self._store.list(prefix, chunk_size=1_000):
-                yield from (one["path"] for one in page)
+            for page in self._store.list(prefix, offset=after or None, chunk_size=PAGE_KEYS):
+                for key in (one["path"] for one in page):
+                    # With versioning, SeaweedFS repeats the key after which it should start.
+                    if key > after and key != previous:
+                        yield key
+                    previous = key
 
     def folders(self) -> list[str]:
         with _as_os_error():

@@ -11,7 +11,7 @@ Call `open`, then `write`, `trim` and `write_groups` as often as needed, and at 
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple, Self
 
@@ -20,11 +20,12 @@ from msgspec.structs import replace
 from ringlog.client import Admin
 from ringlog.client.errors import (
     GroupNotEmpty,
+    InvalidConfig,
     InvalidGroup,
     RinglogError,
     UnknownTopic,
+    UnsupportedVersion,
 )
-from ringlog.client.group.offset_ranges import pairs
 from ringlog.client.network.engine import RequestSpec
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.partition_read import batches_in, partition_read
@@ -32,8 +33,15 @@ from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, AtLeader,
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import mirror as mi
+from ringlog.client.protocol.ancestors import (
+    IMPORT_ANCESTORS,
+    SAVED_OFFSETS,
+    Ancestor,
+    ancestors_setting,
+)
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.runtime.config import ClientConfig
+from ringlog.copying.consistency import cut_off
 from ringlog.storage.records.gaps import MAX_GAP, gap_batch
 from ringlog.storage.types import Buffer
 
@@ -59,6 +67,8 @@ class Topic(NamedTuple):
     config: Mapping[str, str | None]
     """The settings to set, or with None to reset. Others are left alone."""
     replication_factor: int | None = None
+    ancestors: tuple[Ancestor, ...] = ()
+    """For a source in ringlog: its own ancestors, and then the source without its ends."""
 
 
 class Batch(NamedTuple):
@@ -252,16 +262,7 @@ class Target:
             if not row.topic:  # only the group's settings
                 groups[row.group_id].append(row)
             elif (end := self.ends.get((row.topic, row.partition))) is not None:
-                kept = [
-                    n
-                    for low, high in pairs(row.settled)
-                    if low < end
-                    for n in (low, min(high, end))
-                ]
-                offset, uuid = min(row.offset, end), self._uuids[row.topic]
-                groups[row.group_id].append(
-                    replace(row, topic_uuid=uuid, offset=offset, settled=kept)
-                )
+                groups[row.group_id].append(cut_off(row, self._uuids[row.topic], end))
         if groups and not self._has_groups_topic:
             prepare = g.PrepareGroupRequest("import", [], "", TIMEOUT_MS)
             self._call_all([(AT_CONTROLLER, prepare)])[0].expect(g.PrepareGroupResponse)
@@ -286,6 +287,29 @@ class Target:
         (response,) = self._call_all([(route, g.FetchCommittedRequest(group_id))])
         rows = response.expect(g.FetchCommittedResponse).partitions
         return {(row.topic, row.partition): row.offset for row in rows}
+
+    def record_ancestors(self, warn: Callable[[str], None]) -> list[str]:
+        """Let the readers and datasets of queues recognise the copies. Call it before `finish`.
+
+        Returns:
+            A problem for each queue with named readers, if the brokers are too old for this.
+        """
+        for name, topic in self.topics.items():
+            if not topic.ancestors:
+                continue
+            ends = tuple(self.ends[name, number] for number in range(topic.partitions))
+            ancestors = (*topic.ancestors[:-1], replace(topic.ancestors[-1], ends=ends))
+            try:
+                self.admin.alter_topic(name, {IMPORT_ANCESTORS: ancestors_setting(ancestors)})
+            except (InvalidConfig, UnsupportedVersion) as error:
+                warn(f"the queue API will take the copies for new queues: {error.cause}")
+                queues = {one.rpartition(SAVED_OFFSETS)[0] for one in self.admin.list_topics()}
+                return [
+                    f"the named readers of {queue!r} would start again; upgrade the target's "
+                    "brokers, and run this again before anything writes to it"
+                    for queue in sorted(queues & self.topics.keys())
+                ]
+        return []
 
     def finish(self) -> None:
         """Let producers write to the open topics."""

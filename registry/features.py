@@ -49,6 +49,7 @@ MIXED_GROUPS: Final = Feature(3, "mix classic and KIP-848 members in a group")
 USER_PATCHES: Final = Feature(3, "change users through Kafka's protocol")
 SELF_HEALING: Final = Feature(3, "move replicas automatically")
 BACKUP: Final = Feature(3, "make a backup")
+BACKUP_TAILS: Final = Feature(4, "back up records behind an open transaction")
 TRANSACTIONS: Final = Feature(3, "use transactions")
 FEWER_REPLICAS: Final = Feature(4, "lower a replication factor")
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
@@ -62,6 +63,7 @@ TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as 
     "min.cleanable.dirty.ratio=*": Feature(2, "set min.cleanable.dirty.ratio"),
     **{f"segment.ms={'?' * n}": Feature(3, "set segment.ms below 1000") for n in (1, 2, 3)},
     "ringlog.scheduled_for=*": Feature(3, "schedule records"),
+    "import.ancestors=*": Feature(4, "record the original of a restored or imported topic"),
     "import.*": Feature(3, "import topics"),
     **{
         f"{names}=*": Feature(3, f"set {names}")

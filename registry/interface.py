@@ -17,6 +17,7 @@ from typing import Protocol
 import msgspec
 
 from ringlog.registry.access import AccessState
+from ringlog.registry.backup_record import BackupRecord
 from ringlog.registry.balance import Balance
 from ringlog.registry.features import Feature
 from ringlog.registry.model import (
@@ -147,6 +148,12 @@ class Registry(Protocol):
 
     def store_balance(self, record: Balance) -> None:
         """Replace the balancer's record. A standalone broker raises NeedsCluster."""
+
+    def backup_record(self) -> BackupRecord:
+        """Read what the cluster remembers about its backup."""
+
+    def store_backup_record(self, record: BackupRecord) -> None:
+        """Durably replace that record. Only the controller may call this."""
 
     def republish(self) -> None:
         """Write this broker's cached state to a registry that was wiped or restored from backup.

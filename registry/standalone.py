@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from ringlog.registry.backup_record import RECORD_FORMAT, BackupRecord
 from ringlog.registry.balance import Balance
 from ringlog.registry.errors import NeedsCluster
 from ringlog.registry.features import FEATURE_LEVEL, Feature
@@ -28,6 +29,7 @@ from ringlog.storage.fs.state_file import TEMPORARY_SUFFIX, LoadedState, load_st
 from ringlog.storage.state.data_directory import NAMES_OF_A_NEW_DIRECTORY
 
 FILE_NAME: Final = "registry.json"
+BACKUP_FILE_NAME: Final = "backup.json"
 FORMAT: Final = 1
 """The format of the file until a feature raises the feature level."""
 
@@ -120,6 +122,17 @@ class StandaloneRegistry(TopicChanges):
         """Raise NeedsCluster, because a standalone broker has no balancer."""
         del record
         self.balance()
+
+    def backup_record(self) -> BackupRecord:
+        """Read what the cluster remembers about its backup."""
+        if not self._directory.exists(BACKUP_FILE_NAME):
+            return BackupRecord()
+        loaded = load_state(self._directory, BACKUP_FILE_NAME, BackupRecord, format=RECORD_FORMAT)
+        return loaded.value
+
+    def store_backup_record(self, record: BackupRecord) -> None:
+        """Durably replace that record. Only the controller may call this."""
+        write_state(self._directory, BACKUP_FILE_NAME, record, format=RECORD_FORMAT)
 
     def republish(self) -> None:
         """Raise NeedsCluster, because there is no ZooKeeper to republish to."""

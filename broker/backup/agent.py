@@ -1,17 +1,20 @@
 """The thread that makes backups while this broker is the controller.
 
 It is an ordinary client of the cluster, so no produce request ever waits for it. Its state is the
-newest checkpoint in the store, from which any broker can continue.
+newest checkpoint in the store, from which any broker can continue, and a record in the registry by
+which it recognises that store. A second thread deletes expired objects.
 """
 
 import logging
+import secrets
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from msgspec.structs import replace
 
+from ringlog.broker.backup.continuity import WrongStore, check_store, with_writer
 from ringlog.broker.backup.rounds import Round
 from ringlog.broker.backup.source import Source
 from ringlog.broker.backup.uploader import Writer
@@ -22,12 +25,15 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.network.io_thread import Client
 from ringlog.client.protocol.backup import BackupStatus
 from ringlog.client.runtime.config import ClientConfig
-from ringlog.copying.archive import Archive
+from ringlog.copying.archive import Archive, StoreFailed
+from ringlog.copying.expiry import expire
 from ringlog.copying.formats import Checkpoint, Copy
-from ringlog.copying.stores import open_store
+from ringlog.copying.stores import VERSIONS_NOTE, open_store
+from ringlog.registry.backup_record import BackupRecord
 from ringlog.registry.errors import RegistryError
 from ringlog.registry.features import BACKUP
-from ringlog.storage.errors import StorageError
+from ringlog.registry.zookeeper.znodes import BadZnode
+from ringlog.storage.errors import DamagedState, StorageError
 
 PAUSE_S = 0.2
 """The shortest time between two rounds."""
@@ -50,7 +56,8 @@ class BackupAgent:
         self._context = context
         self._config = config = context.config
         self._state = context.backup
-        self._archive = Archive(open_store(config.object_store), context.cluster_id)
+        self._store = open_store(config.object_store)
+        self._archive = Archive(self._store, context.cluster_id)
         address = own_address(context.listen, context.advertise)
         credentials = context.keys.credentials if context.keys else None
         self._client = Client(
@@ -58,7 +65,11 @@ class BackupAgent:
         )
         self._interval_s = config.backup_interval_ms / 1000
         self._writer: Writer | None = None
+        self._writer_id = secrets.token_hex(8)
+        self._record: BackupRecord | None = None
         self._last = Checkpoint()
+        self._last_reset_ms = 0
+        self._housekeeper: threading.Thread | None = None
         self._incomplete_spans: set[str] = set()
         self._round_due_s = self._expiry_due_s = self._read_due_s = 0.0
         self._wake, self._stop = threading.Event(), threading.Event()
@@ -79,8 +90,9 @@ class BackupAgent:
         """End the thread, but do not wait for a store that hangs."""
         self.stop()
         self._client.close(0)
-        if self._thread.is_alive():
-            self._thread.join(STOP_S)
+        for thread in (self._thread, self._housekeeper):
+            if thread is not None and thread.is_alive():
+                thread.join(STOP_S)
 
     def now_ms(self) -> int:
         """Return the Unix time."""
@@ -113,6 +125,9 @@ class BackupAgent:
             wait_s = self._round_due_s - time.monotonic()
             if not self._is_controller():
                 self._writer, self._round_due_s, self._state.status = None, 0, BackupStatus()
+                self._record = None
+                self._state.expiry_error = ""
+                self._expiry_due_s = 0
                 self._wake.wait()
             elif wait_s > 0 and self._state.wanted_ms <= self._last.complete_ms:
                 self._wake.wait(wait_s)
@@ -122,68 +137,165 @@ class BackupAgent:
                     self._pause(PAUSE_S * (10 if self._state.status.problems else 1))
 
     def _attempt(self) -> None:
-        """Run a round and, if due, delete expired objects. Report what fails."""
-        self._state.wanted_ms = 0  # a client that still waits asks again
+        """Run a round, and report what fails."""
+        began_ms = self.now_ms()
+        reset_ms = self._state.reset_ms
+        # A client that still waits asks again.
+        self._state.wanted_ms = 0
+        self._state.reset_ms = 0
         try:
-            self._make_checkpoint()
-            self._expire()
+            self._make_checkpoint(reset_ms)
+            self._start_housekeeping()
         except _Interrupted:
             self._writer = None
             raise
         except Exception as error:  # noqa: BLE001 the backup must outlive any failure
-            self._pause()
-            if not isinstance(error, RinglogError | StorageError | RegistryError):
-                _log.exception("unexpected exception in the backup; please report this bug")
             self._writer = None
+            self._pause()
             self._round_due_s = time.monotonic() + min(RETRY_S, self._interval_s)
-            cause, hint = getattr(error, "cause", error), getattr(error, "hint", "")
-            self._report((f"{cause}; {hint}" if hint else str(cause),))
+            is_stopped = isinstance(error, WrongStore)
+            if is_stopped:
+                self._last = Checkpoint()  # nothing is known to be restorable
+            self._report((_describe(error),), stopped_ms=began_ms if is_stopped else 0)
 
-    def _make_checkpoint(self) -> None:
-        began_s, numbers = time.monotonic(), self._archive.numbers()
-        newest = numbers[0] if numbers else 0
-        if self._writer is None or newest != self._last.number:
-            self._context.registry.require_feature_level(BACKUP)
-            self._archive.probe()
-            found = self._archive.checkpoints(lambda error: _log.warning("backup: %s", error))
-            self._last = next(found, Checkpoint())
-            self._writer = Writer(self._archive, Source(self._client), self._context.rng)
-            self._report(self._state.status.problems)
-        self._writer.number = newest + 1
-        work = Round(self._config, self._writer, self._last, self)
-        checkpoint = work.run(self._context.registry.view, self._is_spoiled)
+    def _make_checkpoint(self, reset_ms: int) -> None:
+        began_s = time.monotonic()
+        is_reset = reset_ms > self._last_reset_ms
+        if is_reset or self._writer is None or not self._store_has_last():
+            self._attach(is_reset=is_reset)
+            self._last_reset_ms = max(self._last_reset_ms, reset_ms)
+        assert self._writer is not None
+        assert self._record is not None
+        previous = self._record.checkpoint
+        self._writer.begin_round(previous + 1)
+        work = Round(self._context, self._writer, self._last, self)
+        checkpoint = work.run(self._is_spoiled)
         self._pause()
         self._archive.add_checkpoint(checkpoint)
+        # If a share was unmounted during the round, the checkpoint is on the local disk.
+        if previous and not self._archive.has_checkpoint(previous):
+            raise StoreFailed(f"checkpoint {previous} has disappeared from the store")
+        self._remember(replace(self._record, checkpoint=checkpoint.number))
         self._last = checkpoint
         self._round_due_s = 0 if work.has_backlog else began_s + self._interval_s
         self._report(checkpoint.problems)
+
+    def _store_has_last(self) -> bool:
+        try:
+            return self._archive.checkpoint(self._last.number).writer == self._last.writer
+        except DamagedState:
+            return False
+
+    def _attach(self, *, is_reset: bool) -> None:
+        """Continue from the store's newest checkpoint. Raises WrongStore before it writes."""
+        registry = self._context.registry
+        registry.require_feature_level(BACKUP)
+        record = BackupRecord() if is_reset else self._stored_record()
+        if self._record is None:
+            self._state.expiry_error = record.expiry_error
+        numbers = list(self._archive.ascending())
+        intact = self._archive.last_intact(numbers, lambda error: _log.warning("backup: %s", error))
+        newest = intact or Checkpoint()
+        if is_reset:
+            self._writer_id = secrets.token_hex(
+                8
+            )  # so that the former store is refused from now on
+        else:
+            check_store(record, numbers, newest)
+        self._archive.probe()
+        self._remember(with_writer(record, max(numbers, default=0), newest, self._writer_id))
+        self._last = newest
+        source = Source(self._client)
+        self._writer = Writer(self._writer_id, self._archive, source, self._context.rng)
+        status = self._state.status
+        self._report(() if status.stopped_ms else status.problems)
+
+    def _stored_record(self) -> BackupRecord:
+        try:
+            return self._context.registry.backup_record()
+        except (DamagedState, BadZnode) as error:
+            raise WrongStore(
+                f"the backup has stopped: the cluster's record of it is damaged: {error}",
+                hint="check the store with ringlog backup list, and run ringlog backup reset",
+            ) from None
+
+    def _remember(self, record: BackupRecord) -> None:
+        self._pause()
+        self._record = replace(record, expiry_error=self._state.expiry_error)
+        self._context.registry.store_backup_record(self._record)
 
     def _is_spoiled(self, copy: Copy) -> bool:
         is_incomplete = any(span.name in self._incomplete_spans for span in copy.spans)
         return is_incomplete or copy.began_ms < self._state.renew_ms
 
-    def _expire(self) -> None:
-        if time.monotonic() < self._expiry_due_s:
-            return
-        retention_ms = self._config.backup_retention_ms
-        self._expiry_due_s = time.monotonic() + min(EXPIRY_INTERVAL_S, retention_ms / 7_000)
-        before_ms = self.now_ms() - retention_ms
-        self._incomplete_spans = self._archive.expire(self._last.number, before_ms, self._pause)
-        copies = (one.done for one in self._last.topics if one.done)
-        if self._incomplete_spans and any(map(self._is_spoiled, copies)):
-            _log.warning("the backup lacks objects, so some topics are copied again")
-            self._round_due_s = 0
-
-    def _report(self, problems: tuple[str, ...]) -> None:
+    def _report(self, problems: tuple[str, ...], *, stopped_ms: int = 0) -> None:
         last = self._last
         if problems and problems != self._state.status.problems:
             _log.warning("the backup is incomplete: %s", "; ".join(problems))
-        self._state.status = replace(
-            self._state.status,
+        self._state.status = BackupStatus(
             checkpoint=last.number,
             time_ms=last.time_ms,
             complete_ms=last.complete_ms,
             topics=sum(one.done is not None for one in last.topics),
-            size_bytes=sum(one.done.size_bytes for one in last.topics if one.done),
+            size_bytes=last.size_bytes,
             problems=problems,
+            stopped_ms=stopped_ms,
         )
+
+    # -- the second thread -----------------------------------------------------------------
+
+    def _start_housekeeping(self) -> None:
+        if self._housekeeper is None or not self._housekeeper.is_alive():
+            self._housekeeper = threading.Thread(
+                target=self._keep_house, args=(self._last,), name="ringlog-expiry", daemon=True
+            )
+            self._housekeeper.start()
+
+    def _keep_house(self, newest: Checkpoint) -> None:
+        self._state.notes = tuple(self._notes())
+        if time.monotonic() < self._expiry_due_s:
+            return
+        try:
+            self._expire(newest)
+            self._state.expiry_error = ""
+        except _Interrupted:
+            pass
+        except Exception as error:  # noqa: BLE001 it is tried again after the next checkpoint
+            text = f"expired objects are not deleted: {_describe(error)}"
+            if text != self._state.expiry_error:
+                _log.warning("backup: %s", text)
+            if self._is_controller():
+                self._state.expiry_error = text
+
+    def _notes(self) -> Iterator[str]:
+        if self._store.keeps_versions:
+            yield VERSIONS_NOTE
+        try:
+            found = {one.cluster_id for one in Archive.all_in(self._store)}
+        except StoreFailed as error:
+            yield f"the store may hold backups of other clusters: {error.cause}"
+            return
+        for cluster_id in sorted(found - {self._archive.cluster_id}):
+            yield (
+                f"the store also holds the backup of cluster {cluster_id}; if that cluster is "
+                "gone, its records stay until you run ringlog backup delete"
+            )
+
+    def _expire(self, newest: Checkpoint) -> None:
+        retention_ms = self._config.backup_retention_ms
+        before_ms = self.now_ms() - retention_ms
+        self._incomplete_spans = expire(self._archive, newest, before_ms, self._pause)
+        self._expiry_due_s = time.monotonic() + min(EXPIRY_INTERVAL_S, retention_ms / 7_000)
+        if self._incomplete_spans:
+            _log.warning("the backup lacks objects, so some topics are copied again")
+            self._state.wanted_ms = self.now_ms()
+            self._wake.set()
+
+
+def _describe(error: Exception) -> str:
+    """Return the cause and the hint of an error, and log one that is a bug."""
+    if not isinstance(error, RinglogError | StorageError | RegistryError):
+        _log.error("unexpected exception in the backup; please report this bug", exc_info=error)
+    cause = getattr(error, "cause", error)
+    hint = getattr(error, "hint", "")
+    return f"{cause}; {hint}" if hint else str(cause)

@@ -13,18 +13,17 @@ import zlib
 from collections import deque
 from collections.abc import Callable, Mapping
 from random import Random
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from ringlog.broker.backup.pack_queue import PackQueue
 from ringlog.broker.backup.source import Bounds, Source
 from ringlog.broker.config.topic import max_batch_bytes_of
-from ringlog.client.errors import RinglogError
-from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.copying.archive import Archive
 from ringlog.copying.formats import Copy, Extent, PartitionCopy, Span
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.records.batch import BatchHeader, check_batch, iter_batches, read_header
+from ringlog.storage.records.gaps import clip_gap
 from ringlog.storage.types import Buffer
 
 PACK_BYTES = 8 << 20
@@ -37,21 +36,12 @@ WASTE_BYTES = 64 << 20
 _log = logging.getLogger(__name__)
 
 
-class Deferred(NamedTuple):
-    """What a round could not put in its checkpoint, because of an unfinished transaction."""
-
-    time_ms: int
-    groups: list[list[GroupProgress] | RinglogError]
-    companions: dict[bytes, Copy | None]
-    needs: dict[tuple[bytes, int], int]
-    """By topic UUID and partition, the end offsets that the copies must reach first."""
-
-
 class Writer:
     """What the uploads of one controller share, for as long as its checkpoint is the newest."""
 
-    def __init__(self, archive: Archive, source: Source, rng: Random) -> None:
-        self.archive = archive
+    def __init__(self, writer_id: str, archive: Archive, source: Source, rng: Random) -> None:
+        self.id = writer_id
+        self.packs = PackQueue(archive)
         self.source = source
         self.number = 0
         """The number of the checkpoint that is being made."""
@@ -59,19 +49,33 @@ class Writer:
         """For each topic, the span that may get further packs."""
         self.epochs: dict[tuple[str, int], int] = {}
         """By generation and partition, the leader epoch in which the log continued the copy."""
-        self.deferred: Deferred | None = None
+        self._archive = archive
         self._rng = rng
+
+    def begin_round(self, number: int) -> None:
+        """Prepare the uploads for the checkpoint with this number."""
+        self.number = number
+        self.packs = PackQueue(self._archive)
+
+    def finish_round(self) -> int:
+        """Wait for the uploads, and return the ticket up to which all packs are stored."""
+        stored = self.packs.finish()
+        if self.packs.error is not None:
+            self.own_spans.clear()  # packs that no checkpoint lists may have taken the next keys
+        return stored
 
     def new_name(self) -> str:
         """Return a unique name for a span or a generation."""
-        return f"{self.number}-{self._rng.getrandbits(64):016x}"
+        return f"{self.number:012}-{self._rng.getrandbits(64):016x}"
 
 
 class Upload:
-    """One round's work on a topic. `copy` always describes packs that are stored."""
+    """One round's work on a topic. `copy` describes packs that may still be in flight."""
 
     def __init__(self, writer: Writer, topic: TopicInfo, copy: Copy | None, now_ms: int) -> None:
         self.copy = copy or Copy(writer.new_name(), now_ms)
+        self._versions = [(0, self.copy)]
+        """Each state of `copy`, with the ticket of the last pack that it needs."""
         self._writer = writer
         self._topic = topic
         self._now_ms = now_ms
@@ -106,12 +110,17 @@ class Upload:
             for number in due:
                 one = self._read[number]
                 self._read[number] = replace(one, horizon=max(one.horizon, one.end))
-            due = {n: one for n, one in after.items() if self._needs_more(n, due[n], one)}
+            due = {number: self._next_goal(number, due[number], after[number]) for number in due}
+            due = {n: one for n, one in due.items() if self._read[n].end < one.end}
         self._upload()
         if not due:
             first_bytes = self.copy.first_bytes or self.copy.size_bytes
-            self.copy = replace(self.copy, first_bytes=first_bytes, complete_ms=self._now_ms)
+            self.copy = replace(self.copy, first_bytes=first_bytes)
         return not due
+
+    def copy_up_to(self, ticket: int) -> Copy:
+        """Return the latest state of the copy that needs no pack after `ticket`."""
+        return next(copy for needed, copy in reversed(self._versions) if needed <= ticket)
 
     def _is_behind(self, number: int, bounds: Bounds) -> bool:
         """Note a partition's log start, and return True if it has records to copy."""
@@ -121,12 +130,14 @@ class Upload:
         self._read[number] = replace(one, start=max(one.start, bounds.start))
         return one.end < bounds.end
 
-    def _needs_more(self, number: int, before: Bounds, after: Bounds) -> bool:
-        """Return True if records were removed before they were read, in favour of later ones."""
-        end = self._read[number].end
-        is_new_leader = after.leader_epoch != before.leader_epoch
+    def _next_goal(self, number: int, goal: Bounds, after: Bounds) -> Bounds:
+        """Keep a goal's end, unless records may have been removed in favour of later ones."""
+        is_new_leader = after.leader_epoch != goal.leader_epoch
         is_compacted = after.compacted or "compact" in self._topic.config.get("cleanup.policy", "")
-        return end < max(before.end, after.compacted) or bool(is_new_leader and is_compacted)
+        end = max(goal.end, self._read[number].end)
+        if after.compacted > end or (is_new_leader and is_compacted):
+            return after
+        return after._replace(start=min(after.start, end), end=end)
 
     def _copy(self, goals: Mapping[int, Bounds], may_go_on: Callable[[int], bool]) -> bool:
         """Read the partitions in turn, up to their goals. Return False if the time runs out."""
@@ -135,8 +146,8 @@ class Upload:
             numbers = [waiting.popleft() for _ in range(min(len(waiting), self._at_once))]
             offsets = {n: max(read[n].start, read[n].end) for n in numbers}
             size_bytes, share = 0, FETCH_BYTES * min(4, FETCHES_AT_ONCE // len(numbers))
-            for number, data in self._writer.source.fetch(self._topic, offsets, share):
-                if data:
+            for number, fetched in self._writer.source.fetch(self._topic, offsets, share):
+                if data := batches_below(fetched, goals[number].end):
                     self._add(number, data)
                     size_bytes += len(data)
                     waiting += [number] * (read[number].end < goals[number].end)
@@ -159,27 +170,27 @@ class Upload:
         self._pending_bytes += len(data)
 
     def _upload(self) -> None:
-        """Store what has been read, and forget the spans that hold only deleted records."""
+        """Start to store what has been read, and forget the spans with only deleted records."""
         writer, uuid, spans = self._writer, self._topic.topic_uuid, list(self.copy.spans)
         if self._parts:
-            own = writer.own_spans.pop(uuid, "")  # a write that fails may still take the next key
+            own = writer.own_spans.get(uuid)
             if spans and spans[-1].name == own and self._has_room(spans[-1]):
                 span = spans.pop()
             else:
                 span = Span(writer.new_name(), self._now_ms)
-            size_bytes = span.size_bytes + writer.archive.add_pack(uuid, span, self._parts)
-            ends = span.ends | {extent.partition: extent.end for extent, _ in self._parts}
-            spans.append(replace(span, packs=span.packs + 1, size_bytes=size_bytes, ends=ends))
+            spans.append(writer.packs.add(uuid, span, self._parts))
             writer.own_spans[uuid], self._parts, self._pending_bytes = span.name, [], 0
         read = tuple(self._read)
         kept = (one for one in spans if any(read[n].start < end for n, end in one.ends.items()))
         self.copy = replace(self.copy, partitions=read, spans=tuple(kept))
+        self._versions.append((writer.packs.ticket, self.copy))
 
     def _has_room(self, span: Span) -> bool:
         return span.packs < SPAN_PACKS and self._now_ms < span.began_ms + SPAN_MS
 
     def _start_over(self) -> None:
         self.copy = Copy(self._writer.new_name(), self._now_ms)
+        self._versions = [(0, self.copy)]
         self._read, self._parts, self._pending_bytes = [], [], 0
 
     def _is_broken(self, bounds: Mapping[int, Bounds]) -> bool:
@@ -222,6 +233,17 @@ class Upload:
         is_large = copy.size_bytes > 2 * copy.first_bytes + WASTE_BYTES
         is_due = bool(copy.complete_ms) and (is_large or copy.began_ms < expired_ms)
         return is_due and any(one.compacted for one in bounds.values())
+
+
+def batches_below(data: Buffer, end: int) -> Buffer:
+    """Return the batches before an offset. An empty batch that spans it is shortened."""
+    for position, header in iter_batches(data):
+        # These are copies, so that a small part does not keep a large response in memory.
+        if header.base_offset >= end:
+            return bytes(data[:position])
+        if header.is_empty and header.next_offset > end:
+            return bytes(data[:position]) + clip_gap(header, header.base_offset, end)
+    return data
 
 
 def _mark(header: BatchHeader) -> int:

@@ -22,6 +22,7 @@ from difflib import get_close_matches
 from typing import Literal, TypeVar
 
 from ringlog.client.errors import InvalidConfig
+from ringlog.client.protocol.ancestors import IMPORT_ANCESTORS, ancestors_of
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.protocol.mirror import IMPORT_FINISHED, IMPORT_SOURCE, MIRROR_SETTINGS
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE
@@ -190,6 +191,11 @@ SETTINGS: dict[str, Setting] = {
         "",
         "Set by `ringlog import` when it ends, so that a later run can tell whether the topic has "
         "been written since.",
+        kind="import",
+    ),
+    IMPORT_ANCESTORS: Setting(
+        "",
+        "Set by a restore or an import, so that the queue API recognises the copy of a queue.",
         kind="import",
     ),
     "compression.type": _no_effect(
@@ -458,6 +464,12 @@ def _canonical(name: str, setting: Setting, value: str) -> str:
             f"{name}={value[:_MAX_TEXT]} is not supported. {setting.text.replace('`', '')[:-1]}",
             hint="remove the setting",
         )
+    if name == IMPORT_ANCESTORS:
+        try:
+            ancestors_of({name: value})
+        except ValueError as error:
+            raise InvalidConfig(f"{name} is invalid: {error}", hint="remove the setting") from None
+        return value
     if setting.limits is None:
         if not setting.choices and len(value) > _MAX_TEXT:
             raise InvalidConfig(f"{name} has more than {_MAX_TEXT} characters", hint="shorten it")

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
-from ringlog.broker.groups.internal_topics import check_group_id
+from ringlog.broker.groups.shards import MAX_KAFKA_ID_BYTES, is_kafka_group_id
 from ringlog.broker.groups.state.commands import (
     NATIVE,
     Command,
@@ -21,7 +21,7 @@ from ringlog.broker.groups.state.commands import (
 )
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.settings import Settings, altered
-from ringlog.client.errors import GroupNotEmpty, InvalidRequest
+from ringlog.client.errors import GroupNotEmpty, InvalidGroup, InvalidRequest
 from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.mirror import ExportGroupsResponse, GroupProgress, ImportGroupsRequest
@@ -118,7 +118,10 @@ def load_group(
     """Store an imported group's progress in `topics`. It stays an ordinary, writable group."""
     context = coordinator.context
     for row in _known_rows(context, request):
-        check_group_id(row.group_id)
+        if not is_kafka_group_id(row.group_id):
+            raise InvalidGroup(
+                f"the group id {row.group_id[:255]!r} must have 1 to {MAX_KAFKA_ID_BYTES} bytes"
+            )
         context.check_writable(row.group_id, context.groups.get(row.group_id), topics)
         heartbeats = coordinator.for_kafka(row.group_id, create=True).heartbeats
         group, now_ms = heartbeats.group, context.log.now_ms()

@@ -19,10 +19,15 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
             state.wanted_ms = max(state.wanted_ms, wanted_ms)
             if request.is_full:
                 state.renew_ms = max(state.renew_ms, wanted_ms)
+                if request.is_reset:
+                    state.reset_ms = wanted_ms
             state.wake()
+        status = state.status
         reply.send(
             replace(
-                state.status,
+                status,
+                problems=tuple(filter(None, (*status.problems, state.expiry_error))),
+                notes=state.notes,
                 object_store=config.object_store,
                 cluster_id=context.cluster_id,
                 now_ms=now_ms,

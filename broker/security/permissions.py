@@ -215,6 +215,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     tx.AbortTransactionRequest: Permission([transactional_id], changes=True),
     tx.JoinTransactionRequest: Permission(is_internal=True),
     tx.CheckTransactionRequest: Permission(is_internal=True),
+    tx.PauseCommitsRequest: Permission(is_internal=True),
     tx.WriteMarkerRequest: Permission(is_internal=True),
     # The cluster.
     m.DescribeBrokerRequest: INSPECT,

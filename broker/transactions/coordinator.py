@@ -22,6 +22,7 @@ from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.state.commands import TransactionChanged, TransactionForgotten
 from ringlog.broker.groups.state.transactions import additions
 from ringlog.broker.transactions.calls import Calls, OnDone, spawn
+from ringlog.broker.transactions.commit_pause import CommitPause
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -76,6 +77,7 @@ class TransactionCoordinator:
         self._site = site
         self._stored = context.groups.transactions
         self._waiting: dict[str, dict[OnDone, None]] = {}
+        self._pause = CommitPause(calls, context.runtime.monotonic_ms)
         self._is_watching = False
         self._inherited = {name: self._stored.ids[name].number for name in self._stored.unfinished}
         self._caught_up_ms = context.runtime.monotonic_ms() + CATCH_UP_MS
@@ -176,6 +178,8 @@ class TransactionCoordinator:
         """Decide the outcome, or repeat the decision."""
         name = request.transactional_id
         try:
+            if request.commit:
+                await self._pause.wait()
             response = await self._confirmed(partial(self._end, request))
         except BrokerError as error:
             state = self._stored.ids.get(name)
@@ -242,6 +246,22 @@ class TransactionCoordinator:
         await self._wait_until_finished(name)
         return wire.AbortTransactionResponse(was_open)
 
+    async def pause_commits(self, request: wire.PauseCommitsRequest) -> wire.PauseCommitsResponse:
+        """Begin or end a time in which no transaction is partly committed."""
+
+        def committing() -> str:
+            stored = self._stored
+            return next((n for n in stored.unfinished if stored.ids[n].state == COMMITTING), "")
+
+        if request.duration_ms > 0:
+            self._pause.begin(request.token, min(request.duration_ms, wire.MAX_PAUSE_MS))
+            await self._pause.wait(lambda: not committing())
+        else:
+            self._pause.end(request.token)
+        return await self._confirmed(
+            lambda: wire.PauseCommitsResponse(self._pause.has_held(request.token), committing())
+        )
+
     async def describe(
         self, request: wire.ListTransactionsRequest
     ) -> wire.ListTransactionsResponse:
@@ -297,6 +317,8 @@ class TransactionCoordinator:
         if state.state == OPEN:
             self._watch()
         elif old is not None and old.state == OPEN:
+            if state.state == COMMITTING:
+                self._pause.note_commit()
             spawn(self._finish(name))
 
     def _abort(self, name: str) -> TransactionChanged:

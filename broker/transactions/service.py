@@ -116,6 +116,8 @@ class TransactionService:
                 return await self.coordinator(request.transactional_id).abort(request)
             case wire.ListTransactionsRequest():
                 return await self._shard(request.partition).coordinator.describe(request)
+            case wire.PauseCommitsRequest():
+                return await self._shard(request.partition).coordinator.pause_commits(request)
             case wire.HoldAcksRequest():
                 await self.holds(request.group_id).hold(request, user)
                 return Done()

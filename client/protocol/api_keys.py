@@ -58,6 +58,7 @@ class ApiKey(enum.IntEnum):
     PAUSE_BALANCER = 51
     BACKUP = 52
     PREPARE_SCHEDULE = 53
+    PAUSE_COMMITS = 54
     COMPACT = 55
     INIT_TRANSACTIONS = 56
     HOLD_ACKS = 57

@@ -13,6 +13,8 @@ class BackupRequest(Message):
     """If not 0, make a checkpoint that is complete up to this time of the controller's clock."""
     is_full: bool = False
     """Copy everything again, instead of continuing the copies that began before `wanted_ms`."""
+    is_reset: bool = False
+    """With `is_full`, accept a store that does not continue this cluster's backup."""
 
 
 class BackupStatus(Message):
@@ -31,3 +33,7 @@ class BackupStatus(Message):
     size_bytes: Int64 = 0
     problems: tuple[str, ...] = ()
     """What failed in the last attempt."""
+    stopped_ms: Int64 = 0
+    """If the store does not continue this cluster's backup, when that was last checked."""
+    notes: tuple[str, ...] = ()
+    """What keeps deleted records in the store: other clusters' backups, or versioning."""

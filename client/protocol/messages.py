@@ -593,6 +593,7 @@ APIS: dict[ApiKey, Api] = {
     ApiKey.PAUSE_BALANCER: Api(PauseBalancerRequest, Done),
     ApiKey.BACKUP: Api(BackupRequest, BackupStatus),
     ApiKey.PREPARE_SCHEDULE: Api(PrepareScheduleRequest, PrepareScheduleResponse),
+    ApiKey.PAUSE_COMMITS: Api(tx.PauseCommitsRequest, tx.PauseCommitsResponse),
     ApiKey.COMPACT: Api(CompactRequest, CompactResponse),
     ApiKey.INIT_TRANSACTIONS: Api(tx.InitTransactionsRequest, tx.InitTransactionsResponse),
     ApiKey.HOLD_ACKS: Api(tx.HoldAcksRequest, Done),

@@ -15,6 +15,9 @@ from ringlog.client.protocol.struct import Int64, Message
 MAX_TIMEOUT_MS = 900_000
 """The longest transaction timeout."""
 
+MAX_PAUSE_MS = 2_000
+"""The longest time for which a backup delays commits."""
+
 MAX_PARTICIPANTS = 10_000
 """The most partitions and groups in one transaction."""
 
@@ -181,3 +184,25 @@ class WriteMarkerRequest(Message):
     number: Int64
     commit: bool
     participant: Participant
+
+
+class PauseCommitsRequest(Message):
+    """Delay the commits of one `__groups` partition for a backup. Sent by brokers only.
+
+    The response waits until the commits that are already decided have all their markers.
+    """
+
+    partition: Int64
+    token: Int64
+    """Identifies the pause."""
+    duration_ms: Int64
+    """The pause ends by itself after this time. 0 ends it now."""
+
+
+class PauseCommitsResponse(Message):
+    """The state of a pause."""
+
+    has_held: bool
+    """Whether this coordinator began the pause, and has decided no commit since."""
+    committing: str
+    """A transactional id whose commit still lacks markers, or empty."""

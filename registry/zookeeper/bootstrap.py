@@ -136,7 +136,8 @@ def check_acls(link: ZooKeeperLink) -> None:
     for parent_name in (znodes.TOPICS, znodes.DELETED, znodes.PLANS, znodes.BROKER_IDS):
         listed = link.children(parent_name)
         paths += [] if listed is None else [f"{parent_name}/{name}" for name in listed[0]]
-    found = link.open_to_world([*paths, znodes.CONTROLLER, znodes.ACCESS, znodes.BALANCE])
+    optional = (znodes.CONTROLLER, znodes.ACCESS, znodes.BALANCE, znodes.BACKUP)
+    found = link.open_to_world([*paths, *optional])
     if found:
         raise RegistryRefused(
             f"znode {link.chroot}{found[0]} can be written by anyone who can connect to "

@@ -15,6 +15,7 @@ from typing import Final, cast
 
 from ringlog.registry.access import AccessState, adopt_access
 from ringlog.registry.adoption import adopt_topic, check_adoptable
+from ringlog.registry.backup_record import RECORD_FORMAT, BackupRecord
 from ringlog.registry.balance import Balance
 from ringlog.registry.errors import RegistryRefused, RegistryUnreachable
 from ringlog.registry.features import Feature
@@ -269,13 +270,26 @@ class ZooKeeperRegistry(TopicChanges):
 
     def store_balance(self, record: Balance) -> None:
         """Replace the balancer's record."""
-        data = znodes.encode(BALANCE, record)
+        self._store_as_controller(BALANCE, znodes.encode(BALANCE, record))
 
+    def backup_record(self) -> BackupRecord:
+        """Read what the cluster remembers about its backup."""
+        path = znodes.BACKUP
+        node = cast("Node | None", self._thread.submit(lambda _: self._thread.link.get(path)))
+        if node is None:
+            return BackupRecord()
+        return znodes.decode(path, node.data, BackupRecord, RECORD_FORMAT)
+
+    def store_backup_record(self, record: BackupRecord) -> None:
+        """Durably replace that record. Only the controller may call this."""
+        self._store_as_controller(znodes.BACKUP, znodes.encode(znodes.BACKUP, record))
+
+    def _store_as_controller(self, path: str, data: bytes) -> None:
         def attempt(job: Job) -> None:
-            write = Create if self._thread.link.get(BALANCE) is None else SetData
+            write = Create if self._thread.link.get(path) is None else SetData
             fence = Check(znodes.CONTROLLER_EPOCH, self._thread.member.fence())
             try:
-                self._transact(job, [fence, write(BALANCE, data)])
+                self._transact(job, [fence, write(path, data)])
             except Rejected as error:
                 raise self._refused(error) from error
 

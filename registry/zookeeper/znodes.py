@@ -10,6 +10,7 @@
       topics/<name>       {format, topic_uuid, state, partitions, ...}
       deleted/<uuid>      a tombstone: {format, topic, pending}
       access              {format, version, users, rules}; created with the first user
+      backup              {format, checkpoint, writers, ...}; created with the first backup
       plans/<plan id>     {format, kind, moves, ...}
 
 - Znode data is untrusted. Decoders raise only BadZnode, for data that is too large, is not JSON,
@@ -58,6 +59,7 @@ BROKER_IDS: Final = f"{BROKERS}/ids"
 TOPICS: Final = f"{ROOT}/topics"
 DELETED: Final = f"{ROOT}/deleted"
 PLANS: Final = f"{ROOT}/plans"
+BACKUP: Final = f"{ROOT}/backup"
 BALANCE: Final = f"{ROOT}/balance"
 ACCESS_ITEM: Final = "access"
 ACCESS: Final = f"{ROOT}/{ACCESS_ITEM}"

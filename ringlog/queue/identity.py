@@ -1,9 +1,13 @@
-"""Recognize a queue's saved offsets and its dataset, also on the other site of a mirror.
+"""Recognize a queue's saved offsets and its dataset, also after a failover, restore or import.
 
 Each site's copy of a topic has a UUID of its own, so what is stored names the original topic. It
 also notes the last promotion, because a later forced one may have lost records that it covers.
+A restored or imported topic lists its ancestors, with the offsets up to which they were copied.
 """
 
+from itertools import dropwhile
+
+from ringlog.client.protocol.ancestors import ancestors_of
 from ringlog.client.topic_info import TopicInfo
 
 
@@ -13,15 +17,27 @@ class QueueIdentity:
     def __init__(self, topic: TopicInfo) -> None:
         self._own_id = topic.topic_uuid.hex()
         self._promotions = () if topic.lineage is None else topic.lineage.promotions
+        self._ancestors = ancestors_of(topic.config)
         self.id = self._own_id if topic.lineage is None else topic.lineage.origin
         self.epoch = max((promotion.epoch for promotion in self._promotions), default=0)
 
     def matches(self, stored_id: object) -> bool:
         """Return whether an id is this queue's. ringlog 0.2.0 stored that of the site's copy."""
-        return stored_id in (self.id, self._own_id)
+        return stored_id in (self.id, self._own_id) or self.is_ancestor(stored_id)
+
+    def is_ancestor(self, stored_id: object) -> bool:
+        """Return whether this queue was restored or imported from the one with that id."""
+        return any(stored_id in one.ids for one in self._ancestors)
 
     def surviving(self, bucket: int, offset: int, stored_id: object, epoch: int | None) -> int:
-        """Return `offset`, or where a promotion after `epoch` cut the bucket short."""
+        """Return `offset`, or where a later promotion or restore cut the bucket short."""
+        ends = [offset]
+        for ancestor in dropwhile(lambda one: stored_id not in one.ids, self._ancestors):
+            if epoch is not None or stored_id != ancestor.ids[0]:
+                later = (one for one in ancestor.promotions if one.epoch > (epoch or 0))
+                ends += [one.end_of(bucket) for one in later]
+            ends.append(ancestor.end_of(bucket))
+            epoch = 0  # every promotion of the copy came later
         if epoch is None:  # stored by ringlog 0.2.0
             epoch = self.epoch if stored_id == self._own_id else 0
-        return min([offset, *(one.end_of(bucket) for one in self._promotions if one.epoch > epoch)])
+        return min(ends + [one.end_of(bucket) for one in self._promotions if one.epoch > epoch])

@@ -120,19 +120,19 @@ class Dataset:
                 self._offsets = self._empty | (_noted_offsets(dataset) or _scan_offsets(dataset))
                 self._version = dataset.version
             epoch = int(metadata[_EPOCH]) if _EPOCH in metadata else None
-            if (epoch or 0) < self._queue.epoch:
+            if (epoch or 0) < self._queue.epoch or self._queue.is_ancestor(stored_id):
                 self._follow_promotions(dataset, stored_id, epoch)
             yield dataset
 
     def _follow_promotions(
         self, dataset: lance.LanceDataset, stored_id: str, epoch: int | None
     ) -> None:
-        """Continue on a promoted site, unless new records there have the offsets of stored rows."""
+        """Continue on a copy, unless new records there have the offsets of stored rows."""
         for bucket, offset in self._offsets.items():
             if (end := self._queue.surviving(bucket, offset, stored_id, epoch)) < offset:
                 raise InvalidArgument(
-                    f"{self.path} has records that the queue lost in a failover, such as those of "
-                    f"bucket {bucket} from offset {end}",
+                    f"{self.path} has records that the queue lost in a failover or a restore, "
+                    f"such as those of bucket {bucket} from offset {end}",
                     hint="move it away or choose another storage_path, and a flush rebuilds it",
                 )
         dataset.update_schema_metadata(dict(self._metadata))

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterable, Mapping
 
 from ringlog.client import AsyncDelivery, InvalidArgument, NotAuthorized
+from ringlog.client.protocol.ancestors import SAVED_OFFSETS
 from ringlog.queue.identity import QueueIdentity
 from ringlog.queue.log_store import LogStore, encode
 from ringlog.queue.store import Store
@@ -26,7 +27,7 @@ class SavedOffsets:
                 f"invalid reader name {name!r}", hint="use letters, digits, '_' and '-'"
             )
         self._store = store
-        self._topic = f"{store.topic.name}.offsets.{name}"
+        self._topic = f"{store.topic.name}{SAVED_OFFSETS}{name}"
         self._queue = QueueIdentity(store.topic)
         """Saved with each offset, so that a recreated queue is read from the start."""
 

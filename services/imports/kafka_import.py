@@ -60,6 +60,7 @@ class KafkaImport:
         self._brokers = sum(bool(one.registered or one.replicas) for one in known)
         self._topics: list[Topic] = []
         self._groups: list[GroupProgress] = []
+        self._refused: dict[str, str] = {}
         self._starts: dict[Key, int] = {}
         self._trimmed: dict[Key, int] = {}
         self._fetch_bytes = MIN_FETCH_BYTES
@@ -77,7 +78,9 @@ class KafkaImport:
             for text in lost:
                 self._warn(f"topic {one.name!r}: {text}")
             chosen = factor if factor > DEFAULT_REPLICAS else None
-            self._topics.append(Topic(one.name, one.origin, one.partitions, config, chosen))
+            self._topics.append(
+                Topic(one.name, one.origin, one.partitions, config, chosen, one.ancestors)
+            )
         keys = [(one.name, number) for one in self._topics for number in range(one.partitions)]
         groups = self._source.group_offsets(self._group_pattern)
         self._starts = self._source.offsets(keys, EARLIEST)
@@ -89,6 +92,7 @@ class KafkaImport:
         """Return what there is to copy, and the conflicts that would stop the import."""
         ends = self._survey()
         conflicts = list(filter(None, map(self._target.conflict, self._topics)))
+        conflicts += self._left_out_groups()
         behind = {key: end - self._starts[key] for key, end in ends.items()}
         return self._summaries(ends, behind), conflicts
 
@@ -106,8 +110,9 @@ class KafkaImport:
         target.trim({key: at for key, at in self._starts.items() if at != self._trimmed.get(key)})
         self._trimmed = self._starts
         refused = target.write_groups(self._groups)
-        for group_id, error in refused.items():
-            self._warn(f"the offsets of group {group_id[:255]!r} are left out: {error}")
+        self._refused = {group_id: error.cause for group_id, error in refused.items()}
+        for text in self._left_out_groups():
+            self._warn(text)
         self._groups = [row for row in self._groups if row.group_id not in refused]
 
     def _copy_records(self, ends: Mapping[Key, int]) -> None:
@@ -181,6 +186,7 @@ class KafkaImport:
             if self._differs(key, offset)
         ]
         differences += self._group_differences()
+        differences += self._left_out_groups()
         now = self._source.offsets(list(ends), LATEST, READ_UNCOMMITTED)
         return self._summaries(ends, {key: at - ends[key] for key, at in now.items()}), differences
 
@@ -200,6 +206,14 @@ class KafkaImport:
         if "compact" in (self._target.topics[key[0]].config.get("cleanup.policy") or ""):
             return any(ours[at] != theirs[at] for at in ours.keys() & theirs.keys())
         return any(ours.get(at) != record for at, record in theirs.items())
+
+    def _left_out_groups(self) -> Iterator[str]:
+        denied = dict.fromkeys(self._source.denied_groups, "the source's user may not describe it")
+        for group_id, why in sorted((denied | self._refused).items()):
+            yield (
+                f"the offsets of group {group_id[:255]!r} are left out: {why}; correct that, or "
+                "exclude it with --groups"
+            )
 
     def _group_differences(self) -> Iterator[str]:
         stored = {

@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
+from ringlog.client.protocol.ancestors import Ancestor, ancestors_of
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.copying.target import Chunk, Key
@@ -43,6 +44,7 @@ class SourceTopic(NamedTuple):
     partitions: int
     replication_factor: int
     settings: dict[str, SourceSetting]
+    ancestors: tuple[Ancestor, ...] = ()
 
 
 class KafkaSource:
@@ -53,6 +55,8 @@ class KafkaSource:
     ) -> None:
         """`warn` gets a line for each thing that is left out, and for lasting failures."""
         self.connection, self._pattern, self._warn = connection, re.compile(pattern), warn
+        self.denied_groups: set[str] = set()
+        """The groups that the last `group_offsets` had no right to read."""
         self._leaders: dict[Key, int] = {}
         self._metadata: Any = None
 
@@ -106,7 +110,10 @@ class KafkaSource:
                 if one.value is not None
             }
             factor = min(len(one.replica_nodes) for one in topic.partitions)
-            topics.append(SourceTopic(topic.name, origin, len(topic.partitions), factor, settings))
+            ancestors = _ancestors(topic.topic_id, settings)
+            topics.append(
+                SourceTopic(topic.name, origin, len(topic.partitions), factor, settings, ancestors)
+            )
         return topics
 
     def has(self, key: Key) -> bool:
@@ -203,6 +210,7 @@ class KafkaSource:
             nodes = [broker.node_id for broker in self._metadata.brokers]
             listed = self.connection.send([(node, ListGroupsRequest()) for node in nodes])
             rows: list[GroupProgress] = []
+            self.denied_groups = set()
             for node, response in zip(nodes, listed, strict=True):
                 check(response.error_code, "the list of groups")
                 for group in response.groups:
@@ -216,7 +224,7 @@ class KafkaSource:
         request = OffsetFetchRequest(group_id=group_id, topics=None, min_version=2, max_version=7)
         (response,) = self.connection.send([(node, request)])
         if response.error_code == _GROUP_REFUSED:
-            self._warn(f"group {group_id!r} is left out, because the user may not describe it")
+            self.denied_groups.add(group_id)
         elif response.error_code != _NO_SUCH_GROUP:  # which share groups give
             check(response.error_code, f"group {group_id!r}")
         for topic, row in ((one, row) for one in response.topics for row in one.partitions):
@@ -234,3 +242,11 @@ def _chunk(key: Key, row: Any, offset: int) -> Chunk | None:  # noqa: ANN401  ka
     check(row.error_code, f"{key[0]}-{key[1]}")
     aborted = [(one.first_offset, one.producer_id) for one in row.aborted_transactions or ()]
     return committed_chunk(key, bytes(row.records or b""), offset, aborted)
+
+
+def _ancestors(topic_id: object, settings: dict[str, SourceSetting]) -> tuple[Ancestor, ...]:
+    """Return what a queue's readers know a topic by, if the source is ringlog's own listener."""
+    if not topic_id or "flush.policy" not in settings:  # Kafka has no such setting
+        return ()
+    earlier = ancestors_of({name: one.value for name, one in settings.items()})
+    return (*earlier, Ancestor(ids=(str(topic_id).replace("-", ""),)))

@@ -1,23 +1,13 @@
 """Copies the progress of consumer groups from the primary to the standby.
 
-A record that the standby considers finished must not be missing there for any reason:
-
-- Offsets and acked ranges are cut off at the end of the copied log.
-- A dead-lettered record counts as finished, so a group's progress is stored only when its dead
-  letters have been copied up to where they ended after that progress was read.
-- In the same way, a group that redrives dead letters waits for the topic that they return to.
-- A group that is used in transactions waits for every partition that they may have written to,
-  including the records there that are behind another producer's unfinished transaction.
+Progress is stored only when the standby has what `copying.consistency` requires for it.
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from msgspec import structs
-
 from ringlog.client.errors import RinglogError
-from ringlog.client.group.offset_ranges import pairs
 from ringlog.client.network.engine import RequestSpec
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, AtLeader, Response
 from ringlog.client.protocol.chunking import chunk_slices
@@ -33,6 +23,7 @@ from ringlog.client.protocol.mirror import (
     GroupProgress,
     ImportGroupsRequest,
 )
+from ringlog.copying.consistency import End, Requirements, cut_off, is_met
 from ringlog.services.mirror.records import Route
 from ringlog.services.mirror.sites import (
     CHANGE_TIMEOUT_MS,
@@ -41,7 +32,7 @@ from ringlog.services.mirror.sites import (
     SiteClient,
     Survey,
 )
-from ringlog.services.mirror.topics import dead_letter_source, selected
+from ringlog.services.mirror.topics import selected
 
 
 class _Waiting(NamedTuple):
@@ -90,26 +81,21 @@ class GroupCopier:
         is_whole = True
         if not self._is_prepared:
             self._prepare()
-        dead_letters = [
-            (topic.name, owner.name, group_id)
-            for topic in selected(here, here.record.topics)
-            for owner, group_id in [dead_letter_source(topic, here)]
-            if owner is not None
-        ]
+        requirements = _requirements(here)
+        copied = {key: row.high_watermark for key, row in there.partitions.items()}
         if self.error is None:  # do not revive a group that was deleted while it waited
             self._waiting = {one: row for one, row in self._waiting.items() if one in self.exported}
-        outputs = _transactional_ends(here) if self.transactional else {}
         for group_id, rows in self.exported.items():
-            needs = _needs(group_id, rows, dead_letters, here)
-            if needs is not None and group_id in self.transactional:
-                needs = None if outputs is None else needs | outputs
+            read = {row.topic for row in rows}
+            is_transactional = group_id in self.transactional
+            needs = requirements.of_group(group_id, read, is_transactional=is_transactional)
             older = self._waiting.get(group_id)
-            if needs is None or not _has_reached(there, needs):
+            if needs is None or not is_met(needs, copied):
                 is_whole = False
                 if needs is None or older is not None:
                     continue  # keep the older progress, or a busy group would wait for ever
             self._waiting[group_id] = _Waiting(rows, needs)
-        ready = [one for one, row in self._waiting.items() if _has_reached(there, row.needs)]
+        ready = [one for one, row in self._waiting.items() if is_met(row.needs, copied)]
         rows = [row for group_id in ready for row in self._waiting.pop(group_id).rows]
         requests = list(_imports(rows, routes, there))
         responses = self._target.client.call_all(requests, timeout_ms=SURVEY_TIMEOUT_MS)
@@ -127,33 +113,17 @@ def _first_error(responses: Sequence[Response]) -> RinglogError | None:
     return next((response.error for response in responses if response.error), None)
 
 
-def _needs(
-    group_id: str, rows: list[GroupProgress], dead_letters: list[tuple[str, str, str]], here: Survey
-) -> dict[Key, int] | None:
-    """Return the ends of the topics that a group's progress depends on, or None if unknown."""
-    read = {row.topic for row in rows}
-    names = {name for name, _, owner_group in dead_letters if owner_group == group_id}
-    names |= {owner for name, owner, _ in dead_letters if name in read}
-    return _ends(names, here)
-
-
-def _transactional_ends(here: Survey) -> dict[Key, int] | None:
-    """Return the ends of the partitions that transactions have written to, or None if unknown."""
-    ends = _ends([topic.name for topic in selected(here, here.record.topics)], here)
-    return ends and {key: end for key, end in ends.items() if here.partitions[key].has_transactions}
-
-
-def _ends(names: Iterable[str], here: Survey) -> dict[Key, int] | None:
-    keys = [(name, number) for name in names for number in range(here.topics[name].partitions)]
-    rows = {key: here.partitions[key] for key in keys if key in here.partitions}
-    if len(rows) < len(keys):
-        return None
-    return {key: row.high_watermark + row.held_back for key, row in rows.items()}
-
-
-def _has_reached(there: Survey, needs: dict[Key, int]) -> bool:
-    found = there.partitions
-    return all(key in found and found[key].high_watermark >= end for key, end in needs.items())
+def _requirements(here: Survey) -> Requirements:
+    topics = list(selected(here, here.record.topics))
+    ends = {}
+    for topic in topics:
+        keys = [(topic.name, number) for number in range(topic.partitions)]
+        if all(key in here.partitions for key in keys):
+            rows = [here.partitions[key] for key in keys]
+            ends[topic.name] = [
+                End(row.high_watermark + row.held_back, row.has_transactions) for row in rows
+            ]
+    return Requirements(topics, ends)
 
 
 def _imports(
@@ -166,16 +136,8 @@ def _imports(
         if not row.topic and there.is_able:
             by_coordinator[coordinator_partition(row.group_id)].append(row)
         elif copied is not None and copied.topic_uuid == copies.get(row.topic_uuid):
-            end = copied.high_watermark
-            kept = [(first, min(last, end)) for first, last in pairs(row.settled) if first < end]
-            by_coordinator[coordinator_partition(row.group_id)].append(
-                structs.replace(
-                    row,
-                    topic_uuid=copied.topic_uuid,
-                    offset=min(row.offset, end),
-                    settled=[bound for pair in kept for bound in pair],
-                )
-            )
+            kept = cut_off(row, copied.topic_uuid, copied.high_watermark)
+            by_coordinator[coordinator_partition(row.group_id)].append(kept)
     for number, found in by_coordinator.items():
         for part in chunk_slices(found):
             request = ImportGroupsRequest(there.record.version, number, found[part])

@@ -1,7 +1,7 @@
 """Keeps the copy of a companion topic from getting ahead of its target topic's copy.
 
 A companion's batch may say that a record has been delivered. If the standby had that batch but not
-the record, a failover would lose the record.
+the record, a failover would lose the record. This is rule 4 of `copying.consistency`.
 """
 
 import threading
@@ -11,6 +11,7 @@ from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.scheduled import SUFFIX
+from ringlog.copying.consistency import Needs, is_met
 from ringlog.services.mirror.sites import SiteClient
 
 WAIT_MS = 5_000
@@ -29,15 +30,14 @@ def ready_companions(
     ready, until_ms = set[str](), monotonic_ms() + WAIT_MS
     while True:
         for name, goal in list(waiting.items()):
-            ends = _ends(target, name, len(goal))
-            if ends is not None and all(map(int.__ge__, ends, goal)):
+            if is_met(goal, _ends(target, name, len(goal)) or {}):
                 ready.add(name)
                 del waiting[name]
         if not waiting or monotonic_ms() > until_ms or stopped.wait(POLL_S):
             return ready
 
 
-def _ends(site: SiteClient, companion: str, count: int) -> list[int] | None:
+def _ends(site: SiteClient, companion: str, count: int) -> Needs:
     name = companion.removesuffix(SUFFIX)
     wanted = (m.ListOffsetsPartition(name, b"", number, m.LATEST) for number in range(count))
     requests = [  # a delivered record may be behind an unfinished transaction
@@ -49,4 +49,6 @@ def _ends(site: SiteClient, companion: str, count: int) -> list[int] | None:
         rows = [one.expect(m.ListOffsetsResponse).results[0] for one in responses]
     except RinglogError:
         return None
-    return None if any(row.error for row in rows) else [row.offset for row in rows]
+    if any(row.error for row in rows):
+        return None
+    return {(name, number): row.offset for number, row in enumerate(rows)}

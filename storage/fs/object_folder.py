@@ -12,12 +12,19 @@ from ringlog.storage.types import Buffer
 class ObjectFolder:
     """Stores each object as the file that its key names. Methods raise OSError."""
 
+    keeps_versions = False
+
     def __init__(self, path: str) -> None:
         self._root = Path(path)
 
     def create(self, key: str, data: Buffer) -> bool:
         """Store an object. Return False, and change nothing, if the key is taken."""
-        path = self._root / key
+        try:
+            return self._create(self._root / key, data)
+        except FileNotFoundError:  # `delete` on another thread has removed the empty folder
+            return self._create(self._root / key, data)
+
+    def _create(self, path: Path, data: Buffer) -> bool:
         _make_directory(path.parent)
         with tempfile.NamedTemporaryFile(prefix=f"{path.name}.", dir=path.parent) as file:
             file.write(data)
@@ -34,12 +41,18 @@ class ObjectFolder:
         """Return an object, or raise FileNotFoundError."""
         return (self._root / key).read_bytes()
 
-    def under(self, prefix: str) -> Iterator[str]:
-        """Yield the keys below a folder, including those of files that a crash has left."""
+    def under(self, prefix: str, after: str = "") -> Iterator[str]:
+        """Yield a folder's keys after `after` in order, including files that a crash has left."""
+        keys = []
         with suppress(FileNotFoundError), os.scandir(self._root / prefix) as entries:
             for entry in entries:
-                key = f"{prefix}/{entry.name}"
-                yield from self.under(key) if entry.is_dir(follow_symlinks=False) else [key]
+                slash = "/" if entry.is_dir(follow_symlinks=False) else ""
+                keys.append(f"{prefix}/{entry.name}{slash}")
+        for key in sorted(keys):
+            if key.endswith("/") and (key > after or after.startswith(key)):
+                yield from self.under(key[:-1], after)
+            elif key > after:
+                yield key
 
     def folders(self) -> list[str]:
         """Return the names of the top folders."""
@@ -50,9 +63,13 @@ class ObjectFolder:
         for key in keys:
             (self._root / key).unlink(missing_ok=True)
         for folder in {(self._root / key).parent for key in keys}:
-            _sync(folder)
+            with suppress(FileNotFoundError):
+                _sync(folder)
             with suppress(OSError):
-                folder.rmdir()
+                for empty in (folder, *folder.parents):
+                    if empty == self._root:
+                        break
+                    empty.rmdir()
 
 
 def _make_directory(path: Path) -> None:

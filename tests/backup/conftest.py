@@ -1,10 +1,12 @@
 """A broker with a backup in a directory, and an empty one to restore onto."""
 
 import json
+from contextlib import contextmanager
 
 import pytest
 
 from ringlog.client import Admin, Consumer
+from ringlog.copying.selection import find_archive
 from ringlog.tools.cli import main
 from tests.fixtures.broker import InProcessBroker
 
@@ -38,12 +40,24 @@ class Site:
         assert found == code, text
         return " ".join(text.split())
 
+    @contextmanager
+    def restored(self, checkpoint):
+        """Yield a new broker with a checkpoint, or with the one that a status describes."""
+        with self.target(f"at-{checkpoint.time_ms}") as target:
+            self.restore(target, "--at", checkpoint.time_ms, code=int(bool(checkpoint.problems)))
+            yield target
+
+    def checkpoints(self):
+        archive = find_archive(self.url, None)
+        return [archive.checkpoint(number) for number in archive.ascending()]
+
     def packs(self):
         return sorted(self.store.glob("*/topics/*/*"))
 
 
 @pytest.fixture
-def site(tmp_path, capfd):
+def site(tmp_path, capfd, monkeypatch):
+    monkeypatch.setattr("ringlog.broker.backup.agent.PAUSE_S", 0.02)
     return Site(tmp_path, capfd)
 
 

@@ -52,16 +52,12 @@ def test_a_bucket_needs_keys(monkeypatch):
         open_store("s3://bucket?endpoint=http://127.0.0.1:1")
 
 
-def test_only_one_controller_gets_a_checkpoint_number_or_deletes(site):
+def test_only_one_controller_gets_a_checkpoint_number(site):
     archive = Archive(open_store(site.url), "cluster")
     for number in (1, 2, 2):
         archive.add_checkpoint(Checkpoint(number))
     with pytest.raises(StoreFailed, match="another broker"):
         archive.add_checkpoint(Checkpoint(2, time_ms=5))
-    archive.expire(1, 10, lambda: None)
-    assert archive.numbers() == [2, 1]
-    archive.expire(2, 10, lambda: None)
-    assert archive.numbers() == [2]
 
 
 def test_a_broker_without_a_store_says_so(site, broker):
@@ -85,7 +81,9 @@ def test_producers_do_not_wait_for_a_broken_store(site):
         assert "backup" not in site.run("cluster", "status", "-b", source.address)[1]
         assert "\nringlog_backup_age_seconds" in get(metrics, "/metrics")[1]
         shutil.rmtree(site.store)
-        site.now(source)
+        assert site.run("backup", "now", "-b", source.address)[0] == 3
+        assert "\nringlog_backup_age_seconds" not in get(metrics, "/metrics")[1]
+        assert site.run("backup", "reset", "-b", source.address)[0] == 0
         site.restore(target)
         assert contents(target) == contents(source)
 
@@ -100,6 +98,7 @@ def test_a_log_that_went_back_is_copied_again(site, rewritten):
     with site.source() as source:
         gaps.write(source.address, ["a", "b"])
         lost, first = contents(source), site.now(source)
+    shutil.copy(data / "backup.json", earlier)  # only the log goes back
     shutil.rmtree(data)
     earlier.rename(data)
     with type(source)(site.folder / "source") as source:
@@ -128,7 +127,7 @@ def test_a_damaged_topic_keeps_its_copy_and_its_groups_while_the_others_go_on(si
     with site.source() as source, site.target() as target, Admin(target.address) as admin:
         until(lambda: "problem: topic 't'" in site.run("backup", "status", "-b", source.address)[1])
         assert site.run("backup", "verify", "--from", site.url)[0] == 1
-        assert "a part of it is older" in site.restore(target)
+        assert "a part of it is older" in site.restore(target, code=1)
         assert (contents(target), contents(target, "other")) == (before, contents(source, "other"))
         assert admin.describe_group("g").partitions[0].committed == 2
 

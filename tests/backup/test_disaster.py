@@ -3,12 +3,15 @@
 import itertools
 import shutil
 import threading
+from contextlib import suppress
 
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.client.errors import TransactionAborted
 from ringlog.testing import LocalCluster
 from tests.backup.conftest import contents
+from tests.backup.workloads import values
 from tests.fixtures.seaweedfs import s3_bucket
 from tests.fixtures.waiting import until
 
@@ -16,12 +19,16 @@ pytestmark = pytest.mark.cluster
 
 
 class Load:
-    """Produces without a pause, and reads in a group that dead-letters every hundredth record."""
+    """Produces without a pause, and reads in a group that dead-letters every hundredth record.
+
+    Two more producers book transfers, whose transactions overlap.
+    """
 
     def __init__(self, address):
         self.sent, self.handled = [], set()
         self._address, self._stop = address, threading.Event()
         self._threads = [threading.Thread(target=one) for one in (self._produce, self._consume)]
+        self._threads += [threading.Thread(target=self._book, args=(name,)) for name in "ab"]
 
     def __enter__(self):
         for thread in self._threads:
@@ -37,6 +44,13 @@ class Load:
         with BatchProducer(self._address) as producer:
             for number in itertools.takewhile(lambda _: not self._stop.wait(0.002), range(10**9)):
                 self.sent.append(producer.send("t", b"%d" % number, partition=number % 4))
+
+    def _book(self, name):
+        with BatchProducer(self._address, transactional_id=name) as producer:
+            for number in itertools.takewhile(lambda _: not self._stop.wait(0.01), range(10**9)):
+                with suppress(TransactionAborted), producer.transaction() as tx:
+                    tx.send("debits", f"{name}{number}")
+                    tx.send("credits", f"{name}{number}")
 
     def _consume(self):
         with Consumer(["t"], bootstrap_servers=self._address, group_id="g", max_attempts=1) as one:
@@ -66,7 +80,8 @@ def test_every_record_is_at_its_offset_and_no_group_skips_any(store, tmp_path):
         LocalCluster(3, directory=tmp_path / "cluster", **settings) as cluster,
         Admin(cluster.address) as admin,
     ):
-        admin.create_topic("t", 4, 3)
+        for name in ("t", "debits", "credits"):
+            admin.create_topic(name, 4, 3)
         with Load(cluster.address) as load:
             until(lambda: "t.g.dlq" in admin.list_topics())  # so that it has three voters
             store.now(cluster)
@@ -75,13 +90,15 @@ def test_every_record_is_at_its_offset_and_no_group_skips_any(store, tmp_path):
             cluster.restart(first)
             cluster.kill(cluster.leader("t"))
             acknowledged = [one.result() for one in list(load.sent)]
-            store.now(cluster)
+            at = ("--at", store.now(cluster)["complete_ms"])
         stored = contents(cluster)[0]
         cluster.kill()
     shutil.rmtree(tmp_path / "cluster")
     with store.target() as target, Admin(target.address) as admin:
-        store.restore(target)
-        assert store.run("backup", "verify", "--from", store.url)[0] in {0, 1}
+        store.restore(target, *at)
+        assert store.run("backup", "verify", "--from", store.url, *at)[0] == 0
+        debits = sorted(values(target.address, "debits"))
+        assert debits == sorted(values(target.address, "credits")) != []
         records, bounds = contents(target)
         assert records == [one for one in stored if one[1] < bounds[one[0]][1]]
         assert all(one.offset < bounds[one.partition][1] for one in acknowledged)

@@ -94,7 +94,7 @@ def test_users_come_back_with_their_keys_rights_and_quotas(site):
             words = ("backup", "now", "-b", source.address, "--credentials", key)
             assert "alter" in site.run(*words)[1]
             site.now(source, "--credentials", source.admin_key)
-            text = site.restore(target, "--credentials", target.admin_key)
+            text = site.restore(target, "--credentials", target.admin_key, code=1)
             assert "user 'clash' differs" in text
             assert restored.list_users()[0] == admin.list_users()[0]
             assert restored.list_acls() == admin.list_acls("billing")

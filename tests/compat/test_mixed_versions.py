@@ -6,20 +6,25 @@ import sys
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import pytest
 
+from ringlog.broker.backup.source import Source
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.errors import InvalidConfig
+from ringlog.client.network.io_thread import Client
 from ringlog.client.protocol.groups import coordinator_partition
+from ringlog.client.runtime.config import ClientConfig
 from ringlog.tools.broker_process import BrokerProcess
 from ringlog.tools.launch.broker_process import BrokerFailed
 from ringlog.tools.launch.ports import free_port
 from ringlog.tools.local_cluster import LocalCluster
+from tests.backup.conftest import Site, contents
+from tests.backup.workloads import Rejects
 from tests.compat import sample_data
-from tests.fixtures import gaps, processes
+from tests.fixtures import clients, gaps, processes
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clusters import LONG_SESSION, status_of, wait_for_brokers
 from tests.fixtures.replicated_cluster import make_topic, wait_until_in_sync
@@ -364,3 +369,40 @@ def test_release_runs_until_a_newer_feature_is_used(
     create_standalone(new, "t", too_new)
     with pytest.raises(BrokerFailed, match="written by a newer ringlog"):
         create_standalone(python(release, RUN_CLI), "refused", {})
+
+
+@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
+def test_a_backup_continues_through_an_upgrade_and_a_rollback(release, tmp_path, capfd):
+    site = Site(tmp_path, capfd)
+    for number, root in enumerate([release, ROOT, release, ROOT]):
+        options = ("--object-store", site.url)
+        broker = BrokerProcess(tmp_path, options, program=python(root, RUN_CLI))
+        broker.start()
+        try:
+            (clients.fill if number else clients.make_topic)(broker.address, "t", 1)
+            site.now(broker)
+            site.now(broker)
+        finally:
+            broker.stop()
+    (tmp_path / "old").mkdir()
+    broker = BrokerProcess(tmp_path / "old", program=python(release, RUN_CLI))
+    broker.start()
+    try:
+        assert "for new queues" in site.restore(broker)
+        assert (contents(broker)[1], len(site.packs())) == ([(0, 4)], 4)
+    finally:
+        broker.stop()
+
+
+@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
+def test_a_backup_notices_a_coordinator_that_cannot_pause(release, tmp_path):
+    broker = BrokerProcess(tmp_path, program=python(release, RUN_CLI))
+    broker.start()
+    try:
+        Rejects(broker.address).work(broker.address)
+        with closing(Client(ClientConfig((broker.address,)))) as client:
+            source = Source(client)
+            assert not source.may_have_transactional_ids()
+            assert "cannot be paused" in source.pause_commits(1, 100)
+    finally:
+        broker.stop()

@@ -6,6 +6,7 @@ import signal
 import subprocess
 import warnings
 
+import confluent_kafka
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer
@@ -78,7 +79,11 @@ def test_topics_records_and_groups_arrive_and_a_second_run_adds_the_rest(
         code, report, _ = run_import(source.kafka, target.address)
         assert (code, report["topics"][0]["behind"]) == (0, 0)
         assert records(target.address) == records(source.address)
-        assert set(here.describe_topic("t").overrides) == {"compression.type", "import.finished"}
+        assert set(here.describe_topic("t").overrides) == {
+            "compression.type",
+            "import.finished",
+            "import.ancestors",
+        }
         ours, theirs = (
             {
                 row.partition: row.committed
@@ -209,3 +214,24 @@ def test_a_source_with_tls_and_a_login_and_a_target_with_keys(tmp_path, run_impo
             "login in --source-config"
             in run_import(source.kafka, target.address, *options, strong)[2]
         )
+
+
+@pytest.mark.full
+def test_a_group_with_any_name_arrives_and_one_that_is_left_out_fails_the_import(
+    source, target, run_import
+):
+    name = "shop:billing/é 1"
+    consumer = confluent_kafka.Consumer({"bootstrap.servers": source.kafka, "group.id": name})
+    consumer.committed([confluent_kafka.TopicPartition("t", 0)], 30)  # finds the coordinator
+    consumer.commit(offsets=[confluent_kafka.TopicPartition("t", 0, 1)], asynchronous=False)
+    consumer.close()
+    with Consumer("t", group_id="g", bootstrap_servers=source.address) as member:
+        member.run(id, until_end=True)
+    with Admin(target.address) as admin:
+        admin.create_topic("t", 2)
+        with Consumer("t", group_id="g", bootstrap_servers=target.address) as member:
+            until(lambda: member.poll(0.1) or member.assignment)
+            code, _, errors = run_import(source.kafka, target.address)
+        assert (code, "'g' are left out" in errors, "sides agree" in errors) == (1, True, False)
+        assert run_import(source.kafka, target.address)[0] == 0
+        assert admin.describe_group(name).partitions[0].committed == 1

@@ -24,7 +24,7 @@ def test_fresh_sequences(_hundred):
 @pytest.mark.full
 @pytest.mark.parametrize("seed", range(6))
 def test_fixed_sequence_with_a_standby(seed):
-    run_sequence(seed, with_standby=True)
+    run_sequence(seed, "standby")
 
 
 @pytest.mark.long
@@ -32,4 +32,18 @@ def test_fixed_sequence_with_a_standby(seed):
 @pytest.mark.parametrize("_twenty", range(5))
 def test_fresh_sequences_with_a_standby(_twenty):
     for _ in range(20):
-        run_sequence(random.SystemRandom().getrandbits(32), with_standby=True)
+        run_sequence(random.SystemRandom().getrandbits(32), "standby")
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("seed", range(4))
+def test_fixed_sequence_with_a_backup(seed):
+    run_sequence(seed, "backup")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("_twenty", range(5))
+def test_fresh_sequences_with_a_backup(_twenty):
+    for _ in range(20):
+        run_sequence(random.SystemRandom().getrandbits(32), "backup")

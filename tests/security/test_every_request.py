@@ -102,6 +102,7 @@ CASES = [
     # Only brokers may send these.
     Case(tx.JoinTransactionRequest(0, 0, "", []), "", "NOT_AUTHORIZED"),
     Case(tx.CheckTransactionRequest(0, tx.Participant("g")), "", "NOT_AUTHORIZED"),
+    Case(tx.PauseCommitsRequest(0, 0, 0), "", "NOT_AUTHORIZED"),
     Case(tx.WriteMarkerRequest(0, 0, True, tx.Participant("g")), "", "NOT_AUTHORIZED"),
     Case(a.AlterUserRequest("added", create=True, timeout_ms=WAIT), ALTER),
     Case(a.RemoveUserRequest("doomed", WAIT), ALTER),

@@ -1,27 +1,32 @@
-"""A backup holds the committed view, and no progress whose output it lacks."""
+"""A backup holds each transaction whole or not at all, and what is behind an open one."""
 
-import json
 import shutil
+from concurrent.futures import ThreadPoolExecutor, wait
 
 import pytest
 
+from ringlog.broker.backup import cuts
+from ringlog.broker.backup.source import Source
+from ringlog.broker.transactions.leaders import Leaders
 from ringlog.client import Admin
+from ringlog.client.errors import Busy
+from ringlog.client.protocol import transactions as tx
+from ringlog.client.protocol.groups import coordinator_partition
 from tests.backup.conftest import Site, contents
-from tests.fixtures.clients import make_topic
+from tests.backup.workloads import Transfers, between_reads, next_checkpoint, values
+from tests.fixtures import gaps
+from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.waiting import until
 from tests.transactions.kafka_writer import KAFKA, Writer
+from tests.transactions.raw import RawProducer, call
 
 pytestmark = pytest.mark.full
 
 
 @pytest.fixture
-def site(tmp_path, capfd):
+def site(tmp_path, capfd, monkeypatch):
+    monkeypatch.setattr("ringlog.broker.backup.agent.PAUSE_S", 0.02)
     return Site(tmp_path, capfd)
-
-
-def status(site, source):
-    text = site.run("backup", "status", "-b", source.address, "--json")[1]
-    return json.JSONDecoder().raw_decode(text)[0]
 
 
 def restored(site, name):
@@ -32,48 +37,131 @@ def restored(site, name):
         return [row[4] for row in contents(target)[0]], offsets
 
 
-def test_progress_waits_for_output_behind_an_open_transaction(site):
+def test_records_behind_an_open_transaction_are_copied_or_count_as_lag(site, monkeypatch):
+    fetch = Source.fetch
+
+    def only_stable(*arguments, uncommitted=False):
+        if uncommitted:
+            raise Busy("not now")
+        return fetch(*arguments)
+
     with site.source(**KAFKA) as source, Admin(source.address) as admin:
         make_topic(source.address, "input", 5)
         make_topic(source.address, "t")
         writer = Writer(source).abort(b"x").commit(b"a", offsets=("billing", "input", 1))
+        slow = Writer(source, "slow").open(b"slow")
+        writer.abort(b"y").commit(b"b", offsets=("billing", "input", 2)).open(b"c")
+        fill(source.address, "t", 1)
+        first = site.now(source)
+        assert restored(site, "early") == ([b"a", b"b", b"0"], [2])
+        assert site.run("backup", "verify", "-b", source.address)[0] == 0
+
+        with monkeypatch.context() as patch:
+            patch.setattr(Source, "fetch", only_stable)
+            writer.commit(offsets=("billing", "input", 3))
+            status = next_checkpoint(source.address)
+            assert "t-0 has records that wait behind an open transaction" in status.problems[0]
+            assert status.complete_ms == first["complete_ms"]
+            assert restored(site, "behind") == ([b"a", b"b", b"0"], [2])
+
+        slow.commit()
         until(lambda: not admin.list_transactions())
         site.now(source)
-        slow = Writer(source, "slow").open(b"y")
-        writer.commit(b"b", offsets=("billing", "input", 2))
-        until(lambda: len(admin.list_transactions()) == 1)
-        assert site.run("backup", "now", "-b", source.address, "--timeout", "1")[0] != 0
-        reason = "t-0 has records that wait for an unfinished transaction"
-        until(lambda: reason in status(site, source)["problems"])
-        assert restored(site, "early") == ([b"a"], [1])
+        assert restored(site, "late") == ([b"a", b"slow", b"b", b"c", b"0"], [3])
+        with site.target("early") as early:  # appending to it would leave out two transactions
+            site.restore(early, code=3)
 
-        before = status(site, source)["complete_ms"]
-        # The next transaction opens first, so the partition is never without one.
-        Writer(source, "next").open(b"z")
-        slow.abort()
-        until(
-            lambda: (
-                site.run("backup", "now", "-b", source.address, "--timeout", "1")
-                and status(site, source)["complete_ms"] > before
-            )
-        )
-        assert restored(site, "late") == ([b"a", b"b"], [2])
-        admin.abort_transaction("next")
+
+def test_a_commit_waits_for_the_end_of_a_pause(site):
+    with site.source() as source, source.client() as client, source.client() as other:
         site.now(source)
-        assert site.run("backup", "verify", "-b", source.address)[0] == 0
+        make_topic(source.address, "t")
+        producer = RawProducer(client)
+        producer.send(b"a")
+
+        def pause(token, duration_ms):
+            request = tx.PauseCommitsRequest(coordinator_partition("id"), token, duration_ms)
+            return call(other, request).has_held
+
+        with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor() as pool:
+            patch.setattr(tx, "MAX_PAUSE_MS", 30_000)
+            assert pause(1, 30_000)
+            commit = pool.submit(producer.end, True)
+            assert not pause(2, 0)
+            assert not wait([commit], 0.3).done
+            assert pause(1, 0)
+            assert commit.result()
+            assert not pause(1, 30_000)
+
+
+def test_a_checkpoint_whose_pause_ran_out_is_not_complete(site, monkeypatch):
+    monkeypatch.setattr(cuts, "MAX_PAUSE_MS", 1)
+    with site.source() as source:
+        load = Transfers(source.address)
+        load.work(source.address)
+        with between_reads(lambda: load.work(source.address), ["groups"], in_pauses=True):
+            status = next_checkpoint(source.address)
+    assert "ended too early" in status.problems[0]
+    with site.restored(status) as target:
+        load.check(target.address, is_complete=False)
+
+
+def test_a_checkpoint_with_half_of_the_markers_is_not_complete(site, monkeypatch):
+    write_marker = Leaders.write_marker
+
+    async def not_for_credits(leaders, request):
+        if request.participant.name == "credits":
+            raise Busy("not now")
+        await write_marker(leaders, request)
+
+    monkeypatch.setattr(cuts, "MAX_PAUSE_MS", 50)
+    monkeypatch.setattr(Leaders, "write_marker", not_for_credits)
+    with site.source() as source, source.client() as client:
+        producer = RawProducer(client)
+        for name in ("debits", "credits"):
+            producer.send(b"1", topic=make_topic(source.address, name))
+        call(client, tx.EndTransactionRequest("id", *producer.producer, True))
+        assert "'id' is still committing" in next_checkpoint(source.address).problems[0]
+
+
+@pytest.mark.parametrize("is_compacted", [False, True])
+@pytest.mark.parametrize("earlier", [[], ["a"]])
+def test_a_commit_after_the_cut_stays_out_of_a_complete_checkpoint(site, is_compacted, earlier):
+    with site.source() as source, source.client() as client, Admin(source.address) as admin:
+        admin.create_topic("t", config={"cleanup.policy": "compact"})
+        make_topic(source.address, "u")
+        first = site.now(source)["checkpoint"]
+        gaps.write(source.address, earlier)
+        producer = RawProducer(client)
+        producer.send(b"half")
+
+        def finish():
+            if producer.sequences:
+                producer.run(b"half", topic="u")
+                gaps.write(source.address, ["a"])
+                if is_compacted:
+                    admin.compact_topic("t")
+
+        with between_reads(finish, ["fetch"]):
+            site.now(source)
+    complete = next(one for one in site.checkpoints()[first:] if not one.problems)
+    with site.restored(complete) as target:
+        assert [b"half" in values(target.address, name) for name in "tu"] == [is_compacted] * 2
 
 
 def test_a_replaced_log_is_copied_again_although_the_copy_ends_in_a_gap(site):
     data = site.folder / "source/data"
     with site.source(**KAFKA) as source:
         make_topic(source.address, "t")
+        site.now(source)
     shutil.copytree(data, site.folder / "saved")
-    for values in ([b"a"], [b"b", b"c"]):
+    for written in ([b"a"], [b"b", b"c"]):
+        shutil.copy(data / "backup.json", site.folder / "saved")  # only the log goes back
         shutil.rmtree(data)
         shutil.copytree(site.folder / "saved", data)
         with site.source(**KAFKA) as source, Admin(source.address) as admin:
             writer = Writer(source)
-            for value in values:
+            for value in written:
                 writer.commit(value, offsets=("billing", "t", 0))
             until(lambda admin=admin: not admin.list_transactions())
             site.now(source)

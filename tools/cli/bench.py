@@ -615,7 +615,8 @@ def _schemas(data_dir: Path | None, **sizes: int) -> Outcome:
     *(_records(200_000), _logs, _count("--runs", 3, "Runs of the producer on each side.")),
 )
 def _backup(data_dir: Path | None, logs: Path | None, records: int, **sizes: int) -> Outcome:
-    """Measure uploads to a directory, what they cost a producer, and restores."""
+    """Measure uploads, also to a slow store, what they cost a producer, restores and expiry."""
+    require_extra("this benchmark", "s3", "obstore")
     return of_grids(backup.measure(data_dir, rows=samples.real(records, logs), **sizes))
 
 

@@ -5,5 +5,6 @@
 - `steps` has the operations. To cover a new feature, add a function with `@step` there.
 - `checks` compares the system with the model.
 - `standby` adds a second site, with its own steps and a comparison of the two.
+- `backup` adds an object store, with checkpoints and restores.
 - `sequence` draws and runs the steps of one seed.
 """

@@ -1,6 +1,6 @@
 """Runs the sequence of one seed.
 
-As a command: `python -m tests.property.combined.sequence FIRST_SEED COUNT [standby]`.
+As a command: `python -m tests.property.combined.sequence FIRST_SEED COUNT [standby | backup]`.
 """
 
 import logging
@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 
-from tests.property.combined import standby, steps
+from tests.property.combined import backup, standby, steps
 from tests.property.combined.system import System
 
 LENGTH = 9
@@ -27,10 +27,17 @@ def _single_run(folder, rng):
         system.stop()
 
 
-def run_sequence(seed, *, with_standby=False):
+_VARIANTS = {
+    "": (steps, _single_run),
+    "standby": (standby, standby.pair_run),
+    "backup": (backup, backup.backup_run),
+}
+
+
+def run_sequence(seed, variant=""):
     """Run one sequence. An error gets a note with the seed and the steps so far."""
     rng = Random(seed)
-    kind, start = (standby, standby.pair_run) if with_standby else (steps, _single_run)
+    kind, start = _VARIANTS[variant]
     drawn = rng.choices(list(kind.STEPS), list(kind.STEPS.values()), k=LENGTH)
     with (
         tempfile.TemporaryDirectory(prefix="ringlog-", dir=_IN_MEMORY) as folder,
@@ -42,17 +49,17 @@ def run_sequence(seed, *, with_standby=False):
                 step(run)
                 run.check()
         except BaseException as error:
-            command = f"python -m {__spec__.name} {seed} 1{' standby' * with_standby}"
+            command = f"python -m {__spec__.name} {seed} 1 {variant}"
             error.add_note("\n  ".join([command, *run.notes]))
             raise
 
 
-def main(first_seed, count, *, with_standby):
+def main(first_seed, count, variant=""):
     """Run sequences, print each failure, and return the number of failures."""
     failures = 0
     for seed in range(first_seed, first_seed + count):
         try:
-            run_sequence(seed, with_standby=with_standby)
+            run_sequence(seed, variant)
         except Exception:  # noqa: BLE001  the other seeds still run
             traceback.print_exc(limit=-3)
             failures += 1
@@ -62,4 +69,4 @@ def main(first_seed, count, *, with_standby):
 
 if __name__ == "__main__":
     logging.disable()
-    sys.exit(bool(main(*map(int, sys.argv[1:3]), with_standby=sys.argv[3:] == ["standby"])))
+    sys.exit(bool(main(*map(int, sys.argv[1:3]), *sys.argv[3:])))

@@ -30,7 +30,8 @@ def content_of(record):
 class System:
     """A broker in `folder`, which runs until `stop`."""
 
-    def __init__(self, folder, address="127.0.0.1:0"):
+    def __init__(self, folder, address="127.0.0.1:0", **settings):
+        self._settings = settings
         self._folder, self.address = folder, address
         self._clients = ExitStack()
         self._start()
@@ -45,6 +46,7 @@ class System:
             compaction_bytes_per_second=1 << 32,
             sync_threads=1,
             worker_threads=2,
+            **self._settings,
         ).__enter__()
         self.admin = self._clients.enter_context(Admin(self.broker.address))
         self._wire = self._clients.enter_context(self.broker.wire())

@@ -53,7 +53,7 @@ STEPS = {
         limit_s=200,
     ),
     "schemas": Step("schemas", "--schemas 20 --runs 1"),
-    "backup": Step("backup", f"{_FEW} --megabytes 1", limit_s=200, takes_logs=True),
+    "backup": Step("backup", f"{_FEW} --megabytes 1", limit_s=400, takes_logs=True),
     "scheduled": Step("scheduled", "--pending 9 --rate 9 --seconds 1", 200, takes_logs=True),
     "celery": Step("celery --records 2000 --runs 3", _FEW, takes_logs=True),
     "import": Step(

@@ -3,20 +3,27 @@
 A topic is filled to a size and then to ten times that size. Each time it is copied in full at the
 default rate limit, and restored onto an empty broker by `ringlog restore`, whose start is included.
 The producer then takes turns with and without a full copy running.
+
+The same data is then uploaded to a local stand-in for S3, with and without a delay for each
+request, and the requests of an expiry are counted.
 """
 
+import os
 import shutil
 import subprocess
 import time
 from contextlib import closing
 from functools import partial
 from pathlib import Path
+from statistics import median
+from unittest.mock import patch
 
 from ringlog.client import Admin
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import BackupRequest, BackupStatus
 from ringlog.client.runtime.config import ClientConfig
+from ringlog.tools.bench.bucket import KEYS, Bucket
 from ringlog.tools.bench.cluster_processes import running_broker, running_process
 from ringlog.tools.bench.comparison import Side, compare
 from ringlog.tools.bench.outcome import Grid
@@ -24,6 +31,7 @@ from ringlog.tools.bench.peers.driver import Meter, invalid
 from ringlog.tools.bench.peers.records import Row
 from ringlog.tools.bench.peers.ringlog_driver import RinglogDriver
 from ringlog.tools.bench.process_usage import peak_rss_bytes, usage_of
+from ringlog.tools.bench.scenarios.backup_expiry import PER_DAY, expiry_requests
 from ringlog.tools.bench.workdir import working_directory
 from ringlog.tools.launch.broker_process import PROGRAM, BrokerProcess
 
@@ -34,7 +42,14 @@ _SIZES = {
     "added_mib": "Added to the broker, MiB",
     "restore_s": "Restore, s",
 }
-_RATES = {"rate": "Produce, records/s", "ratio": "First row / this"}
+_RATES = {
+    "rate": "Produce, records/s",
+    "ratio": "First row / this",
+    "low": "Lowest",
+    "high": "Highest",
+}
+_DELAYS = {"rate": "Upload, MB/s", "ratio": "This / first row", "added_mib": _SIZES["added_mib"]}
+DELAY_MS = 150
 
 
 class _Source:
@@ -69,7 +84,7 @@ class _Source:
 
 
 def measure(folder: Path | None, *, rows: list[Row], megabytes: int, runs: int) -> dict[str, Grid]:
-    """Return the grids `sizes` and `produce`."""
+    """Return the grids `sizes`, `produce`, `delay` and `expiry`."""
     with working_directory(folder, 40 * megabytes * 10**6) as workdir:
         url, sizes = (workdir / "store").absolute().as_uri(), {}
         (workdir / "backup.toml").write_text(_SETTINGS)
@@ -97,8 +112,61 @@ def measure(folder: Path | None, *, rows: list[Row], megabytes: int, runs: int) 
                 for name, is_copying in (("During an upload", True), ("Without one", False))
             ]
             found = compare("produce", sides, runs=runs, records=len(rows), value_bytes=0)
-    rates = {one.name: {"rate": one.rates[1], "ratio": one.ratio[1]} for one in found.sides}
-    return {"sizes": Grid("Backup and restore", _SIZES, sizes), "produce": Grid("", _RATES, rates)}
+        with patch.dict(os.environ, KEYS):
+            delays = _with_delays(workdir, runs)
+            expiry = {
+                f"{count:,} checkpoints": {
+                    "requests": float(expiry_requests(workdir / f"expiry-{count}", count))
+                }
+                for count in (7 * PER_DAY, 70 * PER_DAY)
+            }
+    rates = {
+        one.name: {
+            "rate": one.rates[1],
+            "ratio": one.ratio[1],
+            "low": one.ratio[0],
+            "high": one.ratio[2],
+        }
+        for one in found.sides
+    }
+    return {
+        "sizes": Grid("Backup and restore", _SIZES, sizes),
+        "produce": Grid("", _RATES, rates),
+        "delay": Grid("Added to each request", _DELAYS, delays),
+        "expiry": Grid("Expiry of one day", {"requests": "Requests"}, expiry),
+    }
+
+
+def _with_delays(workdir: Path, runs: int) -> dict[str, dict[str, float]]:
+    """Restart the broker with its store behind the S3 protocol, and copy its topic in turns."""
+    rates: dict[int, list[float]] = {0: [], DELAY_MS: []}
+    added = dict.fromkeys(rates, 0)
+    with Bucket(workdir / "store") as bucket:
+        config = str(workdir.absolute() / "backup.toml")
+        options = ("--object-store", bucket.url, "--config", config)
+        for delay_ms in [*rates] * min(runs, 3):
+            bucket.delay_s = delay_ms / 1000
+            with (
+                running_process(BrokerProcess(workdir, options)) as broker,
+                closing(Client(ClientConfig((broker.address,)))) as client,
+                Admin(broker.address) as admin,
+            ):
+                source = _Source(broker, client, admin)
+                source.await_copy(BackupRequest(time.time_ns() // 1_000_000))
+                size_bytes = _stored_bytes(admin)
+                before = usage_of(broker.pid).rss_bytes
+                began_s = time.monotonic()
+                source.await_copy(source.start_copy())
+                rates[delay_ms].append(size_bytes / 1e6 / (time.monotonic() - began_s))
+                added[delay_ms] = max(added[delay_ms], peak_rss_bytes(broker.pid) - before)
+    return {
+        f"{delay_ms} ms": {
+            "rate": median(found),
+            "ratio": median(found) / median(rates[0]),
+            "added_mib": added[delay_ms] / 2**20,
+        }
+        for delay_ms, found in rates.items()
+    }
 
 
 def _stored_bytes(admin: Admin) -> int:

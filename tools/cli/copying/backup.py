@@ -1,11 +1,11 @@
-"""`ringlog backup`: ask for a checkpoint, and show and check the backup."""
+"""`ringlog backup`: ask for a checkpoint, and show, check and delete backups."""
 
 import os
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from typing import ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import click
 import msgspec
@@ -18,7 +18,11 @@ from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.credentials import credentials_from
 from ringlog.client.runtime.units import DURATION
 from ringlog.copying import backups
-from ringlog.copying.formats import REPAIR_HINT
+from ringlog.copying.archive import Archive
+from ringlog.copying.formats import REPAIR_HINT, Checkpoint
+from ringlog.copying.selection import Selection, find_archive
+from ringlog.copying.stores import VERSIONS_NOTE, open_store
+from ringlog.copying.target import ImportRefused
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
@@ -29,13 +33,34 @@ from ringlog.tools.cli.options import (
     pattern,
     time_ms,
 )
-from ringlog.tools.cli.output import bar_on_demand, counted, escape_text, print_json, say
+from ringlog.tools.cli.output import (
+    bar_on_demand,
+    counted,
+    escape_text,
+    is_confirmed,
+    print_json,
+    print_table,
+    say,
+)
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
 POLL_S = 0.1
 PROGRESS_INTERVAL_S = 5
+DEFAULT_INTERVAL_MS = 300_000
+"""Assumed for the checkpoints of release 0.3.0, which do not state their interval."""
+
+_store_option = click.option(
+    "--from", "url", metavar="URL", help="The store. Default: that of the cluster at -b."
+)
+_timeout_option = click.option(
+    "--timeout",
+    type=Amount(DURATION, "s", FiniteRange(min=0)),
+    default="1h",
+    show_default=True,
+    help="How long to wait. The backup continues afterwards.",
+)
 
 
 @click.group(name="backup")
@@ -66,20 +91,32 @@ def _ask(client: Client, request: BackupRequest) -> BackupStatus:
     return found
 
 
+def _status_of(bootstrap_servers: str | None) -> BackupStatus:
+    with closing(Client(client_config(bootstrap_servers, "-b"))) as client:
+        return _ask(client, BackupRequest())
+
+
+def _warn(text: str) -> None:
+    say(f"warning: {text}")
+
+
 def _print_status(found: BackupStatus, *, as_json: bool) -> None:
     if as_json:
         print_json(msgspec.structs.asdict(found))
         return
-    lines = [f"cluster {found.cluster_id} is backed up to {found.object_store}"]
+    verb = "is not" if found.stopped_ms else "is"
+    lines = [f"cluster {found.cluster_id} {verb} backed up to {found.object_store}"]
     if found.checkpoint:
         size = f"{counted(found.topics, 'topic')}, {found.size_bytes / 1e6:,.1f} MB"
         lines.append(f"checkpoint {found.checkpoint} at {backups.time_of(found.time_ms)}: {size}")
     if found.complete_ms:
         age_s = max(0, found.now_ms - found.complete_ms) / 1000
         lines.append(f"complete up to {backups.time_of(found.complete_ms)}, {age_s:,.0f} s ago")
-    else:
+    elif not found.stopped_ms:
         lines.append("no checkpoint is complete yet")
-    for line in [*lines, *(f"problem: {text}" for text in found.problems)]:
+    lines += [f"problem: {text}" for text in found.problems]
+    lines += [f"note: {text}" for text in found.notes]
+    for line in lines:
         click.echo(escape_text(line))
 
 
@@ -91,8 +128,7 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
 
     Exits with 1 if something has failed, or if no checkpoint was complete for three intervals.
     """
-    with closing(Client(client_config(bootstrap_servers, "-b"))) as client:
-        found = _ask(client, BackupRequest())
+    found = _status_of(bootstrap_servers)
     _print_status(found, as_json=as_json)
     is_overdue = found.now_ms - found.complete_ms > OVERDUE_INTERVALS * found.interval_ms
     return Exit.FAILED if is_overdue or found.problems else Exit.DONE
@@ -101,21 +137,37 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
 @command.command()
 @bootstrap_option
 @click.option("--full", is_flag=True, help="Copy all records again, to replace damaged objects.")
-@click.option(
-    "--timeout",
-    type=Amount(DURATION, "s", FiniteRange(min=0)),
-    default="1h",
-    show_default=True,
-    help="How long to wait. The backup continues afterwards.",
-)
+@_timeout_option
 @json_option
 def now(bootstrap_servers: str | None, timeout: float, *, full: bool, as_json: bool) -> None:
     """Wait for a checkpoint with everything that has been acknowledged so far."""
-    deadline_s, said = time.monotonic() + timeout, set[str]()
-    with closing(Client(client_config(bootstrap_servers, "-b"))) as client:
-        request = BackupRequest(_ask(client, BackupRequest()).now_ms + 1, full)
+    found = _await_checkpoint(bootstrap_servers, BackupRequest(is_full=full), timeout)
+    _print_status(found, as_json=as_json)
+
+
+@command.command()
+@bootstrap_option
+@_timeout_option
+@json_option
+def reset(bootstrap_servers: str | None, timeout: float, *, as_json: bool) -> None:
+    """Start anew in a store that is empty, older, or written by someone else.
+
+    First make sure that it is the right store, and that it is mounted. All records are copied
+    again. The checkpoints that it has stay until they expire.
+    """
+    request = BackupRequest(is_full=True, is_reset=True)
+    _print_status(_await_checkpoint(bootstrap_servers, request, timeout), as_json=as_json)
+
+
+def _await_checkpoint(servers: str | None, request: BackupRequest, timeout: float) -> BackupStatus:
+    deadline_s = time.monotonic() + timeout
+    said: set[str] = set()
+    with closing(Client(client_config(servers, "-b"))) as client:
+        request.wanted_ms = _ask(client, BackupRequest()).now_ms + 1
         time.sleep(0.002)
         while (found := _ask(client, request)).complete_ms < request.wanted_ms:
+            if found.stopped_ms >= request.wanted_ms and not request.is_reset:
+                raise ImportRefused(found.problems[0])
             for text in sorted(set(found.problems) - said):
                 say(f"waiting: {text}")
             said.update(found.problems)
@@ -125,7 +177,7 @@ def now(bootstrap_servers: str | None, timeout: float, *, full: bool, as_json: b
                     hint="see ringlog backup status",
                 )
             time.sleep(POLL_S)
-    _print_status(found, as_json=as_json)
+    return found
 
 
 def checkpoint_options(function: Callable[P, R]) -> Callable[P, R]:
@@ -144,8 +196,8 @@ def checkpoint_options(function: Callable[P, R]) -> Callable[P, R]:
             "--topics",
             type=pattern,
             metavar="PATTERN",
-            help="Only the topics whose whole name matches this regular expression, from the "
-            "last checkpoint that has one.",
+            help="Only the topics whose whole name matches this regular expression, each from "
+            "the last checkpoint that has it.",
         ),
     ):
         function = option(function)
@@ -168,7 +220,7 @@ def progress_of(verb: str) -> Iterator[Callable[[int, int], None]]:
 
 
 @command.command()
-@click.option("--from", "url", metavar="URL", help="The store. Default: that of the cluster at -b.")
+@_store_option
 @checkpoint_options
 @bootstrap_option
 @json_option
@@ -186,26 +238,146 @@ def verify(
     With --from, no broker is needed. Exit codes: 0 intact; 1 intact, but a part of the cluster is
     missing or out of date; 6 damaged.
     """
+    found = BackupStatus()
     if url is None:
-        with closing(Client(client_config(bootstrap_servers, "-b"))) as client:
-            found = _ask(client, BackupRequest())
-        url, cluster = found.object_store, cluster or found.cluster_id
-    archive = backups.find_archive(url, cluster)
-    checkpoint = backups.find_checkpoint(archive, at, topics, lambda text: say(f"warning: {text}"))
-    chosen = backups.matching(checkpoint, topics)
+        found = _status_of(bootstrap_servers)
+        url = found.object_store
+        cluster = cluster or found.cluster_id
+    selection = Selection(find_archive(url, cluster), at, topics, _warn)
+    checkpoint = selection.checkpoint
+    problems = [text for one in selection.checkpoints() for text in one.problems]
+    if cluster == found.cluster_id and found.stopped_ms:
+        problems += found.problems
+    elif cluster == found.cluster_id and found.checkpoint > max(selection.archive.ascending()):
+        problems.append(f"the store lacks checkpoint {found.checkpoint}, which the cluster wrote")
+    chosen = [one.saved for one in selection.topics.values()]
     with progress_of("verifying") as on_progress:
-        damaged = backups.damaged_objects(archive, chosen, on_progress)
-    size_bytes = sum(one.done.size_bytes for one in chosen if one.done)
+        damaged = backups.damaged_objects(selection.archive, chosen, on_progress)
+    size_bytes = sum(span.size_bytes for one in chosen for span in one.spans)
     if as_json:
         head = {"checkpoint": checkpoint.number, "time_ms": checkpoint.time_ms}
         sizes = {"topics": len(chosen), "size_bytes": size_bytes}
-        print_json({**head, **sizes, "damaged": damaged, "problems": checkpoint.problems})
+        print_json({**head, **sizes, "damaged": damaged, "problems": problems})
     else:
-        for line in (*damaged, *(f"problem: {text}" for text in checkpoint.problems)):
+        for line in (*damaged, *(f"problem: {text}" for text in problems)):
             click.echo(escape_text(line))
         click.echo(
             f"checkpoint {checkpoint.number} at {backups.time_of(checkpoint.time_ms)}: "
             f"{counted(len(chosen), 'topic')}, {size_bytes / 1e6:,.1f} MB, "
             + (f"damaged; {REPAIR_HINT}" if damaged else "intact")
         )
-    return Exit.DAMAGED if damaged else Exit.FAILED if checkpoint.problems else Exit.DONE
+    return Exit.DAMAGED if damaged else Exit.FAILED if problems else Exit.DONE
+
+
+@command.command(name="list")
+@_store_option
+@click.option("--cluster", metavar="ID", help="List this cluster's topics, also the deleted ones.")
+@bootstrap_option
+@json_option
+def list_backups(
+    url: str | None, cluster: str | None, *, bootstrap_servers: str | None, as_json: bool
+) -> None:
+    """List the backups in a store, or the topics in one of them.
+
+    With --from, no broker is needed. `ringlog restore --at` accepts the times.
+    """
+    url = url or _status_of(bootstrap_servers).object_store
+    if cluster is None:
+        rows = [_backup_row(one) for one in Archive.all_in(open_store(url))]
+        columns = [
+            "cluster",
+            "checkpoints",
+            "oldest",
+            "newest",
+            "complete up to",
+            "topics",
+            "bytes",
+        ]
+    else:
+        rows = _topic_rows(find_archive(url, cluster))
+        columns = ["topic", "state", "partitions", "records (at most)", "last checkpoint", "time"]
+    if as_json:
+        print_json(rows)
+    else:
+        print_table(columns, [list(row.values()) for row in rows])
+
+
+def _backup_row(archive: Archive) -> dict[str, Any]:
+    history = backups.History(archive, _warn)
+    oldest = history.oldest_intact() or Checkpoint()
+    newest = history.newest_intact() or Checkpoint()
+    times = {"oldest": oldest.time_ms, "newest": newest.time_ms, "up_to": newest.complete_ms}
+    return {
+        "cluster_id": archive.cluster_id,
+        "checkpoints": len(history.numbers),
+        **{name: backups.time_of(ms) if ms else "" for name, ms in times.items()},
+        "topics": len(newest.topics),
+        "size_bytes": newest.size_bytes,
+    }
+
+
+def _topic_rows(archive: Archive) -> list[dict[str, Any]]:
+    history = backups.History(archive, _warn)
+    newest = history.newest_intact()
+    rows: dict[bytes, dict[str, Any]] = {}
+    for checkpoint in history.back_from(newest):
+        for one in checkpoint.topics:
+            if one.topic_uuid not in rows:
+                rows[one.topic_uuid] = {
+                    "topic": one.name,
+                    "state": "current" if checkpoint is newest else "deleted",
+                    "partitions": len(one.ends),
+                    "offsets": one.offsets,
+                    "checkpoint": checkpoint.number,
+                    "time": backups.time_of(checkpoint.time_ms),
+                }
+    return sorted(rows.values(), key=lambda row: row["topic"])
+
+
+@command.command()
+@_store_option
+@click.option("--cluster", required=True, metavar="ID", help="The cluster that is gone.")
+@click.option("--force", is_flag=True, help="Delete it even if it has a recent checkpoint.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@bootstrap_option
+@json_option
+def delete(
+    url: str | None,
+    cluster: str,
+    *,
+    bootstrap_servers: str | None,
+    force: bool,
+    yes: bool,
+    as_json: bool,
+) -> int:
+    """Delete the whole backup of a cluster that no longer exists. Nothing else expires it.
+
+    If it is interrupted, run it again.
+    """
+    url = url or _status_of(bootstrap_servers).object_store
+    store = open_store(url)
+    archive = next((one for one in Archive.all_in(store) if one.cluster_id == cluster), None)
+    if archive is None:
+        raise ImportRefused(
+            f"{url} holds no backup of cluster {cluster!r}", hint="see ringlog backup list"
+        )
+    newest = backups.History(archive, _warn).newest_intact() or Checkpoint()
+    when = backups.time_of(newest.time_ms)
+    recent_ms = OVERDUE_INTERVALS * (newest.interval_ms or DEFAULT_INTERVAL_MS)
+    if not force and time.time() * 1000 < newest.time_ms + recent_ms:
+        raise ImportRefused(
+            f"cluster {cluster} may still be running: its last checkpoint is from {when}",
+            hint="if it is gone, add --force",
+        )
+    what = f"{counted(len(newest.topics), 'topic')} at {when}" if newest.number else "no checkpoint"
+    if not yes and not is_confirmed(f"Delete the backup of cluster {cluster} ({what}) for good?"):
+        say("nothing was deleted")
+        return Exit.FAILED
+    count = archive.delete_all()
+    if store.keeps_versions:
+        _warn(VERSIONS_NOTE)
+    if as_json:
+        print_json({"cluster_id": cluster, "deleted_objects": count})
+    else:
+        click.echo(f"deleted {counted(count, 'object')}")
+    return Exit.DONE

@@ -4,11 +4,12 @@ import click
 
 from ringlog.copying import backups
 from ringlog.copying.restore import Choice, Restore
+from ringlog.copying.selection import Selection, find_archive
 from ringlog.copying.target import Target
 from ringlog.tools.cli.copying.backup import checkpoint_options, client_config, progress_of
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import json_option, parse_settings
-from ringlog.tools.cli.output import print_json, print_table, say
+from ringlog.tools.cli.output import counted, print_json, print_table, say
 
 
 @click.command(name="restore")
@@ -32,8 +33,9 @@ from ringlog.tools.cli.output import print_json, print_table, say
     metavar="NAME=VALUE",
     help="Replace a setting of each restored topic. May be repeated.",
 )
+@click.option("--dry-run", is_flag=True, help="Print and check the plan, and change nothing.")
 @json_option
-def command(
+def command(  # noqa: PLR0913  one for each option
     *,
     url: str,
     target: str,
@@ -43,6 +45,7 @@ def command(
     cluster: str | None,
     suffix: str,
     config: tuple[str, ...],
+    dry_run: bool,
     as_json: bool,
 ) -> int:
     """Restore topics with their offsets, settings, groups and dead letters from a backup.
@@ -51,32 +54,61 @@ def command(
     topic that holds other records is never changed. Run the same command again to continue after an
     interruption.
 
-    Exit codes: 0 done; 1 a part was left out; 3 refused; 6 an object is missing or corrupt.
+    Exit codes: 0 everything is back; 1 a part is missing or out of date; 3 refused; 6 an object is
+    missing or corrupt.
 
     Example: ringlog restore --from s3://backups/ringlog --target broker1:5555 --topics orders
     """
-    choice, warnings = Choice(topics, suffix, parse_settings(config)), list[str]()
+    choice = Choice(suffix, parse_settings(config))
+    warnings: list[str] = []
 
     def warn(text: str) -> None:
-        warnings.append(text)
-        say(f"warning: {text}")
+        if text not in warnings:
+            warnings.append(text)
+            say(f"warning: {text}")
 
     with Target(client_config(target, "--target", credentials)) as written:
-        own_id = written.admin.describe_cluster().cluster_id
-        archive = backups.find_archive(url, cluster, besides=own_id if topics is None else "")
-        checkpoint = backups.find_checkpoint(archive, at, topics, warn)
-        say(f"restoring checkpoint {checkpoint.number}, from {backups.time_of(checkpoint.time_ms)}")
-        for text in checkpoint.problems:
-            warn(f"a part of it is older, because of this: {text}")
-        restore = Restore(archive, checkpoint, written, choice, warn)
-        with progress_of("restoring") as on_progress:
-            restored = restore.run(on_progress)
+        target_id = written.admin.describe_cluster().cluster_id
+        archive = find_archive(url, cluster, topics, target_id=target_id)
+        selection = Selection(archive, at, topics, warn)
+        restore = Restore(selection, written, choice, warn)
+        _print_plan(selection, restore, as_json=as_json)
+        restore.check()
+        if not dry_run:
+            known = len(restore.problems)
+            with progress_of("restoring") as on_progress:
+                restore.run(on_progress)
+            for text in restore.problems[known:]:
+                say(f"problem: {text}")
     if as_json:
-        head = {"checkpoint": checkpoint.number, "time_ms": checkpoint.time_ms}
-        rows = [one._asdict() for one in restored]
-        print_json({**head, "topics": rows, "warnings": warnings, "problems": restore.problems})
+        print_json({**_summary(selection, restore), "warnings": warnings, "dry_run": dry_run})
+    elif dry_run:
+        say("dry run: nothing was changed")
     else:
-        print_table(("topic", "partitions", "offsets", "groups", "complete up to"), restored)
-        for text in restore.problems:
-            say(f"problem: {text}")
+        but = f", with {counted(len(restore.problems), 'problem')}" if restore.problems else ""
+        say(f"restored {counted(len(restore.plan()), 'topic')}{but}")
     return Exit.FAILED if restore.problems else Exit.DONE
+
+
+def _print_plan(selection: Selection, restore: Restore, *, as_json: bool) -> None:
+    checkpoint = selection.checkpoint
+    when = backups.time_of(checkpoint.time_ms)
+    say(f"cluster {selection.archive.cluster_id}, checkpoint {checkpoint.number}, from {when}")
+    if as_json:  # standard output is for the result
+        for one in restore.plan():
+            say(f"{one.topic}: at most {one.offsets:,} records, complete up to {one.up_to}")
+    else:
+        sizes = ("partitions", "records (at most)", "groups")
+        print_table(("topic", *sizes, "complete up to", "checkpoint"), restore.plan())
+    for text in restore.problems:
+        say(f"problem: {text}")
+
+
+def _summary(selection: Selection, restore: Restore) -> dict[str, object]:
+    return {
+        "cluster_id": selection.archive.cluster_id,
+        "checkpoint": selection.checkpoint.number,
+        "time_ms": selection.checkpoint.time_ms,
+        "topics": [one._asdict() for one in restore.plan()],
+        "problems": restore.problems,
+    }

@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
+from ringlog.registry.backup_record import BackupRecord
 from ringlog.registry.balance import Balance
 from ringlog.registry.errors import ChangeUnknown, NotController, RegistryUnreachable
 from ringlog.registry.features import Feature, check_brokers
@@ -29,6 +30,7 @@ class SharedRegistry:
         self.feature_level = FIRST_FEATURE_LEVEL
         self.plans: list[Plan] = []
         self.balance = Balance()
+        self.backup_record = BackupRecord()
         self.clients: dict[int, ModelRegistry] = {}
         self.on_change: Callable[[], None] = _ignore
         """Called after each change to the topics, the brokers or the controller."""
@@ -150,6 +152,15 @@ class ModelRegistry(TopicChanges):
         """Replace the balancer's record. Only the controller may call this."""
         self._check_controller()
         self._shared.balance = record
+
+    def backup_record(self) -> BackupRecord:
+        """Read what the cluster remembers about its backup."""
+        return self._shared.backup_record
+
+    def store_backup_record(self, record: BackupRecord) -> None:
+        """Durably replace that record. Only the controller may call this."""
+        self._check_controller()
+        self._shared.backup_record = record
 
     def republish(self) -> None:
         """Raise `RegistryUnreachable`, because the model does not support republishing."""

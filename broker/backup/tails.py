@@ -1,0 +1,75 @@
+"""Copies the records between a topic's last stable offsets and the ends of a cut.
+
+They include ordinary records and committed transactions that are behind an open one. The batches
+are stored as they are in the log, with the outcomes that their transactions had at the cut. One
+that was open counts as aborted. It may commit later, so a tail belongs to a single checkpoint, and
+the next round reads these offsets again.
+"""
+
+from collections.abc import Callable, Mapping
+
+from ringlog.broker.backup.uploader import FETCH_BYTES, PACK_BYTES, Writer, batches_below
+from ringlog.client.errors import RinglogError
+from ringlog.copying.formats import Extent, Span, Tail
+from ringlog.registry.model import TopicInfo
+from ringlog.storage.records.batch import check_batch, iter_batches, read_header
+from ringlog.storage.records.markers import marker_batch
+from ringlog.storage.state.transaction_state import TransactionState
+from ringlog.storage.types import Buffer, Offset
+
+
+class TailChanged(RinglogError):
+    """Compaction or a deletion has reached the tail since the cut. A new cut will succeed."""
+
+
+def copy_tail(
+    writer: Writer,
+    topic: TopicInfo,
+    ranges: Mapping[int, range],
+    now_ms: int,
+    may_go_on: Callable[[int], bool],
+) -> Tail:
+    """Start to store these offsets of each partition. Raises RinglogError or CorruptBatch."""
+    span = Span(writer.new_name(), now_ms)
+    parts: list[tuple[Extent, Buffer]] = []
+    pending_bytes = 0
+    outcomes = {}
+    for number, offsets in ranges.items():
+        state = TransactionState()
+        offset = offsets.start
+        while offset < offsets.stop:
+            fetched = writer.source.fetch(topic, {number: offset}, FETCH_BYTES, uncommitted=True)
+            data = batches_below(dict(fetched)[number], offsets.stop)
+            if not data:
+                raise TailChanged("some were deleted during the round")
+            if not may_go_on(len(data)):
+                raise RinglogError("they are too many to copy within backup_interval_ms")
+            state, offset = _after(state, data)
+            parts.append((Extent(number, offset, len(data)), data))
+            pending_bytes += len(data)
+            if pending_bytes >= PACK_BYTES:
+                span = writer.packs.add(topic.topic_uuid, span, parts)
+                parts = []
+                pending_bytes = 0
+        for producer_id in list(state.open):
+            abort = read_header(marker_batch(commits=False, producer_id=producer_id))
+            state = state.after(abort, Offset(offset))
+        outcomes[number] = state
+    # Compaction turns the batches of a transaction that committed after the cut into plain ones.
+    after = writer.source.bounds(topic, list(ranges))
+    if any(after[number].compacted > offsets.start for number, offsets in ranges.items()):
+        raise TailChanged("they were compacted during the round")
+    if parts:
+        span = writer.packs.add(topic.topic_uuid, span, parts)
+    return Tail(span, outcomes)
+
+
+def _after(state: TransactionState, data: Buffer) -> tuple[TransactionState, int]:
+    """Check batches, and return the state and the offset after them."""
+    for position, header in iter_batches(data):
+        check_batch(data, position, max_bytes=len(data), header=header)
+        if header.is_lost:
+            state = state.after_loss(header.base_offset, header.next_offset)
+        elif header.is_transactional:
+            state = state.after(header, Offset(header.base_offset))
+    return state, header.next_offset

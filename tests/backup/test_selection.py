@@ -1,0 +1,82 @@
+"""A restore takes what was meant, or asks."""
+
+import json
+import re
+
+import pytest
+
+from ringlog.client import Admin
+from ringlog.copying.archive import Archive
+from tests.backup.conftest import contents
+from tests.backup.test_restore import work
+from tests.backup.workloads import committed
+from tests.fixtures.clients import fill, make_topic
+
+pytestmark = pytest.mark.full
+
+
+def test_the_targets_own_backup_is_a_choice_once_it_has_had_a_topic(site):
+    with site.source() as source:
+        make_topic(source.address, "t", 1)
+        old = site.now(source)["cluster_id"]
+    with (
+        type(source)(site.folder / "new", object_store=site.url) as new,
+        Admin(new.address) as admin,
+    ):
+        own = site.now(new)["cluster_id"]
+        plan = site.restore(new, "--dry-run")
+        assert (f"cluster {old}" in plan, "t │ 1 │ 1 │" in plan) == (True, True)
+        assert admin.list_topics() == []
+        site.restore(new)
+        fill(new.address, "t", 2)
+        site.now(new)
+        admin.delete_topic("t")
+        site.now(new)
+        for options in ((), ("--topics", "t")):
+            text = site.restore(new, *options, code=3)
+            assert (old in text, own in text) == (True, True)
+        assert "the deleted topic 't'" in site.restore(new, "--cluster", own, code=3)
+        site.restore(new, "--cluster", own, "--topics", "t")
+        assert contents(new)[1] == [(0, 3)]
+
+
+def test_each_topic_comes_from_its_own_last_checkpoint(site, monkeypatch):
+    with site.source() as source, Admin(source.address) as admin:
+        make_topic(source.address, "t", 2)
+        make_topic(source.address, "u", 1)
+        work(source, 1)
+        site.now(source)
+        admin.delete_topic("t")
+        skipped = site.now(source)["checkpoint"]
+        fill(source.address, "u", 2)
+        site.now(source)
+        admin.delete_topic("u")
+        cluster = site.now(source)["cluster_id"]
+        listed = site.run("backup", "list", "--from", site.url, "--cluster", cluster, "--json")[1]
+        deleted = [one for one in json.loads(listed) if one["state"] == "deleted"]
+        assert [(one["topic"], one["offsets"]) for one in deleted] == [("t", 2), ("u", 3)]
+        assert "matches 'typo'" in site.restore(source, "--topics", "t|typo", code=3)
+        read = []
+        checkpoint = Archive.checkpoint
+        monkeypatch.setattr(Archive, "checkpoint", lambda a, n: read.append(n) or checkpoint(a, n))
+        site.restore(source, "--topics", "[tu]")
+        assert (contents(source)[1], contents(source, "u")[1]) == ([(0, 2)], [(0, 3)])
+        assert committed(source.address, "g") == 1
+        assert skipped not in read
+
+
+def test_an_earlier_topic_of_the_same_name_is_pointed_to(site):
+    with site.source() as source, site.target() as target, Admin(source.address) as admin:
+        make_topic(source.address, "t", 5)
+        site.now(source)
+        admin.delete_topic("t")
+        admin.create_topic("t")
+        site.now(source)
+        advice = re.search(r"--topics t --at \S+Z", site.restore(source, "--topics", "t", code=3))[
+            0
+        ]
+        fill(source.address, "t", 1)
+        site.now(source)
+        assert advice in site.restore(target, "--dry-run")
+        site.restore(target, *advice.split())
+        assert contents(target)[1] == [(0, 5)]
