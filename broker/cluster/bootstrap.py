@@ -124,6 +124,7 @@ def zookeeper_settings(config: BrokerConfig) -> ZooKeeperSettings:
         hosts=str(config.zookeeper_address),
         session_timeout_ms=config.zookeeper_session_timeout_ms,
         start_timeout_ms=config.zookeeper_start_timeout_ms,
+        join_wait_ms=config.zookeeper_join_wait_ms,
         credentials=read_credentials(config.zookeeper_auth_file),
         tls_ca=config.zookeeper_tls_ca,
         tls_certificate=config.zookeeper_tls_certificate,

@@ -254,6 +254,12 @@ class BrokerConfig:
         "the cluster before starts from its cached metadata, and a new broker exits.",
         limits=(100, 600_000),
     )
+    zookeeper_join_wait_ms: int = setting(
+        5000,
+        "Time that a broker with a new data directory waits before it founds or joins a cluster. "
+        "If ZooKeeper has just lost its data, the running brokers need this time to report it.",
+        limits=(0, 600_000),
+    )
     zookeeper_auth_file: str = setting(
         "",
         "File containing `USER:PASSWORD` for ZooKeeper digest authentication. Must "

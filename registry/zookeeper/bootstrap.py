@@ -118,7 +118,7 @@ def make_root(link: ZooKeeperLink, propose: str) -> str:
             if error.reason is not Reason.EXISTS:
                 raise RegistryRefused(str(error)) from error
     raise RegistryRefused(
-        f"{link.chroot}{znodes.ROOT} exists but has no cluster id: it was partly wiped "
+        f"{link.chroot}{znodes.ROOT} exists but has no cluster id: it was wiped or partly wiped, "
         "or is being republished",
         hint="run `ringlog cluster republish` on a broker of that cluster, or remove the "
         "znode with zkCli.sh (deleteall) if no broker needs it",

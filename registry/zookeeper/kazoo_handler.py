@@ -44,6 +44,8 @@ class ZooKeeperSettings(msgspec.Struct, frozen=True):
     """CA file for verifying ZooKeeper's certificate. An empty string disables TLS."""
     tls_certificate: str = ""
     tls_key: str = ""
+    join_wait_ms: int = 0
+    """Time for which a broker that is new to the cluster waits for objections to the registry."""
 
 
 class Handler(SequentialThreadingHandler):

@@ -7,6 +7,7 @@ Each change is computed from the latest state. Only the controller may make chan
 change is lost, its random stamp is looked up in the journal, so a change is applied at most once.
 """
 
+import logging
 import queue
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -43,6 +44,7 @@ from ringlog.registry.zookeeper.connection import (
 from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings
 from ringlog.registry.zookeeper.local_cache import CachedRegistry, RegistryCache
 from ringlog.registry.zookeeper.membership import not_controller
+from ringlog.registry.zookeeper.objections import newest_objection, read_head
 from ringlog.registry.zookeeper.plan_nodes import (
     decode_plan,
     encode_plan,
@@ -63,6 +65,8 @@ POLL_INTERVAL_MS: Final = 50
 """Interval at which startup checks for a shutdown request."""
 ATTEMPTS: Final = 8
 
+_log = logging.getLogger(__name__)
+
 
 def fetch_cluster_id(
     settings: ZooKeeperSettings,
@@ -76,6 +80,7 @@ def fetch_cluster_id(
     `start_timeout_ms`, or until `stopping()` returns True.
 
     Raises:
+        RegistryLost: A running broker objects that ZooKeeper has lost data.
         RegistryUnreachable: No server responded in time, or the broker is stopping.
         RegistryRefused: The feature level is too high, a znode is world-writable, or the chroot's
             parent does not exist.
@@ -88,6 +93,7 @@ def fetch_cluster_id(
         while monotonic_ms() < deadline_ms and not stopping():
             if link.is_connected:
                 try:
+                    _await_objections(link, settings.join_wait_ms, signals, stopping)
                     cluster_id = make_root(link, propose)
                     if settings.credentials is not None:
                         check_acls(link)
@@ -130,7 +136,7 @@ class ZooKeeperRegistry(TopicChanges):
         Raises:
             RegistryUnreachable: No server responded in time and there is no `cluster.json`, or the
                 broker is stopping.
-            RegistryLost: The registry was wiped and there is no `cluster.json`.
+            RegistryLost: The registry has lost data and there is no `cluster.json`.
             RegistryRefused: A live broker has the same id, the registry belongs to another cluster,
                 the feature level is too high, a znode is world-writable, or another process is
                 using this data directory.
@@ -414,6 +420,29 @@ def _await_start(thread: RegistryThread, *, has_cache: bool, stopping: Callable[
         raise lost_error(lost)
     if thread.refusal is not None:
         raise thread.refusal
+
+
+def _await_objections(
+    link: ZooKeeperLink,
+    wait_ms: int,
+    signals: "queue.SimpleQueue[Signal]",
+    stopping: Callable[[], bool],
+) -> None:
+    """Raise RegistryLost if a broker objects to the registry within `wait_ms`.
+
+    If ZooKeeper has just started, the running brokers may not have reconnected to it yet.
+    """
+    if wait_ms:
+        text = "this broker is new; waiting %g s in case others report that ZooKeeper has lost data"
+        _log.info(text, wait_ms / 1000)
+    until_ms = monotonic_ms() + wait_ms
+    while monotonic_ms() < until_ms:
+        if stopping():
+            raise RegistryUnreachable("startup was interrupted")
+        _take_signal(signals)
+    cluster_id, journal = read_head(link)
+    if objection := newest_objection(link, cluster_id, journal):
+        raise lost_error(objection.as_comparison(cluster_id))
 
 
 def _take_signal(signals: "queue.SimpleQueue[Signal]") -> None:

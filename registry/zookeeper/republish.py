@@ -3,7 +3,8 @@
 The controller epoch is incremented before any topic is written, which fences off the old
 controller. Brokers keep treating the registry as lost until the final transaction, which is
 conditional on the journal's znode version. The procedure can therefore be interrupted at any point
-and repeated. It never overwrites a newer registry or one that belongs to another cluster.
+and repeated. It never overwrites a newer registry or one that belongs to another cluster, and
+is refused while a broker with a newer copy is running.
 """
 
 from collections.abc import Sequence
@@ -18,7 +19,9 @@ from ringlog.registry.zookeeper import resync, znodes
 from ringlog.registry.zookeeper.bootstrap import read_identity
 from ringlog.registry.zookeeper.connection import Node, Reason, Rejected, ZooKeeperLink
 from ringlog.registry.zookeeper.local_cache import CachedRegistry
+from ringlog.registry.zookeeper.objections import newest_objection
 from ringlog.registry.zookeeper.resync import Known, SyncStatus
+from ringlog.registry.zookeeper.topic_watcher import lost_error
 from ringlog.registry.zookeeper.znodes import (
     FORMAT,
     BadZnode,
@@ -53,7 +56,12 @@ def republish(
     identity = read_identity(link)
     cluster_id = None if identity is None else identity.cluster_id
     node = link.get(znodes.TOPICS)
-    _check(cached, cluster_id, None if node is None or cluster_id is None else _journal(node))
+    present = None if node is None or cluster_id is None else _journal(node)
+    newest = newest_objection(link, cluster_id, present)
+    if newest and newest.cluster_id == cached.cluster_id and newest.version > cached.state.version:
+        dispute = newest.as_comparison(cluster_id)
+        raise RegistryRefused(dispute.why, hint=dispute.hint)
+    _check(cached, cluster_id, present)
     try:
         _write_fixed_nodes(link, cached.feature_level or FIRST_FEATURE_LEVEL, epoch)
         node = link.get(znodes.TOPICS)
@@ -83,9 +91,7 @@ def _check(cached: CachedRegistry, cluster_id: str | None, journal: Journal | No
     if comparison.verdict is SyncStatus.WIPED:
         return
     if comparison.verdict is SyncStatus.FOREIGN:
-        raise RegistryRefused(
-            comparison.why, hint="correct the addresses or the chroot path in --zookeeper"
-        )
+        raise lost_error(comparison)
     if comparison.verdict is SyncStatus.ROLLED_BACK:
         assert journal is not None
         if journal.version <= cached.state.version:

@@ -43,11 +43,13 @@ class SyncStatus(enum.Enum):
     WIPED = "wiped"
     FOREIGN = "foreign"
     ROLLED_BACK = "rolled back"
+    DISPUTED = "disputed"
+    """Another broker has found a loss. See `registry.zookeeper.objections`."""
 
     @property
     def is_lost(self) -> bool:
         """Whether the registry has lost data or is foreign, so the broker must not follow it."""
-        return self in {SyncStatus.WIPED, SyncStatus.FOREIGN, SyncStatus.ROLLED_BACK}
+        return self not in {SyncStatus.SAME, SyncStatus.CHANGED, SyncStatus.GAP}
 
 
 class Known(msgspec.Struct, frozen=True):
@@ -65,6 +67,8 @@ class Comparison(msgspec.Struct, frozen=True):
     paths: tuple[str, ...] = ()
     """The distinct paths that changed, relative to the root znode."""
     why: str = ""
+    hint: str = ""
+    """The next step, if it is more specific than the usual one for the verdict."""
 
 
 def compare(known: Known, cluster_id: str | None, journal: Journal | None) -> Comparison:

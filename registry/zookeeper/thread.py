@@ -7,7 +7,8 @@ Other threads submit jobs and wait for their results.
   registered in a registry that it follows.
 - Every job succeeds, fails or times out. A job whose request had an unknown outcome is retried only
   after the next resync, when it can check whether the request was applied.
-- The broker does not register in or write to a registry that has lost data, except to republish.
+- The broker does not register in or write to a registry that has lost data, except to object to it
+  and to republish.
 """
 
 import logging
@@ -29,6 +30,7 @@ from ringlog.registry.errors import (
 from ringlog.registry.features import Feature
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import BrokerInfo
+from ringlog.registry.zookeeper import objections
 from ringlog.registry.zookeeper.bootstrap import check_acls, raise_feature_level
 from ringlog.registry.zookeeper.connection import (
     LinkLost,
@@ -39,10 +41,11 @@ from ringlog.registry.zookeeper.connection import (
 )
 from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings
 from ringlog.registry.zookeeper.local_cache import CachedRegistry, RegistryCache
+from ringlog.registry.zookeeper.loss_probe import LossProbe
 from ringlog.registry.zookeeper.membership import Member
 from ringlog.registry.zookeeper.registration import NEVER, Phase, Registration
 from ringlog.registry.zookeeper.resync import SyncStatus
-from ringlog.registry.zookeeper.topic_watcher import LOST_HINT, TopicWatcher, lost_error
+from ringlog.registry.zookeeper.topic_watcher import TopicWatcher, lost_error
 from ringlog.storage.errors import DiskFull, StorageError
 from ringlog.storage.fs.interface import Directory
 
@@ -113,12 +116,14 @@ class RegistryThread:
         """Set when the first sync with ZooKeeper has succeeded or definitely failed."""
         self.subscribers: list[Callable[[], None]] = []
         self._me = me
+        self._objector = objections.Objector(self.link)
+        self._probe = LossProbe(settings, lambda: self.signals.put(Signal.WAKE))
         self._published = cached.state
         self._jobs: queue.SimpleQueue[Job] = queue.SimpleQueue()
         self._waiting: list[Job] = []
         self._must_resync = True
         self._logged_waiting = False
-        self._logged_registered = False
+        self._has_registered = False
         self._logged_outage = False
         self._logged_timeout_ms = settings.session_timeout_ms
         self._journal_due = False
@@ -177,6 +182,7 @@ class RegistryThread:
             _log.exception("the registry thread failed")
             self.failure = error
         finally:
+            self._probe.stop()
             self.link.close()
             self._end_jobs()
             self._publish()
@@ -194,7 +200,10 @@ class RegistryThread:
                 self.settings.hosts,
             )
             self._unregistered()
-        if now_ms >= self._renew_ms:
+        if self.link.is_connected:
+            self._probe.stop()
+        if now_ms >= self._renew_ms or self._probe.finds_loss(self.watcher.known, now_ms):
+            self._probe.stop()
             self.link.renew()  # does nothing while connected
             self._plan_renewal()
         if self.link.is_connected and now_ms >= self._retry_ms:
@@ -217,7 +226,8 @@ class RegistryThread:
 
     def _next_deadline_ms(self) -> int:
         deadlines = [job.deadline_ms for job in self._waiting]
-        return min([*deadlines, self.member.registration.next_deadline_ms(), self._renew_ms])
+        deadlines += [self._renew_ms, self._probe.start_ms]
+        return min([*deadlines, self.member.registration.next_deadline_ms()])
 
     def _next_work_ms(self) -> int:
         if not self.link.is_connected:
@@ -236,6 +246,7 @@ class RegistryThread:
                 self._retry_ms = 0
                 self.member.forget_watches()
             case Signal.SUSPENDED:
+                self._probe.schedule(now_ms)
                 self._plan_renewal()
             case Signal.LOST:
                 self._plan_renewal()
@@ -302,6 +313,7 @@ class RegistryThread:
         if self.watcher.lost is not None:
             self._on_lost()
             return
+        self._objector.withdraw()
         if self.watcher.has_unpublished_level:
             used = Feature(self.watcher.cached.feature_level, "serve data that uses newer features")
             raise_feature_level(self.link, self._me, used)
@@ -323,8 +335,8 @@ class RegistryThread:
         self._heartbeat_ms = monotonic_ms() + self.link.session_timeout_ms // 6
         self._must_resync = False
         self._logged_waiting = False
-        if not self._logged_registered or self._logged_outage:
-            self._logged_registered, self._logged_outage = True, False
+        if not self._has_registered or self._logged_outage:
+            self._has_registered, self._logged_outage = True, False
             _log.info("registered with ZooKeeper at %s", self.settings.hosts)
         self.refusal = None
         self._publish()  # publish this broker's registration before `open` returns
@@ -342,11 +354,35 @@ class RegistryThread:
             )
 
     def _on_lost(self) -> None:
-        """Deregister from a lost registry, and check it again after each heartbeat interval."""
+        """Object to a lost registry, deregister, and check again after each heartbeat interval."""
+        self._object()
         self.member.leave()
         self._must_resync = True
         self._retry_ms = monotonic_ms() + max(50, self.link.session_timeout_ms // 6)
         self.first_sync_done.set()
+
+    def _object(self) -> None:
+        assert self.watcher.lost is not None
+        verdict = self.watcher.lost.verdict
+        if verdict is SyncStatus.DISPUTED:
+            return
+        if verdict is SyncStatus.FOREIGN and not self._has_registered:
+            return  # a broker with a wrong --zookeeper must not disturb the cluster that is there
+        known = self.watcher.known
+        objection = objections.Objection(
+            format=objections.FORMAT,
+            broker_id=self._me.broker_id,
+            endpoint=self._me.endpoint,
+            cluster_id=known.cluster_id,
+            version=known.version,
+            stamp=known.stamp,
+        )
+        try:
+            self._objector.publish(objection)
+        except RegistryRefused as error:
+            # The broker must still serve its records. What stops this write, such as a chroot
+            # without a parent, also stops a new broker, and `republish` reports it.
+            _log.debug("cannot object to the registry: %s", error)
 
     def _run_due_tasks(self, now_ms: int) -> None:
         """Run the journal read, broker read, election and heartbeat if they are due."""
@@ -490,8 +526,7 @@ class RegistryThread:
             return "the registry is closed", ""
         lost = self.watcher.lost
         if lost is not None:
-            hint = lost_error(lost).hint if lost.verdict is SyncStatus.FOREIGN else LOST_HINT
-            return lost.why, hint
+            return lost.why, lost_error(lost).hint
         if self.refusal is not None:
             return str(self.refusal), self.refusal.hint
         registration = self.member.registration

@@ -5,7 +5,7 @@ the registry thread.
 
 - A read is a consistent snapshot, because it is repeated if the journal changes during it.
 - A new state is saved to `cluster.json` before it becomes visible. It is not adopted if
-  `registry.zookeeper.resync` finds that the registry has lost data.
+  `registry.zookeeper.resync` finds that the registry has lost data, or if another broker objects.
 - Each change is one transaction that checks the controller epoch (if a controller makes it),
   updates the journal by compare-and-set, and writes the topic znodes. Changes are therefore
   serialized, and a deposed controller cannot make any.
@@ -24,6 +24,7 @@ from ringlog.registry.zookeeper import resync, znodes
 from ringlog.registry.zookeeper.bootstrap import read_identity
 from ringlog.registry.zookeeper.connection import LinkLost, Node, Signal, ZooKeeperLink
 from ringlog.registry.zookeeper.local_cache import CachedRegistry, RegistryCache
+from ringlog.registry.zookeeper.objections import SECOND_CLUSTER_HINT, newest_objection
 from ringlog.registry.zookeeper.resync import Comparison, Known, SyncStatus
 from ringlog.registry.zookeeper.znodes import BadZnode, Check, Journal, Op, SetData
 from ringlog.storage.fs.interface import Directory
@@ -65,6 +66,11 @@ class TopicWatcher:
     def state(self) -> RegistryState:
         """The current topic state, as saved in `cluster.json`."""
         return self.cached.state
+
+    @property
+    def known(self) -> Known:
+        """The identity and version of this broker's copy."""
+        return Known(self.cached.cluster_id, self.state.version, self.cached.journal.stamp)
 
     @property
     def has_unpublished_level(self) -> bool:
@@ -158,17 +164,24 @@ class TopicWatcher:
             self._feature_level = 0 if identity is None else identity.feature_level
         # A registry without a cluster id counts as wiped, whatever its journal contains.
         node, journal = (None, None) if cluster_id is None else self._read_journal()
-        known = Known(self.cached.cluster_id, self.state.version, self.cached.journal.stamp)
-        comparison = resync.compare(known, cluster_id, journal)
+        comparison = resync.compare(self.known, cluster_id, journal)
+        if node is None or journal is None or comparison.verdict.is_lost:
+            return comparison
+        # An objection writes the journal's znode without adding a change to the journal.
+        writes = node.version - self._znode_version
+        may_be_disputed = thorough or writes != journal.version - self.state.version
+        if may_be_disputed and (found := newest_objection(self._link, cluster_id, journal)):
+            return found.as_comparison(cluster_id)
+        return self._catch_up(comparison, journal, node)
+
+    def _catch_up(self, comparison: Comparison, journal: Journal, node: Node) -> Comparison | None:
+        """Read and adopt what has changed. The result is that of `_pull_once`."""
         if self.state.access.error and comparison.verdict in {SyncStatus.SAME, SyncStatus.CHANGED}:
             # A repair of the znode is not in the journal, so keep reading it.
             comparison = Comparison(SyncStatus.CHANGED, (*comparison.paths, znodes.ACCESS_ITEM))
-        if comparison.verdict.is_lost or comparison.verdict is SyncStatus.SAME:
-            if node is not None and not comparison.verdict.is_lost:
-                self._adopt(self.state, self.cached.journal, node)
+        if comparison.verdict is SyncStatus.SAME:
+            self._adopt(self.state, self.cached.journal, node)
             return comparison
-        assert node is not None
-        assert journal is not None
         everything = comparison.verdict is SyncStatus.GAP
         paths = self._all_paths() if everything else comparison.paths
         state = self._read_items(paths, journal.version, everything=everything)
@@ -256,7 +269,7 @@ class TopicWatcher:
             self.lost = None
         else:
             if self.lost is None or self.lost.why != comparison.why:
-                _log.error("%s; %s", comparison.why, LOST_HINT)
+                _log.error("%s; %s", comparison.why, lost_error(comparison).hint)
             self.lost = comparison
 
 
@@ -264,6 +277,7 @@ def lost_error(comparison: Comparison) -> RegistryLost | RegistryRefused:
     """Return the error with which changes are rejected while the registry is lost."""
     if comparison.verdict is SyncStatus.FOREIGN:
         return RegistryRefused(
-            comparison.why, hint="correct the addresses or the chroot path in --zookeeper"
+            comparison.why,
+            hint=f"correct the addresses or the chroot path in --zookeeper; {SECOND_CLUSTER_HINT}",
         )
-    return RegistryLost(comparison.why, hint=LOST_HINT)
+    return RegistryLost(comparison.why, hint=comparison.hint or LOST_HINT)

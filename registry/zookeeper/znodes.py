@@ -12,6 +12,7 @@
       access              {format, version, users, rules}; created with the first user
       backup              {format, checkpoint, writers, ...}; created with the first backup
       plans/<plan id>     {format, kind, moves, ...}
+      objections/<name>   ephemeral: {format, broker_id, version, ...}; only after a loss of data
 
 - Znode data is untrusted. Decoders raise only BadZnode, for data that is too large, is not JSON,
   has the wrong structure, contradicts the znode's name or has a newer format version.
@@ -61,6 +62,7 @@ DELETED: Final = f"{ROOT}/deleted"
 PLANS: Final = f"{ROOT}/plans"
 BACKUP: Final = f"{ROOT}/backup"
 BALANCE: Final = f"{ROOT}/balance"
+OBJECTIONS: Final = f"{ROOT}/objections"
 ACCESS_ITEM: Final = "access"
 ACCESS: Final = f"{ROOT}/{ACCESS_ITEM}"
 

@@ -46,7 +46,7 @@ def test_wiped_zookeeper_deletes_no_data(
         cluster.start()
         check_serves_but_rejects_changes(cluster, "the registry was wiped", held)
         with zookeeper_client(own_zookeeper.address) as client:
-            assert client.get_children("/") == ["zookeeper"]  # no broker has recreated any znode
+            assert client.get_children("/ringlog") == ["objections"]
         assert read(cluster.addresses)[0][:1] == [b"before"]
         republish_and_check(cluster, held)
         with cluster.admin() as admin:

@@ -6,8 +6,9 @@ import pytest
 
 from ringlog.registry.errors import RegistryLost, RegistryRefused
 from ringlog.registry.zookeeper.registry import ZooKeeperRegistry
-from ringlog.registry.zookeeper.znodes import MAX_RECENT
+from ringlog.registry.zookeeper.znodes import MAX_RECENT, encode_cluster_id
 from tests.fixtures.registries import (
+    CLUSTER,
     QUICK_RENEWAL_SESSION_MS,
     Registries,
     broker_of,
@@ -59,7 +60,7 @@ def test_wiped_registry_is_ignored_until_republished(
     with pytest.raises(RegistryLost, match="wiped"):
         one.create_topic(topic("new", 50))
     with world.client() as client:
-        assert client.get_children("/") == ["zookeeper"]  # no broker has registered
+        assert client.get_children("/ringlog") == ["objections"]  # no broker has registered
     two.close()
     two = world.open(2)  # a broker that starts now uses its cached copy
     assert two.view() == known
@@ -122,8 +123,13 @@ def test_restored_and_modified_registry_is_also_ignored(
     assert fresh.view().version == known.version
     one = world.open(1)
     assert "rolled back and then changed" in one.membership().trouble
+    await_lost(fresh)
+    one.close()  # its objection ends with it
+    await_healthy(fresh)
     create(topic("d", 4), fresh)
-    until(lambda: one.membership().is_lost)
+    one = world.open(1)
+    assert one.membership().is_lost
+    create(topic("e", 5), fresh)  # a broker with an older copy does not stop the others
     assert one.view() == known
     with pytest.raises(RegistryRefused, match="not older than this broker's copy"):
         one.republish()
@@ -182,10 +188,12 @@ def test_new_cluster_in_wiped_zookeeper_is_rejected(
 ) -> None:
     one = world.open(1)
     controller_of(one)
-    own_zookeeper.kill()
-    own_zookeeper.wipe()
+    with world.client() as client:  # as if it was founded while the broker was cut off
+        client.set("/ringlog/cluster_id", encode_cluster_id("another"))
+    founder = world.open(2, cluster_id="another")
+    own_zookeeper.stop()
     own_zookeeper.start()
-    world.fetch(propose="another")
+    until(lambda: "whose broker 1 at" in founder.membership().trouble)
     until(lambda: "belongs to cluster another" in one.membership().trouble)
     with pytest.raises(RegistryRefused, match="belongs to cluster another"):
         one.create_topic(topic())
@@ -194,6 +202,7 @@ def test_new_cluster_in_wiped_zookeeper_is_rejected(
     one.close()
     with pytest.raises(RegistryRefused, match="belongs to cluster another"):
         world.open(1)
+    await_healthy(founder)
 
 
 def test_interrupted_republish_can_be_repeated(
@@ -213,3 +222,49 @@ def test_interrupted_republish_can_be_repeated(
     with world.client() as client:
         assert client.get_children("/ringlog/topics") == ["a"]
     assert broker_of(controller_of(one)) == 1
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("loss", ["wiped", "rolled back"])
+def test_brokers_that_cannot_see_a_loss_are_told(own_zookeeper, loss):
+    # The session outlasts the new broker's wait, so only the probe can find the loss in time.
+    with Registries(f"{own_zookeeper.address}/shop", 20_000) as world:
+        world.fetch()
+        newest = world.open(1)
+        create(topic("a", 1), newest)
+        world.open(2).close()
+        own_zookeeper.stop()
+        own_zookeeper.backup()
+        own_zookeeper.start()
+        create(topic("b", 2), newest)
+        own_zookeeper.kill()
+        if loss == "wiped":
+            own_zookeeper.wipe()
+        else:
+            own_zookeeper.restore()
+        own_zookeeper.start()
+
+        with pytest.raises(RegistryLost, match=f"was {loss}: broker 1 at") as refused:
+            world.fetch(world.settings(join_wait_ms=5000), propose="another")
+        assert "republish --broker 1" in refused.value.hint
+        stale = world.open(2)
+        with pytest.raises(RegistryLost, match=loss):
+            stale.create_topic(topic("b", 3))
+        with pytest.raises(RegistryRefused, match=r"broker 1 at .* has a newer copy"):
+            stale.republish()
+
+        newest.republish()
+        assert world.fetch(propose="another") == CLUSTER
+        await_healthy(stale)
+        assert set(world.open(3).view().topics) == set(stale.view().topics) == {"a", "b"}
+
+
+@pytest.mark.full
+def test_wiped_registry_stays_closed_after_its_brokers_stop(world, own_zookeeper):
+    world.open(1).close()
+    own_zookeeper.kill()
+    own_zookeeper.wipe()
+    own_zookeeper.start()
+    world.open(1).close()
+    with pytest.raises(RegistryRefused, match="has no cluster id"):
+        world.fetch(propose="another")

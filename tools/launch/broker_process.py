@@ -120,6 +120,8 @@ class BrokerProcess:
         self.folder.mkdir(parents=True, exist_ok=True)
         self.ready_path.unlink(missing_ok=True)  # a killed broker leaves its ready file
         kept = {name: text for name, text in os.environ.items() if not name.startswith(PREFIX)}
+        # A local cluster starts as a whole, so a new broker need not wait for older ones.
+        kept[f"{PREFIX}ZOOKEEPER_JOIN_WAIT_MS"] = "0"
         self._stop_requested = False
         with self.log_path.open("ab") as log:
             self._log_start_byte = log.tell()
