@@ -258,6 +258,7 @@ class BrokerCore:
             ApiKey.PREPARE_GROUP: topics.prepare_group,
             **replica_handlers(self._context, self.partitions, self.cluster, self._fair_queue),
             **access_handlers(self._context, self.cluster.routing, self.site),
+            **self.cluster.relay.handlers(),
             **self._groups.handlers(),
             **self.transactions.handlers(),
             **self._mirror_handlers(),

@@ -272,6 +272,7 @@ class Server:
         )
         self._flusher.start()
         runtime.attach(self._flusher)
+        internal_client = self._internal_client(runtime, str(bound))
         context = Context(
             config=config,
             runtime=runtime,
@@ -288,23 +289,24 @@ class Server:
             boot_id=me.boot_id,
             silence=self._reactor.connections.silent_ms,
             links=self._peers or NoPeers(),
-            internal_client=self._internal_client(runtime, str(bound), me.endpoint),
+            internal_client=internal_client,
             keys=self._keys,
         )
+        self._start_core(context, internal_client)
+
+    def _start_core(self, context: Context, internal_client: NetworkInternalClient) -> None:
         self._watch_access(context)
         self._core = self._build_core(context)
         self._dispatcher = self._make_dispatcher(context, self._core)
         if self._kafka is not None:
             self._kafka.attach(context, self._core)
         self._export_metrics(context)
-        self._prepare_backup(context)
+        self._prepare_backup(context, internal_client)
         self._core.start(self._core_started)
 
-    def _internal_client(
-        self, runtime: IoRuntime, listen: str, advertise: str
-    ) -> NetworkInternalClient:
+    def _internal_client(self, runtime: IoRuntime, listen: str) -> NetworkInternalClient:
         credentials = self._keys.credentials if self._keys else None
-        return NetworkInternalClient(runtime, lambda: [own_address(listen, advertise)], credentials)
+        return NetworkInternalClient(runtime, lambda: [own_address(listen)], credentials)
 
     def _load_keys(self) -> None:
         ArbiterSecurity.of(self._config)  # fail at the start, and not when a lease is needed
@@ -338,11 +340,11 @@ class Server:
 
             self._metrics.export(BrokerCollector(context, core, dispatcher, flusher))
 
-    def _prepare_backup(self, context: Context) -> None:
+    def _prepare_backup(self, context: Context, internal_client: NetworkInternalClient) -> None:
         if self._config.object_store:
             from ringlog.broker.backup.agent import BackupAgent
 
-            self._backup = BackupAgent(context)
+            self._backup = BackupAgent(context, internal_client.new_client())
 
     def _state(self) -> str:
         if self._stopping or self._ended or self._stop_requested.is_set():
@@ -418,7 +420,7 @@ class Server:
             self._reactor.sessions,
             now_ms=self._reactor.now_ms,
             monotonic_ms=self._reactor.monotonic_ms,
-            is_connected=self._reactor.connections.is_connected,
+            is_connected=self._reactor.is_connected,
             authorizer=context.authorizer,
             admit=ConnectionQuota(context.quotas, self._reactor.connections, self._reactor).admit,
         )

@@ -19,12 +19,9 @@ from ringlog.broker.backup.rounds import Round
 from ringlog.broker.backup.source import Source
 from ringlog.broker.backup.uploader import Writer
 from ringlog.broker.cluster.context import Context
-from ringlog.broker.network.connections import COORDINATOR_ID
-from ringlog.broker.network.internal_client import own_address
 from ringlog.client.errors import RinglogError
 from ringlog.client.network.io_thread import Client
 from ringlog.client.protocol.backup import BackupStatus
-from ringlog.client.runtime.config import ClientConfig
 from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.copying.expiry import expire
 from ringlog.copying.formats import Checkpoint, Copy
@@ -51,18 +48,14 @@ class _Interrupted(Exception):
 class BackupAgent:
     """Runs rounds on a thread of its own."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, client: Client) -> None:
         """Raise ConfigError if the store cannot be used. It is not contacted yet."""
         self._context = context
         self._config = config = context.config
         self._state = context.backup
         self._store = open_store(config.object_store)
         self._archive = Archive(self._store, context.cluster_id)
-        address = own_address(context.listen, context.advertise)
-        credentials = context.keys.credentials if context.keys else None
-        self._client = Client(
-            ClientConfig((address,), client_id=COORDINATOR_ID, credentials=credentials)
-        )
+        self._client = client
         self._interval_s = config.backup_interval_ms / 1000
         self._writer: Writer | None = None
         self._writer_id = secrets.token_hex(8)

@@ -17,6 +17,7 @@ from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.controller import Controller
 from ringlog.broker.cluster.reassignment import Reassigner
 from ringlog.broker.cluster.reassignment_status import MoveChecker, MoveMonitor
+from ringlog.broker.cluster.relay import Relay
 from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.cluster.topic_lifecycle import TopicLifecycle
 from ringlog.broker.peers.gossip import Gossip, PeerIdentity
@@ -46,6 +47,7 @@ class Cluster:
         context.links.attach(self.gossip)
         self.space = DiskReports(self.gossip, partitions.space, context.broker_id)
         self.routing = Routing(context.registry, self.gossip, context.broker_id)
+        self.relay = Relay(context, self.routing, self.gossip)
         self.move_space = MoveChecker(self.gossip, self.space, self.routing.is_connected)
         self.routing.is_full = self.space.is_full
         self.moves = MoveMonitor(self.gossip, self.space, self.routing)
@@ -106,6 +108,7 @@ class Cluster:
         self.controller.stop()
         self.reassigner.stop()
         self.balancer.stop()
+        self.relay.stop()
         self.gossip.close()
         self._lifecycle.when_idle(on_idle)
 
@@ -134,6 +137,7 @@ class Cluster:
         self._replica_links.set_brokers(known_brokers)
         self.gossip.set_peers(known_brokers)
         self.routing.known_brokers = self._known
+        self.relay.follow()
         self._lifecycle.follow(view)
         self.gossip.set_registry_version(view.version)
         self.controller.follow(view, members)
@@ -144,6 +148,7 @@ class Cluster:
     def _on_gossip(self) -> None:
         """Advance the controller and reassignments after gossiped state has changed."""
         if not self._stopped:
+            self.relay.follow()
             self.controller.poll()
             self.reassigner.poll()
             self._on_change()

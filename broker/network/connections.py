@@ -177,7 +177,7 @@ class Connections:
         """Close a provisional connection unless its first message identifies a coordinator."""
         if descriptor not in self._provisional:
             return
-        if _identifies_as_coordinator(header):
+        if identifies_as_coordinator(header):
             del self._provisional[descriptor]
             self._coordinators.add(descriptor)
         else:
@@ -368,7 +368,8 @@ class Connections:
             yield ours
 
 
-def _identifies_as_coordinator(header: memoryview) -> bool:
+def identifies_as_coordinator(header: memoryview) -> bool:
+    """Return True if a request header is the handshake of a broker's internal client."""
     with contextlib.suppress(MalformedFrame):
         request = decode_request(header)
         if request.api_key == ApiKey.VERSIONS:

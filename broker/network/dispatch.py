@@ -59,6 +59,7 @@ WRITING_APIS = frozenset(
         ApiKey.ABORT_TRANSACTION,
         ApiKey.JOIN_TRANSACTION,
         ApiKey.WRITE_MARKER,
+        ApiKey.RELAY,
         ApiKey.TRANSFER_LEADER,
         ApiKey.REFETCH_REPLICA,
         ApiKey.FORCE_REPLICA,

@@ -146,6 +146,8 @@ class Reactor:
         self._on_message: OnMessage | None = None
         self._on_oversized: OnOversized | None = None
         self.on_broken: Callable[[Exception], None] = _raise
+        self.brokers: dict[bytes, Callable[[Sequence[Buffer]], Transit | None]] = {}
+        """The internal clients on the peer listener, each with the function that responds to it."""
         self.sessions = Sessions(config, self._transmit)
         self.connections = Connections(
             most=config.max_connections,
@@ -248,6 +250,18 @@ class Reactor:
         """Stop reading requests. Idempotent."""
         self._receiving = False
         self._watch_listener()
+
+    def dispatch(self, peer: bytes, header: memoryview, frames: list[memoryview]) -> bool:
+        """Handle a request from one of `brokers`. Return False if requests are not being read."""
+        if self._receiving:
+            assert self._on_message is not None
+            self._on_message(peer, header, frames)
+            return True
+        return False
+
+    def is_connected(self, peer: bytes) -> bool:
+        """Return True if the connection of a request's sender is open."""
+        return self.connections.is_connected(peer) or peer in self.brokers
 
     def _watch_listener(self) -> None:
         events = zmq.POLLIN if self._receiving or self._is_retrying else 0
@@ -455,6 +469,8 @@ class Reactor:
 
     def _transmit(self, peer: bytes, frames: Sequence[Buffer]) -> Transit | None:
         """Hand one response to ZeroMQ. Implements `flow_control.Transmit`."""
+        if peer in self.brokers:
+            return self.brokers[peer](frames)
         if self.authenticator is not None:
             if is_readable(self._monitor):
                 self.process_connection_events()
@@ -462,30 +478,7 @@ class Reactor:
                 raise PeerGone
             peer = peer[:-KEY_CHARACTERS]
         self._is_drained = False
-        try:
-            send_copy(self._socket, peer, NOBLOCK_SNDMORE)
-        except zmq.Again:
-            raise PeerBlocked from None
-        except zmq.ZMQError as error:
-            if error.errno == zmq.EHOSTUNREACH:
-                raise PeerGone from None
-            raise
-        # Once ZeroMQ has accepted the first frame, it accepts the rest of the message.
-        if len(frames) == 1 and len(frames[0]) < ZERO_COPY_BYTES:
-            send_copy(self._socket, frames[0], NOBLOCK)
-            return None
-        trackers: list[zmq.MessageTracker] = []
-        last, is_large = len(frames) - 1, sum(map(len, frames)) >= ZERO_COPY_BYTES
-        for index, frame in enumerate(frames):
-            flags = NOBLOCK if index == last else NOBLOCK_SNDMORE
-            # Track the last frame of a large response even if that frame is small, because its
-            # release shows that all the others have been sent.
-            if len(frame) >= ZERO_COPY_BYTES or (is_large and index == last):
-                tracked = zmq.Frame(frame, copy=False, track=True)
-                trackers.append(self._socket.send(tracked, flags, copy=False, track=True))
-            else:
-                send_copy(self._socket, frame, flags)
-        return _Transits(trackers) if trackers else None
+        return send_response(self._socket, peer, frames)
 
     # -- Connections ---------------------------------------------------------------------
 
@@ -541,6 +534,36 @@ class Reactor:
             (zmq.IPV6, int(":" in endpoint.host)),
         ):
             self._socket.setsockopt(option, value)
+
+
+def send_response(
+    router: "zmq.Socket[bytes]", routing_id: bytes, frames: Sequence[Buffer]
+) -> Transit | None:
+    """Send frames on a socket that has ROUTER_MANDATORY. Raises PeerBlocked or PeerGone."""
+    try:
+        send_copy(router, routing_id, NOBLOCK_SNDMORE)
+    except zmq.Again:
+        raise PeerBlocked from None
+    except zmq.ZMQError as error:
+        if error.errno == zmq.EHOSTUNREACH:
+            raise PeerGone from None
+        raise
+    # Once ZeroMQ has accepted the first frame, it accepts the rest of the message.
+    if len(frames) == 1 and len(frames[0]) < ZERO_COPY_BYTES:
+        send_copy(router, frames[0], NOBLOCK)
+        return None
+    trackers: list[zmq.MessageTracker] = []
+    last, is_large = len(frames) - 1, sum(map(len, frames)) >= ZERO_COPY_BYTES
+    for index, frame in enumerate(frames):
+        flags = NOBLOCK if index == last else NOBLOCK_SNDMORE
+        # Track the last frame of a large response even if that frame is small, because its
+        # release shows that all the others have been sent.
+        if len(frame) >= ZERO_COPY_BYTES or (is_large and index == last):
+            tracked = zmq.Frame(frame, copy=False, track=True)
+            trackers.append(router.send(tracked, flags, copy=False, track=True))
+        else:
+            send_copy(router, frame, flags)
+    return _Transits(trackers) if trackers else None
 
 
 def descriptor_of(frame: zmq.Frame) -> int:

@@ -398,6 +398,22 @@ class Gossip:
             self._flush_soon()
             self._schedule_on_change()
 
+    def on_relayed_states(self, broker_id: int, encoded: bytes) -> None:
+        """Replace the states of a disconnected broker with a list that came through a relay.
+
+        The list may be older than gossip that has arrived meanwhile. That cannot last, because the
+        broker counts as connected again only after a new round or a matching digest.
+        """
+        if broker_id not in self._peers or self.is_connected(broker_id):
+            return
+        try:
+            states = msgspec.msgpack.decode(encoded, type=list[ReplicaState])
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            self._refuse(b"", RefusedMessage(Refusal.MALFORMED, str(error)))
+            return
+        if self._table.replace(broker_id, ReplicaStateSet(states)):
+            self._schedule_on_change()
+
     def request_topics(self, broker_id: int, names: Sequence[str]) -> bool:
         """Ask a broker, possibly this one, to create topics. Return False if that is not possible.
 
@@ -440,6 +456,10 @@ class Gossip:
         It includes this broker's states. Do not change any state while iterating over it.
         """
         return self._table.states_of(topic_uuid)
+
+    def states_at(self, broker_id: int) -> ReplicaStateSet:
+        """Return all replica states of a broker. The caller must not modify them."""
+        return self._table.of(broker_id)
 
     @property
     def states_version(self) -> int:

@@ -1,8 +1,10 @@
 """The sockets between brokers: one listener, and two outgoing links to each other broker.
 
-The listener is only read and the links are only written. The reactor polls all of them, and no
-method blocks. A broker that stops responding is detected within `MISSED_HEARTBEATS` + 1 heartbeat
-intervals.
+Links are one-way. The reactor polls all sockets, and no method blocks. A broker that stops
+responding is detected within `MISSED_HEARTBEATS` + 1 heartbeat intervals.
+
+The internal clients of other brokers also connect to the listener. Their requests go to the same
+dispatcher as those of clients, with the same permissions and flow control.
 
 The listener's receive queue is unbounded (ZMQ_RCVHWM 0). libzmq 4.3.5 aborts the process if a
 connection closes while its queue is full and a ping is pending (libzmq issues 4364 and 4767). With
@@ -27,25 +29,28 @@ import zmq
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.endpoint import Endpoint, listen_failed
 from ringlog.broker.network.authenticator import LISTENER_EVENTS, PEER, key_of
-from ringlog.broker.network.connections import Connections
+from ringlog.broker.network.connections import Connections, identifies_as_coordinator
 from ringlog.broker.network.reactor import (
     ZERO_COPY_BYTES,
     Reactor,
     descriptor_of,
     monitor_events,
     open_monitor,
+    send_response,
 )
 from ringlog.broker.peers.link import LINGER_MS, MISSED_HEARTBEATS, PeerLink, set_options
 from ringlog.broker.runtime.links import PeerEvents
 from ringlog.broker.runtime.timers import HeapTimer
 from ringlog.broker.security.keys import KeyRing
-from ringlog.client.network.zmq_transport import is_readable
+from ringlog.client.network.zmq_transport import SILENT_MS, is_readable
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.runtime.credentials import CURVE_BYTES
 from ringlog.storage.types import Buffer
 
-MAX_PEER_CONNECTIONS = 320
-"""Two for each other broker in a cluster of 128, and some for brokers that reconnect."""
+MAX_PEER_CONNECTIONS = 448
+"""Three for each other broker in a cluster of 128, and some for brokers that reconnect."""
+REQUEST_FIRST_BYTE = b"\x95"
+"""A request header is a MessagePack array of five items. Gossip has three, and Raft traffic two."""
 SEND_QUEUE = 64
 BULK_SEND_QUEUE = 4
 """Send queue length of a bulk link. Each message is about 1 MiB, or a single larger batch."""
@@ -85,9 +90,11 @@ class PeerTransport:
         self.connections = Connections(
             most=MAX_PEER_CONNECTIONS,
             silent_ms=(MISSED_HEARTBEATS + 2) * config.peer_heartbeat_interval_ms,
+            slow_reader_ms=SILENT_MS,
             limited_by="peer listener",
         )
         """The incoming connections."""
+        self.connections.on_closed = self._forget_client
 
     def bind(self, endpoint: Endpoint) -> Endpoint:
         """Bind the peer listener and return its address. Messages are read after `attach`.
@@ -101,6 +108,8 @@ class PeerTransport:
             on_failure = partial(self._reactor.authenticator.login_failed, PEER)
             self.connections.limit_new(self._reactor, self._config.handshake_timeout_ms, on_failure)
         for option, value in (
+            (zmq.ROUTER_MANDATORY, 1),
+            (zmq.SNDHWM, self._config.send_queue),
             (zmq.RCVHWM, 0),  # a full queue can crash libzmq; see the module docstring
             (zmq.HEARTBEAT_TIMEOUT, 0),  # disabled: `Connections` closes silent connections
             (zmq.MAXMSGSIZE, MAX_FRAME_BYTES + (CURVE_BYTES if self._config.is_secured else 0)),
@@ -144,7 +153,7 @@ class PeerTransport:
         self._reactor.unwatch(self._monitor)
         self._router.disable_monitor()
         self._monitor.close(linger=0)
-        self._router.close(linger=0)
+        self._router.close(linger=LINGER_MS)
 
     # -- outgoing links ----------------------------------------------------------------------
 
@@ -235,10 +244,32 @@ class PeerTransport:
         assert self._events is not None
         if authenticator is not None and not authenticator.is_broker(key):
             self.connections.close(descriptor)  # its key was removed from the key file
+        elif frames and frames[0][:1] == REQUEST_FIRST_BYTE:
+            self._on_request(connection, key, descriptor, frames)
         elif self._events.on_message(connection, frames):
             self._unidentified.pop(descriptor, None)
             self.connections.note_message(descriptor)
         return size_bytes
+
+    def _on_request(
+        self, routing_id: bytes, key: str, descriptor: int, frames: Sequence[Buffer]
+    ) -> None:
+        """Serve an internal client. Any other client is ignored, and closed as unidentified."""
+        header, *payload = map(memoryview, frames)
+        # The two listeners choose routing IDs independently. The authorizer needs the key last.
+        sender = b"peer" + routing_id + key.encode()
+        if sender not in self._reactor.brokers:
+            if identifies_as_coordinator(header):
+                self.connections.register_peer(sender, descriptor)
+            if not self.connections.is_connected(sender):  # another client, or it has closed
+                return
+            self._unidentified.pop(descriptor, None)
+            self._reactor.brokers[sender] = partial(send_response, self._router, routing_id)
+        if not self._reactor.dispatch(sender, header, payload):
+            self.connections.close(descriptor)  # the broker is starting or failing
+
+    def _forget_client(self, sender: bytes) -> None:
+        del self._reactor.brokers[sender]
 
     def _skip(self) -> bool:
         """Discard frames of an oversized message. Return False if more remain to be discarded."""

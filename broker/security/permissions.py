@@ -32,6 +32,7 @@ from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.owned_topics import is_name_for_broker
+from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
 from ringlog.client.runtime.credentials import BROKER
 from ringlog.registry.access import Operation, Resource
@@ -218,6 +219,8 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     tx.PauseCommitsRequest: Permission(is_internal=True),
     tx.WriteMarkerRequest: Permission(is_internal=True),
     # The cluster.
+    RelayRequest: Permission(is_internal=True),
+    ReplicaStatesRequest: Permission(is_internal=True),
     m.DescribeBrokerRequest: INSPECT,
     c.DescribeClusterRequest: INSPECT,
     c.ListPlansRequest: INSPECT,

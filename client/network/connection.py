@@ -23,6 +23,7 @@ from ringlog.client.errors import (
     UnsupportedVersion,
     error_from,
 )
+from ringlog.client.network.paths import NOT_RELAYED
 from ringlog.client.network.requests import Request
 from ringlog.client.protocol.framing import (
     CHECKSUM_FIELD_BYTES,
@@ -43,6 +44,8 @@ from ringlog.client.protocol.messages import (
     VersionsRequest,
     VersionsResponse,
 )
+from ringlog.client.protocol.relay import RelayRequest
+from ringlog.client.protocol.struct import encode
 from ringlog.client.runtime.timers import TimedCall
 from ringlog.storage.types import Buffer
 
@@ -199,7 +202,12 @@ class Connection:
 
     def encode(self, request: Request, client_version: str) -> list[Buffer]:
         """Return the frames of a request. Raises UnsupportedVersion or InvalidArgument."""
-        version = self.version_of(request.api, client_version)
+        api = request.api
+        body = request.body
+        if request.relayed_to != NOT_RELAYED:
+            body = RelayRequest(request.relayed_to, api, encode(body), request.attempt_timeout_ms)
+            api = ApiKey.RELAY
+        version = self.version_of(api, client_version)
         # An oversized frame would make the broker disconnect, failing all other requests in flight.
         if (size_bytes := max(map(len, request.frames), default=0)) > self.max_message_bytes:
             request.frame_limit_bytes = self.max_message_bytes
@@ -208,7 +216,7 @@ class Connection:
                 f"{self.address} is {self.max_message_bytes}",
                 hint="increase max_message_bytes on the brokers",
             )
-        header = encode_request(request.api, version, request.correlation_id, request.body)
+        header = encode_request(api, version, request.correlation_id, body)
         if len(header) > MAX_HEADER_BYTES - CHECKSUM_FIELD_BYTES:
             raise InvalidArgument(
                 f"{request.api.name} request of {len(header)} bytes exceeds the "

@@ -18,6 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from ringlog.client.errors import BrokerError, ErrorCode, ErrorInfo, UnknownPartition, error_from
+from ringlog.client.network.paths import Paths
 from ringlog.client.protocol.messages import MetadataResponse, TopicMetadata
 from ringlog.client.protocol.mirror import Promotion
 
@@ -93,6 +94,7 @@ class MetadataCache:
         "cluster_id",
         "controller_id",
         "left_behind",
+        "paths",
         "site_epoch",
         "site_moves",
     )
@@ -106,6 +108,7 @@ class MetadataCache:
         """How often the client has followed a promotion."""
         self.left_behind: dict[str, int] = {}
         """The partition counts on the former site, until this site is seen to have as many."""
+        self.paths = Paths()
         self._brokers: dict[int, BrokerView] = {}
         self._topics: dict[str, TopicView] = {}
         self._missing: dict[str, ErrorInfo] = {}
@@ -127,7 +130,9 @@ class MetadataCache:
         return tuple(self._topics)
 
     def endpoint(self, broker_id: int) -> str | None:
-        """Return a broker's advertised address, or None if the broker is unknown."""
+        """Return the address at which to reach a broker, or None if the broker is unknown."""
+        if address := self.paths.addresses.get(broker_id):
+            return address
         broker = self._brokers.get(broker_id)
         return None if broker is None else broker.endpoint
 

@@ -42,6 +42,7 @@ from ringlog.client.errors import (
 from ringlog.client.network.connection import Connection, ConnectionState, read_response
 from ringlog.client.network.metadata import NO_CONTROLLER, NO_LEADER, MetadataCache
 from ringlog.client.network.metadata_refresh import MetadataRefresher
+from ringlog.client.network.paths import NOT_RELAYED, Paths
 from ringlog.client.network.pool import Close, Completed, ConnectionPool, Effect, Send, unreachable
 from ringlog.client.network.redirects import MAX_HOPS, apply_redirect, destination_of
 from ringlog.client.network.request_timeouts import (
@@ -266,6 +267,16 @@ class NetworkClient:
         if self._closed is None:
             self._refresher.schedule(topics, now_ms)
 
+    def set_paths(self, paths: Paths, now_ms: int) -> None:
+        """Use these paths from now on, also for the requests that wait for a cut-off broker."""
+        self.metadata.paths = paths
+        if self._closed is not None:
+            return
+        broken = {self.metadata.endpoint(broker_id) for broker_id in paths.cut_off}
+        for connection in self._pool.connections:
+            if connection.address in broken:
+                self._pool.drop(connection, "the link to the broker is down", now_ms, close=True)
+
     def withdraw(self, request: Request) -> None:
         """Fail a request now, because its unresponsive broker is no longer the leader."""
         error = NoBrokerReachable("the broker is no longer the leader and is not responding")
@@ -381,6 +392,7 @@ class NetworkClient:
         if request.done:
             return
         self._requests.end_wait(request)
+        request.relayed_to = NOT_RELAYED
         match request.route:
             case AtAddress(address):
                 self._route_to(self._pool.connection(address), request, now_ms)
@@ -443,14 +455,18 @@ class NetworkClient:
     def _route_to_broker(
         self, broker_id: int, topics: tuple[str, ...], request: Request, now_ms: int
     ) -> None:
+        request.tried = (broker_id, self.metadata.endpoint(broker_id))
+        paths = self.metadata.paths
+        if broker_id in paths.cut_off and request.retry:
+            request.relayed_to = broker_id
+            broker_id = paths.relays[request.attempts % len(paths.relays)]
         # Use any ready connection to this broker id, whatever its address. The advertised address
         # may be unreachable from this host.
-        request.tried = (broker_id, self.metadata.endpoint(broker_id))
         ready = self._pool.ready_broker(broker_id)
         if ready is not None:
             self._requests.send(ready, request, now_ms)
             return
-        endpoint = request.tried[1]
+        endpoint = self.metadata.endpoint(broker_id)
         if endpoint is not None:
             self._route_to(self._pool.connection(endpoint), request, now_ms)
             return
@@ -543,7 +559,7 @@ class NetworkClient:
             self._age_timer = self._timers.at(now_ms + max_age_ms, self._refresh_aged)
         self._retry_unrouted(now_ms)
         for one in self._requests.backing_off:
-            if isinstance(one.last_error, NoBrokerReachable):
+            if isinstance(one.last_error, NoBrokerReachable) or one.relayed_to != NOT_RELAYED:
                 # Its broker is unreachable, so keep polling for a successor during the backoff.
                 self._refresh_route(one, now_ms)
         waiting = [one for one in self._requests.backing_off if self._has_moved(one)]
@@ -598,4 +614,6 @@ class NetworkClient:
     def _is_redirected(self, request: Request, error: BrokerError) -> bool:
         connection = self._pool.known(request.address)
         refused_by = -1 if connection is None else connection.broker_id
+        if request.relayed_to != NOT_RELAYED:
+            refused_by = request.relayed_to
         return apply_redirect(self.metadata, request.route, error, refused_by=refused_by)

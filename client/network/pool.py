@@ -444,7 +444,8 @@ class ConnectionPool:
 
     def candidates(self) -> list[Connection]:
         """Return the connections for all bootstrap and advertised addresses."""
-        advertised = [broker.endpoint for broker in self._metadata.brokers]
+        replaced = self._metadata.paths.addresses
+        advertised = [replaced.get(one.broker_id, one.endpoint) for one in self._metadata.brokers]
         addresses = dict.fromkeys([*self.sites.current, *advertised])
         return [self.connection(address) for address in addresses]
 

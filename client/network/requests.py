@@ -18,6 +18,7 @@ from ringlog.client.errors import (
     error_from,
 )
 from ringlog.client.network.metadata import FreshnessCheck
+from ringlog.client.network.paths import NOT_RELAYED
 from ringlog.client.protocol.messages import (
     APIS,
     ApiKey,
@@ -135,6 +136,7 @@ class Request:
         "lost",
         "on_done",
         "on_transfer_check",
+        "relayed_to",
         "retry",
         "retry_partition_errors",
         "route",
@@ -199,6 +201,8 @@ class Request:
         self.last_error: RinglogError | None = None
         self.tried: tuple[int, str | None] = (-1, None)
         """The broker id and address chosen for the last attempt."""
+        self.relayed_to = NOT_RELAYED
+        """The broker to which the current attempt is to be passed on, if it goes to a relay."""
         self.freshness = FreshnessCheck()
         self.first_ms: int | None = None
         self.timer: TimedCall | None = None

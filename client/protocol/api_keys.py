@@ -68,3 +68,5 @@ class ApiKey(enum.IntEnum):
     JOIN_TRANSACTION = 61
     CHECK_TRANSACTION = 62
     WRITE_MARKER = 63
+    RELAY = 68
+    REPLICA_STATES = 69

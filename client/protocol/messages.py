@@ -13,6 +13,7 @@ fields with defaults, which older readers ignore. The docstrings become docs/ref
 from typing import NamedTuple
 
 from ringlog.client.errors import ErrorInfo
+from ringlog.client.protocol import relay
 from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.access import (
     AlterAclsRequest,
@@ -603,4 +604,6 @@ APIS: dict[ApiKey, Api] = {
     ApiKey.JOIN_TRANSACTION: Api(tx.JoinTransactionRequest, tx.TransactionStatus),
     ApiKey.CHECK_TRANSACTION: Api(tx.CheckTransactionRequest, tx.TransactionStatus),
     ApiKey.WRITE_MARKER: Api(tx.WriteMarkerRequest, Done),
+    ApiKey.RELAY: Api(relay.RelayRequest, relay.RelayResponse),
+    ApiKey.REPLICA_STATES: Api(relay.ReplicaStatesRequest, relay.ReplicaStatesResponse),
 }

@@ -19,6 +19,7 @@ from ringlog.client.protocol import replicas as r
 from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.protocol.compaction import CompactRequest
+from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
 from ringlog.storage.records.codec import encode_batch
 from tests.fixtures.secured import SecuredBroker
@@ -100,6 +101,8 @@ CASES = [
     Case(tx.AbortTransactionRequest("absent"), "group:absent:read", "UNKNOWN_TRANSACTION"),
     Case(tx.ListTransactionsRequest(0)),
     # Only brokers may send these.
+    Case(RelayRequest(0, m.ApiKey.METADATA, b"", WAIT), "", "NOT_AUTHORIZED"),
+    Case(ReplicaStatesRequest(""), "", "NOT_AUTHORIZED"),
     Case(tx.JoinTransactionRequest(0, 0, "", []), "", "NOT_AUTHORIZED"),
     Case(tx.CheckTransactionRequest(0, tx.Participant("g")), "", "NOT_AUTHORIZED"),
     Case(tx.PauseCommitsRequest(0, 0, 0), "", "NOT_AUTHORIZED"),

@@ -10,6 +10,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from ringlog.broker.network.internal_client import OnResponse
+from ringlog.client.network.paths import Paths
 from ringlog.client.network.requests import Request, Response, Route
 from ringlog.client.protocol.messages import Message
 from ringlog.storage.types import Buffer
@@ -33,6 +34,7 @@ class SimulatedInternalClient:
         self._rng = rng
         self._observer = observer
         self._client: ClientProcess | None = None
+        self._paths = Paths()
 
     def request(
         self,
@@ -42,6 +44,7 @@ class SimulatedInternalClient:
         *,
         timeout_ms: int,
         on_done: OnResponse,
+        retry: bool = True,
     ) -> None:
         """Send a request and call `on_done` with the response, as an event of the broker."""
         client, broker, generation = self._ensure_client(), self._broker, self._broker.generation
@@ -53,8 +56,15 @@ class SimulatedInternalClient:
                     THREAD_HANDOFF_US, Kind.CALL, partial(_deliver_response, on_done), answer
                 )
 
-        request = Request(route, body, frames, timeout_ms=timeout_ms, on_done=answered)
+        request = Request(route, body, frames, timeout_ms=timeout_ms, on_done=answered, retry=retry)
         client.later(THREAD_HANDOFF_US, Kind.CALL, lambda _: client.submit(request))
+
+    def set_paths(self, paths: Paths) -> None:
+        """Follow the relays. A simulated broker serves all requests at its client address."""
+        self._paths = paths._replace(addresses={})
+        if (client := self._client) is not None:
+            change = partial(client.network.set_paths, self._paths)
+            client.later(THREAD_HANDOFF_US, Kind.CALL, lambda _: client.post(change))
 
     def close(self) -> None:
         """Close the client and drop its pending requests."""
@@ -82,6 +92,7 @@ class SimulatedInternalClient:
                 rng=random.Random(self._rng.random()),  # noqa: S311  must be repeatable
                 observer=self._observer,
             )
+            self._client.network.metadata.paths = self._paths
         return self._client
 
 

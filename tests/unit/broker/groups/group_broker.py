@@ -83,6 +83,9 @@ class LoopbackClient:
 
         bench.post(send)
 
+    def set_paths(self, paths) -> None:
+        pass
+
     def close(self) -> None:
         self.closed = True
 

@@ -64,9 +64,9 @@ def test_closed_client_fails_requests_and_starts_nothing() -> None:
     [
         ("127.0.0.1:5", "127.0.0.1:5"),
         ("10.0.0.1:5", "10.0.0.1:5"),
-        ("0.0.0.0:5", "host:7"),
-        ("[::]:5", "host:7"),
+        ("0.0.0.0:5", "127.0.0.1:5"),
+        ("[::]:5", "127.0.0.1:5"),
     ],
 )
 def test_own_address_is_the_listener_unless_that_is_a_wildcard(listen: str, found: str) -> None:
-    assert own_address(listen, "host:7") == found
+    assert own_address(listen) == found
