@@ -38,10 +38,10 @@ class Node(NamedTuple):
     rack: str | None
 
 
-def nodes_of(gateway: Gateway) -> dict[int, Node]:
+def nodes_of(call: Call) -> dict[int, Node]:
     """Return the live brokers that have a Kafka listener, by id."""
     nodes = {}
-    for broker in gateway.core.cluster.routing.brokers():
+    for broker in call.gateway.core.cluster.routing.brokers():
         with suppress(ValueError):  # it has no Kafka address
             host, port = parse_endpoint(broker.kafka_endpoint, listener=False)
             nodes[broker.broker_id] = Node(broker.broker_id, host, port, broker.rack or None)
@@ -81,7 +81,7 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
             await call.native(native.MetadataRequest(missing), native.MetadataResponse)
     elif missing and request.allow_auto_topic_creation:
         context.missing_topics.note(missing)
-    nodes = nodes_of(gateway)
+    nodes = nodes_of(call)
     live = {broker.broker_id for broker in gateway.core.cluster.routing.brokers()}
     rows = [_topic(call, name, nodes, live, refused) for name in names]
     if request.include_topic_authorized_operations:
@@ -159,7 +159,7 @@ async def describe_topic_partitions(
     start = request.cursor or replicas.DescribeTopicPartitionsRequestCursor()
     asked = {row.name for row in request.topics} or visible_topics(call)
     names = sorted(name for name in asked if name >= start.topic_name)
-    refused, nodes = call.refused_topics(Operation.DESCRIBE, names), nodes_of(call.gateway)
+    refused, nodes = call.refused_topics(Operation.DESCRIBE, names), nodes_of(call)
     live = {broker.broker_id for broker in call.gateway.core.cluster.routing.brokers()}
     room, rows, cursor = max(1, min(request.response_partition_limit, PAGE_PARTITIONS)), [], None
     for name in names:
@@ -192,7 +192,7 @@ async def describe_cluster(
             error_code=Code.UNSUPPORTED_ENDPOINT_TYPE,
             error_message="ringlog has no separate controllers; connect to the brokers",
         )
-    nodes = nodes_of(call.gateway)
+    nodes = nodes_of(call)
     return admin.DescribeClusterResponse(
         cluster_id=call.gateway.context.cluster_id,
         controller_id=_controller_id(call.gateway, nodes),

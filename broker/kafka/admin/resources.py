@@ -207,7 +207,7 @@ async def list_config_resources(
         if TOPIC in kinds:
             rows += [kafka.ConfigResource(name, TOPIC) for name in visible_topics(call)]
         if BROKER in kinds:
-            rows += [kafka.ConfigResource(str(one), BROKER) for one in nodes_of(call.gateway)]
+            rows += [kafka.ConfigResource(str(one), BROKER) for one in nodes_of(call)]
         for number in range(GROUP_PARTITIONS) if GROUP in kinds and _has_groups(call) else ():
             listing = native.ListGroupsRequest(number)
             found = await _at_coordinator(call, number, listing, native.ListGroupsResponse)

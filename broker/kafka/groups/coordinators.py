@@ -30,6 +30,7 @@ from ringlog.client.errors import (
     own_copy,
 )
 from ringlog.client.protocol.groups import (
+    GROUP_PARTITIONS,
     GROUPS_TOPIC,
     PrepareGroupRequest,
     PrepareGroupResponse,
@@ -251,14 +252,13 @@ async def find_coordinator(
     request: kafka.FindCoordinatorRequest, call: Call
 ) -> kafka.FindCoordinatorResponse:
     """Name the coordinator of each group or transactional id, and create `__groups` if needed."""
-    gateway = call.gateway
     keys = request.coordinator_keys if call.header.version >= 4 else [request.key]
     if request.key_type in {GROUP_KEY, TRANSACTION_KEY} and any(
         call.allows(Operation.DESCRIBE, Resource.GROUP, key) for key in keys
     ):
         with suppress(BrokerError):  # the client is told to try again
             await create_groups_topic(call)
-    nodes = _coordinator_nodes(gateway)
+    nodes = _coordinator_nodes(call)
     rows = [_coordinator(call, request.key_type, key, nodes) for key in keys]
     if call.header.version >= 4:
         return kafka.FindCoordinatorResponse(coordinators=rows)
@@ -287,18 +287,27 @@ def _coordinator(
         return kafka.Coordinator(key, node.node_id, node.host, node.port)
     return failed(
         Code.COORDINATOR_NOT_AVAILABLE,
-        "the coordinator is being elected or has no Kafka listener; if this persists, check "
-        "ringlog cluster status and give every broker --kafka-listen",
+        "the coordinator lacks this Kafka listener; check ringlog cluster status, and give every "
+        "broker --kafka-listen, and --kafka-external-listen if any has it",
     )
 
 
-def _coordinator_nodes(gateway: Gateway) -> dict[int, Node | None]:
-    """Return the leader of each `__groups` partition, if Kafka clients can reach it."""
+def _coordinator_nodes(call: Call) -> dict[int, Node | None]:
+    """Return the broker to name for each `__groups` partition, if the client can reach it.
+
+    While a partition has no leader, this broker names itself. The client then gets NOT_COORDINATOR
+    and asks again. Kafka answers COORDINATOR_NOT_AVAILABLE, but after three of those in a row,
+    librdkafka stops asking, and `send_offsets_to_transaction` never returns.
+    """
+    gateway = call.gateway
+    nodes = nodes_of(call)
+    named = dict.fromkeys(range(GROUP_PARTITIONS), nodes.get(gateway.context.broker_id))
     topic = gateway.context.registry.view().topics.get(GROUPS_TOPIC)
-    if topic is None or topic.state is not TopicState.ONLINE:
-        return {}
-    nodes, leaders = nodes_of(gateway), gateway.core.cluster.routing.leaders(topic)
-    return {number: nodes.get(leader.broker_id) for number, leader in enumerate(leaders)}
+    if topic is not None and topic.state is TopicState.ONLINE:
+        for number, leader in enumerate(gateway.core.cluster.routing.leaders(topic)):
+            if leader.error is None:
+                named[number] = nodes.get(leader.broker_id)
+    return named
 
 
 HANDLERS: Handlers = {kafka.FindCoordinatorRequest: find_coordinator}
