@@ -16,6 +16,7 @@ from functools import partial
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.member import Cluster
 from ringlog.broker.cluster.site import SiteGuard
+from ringlog.broker.cluster.site_quorum import SiteQuorum
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.service import GroupService
 from ringlog.broker.handlers.access import access_handlers
@@ -90,6 +91,7 @@ class BrokerCore:
         )
         self.partitions = self._make_partitions(links)
         self.cluster = cluster = Cluster(context, self.partitions, links, self._on_cluster_change)
+        self._site_quorum = SiteQuorum(cluster.routing)
         self._leadership.is_full = cluster.space.is_full
         self._leadership.is_full_for_groups = cluster.space.is_full_for_groups
         self._produce = ProduceHandler(
@@ -338,7 +340,7 @@ class BrokerCore:
         self._timers.clear()
 
     def _on_cluster_change(self) -> None:
-        self.site.current()
+        self.site.follow(self._site_quorum)
         self._metadata.on_change()
         self._groups.on_cluster_change()
 

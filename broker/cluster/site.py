@@ -14,12 +14,14 @@ are not mirrored are never affected.
 On a standby, groups that the mirror does not copy may read mirrored topics as usual.
 """
 
+import logging
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
 import msgspec
 
 from ringlog.broker.cluster.context import Context
+from ringlog.broker.cluster.site_quorum import SiteQuorum
 from ringlog.broker.replicas.mirror_lag import MirrorLag
 from ringlog.client.errors import BrokerError, Busy, MirrorConflict, ReadOnly
 from ringlog.client.protocol.mirror import (
@@ -40,6 +42,8 @@ MAX_SILENCE_MS = 30_000
 """A standby without a report for this long no longer counts as equal to its primary."""
 HANDOVER_MS = 15_000
 """The longest heartbeat interval that Kafka recommends with its default session timeout."""
+
+_log = logging.getLogger(__name__)
 
 
 def site_in(view: RegistryState) -> Site | None:
@@ -81,6 +85,19 @@ class SiteGuard:
                 uuids = {one.topic_uuid for one in view.topics.values()}
                 self._lags = {key: lag for key, lag in self._lags.items() if key[0] in uuids}
         return self._site
+
+    def follow(self, quorum: SiteQuorum) -> None:
+        """Apply a change of the cluster. Without a quorum, let the standby take over."""
+        site = self.current()
+        if site is None or self.lease is None:
+            return
+        is_lost = site.needs_lease and quorum.is_lost(self._context.registry.view())
+        if is_lost and not self.lease.is_given_up and self.lease.is_held:
+            _log.warning(
+                "this broker reaches no majority for most mirrored partitions, and does not renew "
+                "its lease until it does; the standby takes over unless another broker renews one"
+            )
+        self.lease.is_given_up = is_lost
 
     def stop(self) -> None:
         """Stop renewing the lease. Pending writes may use what remains of it."""
@@ -221,6 +238,8 @@ class SiteGuard:
         why = "the sites are switching roles"
         if site.role == "primary":
             why = f"this broker has no lease from the arbiter {site.arbiter}"
+            if self.lease is not None and self.lease.is_given_up:
+                why = "this broker reaches too few others, and has given up its lease"
         return Busy(
             f"{what} is read-only for now, because {why}",
             hint="the other site may be taking over; see ringlog mirror status",

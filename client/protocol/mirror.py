@@ -199,7 +199,7 @@ class DescribeSiteResponse(Message):
     site: Site | None
     has_lease: bool
     lease_age_ms: Int64
-    """The time since this broker renewed its lease or began to try, or -1 without an arbiter."""
+    """The time since this broker could renew its lease or began to try, or -1 if no arbiter."""
     partitions: list[SitePartition]
     topics: list[SiteTopic]
     supported_level: Int64 = 2
