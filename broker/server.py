@@ -43,6 +43,7 @@ from ringlog.broker.handlers.broker import versions_handler
 from ringlog.broker.handlers.following_clients import FollowingClients
 from ringlog.broker.network.connection_quota import ConnectionQuota
 from ringlog.broker.network.dispatch import Dispatcher
+from ringlog.broker.network.external_clients import ExternalClients
 from ringlog.broker.network.internal_client import NetworkInternalClient, own_address
 from ringlog.broker.network.io_runtime import IoRuntime
 from ringlog.broker.network.reactor import Reactor
@@ -163,6 +164,8 @@ class Server:
         """
         self.endpoint: Endpoint | None = None
         """The address of the client listener, or None until it is bound."""
+        self.external_endpoint: Endpoint | None = None
+        """The address of the external listener, or None if there is none or it is not bound yet."""
 
     @property
     def kafka_endpoint(self) -> Endpoint | None:
@@ -255,6 +258,8 @@ class Server:
         check_keys_kept(config, directory)
         self._reactor.limit_connections(connection_cap(config, raise_file_limit()))
         bound = self.endpoint = self._reactor.bind(config.listen_endpoint)
+        if (external := config.external_listen_endpoint) is not None:
+            self.external_endpoint = self._reactor.bind_external(external)
         self._bind_kafka()
         self._listen_for_metrics()
         me = self._build_broker_info(data, str(config.advertise_endpoint or bound), rng)
@@ -395,6 +400,7 @@ class Server:
         """Return this broker's registry entry. In a cluster, bind the peer listener first."""
         config = self._config
         peer_endpoint, kafka = "", self.kafka_endpoint
+        kafka_external = None if self._kafka is None else self._kafka.external_endpoint
         if config.zookeeper:
             self._peers = PeerTransport(self._reactor, config, self._keys)
             peer_bound = self._peers.bind(config.peer_listen_endpoint)
@@ -409,13 +415,15 @@ class Server:
             weight=config.weight,
             software_version=REGISTERED_VERSION,
             kafka_endpoint="" if kafka is None else str(config.kafka_endpoint(kafka)),
+            external_endpoint=config.external_advertise or str(self.external_endpoint or ""),
+            kafka_external_endpoint=config.kafka_external_advertise or str(kafka_external or ""),
         )
 
     def _make_dispatcher(self, context: Context, core: Core) -> Dispatcher:
         handlers = dict(core.handlers())
         handlers[ApiKey.VERSIONS] = versions_handler(context, {*handlers, ApiKey.VERSIONS})
         following = FollowingClients(context, self._reactor.connections.is_connected)
-        return Dispatcher(
+        dispatcher = Dispatcher(
             following.guard(handlers),
             self._reactor.sessions,
             now_ms=self._reactor.now_ms,
@@ -424,6 +432,11 @@ class Server:
             authorizer=context.authorizer,
             admit=ConnectionQuota(context.quotas, self._reactor.connections, self._reactor).admit,
         )
+        if self.external_endpoint is not None and isinstance(core, BrokerCore):
+            dispatcher.external = ExternalClients(
+                self._reactor.connections.is_external, core.cluster.routing.registrations
+            )
+        return dispatcher
 
     def _core_started(self, error: Exception | None) -> None:
         if error is not None:
@@ -437,6 +450,8 @@ class Server:
         self._reactor.receive_from(self._dispatcher.on_message, self._dispatcher.on_oversized)
         self._announce_data_directory(self._data.directory.path)
         self._announce_access()
+        if self.external_endpoint is not None:
+            self._announce(f"external clients can connect to {self.external_endpoint}")
         if self._kafka is not None:
             self._kafka.start()
             self._announce(f"Kafka clients can connect to {self._kafka.description}")
@@ -452,6 +467,12 @@ class Server:
     def _announce_access(self) -> None:
         config, zookeeper = self._config, self._config.zookeeper_address
         access = None if self._registry is None else self._registry.view().access
+        listeners = (
+            config.listen_endpoint,
+            config.external_listen_endpoint,
+            config.kafka_listen_endpoint,
+            config.kafka_external_listen_endpoint,
+        )
         if config.is_secured:
             self._announce("connections are encrypted, clients need a key, and ACLs apply")
             if zookeeper and not zookeeper.is_loopback and not config.zookeeper_auth_file:
@@ -464,7 +485,7 @@ class Server:
                 "everything; unless you are switching to keys, restart with --broker-key FILE%s",
                 " and without --no-require-keys" if config.broker_key else "",
             )
-        elif config.broker_key or not config.listen_endpoint.is_loopback:
+        elif config.broker_key or not all(one.is_loopback for one in listeners if one):
             _log.warning("keys are not required: anyone who can connect may do everything")
 
     def _announce_data_directory(self, path: str) -> None:

@@ -52,6 +52,7 @@ BACKUP: Final = Feature(3, "make a backup")
 BACKUP_TAILS: Final = Feature(4, "back up records behind an open transaction")
 TRANSACTIONS: Final = Feature(3, "use transactions")
 FEWER_REPLICAS: Final = Feature(4, "lower a replication factor")
+EXTERNAL_LISTENERS: Final = Feature(4, "turn on an external listener")
 PEER_REQUESTS: Final = Feature(4, "send requests to a peer listener")
 """Stores nothing, so it is used with each broker that supports it, whatever the cluster's level."""
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value

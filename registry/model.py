@@ -86,6 +86,10 @@ class BrokerInfo(msgspec.Struct, frozen=True):
     """Includes the supported feature level. See `registry.features.version_and_level`."""
     kafka_endpoint: str = ""
     """Address for Kafka clients, or empty if the broker has no Kafka listener."""
+    external_endpoint: str = ""
+    """Address for the clients of the external listener, or empty if there is none."""
+    kafka_external_endpoint: str = ""
+    """The same for Kafka clients."""
 
 
 class Moving(msgspec.Struct, frozen=True):

@@ -103,6 +103,10 @@ class Routing:
         """Return the brokers that clients may use: those that are registered or connected."""
         return self._reachable(self._registry.membership())
 
+    def registrations(self) -> dict[int, BrokerInfo]:
+        """Return the latest registration of each broker, by id, even if the broker is down."""
+        return self._known(self._registry.membership())
+
     def _reachable(self, members: Membership) -> list[BrokerInfo]:
         listed = {broker.broker_id: broker for broker in members.brokers}
         reached = {

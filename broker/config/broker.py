@@ -142,6 +142,26 @@ class BrokerConfig:
         "with the host replaced by that of `advertise` if `kafka_listen` is a wildcard "
         "address.",
     )
+    external_listen: str = setting(
+        "",
+        "Second address to listen on for clients, for those in another network. They are told the "
+        "brokers' `external_advertise` addresses. In a cluster, set it on all brokers.",
+    )
+    external_advertise: str = setting(
+        "",
+        "Address that the clients of `external_listen` are told to connect to. Defaults to "
+        "`external_listen`.",
+    )
+    kafka_external_listen: str = setting(
+        "",
+        "Like `external_listen`, for Kafka clients. It needs `kafka_listen`, and has the same "
+        "certificate and logins.",
+    )
+    kafka_external_advertise: str = setting(
+        "",
+        "Address that the clients of `kafka_external_listen` are told to connect to. Defaults to "
+        "`kafka_external_listen`.",
+    )
     kafka_tls_certificate: str = setting(
         "",
         "PEM file with the certificate chain of the Kafka listener. Setting it enables TLS. The "
@@ -561,6 +581,7 @@ class BrokerConfig:
                 "(--metrics-allow-remote) if only your monitoring can reach it",
             )
         self._check_kafka_listener()
+        self._check_external_listeners()
         try:
             if self.object_store:
                 parse_store_url(self.object_store)
@@ -632,6 +653,18 @@ class BrokerConfig:
         advertise = self.advertise_endpoint
         return Endpoint(advertise.host, bound.port) if advertise and bound.is_wildcard else bound
 
+    @property
+    def external_listen_endpoint(self) -> Endpoint | None:
+        """The parsed `external_listen` address, or None if there is no such listener."""
+        text = self.external_listen
+        return _parse_address("external_listen", text, listener=True) if text else None
+
+    @property
+    def kafka_external_listen_endpoint(self) -> Endpoint | None:
+        """The parsed `kafka_external_listen` address, or None if there is no such listener."""
+        text = self.kafka_external_listen
+        return _parse_address("kafka_external_listen", text, listener=True) if text else None
+
     def rack_on(self, host_name: str) -> str:
         """Return `rack`. In a cluster it defaults to `host_name`, to spread replicas over hosts."""
         return self.rack or (host_name if self.zookeeper else "")
@@ -655,7 +688,12 @@ class BrokerConfig:
 
     def _check_kafka_listener(self) -> None:
         if not self.kafka_listen:
-            for name in ("kafka_advertise", "kafka_tls_certificate", "kafka_tls_key"):
+            for name in (
+                "kafka_advertise",
+                "kafka_external_listen",
+                "kafka_tls_certificate",
+                "kafka_tls_key",
+            ):
                 if getattr(self, name):
                     raise ConfigError(
                         f"{name} is set but kafka_listen is not",
@@ -670,14 +708,7 @@ class BrokerConfig:
         listen = _parse_address("kafka_listen", self.kafka_listen, listener=True)
         if self.kafka_advertise:
             _parse_address("kafka_advertise", self.kafka_advertise, listener=False)
-        if not (listen.is_loopback or self.is_secured or self.insecure):
-            raise _insecure_listener_error("kafka_listen", str(listen))
-        if not (listen.is_loopback or self.kafka_tls_key or self.insecure):
-            raise ConfigError(
-                f"kafka_listen = {listen} can be reached by other machines, and has no encryption",
-                hint="set kafka_tls_certificate and kafka_tls_key, or insecure (--insecure) if "
-                "the network is trusted",
-            )
+        self._check_kafka_guards("kafka_listen", listen)
         if (advertised := self.kafka_endpoint(listen)).is_wildcard:
             raise ConfigError(
                 f"the Kafka address {advertised} is a wildcard address, which clients cannot "
@@ -685,6 +716,32 @@ class BrokerConfig:
                 hint=f"set kafka_advertise (--kafka-advertise HOST:{advertised.port}) to this "
                 "machine's name",
             )
+
+    def _check_kafka_guards(self, name: str, listen: Endpoint) -> None:
+        if not (listen.is_loopback or self.is_secured or self.insecure):
+            raise _insecure_listener_error(name, str(listen))
+        if not (listen.is_loopback or self.kafka_tls_key or self.insecure):
+            raise ConfigError(
+                f"{name} = {listen} can be reached by other machines, and has no encryption",
+                hint="set kafka_tls_certificate and kafka_tls_key, or insecure (--insecure) if "
+                "the network is trusted",
+            )
+
+    def _check_external_listeners(self) -> None:
+        native = self.external_listen_endpoint
+        kafka = self.kafka_external_listen_endpoint
+        if native is not None:
+            if not (native.is_loopback or self.is_secured or self.insecure):
+                raise _insecure_listener_error("external_listen", str(native))
+            if native.port and native.port == self.listen_endpoint.port:
+                raise ConfigError(
+                    f"external_listen = {native} has the same port as listen",
+                    hint="use another port, because the port tells their clients apart",
+                )
+        if kafka is not None:
+            self._check_kafka_guards("kafka_external_listen", kafka)
+        _check_advertised("external", native, self.external_advertise)
+        _check_advertised("kafka_external", kafka, self.kafka_external_advertise)
 
     def _check_cluster(self) -> None:
         """Validate the cluster settings. In standalone mode, peer addresses only have to parse."""
@@ -765,6 +822,23 @@ def _parse_address(name: str, text: str, *, listener: bool) -> Endpoint:
     except ValueError as error:
         example = "127.0.0.1:5555" if listener else "broker1.example.org:5555"
         raise ConfigError(f"{name}: {error}", hint=f"for example {example}") from error
+
+
+def _check_advertised(prefix: str, listen: Endpoint | None, advertise: str) -> None:
+    """Raise ConfigError unless `<prefix>_listen` and `<prefix>_advertise` fit together."""
+    name = f"{prefix}_advertise"
+    flag = "--" + prefix.replace("_", "-")
+    if advertise and listen is None:
+        raise ConfigError(
+            f"{name} is set but {prefix}_listen is not",
+            hint=f"set {prefix}_listen ({flag}-listen HOST:PORT), or remove {name}",
+        )
+    advertised = _parse_address(name, advertise, listener=False) if advertise else listen
+    if advertised is not None and advertised.is_wildcard:
+        raise ConfigError(
+            f"{advertised} is a wildcard address, which external clients cannot connect to",
+            hint=f"set {name} ({flag}-advertise HOST:PORT) to the address that they use",
+        )
 
 
 def _insecure_listener_error(name: str, address: str) -> ConfigError:

@@ -82,7 +82,7 @@ class ClusterHandlers:
         warnings = [
             *self._down_broker_warnings(view, members),
             *self._full_disk_warnings(members),
-            *_kafka_warnings(members),
+            *_listener_warnings(members),
             *(DIFFERS + text for text in self._guard.differences()[1]),
             *self._failed_replica_warnings(view, members),
             *self._non_voting_warnings(view, members),
@@ -360,15 +360,20 @@ def _failure_tolerance(without_vote: int, stopped_by_one: int) -> str:
     return f"losing another broker stops {'it' if without_vote == 1 else some}"
 
 
-def _kafka_warnings(members: Membership) -> list[str]:
-    """Return a warning for each broker without a Kafka listener, if others have one."""
-    if not any(broker.kafka_endpoint for broker in members.brokers):
-        return []
+def _listener_warnings(members: Membership) -> list[str]:
+    """Return a warning for each broker that lacks a listener which others have."""
+    listeners = (
+        ("kafka_endpoint", "Kafka", "--kafka-listen"),
+        ("external_endpoint", "external", "--external-listen"),
+        ("kafka_external_endpoint", "external Kafka", "--kafka-external-listen"),
+    )
     return [
-        f"broker {broker.broker_id} has no Kafka listener, so Kafka clients cannot use the "
-        "partitions and groups that it leads; restart it with --kafka-listen"
+        f"broker {broker.broker_id} has no {kind} listener, so {kind} clients cannot use the "
+        f"partitions and groups that it leads; restart it with {flag}"
+        for field, kind, flag in listeners
+        if any(getattr(one, field) for one in members.brokers)
         for broker in members.brokers
-        if not broker.kafka_endpoint
+        if not getattr(broker, field)
     ]
 
 

@@ -61,6 +61,8 @@ class Client(Protocol):
     """The client's IP address."""
     is_open: bool
     is_encrypted: bool
+    is_external: bool
+    """Whether the client connected to `kafka_external_listen`."""
     user: str
     """The user who has logged in, or empty."""
     is_ending: bool

@@ -108,6 +108,7 @@ class Connection:
         self._tls = None if tls is None else TlsLink(link.recv, link.send, tls)
         self._stream = self._tls or link
         self.is_encrypted = False
+        self.is_external = False
         self.user = ""
         self.is_ending = False
         self._handshake: Pending[bool] | None = None

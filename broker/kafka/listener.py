@@ -21,7 +21,7 @@ from functools import partial
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.config.broker import BrokerConfig
-from ringlog.broker.config.endpoint import Endpoint, listen_failed
+from ringlog.broker.config.endpoint import Endpoint, ListenFailed, listen_failed
 from ringlog.broker.core import BrokerCore
 from ringlog.broker.kafka.apis import Apis
 from ringlog.broker.kafka.calls import Disconnect, Gateway
@@ -54,20 +54,17 @@ class KafkaListener:
         self._tls = load_context(config) if config.kafka_tls_key else None
         self._tls_problem = ""
         self._is_loading_tls = False
-        family = socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET
-        try:
-            address = socket.getaddrinfo(endpoint.address, endpoint.port, family)[0][4]
-            self._socket = socket.create_server(
-                address,
-                family=family,
-                backlog=1024,
-                dualstack_ipv6=family == socket.AF_INET6 and endpoint.is_wildcard,
-            )
-        except OSError as error:
-            reason = str(error.strerror).partition(" (while")[0]
-            raise listen_failed(endpoint, error.errno, reason, "--kafka-listen") from error
-        self._socket.setblocking(False)  # noqa: FBT003  the argument is positional only
-        self.endpoint = Endpoint(endpoint.host, self._socket.getsockname()[1])
+        self._sockets = [_bind(endpoint, "--kafka-listen")]
+        """The listening sockets. A second one is for external clients."""
+        self.endpoint = Endpoint(endpoint.host, self._sockets[0].getsockname()[1])
+        self.external_endpoint: Endpoint | None = None
+        if (external := config.kafka_external_listen_endpoint) is not None:
+            try:
+                self._sockets.append(_bind(external, "--kafka-external-listen"))
+            except ListenFailed:
+                self._sockets[0].close()
+                raise
+            self.external_endpoint = Endpoint(external.host, self._sockets[1].getsockname()[1])
         self._reactor = reactor
         self._selector = selectors.DefaultSelector()
         self._max_connections = reactor.connections.max_connections
@@ -95,7 +92,8 @@ class KafkaListener:
     def description(self) -> str:
         """The address, and the `security.protocol` if clients have to set one."""
         protocol = "SASL_" * self._gateway.requires_login + ("SSL" if self._tls else "PLAINTEXT")
-        return f"{self.endpoint} with security.protocol={protocol}".removesuffix(
+        external = f" or, externally, {self.external_endpoint}" if self.external_endpoint else ""
+        return f"{self.endpoint}{external} with security.protocol={protocol}".removesuffix(
             " with security.protocol=PLAINTEXT"
         )
 
@@ -123,14 +121,15 @@ class KafkaListener:
         for connection in list(self._connections):
             self._close(connection)
         self._selector.close()
-        self._socket.close()
+        for server in self._sockets:
+            server.close()
 
     # -- Turns ---------------------------------------------------------------------------
 
     def _poll(self) -> None:
         for key, events in self._selector.select(0):
-            if key.data is None:
-                self._accept()
+            if isinstance(key.data, socket.socket):
+                self._accept(key.data)
             else:
                 is_readable = bool(events & selectors.EVENT_READ)
                 self._ready[key.data] = is_readable or self._ready.get(key.data, False)
@@ -212,23 +211,23 @@ class KafkaListener:
 
     # -- Opening and closing -------------------------------------------------------------
 
-    def _accept(self) -> None:
+    def _accept(self, server: socket.socket) -> None:
         for _ in range(ACCEPTS_PER_ITERATION):
             try:
-                link, address = self._socket.accept()
+                link, address = server.accept()
             except (BlockingIOError, ConnectionError):
                 return
             except OSError as error:
                 # Usually there is no free file descriptor. The next sweep resumes accepting.
                 self._warn("failed accepts", "cannot accept a Kafka connection: %s", error)
-                self._selector.unregister(self._socket)
+                self._selector.unregister(server)
                 return
             try:
-                self._open(link, address[0])
+                self._open(link, address[0], is_external=server is not self._sockets[0])
             except OSError:  # the client has already reset the connection
                 link.close()
 
-    def _open(self, link: socket.socket, host: str) -> None:
+    def _open(self, link: socket.socket, host: str, *, is_external: bool) -> None:
         def is_full() -> bool:
             return len(self._connections) + len(self._reactor.connections) >= self._max_connections
 
@@ -253,6 +252,7 @@ class KafkaListener:
             wake=self._wake,
             tls=self._tls,
         )
+        connection.is_external = is_external
         if not connection.is_established:
             self._logins[connection] = None
         self._selector.register(link, connection.events, connection)
@@ -296,8 +296,9 @@ class KafkaListener:
                 self._close(connection, "it does not read its responses (max_outbound_bytes)")
             elif idle_ms >= IDLE_MS and not connection.is_working:
                 self._close(connection)
-        if self._socket not in self._selector.get_map():
-            self._selector.register(self._socket, selectors.EVENT_READ)
+        for server in self._sockets:
+            if server not in self._selector.get_map():
+                self._selector.register(server, selectors.EVENT_READ, server)
         if self._tls is not None and not self._is_loading_tls and not self._gateway.stopping:
             self._is_loading_tls = True
             self._gateway.context.runtime.run(partial(load_context, config), self._use_certificate)
@@ -312,3 +313,20 @@ class KafkaListener:
 
     def _warn(self, kind: str, text: str, *values: object) -> None:
         self._log.log(kind, logging.WARNING, self._reactor.monotonic_ms(), text, *values)
+
+
+def _bind(endpoint: Endpoint, option: str) -> socket.socket:
+    family = socket.AF_INET6 if ":" in endpoint.host else socket.AF_INET
+    try:
+        address = socket.getaddrinfo(endpoint.address, endpoint.port, family)[0][4]
+        server = socket.create_server(
+            address,
+            family=family,
+            backlog=1024,
+            dualstack_ipv6=family == socket.AF_INET6 and endpoint.is_wildcard,
+        )
+    except OSError as error:
+        reason = str(error.strerror).partition(" (while")[0]
+        raise listen_failed(endpoint, error.errno, reason, option) from error
+    server.setblocking(False)  # noqa: FBT003  the argument is positional only
+    return server

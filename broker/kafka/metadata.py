@@ -39,11 +39,13 @@ class Node(NamedTuple):
 
 
 def nodes_of(call: Call) -> dict[int, Node]:
-    """Return the live brokers that have a Kafka listener, by id."""
+    """Return the live brokers by id, at their addresses for the listener that the client uses."""
     nodes = {}
     for broker in call.gateway.core.cluster.routing.brokers():
-        with suppress(ValueError):  # it has no Kafka address
-            host, port = parse_endpoint(broker.kafka_endpoint, listener=False)
+        is_external = call.client.is_external
+        address = broker.kafka_external_endpoint if is_external else broker.kafka_endpoint
+        with suppress(ValueError):  # it has no such listener
+            host, port = parse_endpoint(address, listener=False)
             nodes[broker.broker_id] = Node(broker.broker_id, host, port, broker.rack or None)
     return nodes
 

@@ -88,6 +88,9 @@ class Connections:
         self._limited_by = limited_by
         self.port = 0
         """The listener's port, or 0 until it is bound."""
+        self.external_port = 0
+        """The second port of the same listener, or 0 if it has none."""
+        self._external: set[bytes] = set()
         self.refused = 0
         self.silent_or_unidentified = 0
         self.flooders = 0
@@ -168,10 +171,11 @@ class Connections:
         del self._new[descriptor]
         self._provisional.pop(descriptor, None)
         self._closing.add(descriptor)
+        port = self._port_of(descriptor)
         if self._shut_down(descriptor):
             self.silent_or_unidentified += 1
             text = "closed a new connection on port %d: %s"
-            self._limited.log("new connections", logging.WARNING, now_ms, text, self.port, why)
+            self._limited.log("new connections", logging.WARNING, now_ms, text, port, why)
 
     def check_first_message(self, descriptor: int, header: memoryview, now_ms: int) -> None:
         """Close a provisional connection unless its first message identifies a coordinator."""
@@ -210,6 +214,7 @@ class Connections:
         self._closing.discard(descriptor)
         for peer in self._open.pop(descriptor, ()):
             del self._descriptors[peer]
+            self._external.discard(peer)
             self.on_closed(peer)
 
     def register_peer(self, peer: bytes, descriptor: int) -> None:
@@ -222,6 +227,12 @@ class Connections:
             self._descriptors[peer] = descriptor
             self._open[descriptor].append(peer)
             self.note_message(descriptor)
+            if self.external_port and self._port_of(descriptor) == self.external_port:
+                self._external.add(peer)
+
+    def is_external(self, peer: bytes) -> bool:
+        """Return True if the routing ID `peer` belongs to a connection to `external_port`."""
+        return peer in self._external
 
     def is_connected(self, peer: bytes) -> bool:
         """Return True if the routing ID `peer` belongs to an open connection."""
@@ -343,6 +354,12 @@ class Connections:
                 return str(connection.getpeername()[0])
         return UNKNOWN_ADDRESS
 
+    def _port_of(self, descriptor: int) -> int:
+        with self._socket_of(descriptor) as connection, contextlib.suppress(OSError):
+            if connection is not None:
+                return int(connection.getsockname()[1])
+        return self.port
+
     def _tcp_stats(self, descriptor: int) -> TcpCounters:
         with self._socket_of(descriptor) as connection:
             return _NO_STATS if connection is None else _read_tcp_stats(connection)
@@ -363,7 +380,7 @@ class Connections:
             with contextlib.suppress(OSError, IndexError, TypeError):
                 connection = _borrow_socket(descriptor, stack)
                 connection.getpeername()
-                if connection.getsockname()[1] == self.port:
+                if connection.getsockname()[1] in {self.port, self.external_port}:
                     ours = connection
             yield ours
 

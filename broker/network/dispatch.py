@@ -19,6 +19,7 @@ from typing import Any
 
 import msgspec
 
+from ringlog.broker.network.external_clients import ExternalClients
 from ringlog.broker.network.flow_control import Sessions
 from ringlog.broker.runtime.error_codes import broker_error, is_known
 from ringlog.broker.runtime.interface import Handler
@@ -181,6 +182,8 @@ class Dispatcher:
         self.stopping = False
         self.internal_errors = 0
         self.metrics: RequestMetrics | None = None
+        self.external: ExternalClients | None = None
+        """Set if the broker has an external listener."""
         self._now_ms = now_ms
         self._monotonic_ms = monotonic_ms
         self._log = LimitedLog(_log)
@@ -237,6 +240,8 @@ class Dispatcher:
 
         `began_s` is the time on the metrics clock at which the request was admitted, if it was.
         """
+        if self.external is not None:
+            error, body = self.external.translate(peer, error, body)
         header = framing.encode_response(request.correlation_id, error, body)
         if request.checksum is not None:
             header = framing.add_checksum(header, frames)

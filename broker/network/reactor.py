@@ -218,17 +218,27 @@ class Reactor:
         Raises:
             ListenFailed: The port is in use or privileged, or the address is not local.
         """
+        bound = self._bind(endpoint, "--listen")
+        self.connections.port = bound.port
+        self._listening_thread = threading.current_thread()
+        self._close_inactive_connections()
+        return bound
+
+    def bind_external(self, endpoint: Endpoint) -> Endpoint:
+        """Like `bind`, for a second address of the same socket."""
+        bound = self._bind(endpoint, "--external-listen")
+        self.connections.external_port = bound.port
+        return bound
+
+    def _bind(self, endpoint: Endpoint, option: str) -> Endpoint:
         self._set_options(endpoint)
         try:
             self._socket.bind(f"tcp://{Endpoint(endpoint.address, endpoint.port)}")
         except zmq.ZMQError as error:
-            raise listen_failed(endpoint, error.errno, error.strerror) from error
+            raise listen_failed(endpoint, error.errno, error.strerror, option) from error
         bound = self._socket.getsockopt(zmq.LAST_ENDPOINT)
         assert isinstance(bound, bytes)
         port = int(bound.rstrip(b"\0").rpartition(b":")[2])
-        self.connections.port = port
-        self._listening_thread = threading.current_thread()
-        self._close_inactive_connections()
         return Endpoint(endpoint.host, port)
 
     def limit_connections(self, limit: int) -> None:

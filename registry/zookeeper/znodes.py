@@ -198,6 +198,9 @@ class _Broker(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defa
     software_version: ShortText
     kafka_endpoint: ShortText = ""
     """Left out when empty, because release 0.1.0 cannot read a znode that has this field."""
+    external_endpoint: ShortText = ""
+    kafka_external_endpoint: ShortText = ""
+    """Both are left out when empty, because they need feature level 4."""
 
 
 class _Moving(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):

@@ -55,6 +55,26 @@ Add a standalone broker to a cluster, keeping its topics:
     help="Address advertised to Kafka clients. Default: --kafka-listen.",
 )
 @click.option(
+    "--external-listen",
+    metavar="HOST:PORT",
+    help="Second address, for clients in another network. Default: none.",
+)
+@click.option(
+    "--external-advertise",
+    metavar="HOST:PORT",
+    help="Address advertised to those clients. Default: --external-listen.",
+)
+@click.option(
+    "--kafka-external-listen",
+    metavar="HOST:PORT",
+    help="Second address, for Kafka clients in another network. Default: none.",
+)
+@click.option(
+    "--kafka-external-advertise",
+    metavar="HOST:PORT",
+    help="Address advertised to those clients. Default: --kafka-external-listen.",
+)
+@click.option(
     "--kafka-tls-certificate",
     metavar="FILE",
     help="Certificate chain (PEM) that enables TLS for Kafka clients.",

@@ -84,17 +84,22 @@ def _broker_values(gateway: Gateway, name: str) -> dict[str, object]:
             f"this is broker {context.broker_id}, not {name!r}", hint="ask that broker"
         )
     brokers = gateway.core.cluster.routing.brokers()
-    own = "".join(one.kafka_endpoint for one in brokers if one.broker_id == context.broker_id)
+    own = [one for one in brokers if one.broker_id == context.broker_id]
     protocols = ("SASL_PLAINTEXT", "SASL_SSL") if config.broker_key else ("PLAINTEXT", "SSL")
     protocol, factor = protocols[bool(config.kafka_tls_certificate)], default_factor(len(brokers))
+    listeners = [f"{protocol}://{config.kafka_listen}"]
+    advertised = [f"{protocol}://{one.kafka_endpoint}" for one in own]
+    if config.kafka_external_listen:
+        listeners.append(f"EXTERNAL://{config.kafka_external_listen}")
+        advertised += [f"EXTERNAL://{one.kafka_external_endpoint}" for one in own]
     return {
         **{f"log.{setting}": SETTINGS[setting].default for setting in _TOPIC_DEFAULTS},
-        "advertised.listeners": f"{protocol}://{own}",
+        "advertised.listeners": ",".join(advertised),
         "auto.create.topics.enable": str(config.auto_create_topics).lower(),
         "broker.id": context.broker_id,
         "default.replication.factor": factor,
         "delete.topic.enable": "true",
-        "listeners": f"{protocol}://{config.kafka_listen}",
+        "listeners": ",".join(listeners),
         "log.dirs": context.directory.path,
         "max.connections": config.max_connections,
         "message.max.bytes": config.max_message_bytes,
