@@ -3,9 +3,12 @@
 #   docker compose -f deploy/compose.yaml up --build --wait
 #   docker compose -f deploy/compose.yaml exec broker1 ringlog cluster status
 #
-# The brokers have no authentication, so their ports are not published. Run clients on this
-# project's network, with RINGLOG_BOOTSTRAP_SERVERS=broker1:5555,broker2:5555,broker3:5555.
-# Kafka clients use port 9092 of the same hosts. The console is at http://127.0.0.1:8080.
+#                        ringlog clients            Kafka clients
+#   on this machine      127.0.0.1:6001 to 6003     127.0.0.1:9001 to 9003
+#   in other containers  broker1:5555 and so on     broker1:9092 and so on
+#
+# The brokers have no authentication, so their ports are published only on loopback.
+# The console is at http://127.0.0.1:8080.
 name: ringlog
 
 x-broker: &broker
@@ -21,6 +24,8 @@ x-broker: &broker
     RINGLOG_LISTEN: 0.0.0.0:5555
     RINGLOG_PEER_LISTEN: 0.0.0.0:5556
     RINGLOG_KAFKA_LISTEN: 0.0.0.0:9092
+    RINGLOG_EXTERNAL_LISTEN: 0.0.0.0:6555
+    RINGLOG_KAFKA_EXTERNAL_LISTEN: 0.0.0.0:9093
     RINGLOG_METRICS_LISTEN: 0.0.0.0:9555
     RINGLOG_METRICS_ALLOW_REMOTE: "true"
     # Serves clients without keys. Remove this line when you set RINGLOG_BROKER_KEY.
@@ -29,15 +34,24 @@ x-broker: &broker
 services:
   broker1:
     <<: *broker
-    command: broker --id 1 --rack broker1 --advertise broker1:5555
+    command: >-
+      broker --id 1 --rack broker1 --advertise broker1:5555
+      --external-advertise 127.0.0.1:6001 --kafka-external-advertise 127.0.0.1:9001
+    ports: ["127.0.0.1:6001:6555", "127.0.0.1:9001:9093"]
     volumes: ["broker1:/var/lib/ringlog"]
   broker2:
     <<: *broker
-    command: broker --id 2 --rack broker2 --advertise broker2:5555
+    command: >-
+      broker --id 2 --rack broker2 --advertise broker2:5555
+      --external-advertise 127.0.0.1:6002 --kafka-external-advertise 127.0.0.1:9002
+    ports: ["127.0.0.1:6002:6555", "127.0.0.1:9002:9093"]
     volumes: ["broker2:/var/lib/ringlog"]
   broker3:
     <<: *broker
-    command: broker --id 3 --rack broker3 --advertise broker3:5555
+    command: >-
+      broker --id 3 --rack broker3 --advertise broker3:5555
+      --external-advertise 127.0.0.1:6003 --kafka-external-advertise 127.0.0.1:9003
+    ports: ["127.0.0.1:6003:6555", "127.0.0.1:9003:9093"]
     volumes: ["broker3:/var/lib/ringlog"]
 
   console:

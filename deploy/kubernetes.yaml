@@ -79,6 +79,11 @@ spec:
             - {name: RINGLOG_KAFKA_LISTEN, value: "0.0.0.0:9092"}
             - {name: RINGLOG_KAFKA_TLS_CERTIFICATE, value: /etc/ringlog/tls/tls.crt}
             - {name: RINGLOG_KAFKA_TLS_KEY, value: /etc/ringlog/tls/tls.key}
+            # For clients outside Kubernetes, enable these lines and apply kubernetes-external.yaml.
+            # - {name: RINGLOG_EXTERNAL_LISTEN, value: "0.0.0.0:6555"}
+            # - {name: RINGLOG_EXTERNAL_ADVERTISE, value: "$(POD).example.org:6555"}
+            # - {name: RINGLOG_KAFKA_EXTERNAL_LISTEN, value: "0.0.0.0:9093"}
+            # - {name: RINGLOG_KAFKA_EXTERNAL_ADVERTISE, value: "$(POD).example.org:9093"}
             - {name: RINGLOG_AUTO_BALANCE, value: full}
             # For a continuous backup, enable the next line and `envFrom`.
             # - {name: RINGLOG_OBJECT_STORE, value: "s3://bucket/ringlog?region=eu-west-1"}

@@ -255,7 +255,7 @@ class PeerTransport:
         self, routing_id: bytes, key: str, descriptor: int, frames: Sequence[Buffer]
     ) -> None:
         """Serve an internal client. Any other client is ignored, and closed as unidentified."""
-        header, *payload = map(memoryview, frames)
+        header, *payload = (memoryview(frame) for frame in frames)
         # The two listeners choose routing IDs independently. The authorizer needs the key last.
         sender = b"peer" + routing_id + key.encode()
         if sender not in self._reactor.brokers:

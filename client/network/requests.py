@@ -201,8 +201,7 @@ class Request:
         self.last_error: RinglogError | None = None
         self.tried: tuple[int, str | None] = (-1, None)
         """The broker id and address chosen for the last attempt."""
-        self.relayed_to = NOT_RELAYED
-        """The broker to which the current attempt is to be passed on, if it goes to a relay."""
+        self.relayed_to = NOT_RELAYED  # the final broker, if this attempt goes to a relay
         self.freshness = FreshnessCheck()
         self.first_ms: int | None = None
         self.timer: TimedCall | None = None

@@ -179,6 +179,12 @@ class ZooKeeperLink:
                 self.where(),
             )
 
+    def log_join_wait(self) -> None:
+        """Log that startup is waiting for objections to the registry, if it does."""
+        if wait_ms := self._settings.join_wait_ms:
+            text = "this broker is new; waiting %g s in case others report that ZooKeeper lost data"
+            _log.info(text, wait_ms / 1000)
+
     def renew(self) -> None:
         """Replace a disconnected client with a new client and session.
 

@@ -7,7 +7,6 @@ Each change is computed from the latest state. Only the controller may make chan
 change is lost, its random stamp is looked up in the journal, so a change is applied at most once.
 """
 
-import logging
 import queue
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -64,8 +63,6 @@ from ringlog.storage.fs.interface import Directory
 POLL_INTERVAL_MS: Final = 50
 """Interval at which startup checks for a shutdown request."""
 ATTEMPTS: Final = 8
-
-_log = logging.getLogger(__name__)
 
 
 def fetch_cluster_id(
@@ -432,9 +429,7 @@ def _await_objections(
 
     If ZooKeeper has just started, the running brokers may not have reconnected to it yet.
     """
-    if wait_ms:
-        text = "this broker is new; waiting %g s in case others report that ZooKeeper has lost data"
-        _log.info(text, wait_ms / 1000)
+    link.log_join_wait()
     until_ms = monotonic_ms() + wait_ms
     while monotonic_ms() < until_ms:
         if stopping():

@@ -23,8 +23,10 @@ DOCKERFILE = (DEPLOY / "Dockerfile").read_text()
 IMAGE_ENVIRONMENT = dict(re.findall(r"(RINGLOG_\w+)=(\S+)", DOCKERFILE))
 MANIFESTS = {
     (one["kind"], one["metadata"]["name"]): one
-    for one in yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
+    for path in DEPLOY.glob("kubernetes*.yaml")
+    for one in yaml.safe_load_all(re.sub(r"# (?=- \{name: \w+_EXTERNAL_)", "", path.read_text()))
 }
+"""The manifests, with the external listeners enabled."""
 
 
 @dataclass
@@ -37,6 +39,8 @@ class Container:
     probes: list[dict] = field(default_factory=list)
     secrets: dict[str, dict] = field(default_factory=dict)
     """The secret volumes, by mount path."""
+    published: dict[str, str] = field(default_factory=dict)
+    """The container's port for each address that leads to it from outside."""
 
 
 def image_container():
@@ -54,6 +58,7 @@ def compose_containers():
             shlex.split(service["command"]),
             IMAGE_ENVIRONMENT | service.get("environment", {}),
             service.get("healthcheck", {}).get("test", [])[1:] or image_container().health_command,
+            published=dict(one.rsplit(":", 1) for one in service["ports"]),
         )
         for name, service in services.items()
         if "build" in service
@@ -72,6 +77,9 @@ def kubernetes_containers():
         }
         name = f"ringlog-{ordinal}.{brokers['serviceName']}"
         pods.append(_pod([name, f"{name}.{NAMESPACE}.svc"], brokers, fields))
+        service = MANIFESTS["Service", f"ringlog-{ordinal}-external"]["spec"]
+        host = service["selector"]["statefulset.kubernetes.io/pod-name"] + ".example.org"
+        pods[-1].published = {f"{host}:{one['port']}": one["port"] for one in service["ports"]}
     console = MANIFESTS["Deployment", "ringlog-console"]["spec"]
     return [*pods, _pod(["ringlog-console"], console, {})]
 
@@ -114,6 +122,8 @@ class LocalHost(ExitStack):
         def address(match):
             if match[0] == "zookeeper:2181":
                 return self._zookeeper
+            if match[0] in container.published:
+                return self.address(own, container.published[match[0]])
             return self.address(own if match[1] in {"0.0.0.0", HOST} else match[1], match[2])
 
         text = re.sub(r"(\w[\w.-]*):(\d{4})\b", address, text)
@@ -134,6 +144,7 @@ class LocalHost(ExitStack):
         variables = {
             name: self.localized(container, text) for name, text in container.variables.items()
         }
+        variables["RINGLOG_ZOOKEEPER_JOIN_WAIT_MS"] = "100"
         # The temporary folder may be on a small disk.
         shell = environment(**variables, RINGLOG_DISK_RESERVE_BYTES="0")
         return self.enter_context(running(*arguments, shell=shell))

@@ -187,7 +187,7 @@ def is_healthy(host, container):
 
 
 def exchange_records(host, name, credentials, kafka_login):
-    """Write a record through each listener to three replicas, and read both through each."""
+    """Write a record with each protocol inside the network, and read both with each outside."""
     native = [*credentials, "-b", host.address(name, 5555)]
     create = ("topic", "create", "orders", "--partitions", "1", "--replication-factor", "3")
     until(lambda: ringlog(*create, *native).returncode == 0, "three brokers have registered")
@@ -196,6 +196,8 @@ def exchange_records(host, name, credentials, kafka_login):
     producer = confluent_kafka.Producer(kafka | {"enable.idempotence": True})
     producer.produce("orders", b"kafka")
     assert producer.flush(WAIT_TIMEOUT_S) == 0
+    native = [*credentials, "-b", host.address(name, 6555)]
+    kafka["bootstrap.servers"] = host.address(name, 9093)
     consumed = output_of("consume", "orders", "--from-beginning", "--until-end", *native)
     assert consumed == b"native\nkafka\n"
     consumer = confluent_kafka.Consumer(kafka | {"group.id": "shop", "enable.auto.commit": False})

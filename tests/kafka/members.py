@@ -57,7 +57,7 @@ def poll_until(members, condition):
 
 
 def find_coordinator(wire, group="g"):
-    """Return the id of the group's coordinator, once it has one."""
+    """Return the id of the group's coordinator. Without one, the broker names itself."""
 
     def found():
         request = groups.FindCoordinatorRequest(coordinator_keys=[group])

@@ -14,8 +14,8 @@ from tests.kafka.members import (
     CLASSIC,
     KIP_848,
     Member,
-    await_coordinator,
     commit,
+    fetch_offsets,
     find_coordinator,
     offsets,
     poll_until,
@@ -63,9 +63,20 @@ def test_members_keep_their_partitions_and_offsets_without_a_rebalance(tmp_path,
         cluster.broker(old).kill()
         produce(bootstrap, rows[6:])
         read(12)
-        new = until(lambda: (found := find_coordinator(other, classic)) != old and found)
-        await_coordinator(wires[new], classic)
+
+        def serving():
+            found = find_coordinator(other, classic)
+            return found != old and fetch_offsets(wires[found], classic).error_code == 0 and found
+
+        new = until(serving)
         commit_everywhere(wires[new], 3)
         assert offsets(wires[new], memberless) == dict.fromkeys(range(3), 3)
         for name in (classic, consumer):
             assert offsets(wires[new], name) == dict.fromkeys(range(3), 4)
+
+        # librdkafka gives up if it is told that there is no coordinator.
+        cluster.stop_broker(new)
+        (last,) = wires.keys() - {old, new}
+        until(lambda: fetch_offsets(wires[last], classic).error_code == 16)
+        until(lambda: find_coordinator(wires[last], classic) == last)
+        cluster.start_broker(new)  # so that the members can leave

@@ -2,6 +2,7 @@
 
 import json
 import threading
+import time
 from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
@@ -16,6 +17,7 @@ from ringlog.services.mirror.promotion import Promoter
 from ringlog.services.mirror.topics import change
 from ringlog.storage.records.codec import encode_batch
 from tests.fixtures.clients import make_topic
+from tests.fixtures.clusters import cluster_of, create_topic, end_session_of
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.mirror import Pair, Site, mirroring
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
@@ -199,3 +201,25 @@ def test_a_planned_switch_and_turning_the_arbiter_off(pair, armed):
         until(lambda: not pair.second.record.arbiter)
     assert not pair.second.record.needs_lease
     assert not pair.first.record.may_take_over
+
+
+def test_a_primary_keeps_its_lease_only_while_it_has_a_quorum(tmp_path, zookeeper):
+    with cluster_of(tmp_path / "east", zookeeper.hosts, 3) as east, Site(tmp_path) as west:
+        create_topic(east, "orders", 1, 3)
+        servers = east.bootstrap_servers
+        with (
+            mirroring(servers, west.address, arbiter=zookeeper.hosts, failover_ms=FAILOVER_MS),
+            BatchProducer(servers, standby_servers=west.address) as producer,
+        ):
+            until(lambda: (site := west.record) and site.may_take_over)
+            east.stop_broker(1)
+            time.sleep(1.5 * FAILOVER_MS / 1000)
+            producer.send("orders", b"two brokers").result()
+            until(lambda: west.ends("orders") == [1] and west.record.may_take_over)
+            assert west.record.role == "standby"
+
+            east.kill_broker(2)
+            end_session_of(east.broker(2))
+            producer.send("orders", b"one broker").result(WAIT_TIMEOUT_S)
+            assert west.record.role == "primary"
+            assert west.values("orders") == [b"two brokers", b"one broker"]

@@ -10,6 +10,7 @@ from ringlog.client.protocol import (
     group_admin,
     groups,
     messages,
+    relay,
     replicas,
     transactions,
 )
@@ -75,6 +76,7 @@ def _classes() -> dict[str, ast.ClassDef]:
         for module in (
             messages,
             cluster,
+            relay,
             replicas,
             groups,
             group_admin,

@@ -301,7 +301,8 @@ def _coordinator_nodes(call: Call) -> dict[int, Node | None]:
     """
     gateway = call.gateway
     nodes = nodes_of(call)
-    named = dict.fromkeys(range(GROUP_PARTITIONS), nodes.get(gateway.context.broker_id))
+    own = nodes.get(gateway.context.broker_id)
+    named: dict[int, Node | None] = dict.fromkeys(range(GROUP_PARTITIONS), own)
     topic = gateway.context.registry.view().topics.get(GROUPS_TOPIC)
     if topic is not None and topic.state is TopicState.ONLINE:
         for number, leader in enumerate(gateway.core.cluster.routing.leaders(topic)):

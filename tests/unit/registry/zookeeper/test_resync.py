@@ -163,6 +163,7 @@ def test_missing_topic_without_local_data_is_not_a_rollback() -> None:
 
 def test_statuses_that_count_as_lost() -> None:
     assert {verdict for verdict in SyncStatus if verdict.is_lost} == {
+        SyncStatus.DISPUTED,
         SyncStatus.WIPED,
         SyncStatus.FOREIGN,
         SyncStatus.ROLLED_BACK,
