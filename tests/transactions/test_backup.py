@@ -8,7 +8,7 @@ import pytest
 from ringlog.broker.backup import cuts
 from ringlog.broker.backup.source import Source
 from ringlog.broker.transactions.leaders import Leaders
-from ringlog.client import Admin
+from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import Busy
 from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.groups import coordinator_partition
@@ -16,6 +16,7 @@ from tests.backup.conftest import Site, contents
 from tests.backup.workloads import Transfers, between_reads, next_checkpoint, values
 from tests.fixtures import gaps
 from tests.fixtures.clients import fill, make_topic
+from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
 from tests.transactions.kafka_writer import KAFKA, Writer
 from tests.transactions.raw import RawProducer, call
@@ -166,3 +167,23 @@ def test_a_replaced_log_is_copied_again_although_the_copy_ends_in_a_gap(site):
             until(lambda admin=admin: not admin.list_transactions())
             site.now(source)
     assert restored(site, "target")[0] == [b"b", b"c"]
+
+
+def test_with_keys_the_backup_sees_the_transactions_and_pauses_commits(site):
+    paused = []
+    with site.source(SecuredBroker) as source, source.admin() as admin:
+        admin.create_topic("t")
+        settings = {"transactional_id": "id", "credentials": source.admin_key}
+        with BatchProducer(source.address, **settings) as producer:
+            with producer.transaction() as first:
+                first.send("t", b"committed")
+            with (
+                producer.transaction() as second,
+                between_reads(lambda: paused.append(True), in_pauses=True),
+            ):
+                second.send("t", b"open").result()
+                at = site.now(source, "--credentials", source.admin_key)["time_ms"]
+    assert paused
+    with site.target() as target:
+        site.restore(target, "--at", at)
+        assert values(target.address, "t") == [b"committed"]
