@@ -104,7 +104,6 @@ class BrokerCore:
         self.checker = RecordChecker(runtime)
         self._fair_queue = FairQueue(runtime, threads=config.worker_threads)
         self._fetch = self._make_fetch()
-        self._list_offsets = ListOffsetsHandler(runtime, self.partitions, self._fair_queue)
         self._delete_records = DeleteRecordsHandler(runtime, self.partitions)
         self._transfer_leader = self._make_transfer_leader()
         self._topic_handlers = TopicHandlers(context, self.partitions, cluster)
@@ -126,6 +125,9 @@ class BrokerCore:
         self._groups = GroupService(context, self.partitions, cluster.routing, clock, self.site)
         self.group_contexts = self._groups.contexts
         self.transactions = TransactionService(context, self.partitions, self._groups, self.site)
+        self._list_offsets = ListOffsetsHandler(
+            runtime, self.transactions.leaders, self._fair_queue
+        )
         self.schedules = self._make_schedules()
         self._timers: dict[str, Timer] = {}
         self._stopped = False

@@ -76,6 +76,7 @@ class ErrorCode(enum.IntEnum):
     INVALID_RECORD = 141
     TRANSACTION_ABORTED = 150
     UNKNOWN_TRANSACTION = 151
+    TRANSACTION_UNFINISHED = 152
 
 
 class ErrorInfo(msgspec.Struct, array_like=True, frozen=True):
@@ -255,6 +256,10 @@ class ProducerFenced(BrokerError, wire=ErrorCode.PRODUCER_FENCED):
 
 class TransactionAborted(BrokerError, wire=ErrorCode.TRANSACTION_ABORTED):
     """None of the transaction's sends and acks took effect. The producer can begin another."""
+
+
+class TransactionUnfinished(BrokerError, wire=ErrorCode.TRANSACTION_UNFINISHED):
+    """A transaction in the requested range did not end in time. Nothing was changed."""
 
 
 class UnknownTransaction(BrokerError, wire=ErrorCode.UNKNOWN_TRANSACTION):

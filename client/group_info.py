@@ -100,13 +100,15 @@ class GroupProgress(msgspec.Struct, frozen=True):
 
     The group rewound to read the new records at those offsets.
     """
+    held_back: int = 0
+    """The offsets from `high_watermark` on that wait for a transaction. They count as lag."""
 
     @property
     def lag(self) -> int:
         """The number of records from the committed offset to the end, or -1 if unknown."""
         if self.high_watermark < 0:
             return -1
-        return self.high_watermark - max(self.committed, self.log_start)
+        return self.high_watermark + self.held_back - max(self.committed, self.log_start)
 
     @classmethod
     def of(cls, row: GroupPartition) -> Self:
@@ -128,6 +130,7 @@ class GroupProgress(msgspec.Struct, frozen=True):
             row.hint,
             row.rejected,
             row.rewound,
+            row.held_back,
         )
 
 

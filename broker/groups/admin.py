@@ -179,6 +179,7 @@ def _partition(
         hint=for_group(hint, group_id),
         rejected=ledger.rejected,
         rewound=ledger.rewound,
+        held_back=context.ends.held_back(key),
     )
 
 

@@ -13,6 +13,7 @@ from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.client.errors import BrokerStopping, Busy, NotLeader, error_from
 from ringlog.client.group_info import NO_END_HINT, behind_end
+from ringlog.client.protocol.transactions import BLOCKED_HINT
 
 
 class Health(NamedTuple):
@@ -24,7 +25,6 @@ class Health(NamedTuple):
 
 
 HEALTHY = Health("ok", "", "")
-_TRANSACTION_HINT = "it ends at its timeout at the latest; see ringlog transaction list"
 
 
 def group_health(
@@ -72,7 +72,7 @@ def _topic_health(context: CoordinatorContext, names: list[str]) -> Health | Non
             if error is None:
                 if waits is None and (blocker := context.ends.blocked_by(key)):
                     why = f"{name}-{number} has records that wait for {blocker}"
-                    waits = Health("waiting", why, _TRANSACTION_HINT)
+                    waits = Health("waiting", why, BLOCKED_HINT)
                 continue
             why = f"{name}-{number} cannot be read: {error.cause}"
             # An error without a code means that no leader responded.

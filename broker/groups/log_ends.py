@@ -113,6 +113,7 @@ class _Watched:
         "epoch",
         "error",
         "error_ms",
+        "held_back",
         "is_verifying",
         "listeners",
         "lost",
@@ -139,6 +140,7 @@ class _Watched:
         """Monotonic time since which `error` has been set."""
         self.lost: Sequence[LostRange] = ()
         self.blocked_by = ""
+        self.held_back = 0
         self.session: _Session | None = None
         """The session through which a leader reports this partition's changes."""
         self.reported_end: int | None = None
@@ -223,6 +225,11 @@ class LogEndTracker:
         if row is None or self._clock.monotonic_ms() < row.error_ms + PERSISTENT_ERROR_MS:
             return None
         return row.error
+
+    def held_back(self, key: Key) -> int:
+        """Return how many offsets after the known end wait for an unfinished transaction."""
+        row = self._watched.get(key)
+        return row.held_back if row is not None else 0
 
     def blocked_by(self, key: Key) -> str:
         """Describe the long transaction that holds up a partition's readers, if there is one."""
@@ -419,7 +426,9 @@ class LogEndTracker:
             row.session = session
             ends = row.ends or Ends(-1, -1)
             partitions.append(
-                WatchedPartition(row.topic, row.uuid, row.partition, *ends, row.reported_epoch)
+                WatchedPartition(
+                    row.topic, row.uuid, row.partition, *ends, row.reported_epoch, row.held_back
+                )
             )
         # Do not long-poll if a partition is still unknown or has an error.
         wait_ms = WAIT_MS if all(row.ends and row.error is None for row in rows) else 0
@@ -505,6 +514,7 @@ class LogEndTracker:
     def _update(self, row: _Watched, found: PartitionEnds) -> bool:
         before = (row.ends, row.epoch)
         row.reported_end, row.reported_epoch = found.high_watermark, found.leader_epoch
+        row.held_back = found.held_back
         reported = Ends(found.log_start, found.high_watermark)
         known = row.ends or reported
         is_later = found.leader_epoch > row.epoch

@@ -1,7 +1,7 @@
 """Handles WatchEnds, the long poll by which coordinators follow start and end offsets.
 
 - Offsets are reported only by the current leader, for its own term. The high watermark is that of
-  the committed view.
+  the committed view, and the offsets behind it are reported as `held_back`.
 - A request waits until its deadline, a change of high watermark or log start offset, or the loss of
   a partition. The limit on waiting fetches applies to it.
 - An event marks its partition, and only marked partitions are examined.
@@ -162,12 +162,15 @@ class WatchEndsHandler:
             self._follow(row, partition)
             epoch = None if known.leader_epoch is None else partition.leader_epoch
             ends = partition.log.log_start, partition.stable_end
-            if ends != (known.log_start, known.high_watermark) or epoch != known.leader_epoch:
+            held_back = None if known.held_back is None else partition.held_back
+            has_moved = ends != (known.log_start, known.high_watermark)
+            if has_moved or epoch != known.leader_epoch or held_back != known.held_back:
                 found = PartitionEnds(row.number, *ends, None, partition.leader_epoch)
+                found.held_back = held_back or 0
                 if epoch != known.leader_epoch:
                     found.starts = tuple(partition.log.raft_log.epoch_starts()[-MAX_EPOCHS:])
                 row.known = WatchedPartition(
-                    known.topic, known.topic_uuid, known.partition, *ends, epoch
+                    known.topic, known.topic_uuid, known.partition, *ends, epoch, held_back
                 )
                 changed.append(found)
         return changed
@@ -207,9 +210,9 @@ class WatchEndsHandler:
             )
             for found in self._entries_for(watch, partition, changed) if lost else ():
                 found.lost = lost
-        for partition, (first, text) in self._partitions.blocked.items():
-            is_blocked = partition.stable_end == first
-            for found in self._entries_for(watch, partition, changed) if is_blocked else ():
+        for partition in self._partitions.blocked:
+            text = self._partitions.blocked_by(partition)
+            for found in self._entries_for(watch, partition, changed) if text else ():
                 found.blocked_by = text
 
     def _entries_for(
@@ -223,6 +226,7 @@ class WatchEndsHandler:
             if found is None:
                 ends = row.known.log_start, row.known.high_watermark
                 found = PartitionEnds(row.number, *ends, None, partition.leader_epoch)
+                found.held_back = row.known.held_back or 0
                 changed.append(found)
             yield found
 

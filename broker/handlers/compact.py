@@ -43,7 +43,7 @@ class CompactHandler:
         if max(log.segments()[-1].base_offset, log.compaction.target) < end:
             partition.close_segment(now_ms)
         due_ms = self._runtime.monotonic_ms() + min(request.max_wait_ms, MAX_WAIT_MS)
-        wait = _CompactWait(self._runtime, self._cleaner, partition, reply, end, due_ms)
+        wait = _CompactWait(self._partitions, self._cleaner, partition, reply, end, due_ms)
         partition.await_commit(Position(end, 0), wait)
 
 
@@ -59,14 +59,15 @@ class _CompactWait:
 
     def __init__(
         self,
-        shell: Runtime,
+        partitions: PartitionManager,
         cleaner: Cleaner,
         partition: Partition,
         reply: Reply,
         end: Offset,
         due_ms: int,
     ) -> None:
-        self._runtime = shell
+        self._runtime = partitions.runtime
+        self._partitions = partitions
         self._cleaner = cleaner
         self._partition = partition
         self._reply = reply
@@ -103,6 +104,9 @@ class _CompactWait:
             self._runtime.call_at(now_ms + POLL_MS, self._poll)
             return
         permille = 1000 if is_done else min(1000, int(1000 * self._cleaner.progress(partition)))
-        self._reply.send(
-            CompactResponse(self._end, state.clean, log.size_bytes, permille, is_done, behind)
+        response = CompactResponse(
+            self._end, state.clean, log.size_bytes, permille, is_done, behind
         )
+        if partition.stable_end < self._end:
+            response.blocked_by = self._partitions.first_transaction(partition)
+        self._reply.send(response)

@@ -433,7 +433,7 @@ class _Fetch:
                 # The topic may have been deleted while a worker was reading.
                 if read.partition and (topic := topics.get(read.partition.key.topic)):
                     topic.bytes_out += len(read.data)
-            results.append(_result(read, frame))
+            results.append(_result(read, frame, self._handler.partitions))
         named = () if self._session is None else tuple(self._targets)
         self._reply.send(FetchResponse(results, self._request.session_id, named), frames)
 
@@ -534,13 +534,17 @@ def _end_before_gaps(read: _Read) -> None:
             return
 
 
-def _result(read: _Read, frame: int) -> FetchResult:
+def _result(read: _Read, frame: int, partitions: PartitionManager) -> FetchResult:
     partition = read.partition
     error = read.error.info() if read.error is not None else None
     if partition is None:
         return FetchResult(-1, -1, frame, error)
     end = read.end(partition) if read.failed_at is None else read.failed_at
-    return FetchResult(end, partition.log.log_start, frame, error)
+    result = FetchResult(end, partition.log.log_start, frame, error)
+    if partition.log.markers is not None and error is None and not read.uncommitted:
+        result.held_back = partition.held_back
+        result.blocked_by = partitions.blocked_by(partition)
+    return result
 
 
 def _run_cold(cold: list[_Read], max_bytes: int) -> _Outcomes:

@@ -233,7 +233,7 @@ class MetadataHandlers:
             size_bytes=log.size_bytes,
             conditions=conditions,
             adding_replicas=adding,
-            held_back=partition.high_watermark - partition.stable_end,
+            held_back=partition.held_back,
         )
 
 

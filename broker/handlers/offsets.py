@@ -2,7 +2,7 @@
 
 - LATEST is the high watermark when the request arrived, so it covers every record acknowledged by
   then. A deposed leader could return a stale value, so leadership is confirmed with a majority
-  first (Raft's read index).
+  first (Raft's read index). Without `uncommitted`, it stops at an unfinished transaction.
 - EARLIEST and timestamp lookups need no confirmation, because they return committed offsets. A
   deposed leader's answer was true a moment ago. Timestamps are searched up to the same high
   watermark that LATEST returns in that request.
@@ -10,6 +10,7 @@
 - DeleteRecords is answered once the new log start offset is committed, applied and durable. If full
   disks delay it, the client gets an error but the deletion continues. It cannot be rejected in
   advance, because caught-up followers can store it even when they are full.
+- DeleteRecords waits for the transactions in its range, and deletes nothing if one does not end.
 - A request occupies a worker for at most `SEARCHES_PER_JOB` timestamp lookups at a time.
 
 See KIP-207 (OFFSET_NOT_AVAILABLE), section 8 of the Raft paper and section 6.4 of the Raft thesis.
@@ -26,7 +27,15 @@ from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.error_codes import DAMAGE, broker_error, broker_error_after_start
 from ringlog.broker.runtime.fair_queue import FairQueue
 from ringlog.broker.runtime.interface import Reply, Runtime, Timer
-from ringlog.client.errors import BrokerError, InvalidRequest, OffsetNotAvailable, RequestTimedOut
+from ringlog.broker.transactions.calls import spawn
+from ringlog.broker.transactions.leaders import Leaders
+from ringlog.client.errors import (
+    BrokerError,
+    InvalidRequest,
+    OffsetNotAvailable,
+    RequestTimedOut,
+    TransactionUnfinished,
+)
 from ringlog.client.protocol.messages import (
     COMPACTED,
     EARLIEST,
@@ -40,12 +49,14 @@ from ringlog.client.protocol.messages import (
     ListOffsetsResponse,
     ListOffsetsResult,
 )
+from ringlog.client.protocol.transactions import BLOCKED_HINT
 from ringlog.storage.errors import StorageError
 from ringlog.storage.types import NO_TIMESTAMP, Offset
 
 MAX_TIMEOUT_MS = 600_000
 MAX_SEARCHES = 4
 SEARCHES_PER_JOB = 16
+TRANSACTION_POLL_MS = 20
 _SPECIAL = frozenset({EARLIEST, LATEST, MAX_TIMESTAMP, COMPACTED, HORIZON})
 
 CONFIRM_TIMEOUT_MS = 2_000
@@ -58,9 +69,10 @@ It equals the longest election timeout, after which a leader without a majority 
 class ListOffsetsHandler:
     """Handles ListOffsets requests."""
 
-    def __init__(self, shell: Runtime, partitions: PartitionManager, fair_queue: FairQueue) -> None:
+    def __init__(self, shell: Runtime, leaders: Leaders, fair_queue: FairQueue) -> None:
         self._runtime = shell
-        self._partitions = partitions
+        self._leaders = leaders
+        self._partitions = leaders.partitions
         self._fair_queue = fair_queue
 
     def handle(
@@ -68,16 +80,7 @@ class ListOffsetsHandler:
     ) -> None:
         """Answer EARLIEST at once, LATEST after a leadership check, and timestamps on a worker."""
         del frames, now_ms
-        searched = Counter(
-            (row.topic, row.partition)
-            for row in request.partitions
-            if row.timestamp_ms >= 0 or row.timestamp_ms == MAX_TIMESTAMP
-        )
-        if max(searched.values(), default=0) > MAX_SEARCHES:
-            raise InvalidRequest(
-                f"the request has more than {MAX_SEARCHES} timestamps for one partition",
-                hint="send several requests",
-            )
+        _check_searches(request)
         response = _PendingResponse(self._partitions, reply, len(request.partitions))
         latest: dict[Partition, list[int]] = {}
         lookups: list[_Lookup] = []
@@ -100,12 +103,25 @@ class ListOffsetsHandler:
                 lookups.append(_Lookup(index, partition, target.timestamp_ms, end_of(partition)))
         # All LATEST entries of a partition share one confirmation.
         for partition, indexes in latest.items():
-            response.confirm(partition, indexes, end_of(partition))
+            if request.skips_open and partition.held_back:
+                spawn(self._confirm_committed(partition, indexes, response))
+            else:
+                response.confirm(partition, indexes, end_of(partition))
         for first in range(0, len(lookups), SEARCHES_PER_JOB):
             self._search(lookups[first : first + SEARCHES_PER_JOB], reply, response)
         if response.pending > 1:
             response.expire_at(self._runtime, self._runtime.monotonic_ms() + CONFIRM_TIMEOUT_MS)
         response.complete_one()
+
+    async def _confirm_committed(
+        self, partition: Partition, indexes: list[int], response: "_PendingResponse"
+    ) -> None:
+        epoch = partition.leader_epoch
+        end = await self._leaders.end_of_committed(partition)
+        if partition.leader_epoch == epoch:
+            response.confirm(partition, indexes, end)
+        else:  # `end` may be that of a deposed leader
+            response.ended(partition, indexes, None)
 
     def _search(self, lookups: list["_Lookup"], reply: Reply, response: "_PendingResponse") -> None:
         self._fair_queue.run(reply, lambda: partial(_look_up_all, lookups), response.looked_up)
@@ -123,6 +139,19 @@ class ListOffsetsHandler:
                 "for the earliest",
             )
         return partition
+
+
+def _check_searches(request: ListOffsetsRequest) -> None:
+    searched = Counter(
+        (row.topic, row.partition)
+        for row in request.partitions
+        if row.timestamp_ms >= 0 or row.timestamp_ms == MAX_TIMESTAMP
+    )
+    if max(searched.values(), default=0) > MAX_SEARCHES:
+        raise InvalidRequest(
+            f"the request has more than {MAX_SEARCHES} timestamps for one partition",
+            hint="send several requests",
+        )
 
 
 class _Lookup(NamedTuple):
@@ -177,6 +206,8 @@ class _PendingResponse:
             self.confirmed(indexes, self._not_confirmed(partition))
         else:
             result = ListOffsetsResult(end, NO_TIMESTAMP, leader_epoch=partition.leader_epoch)
+            if partition.held_back:
+                result.held_back = partition.high_watermark - end
             self.confirmed(indexes, result)
 
     def confirmed(self, indexes: list[int], result: ListOffsetsResult) -> None:
@@ -262,14 +293,30 @@ class DeleteRecordsHandler:
         partition = self._partitions.find(request.topic, request.topic_uuid, request.partition)
         if not partition.is_ready:
             raise partition.group.not_available()
-        before = request.before_offset
-        end_ms = self._runtime.monotonic_ms() + min(request.timeout_ms, MAX_TIMEOUT_MS)
-        wait = _DeleteWait(self._runtime, partition, reply, end_ms)
-        partition.delete_records(
-            partition.high_watermark if before == LATEST else Offset(before), wait
-        )
-        if not reply.done:
-            wait.schedule_check()
+        is_all = request.before_offset == LATEST
+        before = partition.high_watermark if is_all else Offset(request.before_offset)
+        began_ms = self._runtime.monotonic_ms()
+        timeout_ms = min(request.timeout_ms, MAX_TIMEOUT_MS)
+        wait = _DeleteWait(self._runtime, partition, reply, began_ms + timeout_ms)
+
+        def attempt() -> None:
+            try:
+                partition.delete_records(before, wait)
+            except TransactionUnfinished as error:
+                # Give up at half of the timeout, so that the reason reaches the client in time.
+                tried_ms = self._runtime.monotonic_ms()
+                if tried_ms < began_ms + timeout_ms // 2 and reply.is_connected:
+                    self._runtime.call_at(tried_ms + TRANSACTION_POLL_MS, attempt)
+                    return
+                blocker = self._partitions.first_transaction(partition)
+                cause = f"{error.cause}, which wait for {blocker}; nothing was deleted"
+                reply.fail(TransactionUnfinished(cause, hint=BLOCKED_HINT))
+            except (BrokerError, StorageError) as error:
+                reply.fail(broker_error(error))
+            if not reply.done:
+                wait.schedule_check()
+
+        attempt()
 
 
 class _DeleteWait:

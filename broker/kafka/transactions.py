@@ -131,7 +131,7 @@ async def add_offsets(
 
 
 async def end_transaction(request: kafka.EndTxnRequest, call: Call) -> kafka.EndTxnResponse:
-    """Commit or abort. Only a commit with offsets waits for its markers, and only briefly."""
+    """Commit or abort, and wait briefly for the markers."""
     end = wire.EndTransactionRequest(
         request.transactional_id, request.producer_id, request.producer_epoch, request.committed
     )

@@ -144,7 +144,13 @@ class GroupSampler:
             done({})
             return
         tracker = coordinator.ends  # shared by all coordinators
-        tracker.when_known(asked, lambda: done({key: tracker.known(key) for key in asked}))
+
+        def whole(key: Key) -> Ends | None:
+            """Include the records that wait for a transaction, because they are lag too."""
+            ends = tracker.known(key)
+            return ends and Ends(ends.log_start, ends.high_watermark + tracker.held_back(key))
+
+        tracker.when_known(asked, lambda: done({key: whole(key) for key in asked}))
 
     def _read_timestamps(
         self, wanted: Sequence[tuple[_Progress, int]], done: Callable[[Mapping[int, int]], None]
@@ -152,19 +158,30 @@ class GroupSampler:
         """Pass `done` the timestamp at each offset, by index in `wanted`, or -1 if unknown."""
         found: dict[int, int] = {}
 
-        def read(index: int, offset: int, max_bytes: int) -> None:
+        def read(index: int, offset: int, max_bytes: int, *, uncommitted: bool = False) -> None:
             row = wanted[index][0]
             where = FetchPartition(row.topic, *row.key, offset, max_bytes)
+            route, request = partition_read(where)
+            request.uncommitted = uncommitted
             self._context.internal_client.request(
-                *partition_read(where),
+                route,
+                request,
                 timeout_ms=READ_TIMEOUT_MS,
-                on_done=partial(answered, index, max_bytes),
+                on_done=partial(answered, index, offset, max_bytes),
             )
 
-        def answered(index: int, max_bytes: int, response: Response) -> None:
+        def answered(index: int, offset: int, max_bytes: int, response: Response) -> None:
+            body = response.body
+            if (
+                isinstance(body, FetchResponse)
+                and body.results[0].held_back
+                and not response.frames
+            ):
+                read(index, offset, 1, uncommitted=True)  # its response holds nothing back
+                return
             has_batch = isinstance(response.body, FetchResponse) and response.frames
             headers = [one for _, one in iter_batches(response.frames[0])] if has_batch else []
-            first = next((one for one in headers if not one.is_empty), None)
+            first = next((one for one in headers if not (one.is_empty or one.is_control)), None)
             if headers and first is None and max_bytes < MAX_READ_BYTES:
                 read(index, headers[-1].next_offset, 1024 * max_bytes)  # as after a transaction
                 return

@@ -323,6 +323,27 @@ class PartitionManager:
         for reader in self.readers.gone(partition):
             reader.wake()
 
+    # -- transactions that hold up readers
+
+    def set_blocked(self, partition: Partition, description: str) -> None:
+        """Note that the transaction at the last stable offset is long, and tell the readers."""
+        self.blocked[partition] = partition.stable_end, description
+        self._wake_readers(partition)  # a fetch session reports only partitions that are woken
+
+    def blocked_by(self, partition: Partition) -> str:
+        """Describe the transaction that has held up a partition for a while, or return ""."""
+        found = self.blocked.get(partition)
+        return found[1] if found is not None and found[0] == partition.stable_end else ""
+
+    def first_transaction(self, partition: Partition) -> str:
+        """Describe the transaction at the last stable offset, however young it is."""
+        opened = partition.log.transactions.open if partition.log.knows_producers else {}
+        for producer_id, writer in partition.writers.items():
+            if producer_id in opened and opened[producer_id][0] == partition.stable_end:
+                return f"the transaction of {writer.transactional_id!r}"
+        # A new leader learns the ids only when it asks about overdue transactions.
+        return self.blocked_by(partition) or "an unfinished transaction"
+
     # -- partition events
 
     def on_batch_received(self, partition: Partition, size_bytes: int) -> None:

@@ -30,7 +30,14 @@ from ringlog.broker.config.topic import TopicSettings
 from ringlog.broker.replicas.purgatory import CommitWaits
 from ringlog.broker.replicas.raft_group import RaftGroup
 from ringlog.broker.runtime.error_codes import broker_error
-from ringlog.client.errors import BrokerError, Busy, NotLeader, OffsetNotAvailable, RequestTimedOut
+from ringlog.client.errors import (
+    BrokerError,
+    Busy,
+    NotLeader,
+    OffsetNotAvailable,
+    RequestTimedOut,
+    TransactionUnfinished,
+)
 from ringlog.replication.driver import Driver
 from ringlog.storage.errors import (
     BadTimestamp,
@@ -108,6 +115,7 @@ class Writer(msgspec.Struct, frozen=True):
     user: str
     number: int
     """The coordinator's number for the transaction."""
+    transactional_id: str
 
 
 class Partition:
@@ -187,9 +195,17 @@ class Partition:
 
     @property
     def stable_end(self) -> Offset:
-        """The last stable offset, at which the committed view ends."""
+        """The last stable offset, at which the committed view ends.
+
+        It is not the end of the log: acknowledged records can follow an unfinished transaction.
+        """
         end = self._driver.committed.offset
         return end if self.log.markers is None else self.log.stable_end(end)
+
+    @property
+    def held_back(self) -> int:
+        """The number of offsets from `stable_end` on that wait for an unfinished transaction."""
+        return 0 if self.log.markers is None else self.high_watermark - self.stable_end
 
     @property
     def readable_end(self) -> Offset:
@@ -416,9 +432,8 @@ class Partition:
     def delete_records(self, before_offset: Offset, wait: Wait) -> None:
         """Advance the log start to `before_offset`, then complete `wait`, possibly immediately.
 
-        The log start stops at the last stable offset.
-
         Raises:
+            TransactionUnfinished: The offset is above the last stable offset.
             OffsetOutOfRange: The offset is negative or above the high watermark.
             NotLeader: This replica is not the leader, or cannot append now.
             BrokerError: The partition is closed.
@@ -429,7 +444,10 @@ class Partition:
             raise OffsetOutOfRange(
                 before_offset, self.log.log_start, self.high_watermark, of=str(self.key), hint=hint
             )
-        before_offset = min(before_offset, self.stable_end)
+        if before_offset > max(self.stable_end, self.log.log_start):
+            raise TransactionUnfinished(
+                f"cannot delete the records of {self.key} from offset {self.stable_end} on"
+            )
         if before_offset <= self.log.log_start and len(self._log_start_waits) == 0:
             wait.on_complete(None)
             return

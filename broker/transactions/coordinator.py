@@ -187,11 +187,9 @@ class TransactionCoordinator:
                 # The next coordinator may have the decision, even if it fences the retry.
                 raise RequestTimedOut(f"{error.cause}; the outcome is unknown") from error
             raise
-        is_native = response.producer_epoch != request.producer_epoch
-        has_offsets = any(one.partition < 0 for one in self._stored.unfinished.get(name, ()))
-        # A Kafka client without `require_stable` would rewind to the offsets before its commit.
-        if is_native or (response.committed and has_offsets):
-            await self._wait_until_finished(name)
+        # So that the producer's next request sees the outcome. If a marker takes longer, the
+        # decision is reported anyway, and reads to the end and deletions wait for that marker.
+        await self._wait_until_finished(name)
         if response.committed:
             self._check_lease()
         return response

@@ -34,9 +34,10 @@ class GroupHolds:
     async def join(
         self, group_id: str, producer_id: int, epoch: int, user: str
     ) -> tuple[int, Callable[[], bool]]:
-        """Join a producer's transaction. See `Joins.join`."""
+        """Join a producer's transaction, and return its number. See `Joins.join`."""
         request = JoinTransactionRequest(producer_id, epoch, user, [Participant(group_id)])
-        return await self._joins.join(request)
+        status, is_valid = await self._joins.join(request)
+        return status.number, is_valid
 
     async def hold(self, request: HoldAcksRequest, user: str) -> None:
         """Hold a native member's acks, and return once that has committed."""

@@ -66,9 +66,9 @@ class Leaders:
         # A partition gets a new `writers` when its leader changes, which voids the answer.
         asked = {partition: partition.writers for partition in partitions}
         request = JoinTransactionRequest(producer_id, epoch, user, list(map(_participant, asked)))
-        number, _ = await self._joins.join(request)
+        status, _ = await self._joins.join(request)
         for partition, writers in asked.items():
-            writers[producer_id] = Writer(epoch, user, number)
+            writers[producer_id] = Writer(epoch, user, status.number, status.transactional_id)
             self.watch(partition)
 
     async def write_marker(self, request: WriteMarkerRequest) -> None:
@@ -88,6 +88,24 @@ class Leaders:
         if partition.leader_epoch != term:
             raise NotLeader(f"partition {partition.key} has had another leader")
         await self._committed(partition)
+
+    async def end_of_committed(self, partition: Partition) -> Offset:
+        """Return an offset that follows every record whose send or commit has returned.
+
+        That is the high watermark, unless only open transactions follow the last stable offset.
+        A reader need not wait for those, and one of them may be its own. Their coordinators must
+        confirm that they are open, because a commit can return before its marker arrives.
+        """
+        stable_end = partition.stable_end
+        high_watermark = partition.high_watermark
+        markers = partition.log.markers
+        if markers is None or markers.decided_end > stable_end:
+            return high_watermark
+        with suppress(BrokerError):
+            asked = [spawn(self._ask(partition, one)) for one in list(_open_in(partition))]
+            if None not in [await one for one in asked]:
+                return stable_end
+        return high_watermark
 
     async def _committed(self, partition: Partition) -> None:
         partition.check_leads()
@@ -143,7 +161,7 @@ class Leaders:
             for producer_id, name in names.items():
                 if before[producer_id][0] == partition.stable_end:
                     whose = repr(name) if name else f"producer {producer_id}"
-                    blocked[partition] = partition.stable_end, f"the transaction of {whose}"
+                    self.partitions.set_blocked(partition, f"the transaction of {whose}")
         blocked.pop(partition, None)
         self._watched.discard(partition)
 

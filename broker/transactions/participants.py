@@ -9,7 +9,7 @@ from collections.abc import Callable
 from weakref import WeakValueDictionary
 
 from ringlog.broker.transactions.calls import Calls
-from ringlog.client.protocol.transactions import JoinTransactionRequest
+from ringlog.client.protocol.transactions import JoinTransactionRequest, TransactionStatus
 
 OVERDUE_MS = 5_000
 """The interval at which a participant asks about the transactions that it still has.
@@ -29,14 +29,16 @@ class Joins:
         self._calls = calls
         self._tokens: WeakValueDictionary[int, _Token] = WeakValueDictionary()
 
-    async def join(self, request: JoinTransactionRequest) -> tuple[int, Callable[[], bool]]:
-        """Return the transaction's number, and a test of whether the answer still holds."""
+    async def join(
+        self, request: JoinTransactionRequest
+    ) -> tuple[TransactionStatus, Callable[[], bool]]:
+        """Return the transaction, and a test of whether the answer still holds."""
         while True:
             token = self._tokens.setdefault(request.producer_id, _Token())
             status = await self._calls.to_coordinator(request)
             if self._tokens.get(request.producer_id) is token:
                 break
-        return status.number, lambda: self._tokens.get(request.producer_id) is token
+        return status, lambda: self._tokens.get(request.producer_id) is token
 
     def on_marker(self, producer_id: int) -> None:
         """Void the answers that are outstanding for a producer."""

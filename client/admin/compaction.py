@@ -1,5 +1,6 @@
 """The operation behind `Admin.compact_topic`, which compacts all partitions of a topic at once."""
 
+import logging
 from collections.abc import Callable, Mapping
 
 import msgspec
@@ -8,7 +9,10 @@ from ringlog.client.network.operations import SendRequests, Steps
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol.compaction import CompactRequest, CompactResponse
 from ringlog.client.protocol.messages import TopicMetadata
+from ringlog.client.protocol.transactions import BLOCKED_HINT
 from ringlog.client.runtime.config import check_callback_result
+
+_log = logging.getLogger("ringlog.client")
 
 POLL_MS = 200
 _AT_ONCE = 64
@@ -28,6 +32,8 @@ class CompactedPartition(msgspec.Struct, frozen=True):
     """The size of the log when the call began."""
     size_bytes: int
     """The size of the log when the call returned."""
+    blocked_by: str = ""
+    """Describes an unfinished transaction that kept compaction below `end_offset`, if one did."""
 
 
 def compact_partitions(
@@ -60,9 +66,18 @@ def compact_partitions(
         if not left:
             break
         latest |= yield from _ask(topic, left, min(POLL_MS, timeout_ms // 2), timeout_ms)
+    for number, row in latest.items():
+        if row.blocked_by:
+            text = "the compaction of %s-%d stops at %s; %s"
+            _log.warning(text, topic.name, number, row.blocked_by, BLOCKED_HINT)
     return [
         CompactedPartition(
-            one, row.compacted_offset, row.end_offset, first[one].size_bytes, row.size_bytes
+            one,
+            row.compacted_offset,
+            row.end_offset,
+            first[one].size_bytes,
+            row.size_bytes,
+            row.blocked_by,
         )
         for one, row in latest.items()
     ]

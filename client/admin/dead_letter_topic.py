@@ -189,13 +189,11 @@ def try_list_offset_bounds(
     topic_uuid: bytes,
     numbers: Sequence[int],
     timeout_ms: int,
-    *,
-    uncommitted: bool = False,
 ) -> Steps[tuple[OffsetBounds, PartitionErrors]]:
     """Return the start and end offsets of partitions, and the errors of those that failed.
 
     The requests run in parallel, so all unavailable partitions together cost one `timeout_ms`.
-    With `uncommitted`, the ends include unfinished transactions.
+    The ends include unfinished transactions, so a read that one holds up fails in `fetch_records`.
     """
     responses = yield SendRequests(
         [
@@ -206,7 +204,7 @@ def try_list_offset_bounds(
                         ListOffsetsPartition(topic, topic_uuid, number, at)
                         for at in (EARLIEST, LATEST)
                     ],
-                    uncommitted,
+                    uncommitted=True,
                 ),
             )
             for number in numbers

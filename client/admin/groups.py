@@ -97,11 +97,15 @@ class GroupAdminCalls:
                 unknown, (yield from self._request_offset_bounds(unknown)), strict=True
             ):
                 row.log_start, row.high_watermark = _, end = _parse_offset_bounds(response)
+                body = response.body
+                if isinstance(body, ListOffsetsResponse):
+                    row.held_back = body.results[1].held_back
                 problem = _parse_damage(response)
                 if 0 <= end < row.committed:  # a Kafka client may read unfinished transactions
                     (whole,) = yield from self._request_offset_bounds([row], uncommitted=True)
                     end = max(end, _parse_offset_bounds(whole)[1])
                     row.high_watermark = min(end, row.committed)
+                    row.held_back = end - row.high_watermark
                 if 0 <= end < row.committed:
                     problem = behind_end(group_id, row.topic, row.partition, row.committed, end)
                 if problem is not None:
@@ -258,14 +262,18 @@ class GroupAdminCalls:
         return (yield from self._list_offsets(topic, [target] if target < 0 else [target, LATEST]))
 
     def _list_offsets(self, topic: TopicMetadata, targets: Sequence[int]) -> Steps[dict[int, int]]:
-        """Return each partition's offset for `targets[0]`, or for `targets[-1]` if it has none."""
+        """Return each partition's offset for `targets[0]`, or for `targets[-1]` if it has none.
+
+        The lookup goes past unfinished transactions, or a reset would leave older records to read.
+        """
         name, topic_uuid = topic.name, topic.topic_uuid
         responses = yield SendRequests(
             [
                 (
                     AtLeader(name, number),
                     ListOffsetsRequest(
-                        [ListOffsetsPartition(name, topic_uuid, number, one) for one in targets]
+                        [ListOffsetsPartition(name, topic_uuid, number, one) for one in targets],
+                        uncommitted=True,
                     ),
                 )
                 for number in range(len(topic.partitions))

@@ -264,7 +264,7 @@ class Redrive:
         source = PlainTopic(self._dlq.topic, topic_uuid=b"", partitions=self._dlq.partitions)
         # A newer value may be behind an unfinished transaction, so wait for that too.
         bounds, errors = yield from try_list_offset_bounds(
-            source.name, b"", [number], self._timeout_ms, uncommitted=True
+            source.name, b"", [number], self._timeout_ms
         )
         if errors:
             raise errors[number]

@@ -183,6 +183,8 @@ class Admin(NotCopyable):
             DeadlineExceeded: No leader could determine the high watermark in time.
             OutcomeUnknown: The deletion may still happen. The message names any brokers whose full
                 disks are delaying it.
+            TransactionUnfinished: A transaction in that range did not end within half of the
+                timeout. Nothing was deleted.
             UnknownTopic, UnknownPartition, OffsetOutOfRange.
         """
         return self._run(self._calls.delete_records(topic, partition, before_offset))

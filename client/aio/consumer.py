@@ -46,6 +46,7 @@ from ringlog.client.consumer.topic_watcher import Topics, subscription
 from ringlog.client.errors import RinglogError, own_copy
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.fetch.io_driver import Callback
+from ringlog.client.fetch.requests import COMMITTED_END
 from ringlog.client.group.config import AckPolicy
 from ringlog.client.health import Health
 from ringlog.client.network import shutdown as at_exit
@@ -497,9 +498,12 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         """See `Consumer.beginning_offsets`."""
         return await self._run(self._lookups.find_each(partitions, EARLIEST))
 
-    async def end_offsets(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
+    async def end_offsets(
+        self, partitions: Iterable[TopicPartition], *, past_transactions: bool = False
+    ) -> dict[TopicPartition, int]:
         """See `Consumer.end_offsets`."""
-        return await self._run(self._lookups.find_each(partitions, LATEST))
+        target = COMMITTED_END if past_transactions else LATEST
+        return await self._run(self._lookups.find_each(partitions, target))
 
     async def offsets_for_times(
         self, times: Mapping[TopicPartition, int]

@@ -218,7 +218,9 @@ class ConsumerCore(NotCopyable, InFlightOwner):
         self._client.check_not_io_thread("run()")
         self._ack_last_batch(group)
         try:
-            end = EndWatch(group, self._lookups, self._positions) if until_end else None
+            end = (
+                EndWatch(group, self._lookups, self._positions, self.health) if until_end else None
+            )
             if end is not None:
                 yield from end.start()
             while not scheduler.is_over:

@@ -5,15 +5,18 @@ the end offsets from the start of the run. This covers retries, dead letters and
 members in every group mode. An end moves if compaction passes it, so that no key is missed.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 
 from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.lookups import Lookups
 from ringlog.client.consumer.positions import Positions
+from ringlog.client.consumer.transaction_wait import TransactionWait
 from ringlog.client.errors import UnknownPartition, UnknownTopic
+from ringlog.client.fetch.requests import COMMITTED_END, LOG_END
+from ringlog.client.health import Health
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.operations import Operation
-from ringlog.client.protocol.messages import LATEST
 from ringlog.storage.types import TopicPartition
 
 CHECK_INTERVAL_MS = 50
@@ -26,8 +29,12 @@ Offsets = dict[TopicPartition, int]
 class EndWatch:
     """Compares a group's progress with fixed end offsets. Call it without the consumer's lock."""
 
-    def __init__(self, group: Group, lookups: Lookups, positions: Positions) -> None:
+    def __init__(
+        self, group: Group, lookups: Lookups, positions: Positions, health: Callable[[], Health]
+    ) -> None:
         self._group, self._lookups, self._positions = group, lookups, positions
+        self._health = health
+        self._wait = TransactionWait()
         self._ends: Offsets = {}
         self._unfinished: Offsets = {}
         self._progress_ms = self.next_check_ms = monotonic_ms()
@@ -36,7 +43,7 @@ class EndWatch:
         """Look up where the subscribed topics end now."""
         if topics := self._group.core.member.topics:  # without topics, the first poll raises
             partitions = yield from self._lookups.partitions_of(topics)
-            self._ends = yield from self._lookups.find_each(partitions, LATEST)
+            self._ends = yield from self._lookups.find_each(partitions, COMMITTED_END)
             yield from self._group.await_assignment()  # `on_assign` may seek back from the end
         self._progress_ms = monotonic_ms()
 
@@ -58,8 +65,9 @@ class EndWatch:
             self._unfinished, self._progress_ms = unfinished, monotonic_ms()
         elif unfinished and monotonic_ms() >= self._progress_ms + STALLED_AFTER_MS:
             # The old end is out of reach if the log has lost records or the topic was deleted.
-            for partition, end in (yield from self._lookups.find_each(unfinished, LATEST)).items():
+            for partition, end in (yield from self._lookups.find_each(unfinished, LOG_END)).items():
                 self._ends[partition] = min(end, self._ends[partition])
+            self._wait.check(self._health())
             self._progress_ms = monotonic_ms()
         self.next_check_ms = monotonic_ms() + CHECK_INTERVAL_MS
         return not unfinished

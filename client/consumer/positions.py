@@ -11,8 +11,8 @@ from ringlog.client.consumer.parts import ConsumerParts
 from ringlog.client.errors import InvalidArgument, UnknownPartition, reworded
 from ringlog.client.fetch.offsets import await_positions
 from ringlog.client.fetch.partition_state import NO_OFFSET, FetchState, FetchStatus
+from ringlog.client.fetch.requests import LOG_END
 from ringlog.client.network.operations import Operation
-from ringlog.client.protocol.messages import LATEST
 from ringlog.client.runtime.arguments import named_partition, one_partition
 from ringlog.client.runtime.config import check_number
 from ringlog.storage.types import TopicPartition
@@ -65,6 +65,11 @@ class Positions:
                 or fetch_state.status is not ready
             ]
 
+    def waits_for_transaction(self) -> bool:
+        """Return True if a partition has been read up to an unfinished transaction."""
+        with self._agent.changed:
+            return any(one.waits_for_transaction for one in self._fetcher.states.values())
+
     def await_known(
         self, partitions: Sequence[TopicPartition], *, leave_errors: bool = False
     ) -> Operation[None]:
@@ -99,7 +104,7 @@ class Positions:
                             fetch_state.current_error, about=f"the lag of {one} is not known"
                         )
         positions = {one: offset for one, offset in known.items() if offset != NO_OFFSET}
-        ends = yield from self._lookups.find_each(positions, LATEST)
+        ends = yield from self._lookups.find_each(positions, LOG_END)
         return {one: max(0, ends[one] - offset) for one, offset in positions.items()}
 
     def seek(self, where: TopicPartition, offset: int) -> None:

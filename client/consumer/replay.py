@@ -2,8 +2,9 @@
 
 Each record with start <= offset < end is returned exactly once, and no others. Without an explicit
 end, a partition ends where it did at the start, unless compaction passes that offset meanwhile. A
-replay never waits for new records, so it fails if none arrives for a whole request timeout. Its
-operations are generators (see `client.network.operations`).
+replay never waits for new records, so it fails if none arrives for a whole request timeout. It
+does wait for a transaction that holds up older ones. Its operations are generators
+(see `client.network.operations`).
 """
 
 # ruff: noqa: SLF001 (a replay uses the consumer's internal operations)
@@ -15,6 +16,7 @@ from typing import cast
 
 from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.lookups import MAX_TIMESTAMP_MS
+from ringlog.client.consumer.transaction_wait import TransactionWait
 from ringlog.client.errors import (
     DeadlineExceeded,
     DeserializationFailed,
@@ -24,8 +26,9 @@ from ringlog.client.errors import (
     reworded,
 )
 from ringlog.client.fetch.offsets import MAX_PARTITION
+from ringlog.client.fetch.requests import COMMITTED_END
 from ringlog.client.network.operations import Operation
-from ringlog.client.protocol.messages import EARLIEST, LATEST
+from ringlog.client.protocol.messages import EARLIEST
 from ringlog.client.record import Record
 from ringlog.client.runtime.arguments import existing_topic
 from ringlog.client.runtime.config import check_number
@@ -57,6 +60,7 @@ class Replay:
         self._topic = existing_topic(topic)
         self._max_empty_polls = max(1, round(timeout_ms / 1000 / POLL_S))
         self._empty_polls = 0
+        self._wait = TransactionWait()
         self._ends: dict[TopicPartition, int] = {}
         self._open: dict[TopicPartition, int] = {}
         """The end offsets of the partitions that are not finished yet."""
@@ -67,7 +71,7 @@ class Replay:
         partitions = sorted((yield from reader._lookups.partitions_of([self._topic])))
         yield from reader._assignment.assign(partitions)
         self._check_partitions(len(partitions))
-        log_ends = yield from reader._lookups.find_each(partitions, LATEST)
+        log_ends = yield from reader._lookups.find_each(partitions, COMMITTED_END)
         ends = yield from self._resolve_bound(reader, self._end, partitions, log_ends)
         if self._start is not None:
             log_starts = yield from reader._lookups.find_each(partitions, EARLIEST)
@@ -88,7 +92,10 @@ class Replay:
         with self._rewriting_hints(reader):
             records = yield from reader._do_poll(POLL_S, RECORDS)
         has_progress = bool(records) or reader._skipped_count != passed_over
-        self._empty_polls = 0 if has_progress else self._empty_polls + 1
+        is_held_up = not has_progress and reader._positions.waits_for_transaction()
+        if is_held_up:
+            self._wait.check(reader.health())
+        self._empty_polls = 0 if has_progress or is_held_up else self._empty_polls + 1
         if self._empty_polls > self._max_empty_polls:
             why = reader.health().why or "no records arrived"
             raise DeadlineExceeded(

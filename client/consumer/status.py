@@ -41,7 +41,7 @@ def current_metrics(parts: ConsumerParts, positions: Positions) -> ConsumerMetri
     counts.update(core.coordinator.ack_counts if core else {})
     counts["buffer_used_bytes"] = sum(one.buffered_bytes for one in parts.fetchers)
     lag = {
-        one: max(0, state.high_watermark - positions.of(state))
+        one: max(0, state.high_watermark + state.held_back - positions.of(state))
         for one, state in ({} if core and core.is_shared else parts.fetcher.states).items()
         if NO_OFFSET not in {state.position, state.high_watermark}
     }

@@ -33,6 +33,7 @@ from ringlog.client.consumer.worker_threads import Workers
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.fetch.io_driver import Callback
+from ringlog.client.fetch.requests import COMMITTED_END
 from ringlog.client.group.config import AckPolicy
 from ringlog.client.network import operations, shutdown
 from ringlog.client.network.io_thread import Client, monotonic_ms
@@ -308,7 +309,8 @@ class Consumer(ConsumerCore, Generic[V_co]):
                 of the log when the replay starts. If compaction passes that offset meanwhile, the
                 replay reads as far as compaction has come, so that it misses no key. Partitions
                 added later are not read. A timestamp is a position, not a filter: a partition ends
-                at its first record at or after that time.
+                at its first record at or after that time. If records before the end are behind an
+                unfinished transaction, the replay waits for it, and logs a warning that names it.
 
         Raises:
             OffsetOutOfRange: An offset in `start` is before the log start, or records were deleted
@@ -418,9 +420,16 @@ class Consumer(ConsumerCore, Generic[V_co]):
         """Return the log start offset of each partition."""
         return self._run(self._lookups.find_each(partitions, EARLIEST))
 
-    def end_offsets(self, partitions: Iterable[TopicPartition]) -> dict[TopicPartition, int]:
-        """Return each partition's high watermark, which is the offset after its last record."""
-        return self._run(self._lookups.find_each(partitions, LATEST))
+    def end_offsets(
+        self, partitions: Iterable[TopicPartition], *, past_transactions: bool = False
+    ) -> dict[TopicPartition, int]:
+        """Return the offset after the last record that can be read now, for each partition.
+
+        An unfinished transaction holds up the records behind it. With `past_transactions`, the
+        offsets cover those too, so a reader reaches them only after that transaction has ended.
+        """
+        target = COMMITTED_END if past_transactions else LATEST
+        return self._run(self._lookups.find_each(partitions, target))
 
     def offsets_for_times(
         self, times: Mapping[TopicPartition, int]
@@ -435,7 +444,8 @@ class Consumer(ConsumerCore, Generic[V_co]):
         offset of each partition that this member owns. An `ack` counts once it is stored, which is
         shortly afterwards or when `commit()` returns. A member that has just joined waits for its
         assignment, so an empty result means that the group has no partition for it. If the lag of
-        any partition is unknown, the call raises instead of reporting too small a total.
+        any partition is unknown, the call raises instead of reporting too small a total. Records
+        that wait for an unfinished transaction count too.
 
         Raises:
             DeadlineExceeded: The group assigned no partitions within `request_timeout_ms`, or a

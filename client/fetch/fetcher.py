@@ -58,6 +58,7 @@ from ringlog.client.fetch.requests import (
     fetch_request,
     fetch_rows,
     list_offsets_request,
+    lookup_kind,
     request_groups,
 )
 from ringlog.client.fetch.sessions import NEVER_MS, FetchSession, SentRequest
@@ -493,7 +494,7 @@ class Fetcher:
         return due
 
     def _visit_marked(self, now_ms: int, metadata: MetadataCache) -> list[LeaderRequest]:
-        lookups: dict[int, list[FetchState]] = {}
+        lookups: dict[tuple[int, int], list[FetchState]] = {}
         fetches: dict[FetchState, int] = {}
         late_ms = now_ms - LEADER_CHECK_MS
         for state in self.scheduler.round_robin():
@@ -508,12 +509,12 @@ class Fetcher:
             if isinstance(leader, RinglogError):
                 self._back_off(state, leader, now_ms)
             elif state.status is FetchStatus.RESOLVING:
-                lookups.setdefault(leader, []).append(state)
+                lookups.setdefault((leader, lookup_kind(state.target_ms)), []).append(state)
             elif state.status is FetchStatus.READY:
                 fetches[state] = leader
         due = [
             list_offsets_request(at, part)
-            for at, states in lookups.items()
+            for (at, _), states in lookups.items()
             for part in request_groups(states)
         ]
         return due + self._fetch(fetches, now_ms) if fetches else due
@@ -739,6 +740,8 @@ class Fetcher:
         self, state: FetchState, row: FetchResult, response: Response, now_ms: int
     ) -> None:
         state.high_watermark, state.log_start = row.high_watermark, row.log_start
+        state.held_back = row.held_back
+        state.blocked_by = row.blocked_by
         if row.error is None:
             state.clear_backoff()
             if row.frame >= 0:

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from ringlog.client.errors import DeadlineExceeded, LogDiverged, OffsetOutOfRange, RinglogError
 from ringlog.client.fetch.partition_state import DIVERGED_ATTEMPTS, FetchState, FetchStatus
 from ringlog.client.health import Health
+from ringlog.client.protocol.transactions import BLOCKED_HINT
 
 SLOW_LINK_HINT = (
     "all responses are queued behind a large fetch; lower max_partition_fetch_bytes, "
@@ -41,7 +42,15 @@ def health_of(
         elif state.status is FetchStatus.HALTED or state.has_non_retriable_error:
             return Health("stuck", begun_ms, why, hint or "seek to retry the partition", halted)
         waiting = waiting or Health("waiting", begun_ms, why, hint)
-    return waiting or Health("ok", since_ms, "", "")
+    return waiting or _behind_transaction(slots, since_ms) or Health("ok", since_ms, "", "")
+
+
+def _behind_transaction(states: list[FetchState], since_ms: int) -> Health | None:
+    for state in states:
+        if state.blocked_by and state.waits_for_transaction:
+            why = f"{state.partition} has records that wait for {state.blocked_by}"
+            return Health("waiting", since_ms, why, BLOCKED_HINT)
+    return None
 
 
 def _is_being_repositioned(state: FetchState) -> bool:

@@ -187,6 +187,7 @@ class FetchState:
         "_paused",
         "attempts",
         "batch_bytes",
+        "blocked_by",
         "chunks",
         "current_error",
         "delivered",
@@ -199,6 +200,7 @@ class FetchState:
         "generation_of",
         "has_passed_gap",
         "has_rewound",
+        "held_back",
         "high_watermark",
         "is_arriving",
         "is_fresh",
@@ -227,7 +229,7 @@ class FetchState:
         "version",
     )
 
-    def __init__(
+    def __init__(  # noqa: PLR0915 one statement for each field
         self, partition: TopicPartition, on_touch: "Callable[[FetchState], None] | None" = None
     ) -> None:
         self.partition = partition
@@ -280,6 +282,10 @@ class FetchState:
         """In a group, records the leader epochs of fetched batches for the coordinator."""
         self.redirects = 0  # consecutive backoffs that a leader change cut short
         self.high_watermark = self.log_start = NO_OFFSET
+        self.held_back = 0
+        """The offsets after `high_watermark` that wait for an unfinished transaction."""
+        self.blocked_by = ""
+        """Describes that transaction, once it has held up readers for a while."""
 
     def touch(self) -> None:
         """Mark the partition, so that the next steps of its fetcher and its group visit it."""
@@ -322,6 +328,12 @@ class FetchState:
         if self.fetching:
             return now_ms >= self.stalled_ms + (ARRIVING_GRACE_MS if self.is_arriving else 0)
         return self.has_non_retriable_error and now_ms < self.request_ms + ERROR_COOLDOWN_MS
+
+    @property
+    def waits_for_transaction(self) -> bool:
+        """Whether only an unfinished transaction keeps the next record from being fetched."""
+        is_at_end = self.held_back > 0 and self.fetch_from >= self.high_watermark
+        return is_at_end and not self.paused and self.current_error is None
 
     @property
     def has_backlog(self) -> bool:

@@ -29,6 +29,13 @@ from ringlog.client.protocol.messages import (
 MAX_PARTITIONS_PER_REQUEST = 1000
 """Keeps a response below the limit on the number of payload frames."""
 
+# Two more lookup targets, for callers that must not stop at an unfinished transaction as `LATEST`
+# does. Both are sent as `LATEST`, with flags.
+LOG_END = -1_000
+"""The end of all acknowledged records, from which lag is measured."""
+COMMITTED_END = -1_001
+"""Where a read to the end stops: `LOG_END`, or `LATEST` if only open transactions follow that."""
+
 
 class LeaderRequest(NamedTuple):
     """A request to a leader, with the fetch states that it covers and their versions.
@@ -83,16 +90,25 @@ def request_groups(states: Iterable[FetchState]) -> Iterator[list[FetchState]]:
         yield part
 
 
+def lookup_kind(target_ms: int) -> int:
+    """Return the end that a lookup searches up to. Those in one request must have the same."""
+    if target_ms in {LOG_END, COMMITTED_END}:
+        return target_ms
+    return LOG_END if target_ms >= 0 else LATEST
+
+
 def list_offsets_request(leader: int, states: list[FetchState]) -> LeaderRequest:
     """Build a list-offsets request for the start positions of these partitions."""
+    kind = lookup_kind(states[0].target_ms)
     rows = [
         ListOffsetsPartition(topic, state.topic_uuid, number, target_ms)
         for state in states
         for topic, number in (state.partition,)
-        for target_ms in (LATEST, state.target_ms)
+        for target_ms in (LATEST, LATEST if state.target_ms == kind else state.target_ms)
     ]
     _set_in_flight(leader, states)
-    return LeaderRequest(leader, ListOffsetsRequest(rows), states, [one.version for one in states])
+    body = ListOffsetsRequest(rows, uncommitted=kind != LATEST, skips_open=kind == COMMITTED_END)
+    return LeaderRequest(leader, body, states, [one.version for one in states])
 
 
 def fetch_request(

@@ -18,6 +18,7 @@ from ringlog.client.group.membership import Health as Told
 from ringlog.client.group.membership import Member, MemberState
 from ringlog.client.health import Health
 from ringlog.client.network.requests import LEADER_CHECK_MS
+from ringlog.client.protocol.transactions import BLOCKED_HINT
 
 _OR_SLOW = f"; on a slow link, {SLOW_LINK_HINT}"
 
@@ -47,7 +48,11 @@ def health_in_group(
     `out_of_reach` is the error if no broker is connected. A member that is not fetching would not
     notice that otherwise.
     """
-    found = _worst(core, fetch_health, now_ms, out_of_reach)
+    if fetch_health.hint == BLOCKED_HINT:  # it passes by itself, so it must hide no other problem
+        found = _worst(core, Health("ok", fetch_health.since_ms, "", ""), now_ms, out_of_reach)
+        found = fetch_health if found.state == "ok" else found
+    else:
+        found = _worst(core, fetch_health, now_ms, out_of_reach)
     member, coordinator, since_ms = core.member, core.coordinator, found.since_ms
     if member.health.state != "ok" and not member.is_abandoned:
         since_ms = min(since_ms, member.unhealthy_since_ms)

@@ -31,3 +31,5 @@ class CompactResponse(Message):
     is_done: bool
     followers_behind: Int64
     """The number of reachable voters that have not compacted as far as the leader."""
+    blocked_by: str = ""
+    """Describes an unfinished transaction that keeps the compaction below `end_offset`."""

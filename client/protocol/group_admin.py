@@ -74,6 +74,8 @@ class GroupPartition(Message):
     """Total rejected records dropped because dead letters are disabled."""
     rewound: Int64 = 0
     """Total finished records that the log lost, making the group rewind."""
+    held_back: Int64 = 0
+    """The offsets from `high_watermark` on that wait for an unfinished transaction."""
 
 
 class DescribeGroupResponse(Message):

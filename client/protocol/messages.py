@@ -423,6 +423,10 @@ class FetchResult(Message):
     log_start: Int64
     frame: Int64
     error: ErrorInfo | None = None
+    held_back: Int64 = 0
+    """The offsets from `high_watermark` on that wait for an unfinished transaction."""
+    blocked_by: str = ""
+    """Describes that transaction, once it has held up readers for a while."""
 
 
 class FetchResponse(Message):
@@ -454,6 +458,8 @@ class ListOffsetsRequest(Message):
     partitions: list[ListOffsetsPartition]
     uncommitted: bool = False
     """Include open transactions. Otherwise the latest offset is the last stable offset."""
+    skips_open: bool = False
+    """With `uncommitted`, return the last stable offset if only open transactions follow it."""
 
 
 class ListOffsetsResult(Message):
@@ -464,6 +470,8 @@ class ListOffsetsResult(Message):
     error: ErrorInfo | None = None
     leader_epoch: Int64 = -1
     """The current leader epoch, for latest only."""
+    held_back: Int64 = 0
+    """For latest, the offsets from `offset` on that wait for an unfinished transaction."""
 
 
 class ListOffsetsResponse(Message):

@@ -113,6 +113,8 @@ class WatchedPartition(Message):
     high_watermark: Int64
     leader_epoch: Int64 | None = None
     """The last known epoch. None if epochs are not wanted."""
+    held_back: Int64 | None = None
+    """The last known value of `PartitionEnds.held_back`. None if its changes are not wanted."""
 
 
 class WatchEndsRequest(Message):
@@ -148,6 +150,8 @@ class PartitionEnds(Message):
     """Repeated in every response while they are unreadable."""
     blocked_by: str = ""
     """Describes a transaction that has held up readers for a while. Repeated like `lost`."""
+    held_back: Int64 = 0
+    """The offsets from `high_watermark` on that wait for an unfinished transaction."""
 
 
 class WatchEndsResponse(Message):

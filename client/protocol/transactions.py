@@ -26,6 +26,12 @@ COMMITTING, ABORTING, COMMITTED, ABORTED = "committing", "aborting", "committed"
 UNFINISHED = frozenset({OPEN, COMMITTING, ABORTING})
 """The states in which a transaction has participants, and can hold up readers."""
 
+BLOCKED_HINT = (
+    "it ends at its timeout at the latest; see ringlog transaction list, and end it now with "
+    "ringlog transaction abort"
+)
+"""What to do about a transaction that holds up readers."""
+
 
 class InitTransactionsRequest(Message):
     """Take over a transactional id: fence its producer, and finish or abort its transaction."""
@@ -75,8 +81,8 @@ class HoldAcksRequest(Message):
 class EndTransactionRequest(Message):
     """Commit or abort. A repeated request gets the same response.
 
-    All sends and HoldAcks requests must have succeeded before a commit. The response to a native
-    producer waits briefly until all participants have the outcome.
+    All sends and HoldAcks requests must have succeeded before a commit. The response waits
+    briefly until all participants have the outcome.
     """
 
     transactional_id: str

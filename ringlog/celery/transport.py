@@ -111,7 +111,7 @@ class Channel(virtual.Channel):
             count = self._hub.cancel_scheduled(topic)  # first, or one could fall due in between
             count += self._size(queue)
             for row in admin.describe_topic(topic).partitions:
-                admin.delete_records(topic, row.partition, row.high_watermark)
+                admin.delete_records(topic, row.partition, row.high_watermark + row.held_back)
         return count
 
     def queue_delete(self, queue: str, **flags: Any) -> None:

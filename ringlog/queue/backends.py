@@ -162,7 +162,7 @@ def _open_custom(
         if type(store.buckets[0]) is not backend_class:
             raise _other_backend(topic.name, store.backend)
         return
-    if any(row.high_watermark > 0 for row in topic.partitions):
+    if any(row.high_watermark + row.held_back > 0 for row in topic.partitions):
         raise _other_backend(topic.name, _backend_of(topic))
     buckets = [
         backend_class(

@@ -13,6 +13,7 @@ from ringlog.client import (
     SerializationFailed,
     TopicPartition,
 )
+from ringlog.client.consumer.transaction_wait import TransactionWait
 from ringlog.client.topic_info import TopicInfo
 from ringlog.queue.store import Entry, Row, Store
 
@@ -92,13 +93,14 @@ class LogStore(Store):
         for row in (await self.describe()).partitions:
             if row.error is not None:
                 raise row.error
-            persisted = 0 if self.backend == "memory" else row.high_watermark
+            total = row.high_watermark + row.held_back
+            persisted = 0 if self.backend == "memory" else total
             stats[row.partition] = {
                 "bucket_id": row.partition,
                 "backend": self.backend,
-                "total_count": row.high_watermark,
+                "total_count": total,
                 "persisted_count": persisted,
-                "buffer_size": row.high_watermark - persisted,
+                "buffer_size": total - persisted,
                 "first_offset": row.log_start,
                 "size_bytes": row.size_bytes,
                 "leader": row.leader,
@@ -113,6 +115,7 @@ class LogCursor:
     def __init__(self, store: LogStore) -> None:
         self._store = store
         self._consumer = store.connection.new_consumer()
+        self._wait = TransactionWait()
         self._offsets: dict[int, int] | None = None
         """Where the consumer continues, or None if a call failed or was cancelled midway."""
 
@@ -124,7 +127,10 @@ class LogCursor:
         try:
             await self._poll(entries, offsets, limit, wait_s)
             # An empty poll does not prove that there is nothing to read, so ask the leaders.
-            while (entries or not wait_s) and len(entries) < limit and await self._is_behind():
+            # A call without a time limit promises all records, so it also waits for a transaction.
+            while (entries or not wait_s) and len(entries) < limit:
+                if not await self._is_behind(past_transactions=not wait_s):
+                    break
                 await self._poll(entries, offsets, limit, _POLL_S)
         except RinglogError:
             self._offsets = None  # the next call seeks, and so meets a lasting error again
@@ -137,11 +143,16 @@ class LogCursor:
     async def end_offsets(self, buckets: Iterable[int]) -> dict[int, int]:
         """Return the offset after the last record of each bucket."""
         partitions = [TopicPartition(self._store.topic.name, bucket) for bucket in buckets]
-        ends = await self._consumer.end_offsets(partitions)
+        ends = await self._consumer.end_offsets(partitions, past_transactions=True)
         return {partition.partition: end for partition, end in ends.items()}
 
-    async def _is_behind(self) -> bool:
-        return any(lag > 0 for lag in (await self._consumer.lag()).values())
+    async def _is_behind(self, *, past_transactions: bool) -> bool:
+        consumer = self._consumer
+        ends = await consumer.end_offsets(consumer.assignment, past_transactions=past_transactions)
+        for partition, end in ends.items():
+            if await consumer.position(partition) < end:
+                return True
+        return False
 
     async def _seek(self, offsets: Mapping[int, int]) -> None:
         self._offsets = None
@@ -158,6 +169,8 @@ class LogCursor:
         records = await self._consumer.poll(wait_s, min(limit - len(entries), 1 << 20))
         if records:
             self._offsets = None
+        elif wait_s:
+            self._wait.check(self._consumer.health())
         for record in records:
             if record.offset >= offsets[record.partition]:
                 try:

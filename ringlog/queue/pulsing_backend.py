@@ -78,7 +78,8 @@ class PulsingBackend:
                 except BaseException:
                     await connection.close()
                     raise
-                self._count = max(0, topic.partitions[self.bucket_id].high_watermark)
+                row = topic.partitions[self.bucket_id]
+                self._count = max(0, row.high_watermark + row.held_back)
                 self._store = LogStore(connection, topic, "ringlog")
                 for backend, loop in list(_connected.items()):
                     if loop.is_closed():

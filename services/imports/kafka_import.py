@@ -25,6 +25,8 @@ from ringlog.storage.records.codec import decode_records
 
 DEFAULT_REPLICAS = 3
 STALL_S = 120
+TRANSACTION_WAIT_S = 960
+"""A little more than the longest transaction timeout that Kafka allows by default."""
 FETCH_BATCHES = 8_000
 """Fetches shrink to about this many batches, since each takes memory however small it is."""
 _UNDER_CRC = slice(17, None)
@@ -90,11 +92,28 @@ class KafkaImport:
 
     def dry_run(self) -> tuple[list[TopicSummary], list[str]]:
         """Return what there is to copy, and the conflicts that would stop the import."""
-        ends = self._survey()
+        ends = self._source.offsets(list(self._survey()), LATEST, READ_UNCOMMITTED)
         conflicts = list(filter(None, map(self._target.conflict, self._topics)))
         conflicts += self._left_out_groups()
         behind = {key: end - self._starts[key] for key, end in ends.items()}
         return self._summaries(ends, behind), conflicts
+
+    def copy_all(self) -> None:
+        """Copy all that the source has now, also the records behind its open transactions."""
+        goal = self._source.offsets(list(self._survey()), LATEST, READ_UNCOMMITTED)
+        self.copy_once()
+        began_s = time.monotonic()
+        # A topic that was deleted meanwhile has no start.
+        while held := [k for k in self._starts if self._target.ends[k] < goal.get(k, 0)]:
+            name, number = key = held[0]
+            why = f"a transaction on the source holds up {name}-{number}"
+            why += f" at offset {self._target.ends[key]}"
+            hint = "kafka-transactions.sh lists transactions, and aborts hanging ones"
+            if time.monotonic() > began_s + TRANSACTION_WAIT_S:
+                raise ImportRefused(why, hint=f"{hint}; then run the import again")
+            self._warn(f"waiting, because {why}; {hint}")
+            time.sleep(1)
+            self.copy_once()
 
     def copy_once(self) -> None:
         """Make one pass."""

@@ -114,7 +114,7 @@ def missing_copies(sites: Sites) -> Iterator[Difference]:
             yield Difference("behind", f"topic {topic.name!r} has records that are not copied yet")
         elif any(ours.held_back for ours, _ in rows):
             text = f"topic {topic.name!r} has records that wait for an unfinished transaction"
-            yield Difference("behind", text)
+            yield Difference("behind", f"{text}; see ringlog transaction list on the primary")
 
 
 def deleted_topics(sites: Sites) -> Iterator[Difference]:

@@ -272,7 +272,9 @@ class _Lane:
                 cursor.is_behind = asked.offset < row.high_watermark
                 cursor.served_round = self._rounds if data else cursor.served_round
                 if data or cursor.resume > cursor.offset or now_ms >= cursor.reported_ms + WAIT_MS:
-                    fetched.append(_Fetched(cursor, row.high_watermark, data))
+                    # A failover would also lose the records behind an unfinished transaction.
+                    source_end = row.high_watermark + row.held_back
+                    fetched.append(_Fetched(cursor, source_end, data))
             elif row.error.code == ErrorCode.OFFSET_OUT_OF_RANGE and row.log_start > cursor.offset:
                 cursor.resume, cursor.leader_epoch = row.log_start, NO_EPOCH
             else:

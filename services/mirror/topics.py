@@ -131,7 +131,10 @@ def _has_records(site: SiteClient, topic: SiteTopic) -> bool:
         for number in range(topic.partitions)
     ]
     responses = site.client.call_all(
-        [(AtLeader(row.topic, row.partition), ListOffsetsRequest([row])) for row in rows],
+        [
+            (AtLeader(row.topic, row.partition), ListOffsetsRequest([row], uncommitted=True))
+            for row in rows
+        ],
         timeout_ms=CHANGE_TIMEOUT_MS,
     )
     return any(one.expect(ListOffsetsResponse).results[0].offset != 0 for one in responses)

@@ -12,6 +12,7 @@ import msgspec
 
 from ringlog.client import Admin, BatchProducer, Consumer, InvalidArgument, UnknownTopic
 from ringlog.client.errors import Busy
+from ringlog.client.protocol.transactions import BLOCKED_HINT
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.topic_info import TopicInfo
 from ringlog.services.schema_registry.state import FORMAT, Change, Entry, State
@@ -115,6 +116,8 @@ class Store:
     def _catch_up(self) -> None:
         _check(topic := self._described())
         row = topic.partitions[0]
+        if row.held_back:  # by another program, because the registry uses no transactions
+            raise Busy(f"a transaction holds up the readers of {topic.name!r}", hint=BLOCKED_HINT)
         if topic.topic_uuid != self._topic_uuid or row.high_watermark < self.state.position:
             self.state, self._topic_uuid = State(), topic.topic_uuid  # as after a failback
         self._is_mirrored = topic.lineage is not None

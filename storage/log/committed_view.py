@@ -25,11 +25,13 @@ from ringlog.storage.types import Buffer, Offset
 class UncommittedMarkers:
     """The markers that Raft may still remove, each with the first offset of its transaction."""
 
-    __slots__ = ("_markers",)
+    __slots__ = ("_markers", "decided_end")
 
     def __init__(self, end: Offset) -> None:
         """Start with a log that ends at `end`, and may have such markers anywhere."""
         self._markers = deque([(end - 1, Offset(0))])
+        self.decided_end = end
+        """From this offset on, the log has only the batches of transactions without a marker."""
 
     def add(self, offset: Offset, first: Offset) -> None:
         """Note an appended marker."""

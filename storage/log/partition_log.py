@@ -273,6 +273,8 @@ class PartitionLog:
         )
         self._history.note(header, offset)
         self.end = Position(active.next_offset, self.end.own)
+        if self.markers is not None and (header.is_control or not header.is_transactional):
+            self.markers.decided_end = self.end.offset
         return offset
 
     def _note_transactional(self, header: BatchHeader) -> None:

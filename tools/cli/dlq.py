@@ -73,7 +73,9 @@ def _counts(admin: Admin, dlq: TopicInfo, group_id: str) -> tuple[int | None, in
     """Return the number of dead letters and of pending ones. None means unknown."""
     if any(row.error is not None for row in dlq.partitions):
         return None, None
-    count = sum(max(0, row.high_watermark - row.log_start) for row in dlq.partitions)
+    count = sum(
+        max(0, row.high_watermark + row.held_back - row.log_start) for row in dlq.partitions
+    )
     try:
         return count, count and admin.count_dead_letters(dlq.name, group_id, pending=True)
     except RinglogError as error:

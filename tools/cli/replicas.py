@@ -75,7 +75,7 @@ def _compare(admin: Admin, topic: str, row: PartitionInfo) -> Comparison:
     for broker, condition in zip(row.replicas, row.conditions, strict=False):
         if condition == NOT_THERE:  # do not wait for a broker that is known to be down
             found.missing[broker] = "the broker is down"
-    records = max(row.high_watermark - row.log_start, 0)
+    records = max(row.high_watermark + row.held_back - row.log_start, 0)
     with bar(f"comparing {topic}-{row.partition}", records) as advance:
         for passed in found.run():
             advance(passed)

@@ -265,7 +265,7 @@ def delete_records(
 @click.argument("name")
 @click.option("--wait", is_flag=True, help="Wait until all partitions are compacted.")
 @bootstrap_option
-def compact(name: str, bootstrap_servers: str | None, *, wait: bool) -> None:
+def compact(name: str, bootstrap_servers: str | None, *, wait: bool) -> Exit:
     """Close the active segments of a compacted topic and compact it now.
 
     This ignores min.cleanable.dirty.ratio, but respects min.compaction.lag.ms and
@@ -277,11 +277,15 @@ def compact(name: str, bootstrap_servers: str | None, *, wait: bool) -> None:
         rows = admin.compact_topic(name, wait=wait, on_progress=on_progress)
     if not wait:
         say(f"compacting {name} in the background")
-        return
+        return Exit.DONE
     before, after = sum(row.size_bytes_before for row in rows), sum(row.size_bytes for row in rows)
     say(f"compacted {name} from {before:,} to {after:,} bytes")
+    if blockers := sorted({row.blocked_by for row in rows if row.blocked_by}):
+        say(f"the records behind {' and '.join(blockers)} are not compacted; try again later")
+        return Exit.FAILED
     if young := sum(row.compacted_offset < row.end_offset for row in rows):
         say(f"min.compaction.lag.ms kept the newest records of {counted(young, 'partition')}")
+    return Exit.DONE
 
 
 @command.command()

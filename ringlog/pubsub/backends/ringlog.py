@@ -176,7 +176,7 @@ class _Chunks(ChunkStore):
         )
         with contextlib.suppress(client.UnknownTopic, client.OffsetOutOfRange):
             consumer.assign([partition])
-            end = consumer.end_offsets([partition])[partition]
+            end = consumer.end_offsets([partition], past_transactions=True)[partition]
             if consumer.beginning_offsets([partition])[partition] <= offset < end:
                 if consumer.position(partition) != offset:
                     consumer.seek(topic, number, offset)

@@ -106,7 +106,7 @@ def kafka(
     followed = _follow(connect) if follow and not dry_run else {}
     with connect(is_patient=False) as (run, written):
         if not dry_run:
-            run.copy_once()
+            run.copy_all()
         topics, problems = run.dry_run() if dry_run else run.compare()
         if not topics:
             raise InvalidArgument(
@@ -114,7 +114,7 @@ def kafka(
                 hint="check --topics, and that the source's user may describe the topics",
             )
         if not dry_run and (behind := sum(one.behind for one in topics)):
-            text = f"the source has {behind:,} more offsets, which are new or in open transactions"
+            text = f"the source has {behind:,} more offsets, which are newer than this run"
             if follow:
                 problems.append(f"{text}; stop its producers, and run the import again")
             else:
@@ -162,7 +162,7 @@ def _follow(
     topics: dict[str, Topic] = {}
     with suppress(KeyboardInterrupt), connect(is_patient=True) as (run, target):
         topics = target.topics
-        run.copy_once()
+        run.copy_all()
         say("caught up, and following. To cut over, stop Kafka's clients and press Ctrl-C")
         while True:
             time.sleep(PASS_INTERVAL_S)

@@ -440,6 +440,8 @@ def _end_offsets(
                     continue
                 if (error := end_offset_error(topic, row)) is None:
                     ends[partition] = row.high_watermark
+                    if row.held_back:
+                        ends |= consumer.end_offsets([partition], past_transactions=True)
                 else:
                     errors.append(error)
     if until is not None and ends:

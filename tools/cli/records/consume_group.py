@@ -21,6 +21,7 @@ from ringlog.client.errors import InvalidArgument, InvalidGroup, UnknownGroup
 from ringlog.client.group_info import GroupProgress
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX, DEAD_LETTERS, owner_of
 from ringlog.client.topic_info import TopicInfo
+from ringlog.storage.types import TopicPartition
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS
 from ringlog.tools.cli.output import check_stdout_reader
 from ringlog.tools.cli.records.leaders import end_offset_error, topic_with_leaders
@@ -52,7 +53,7 @@ def read_as_member(
             for topic in topics
         ]
         reads_dead_letters = any(owner_of(topic).kind is DEAD_LETTERS for topic in found)
-        ends = {topic.name: _end_offsets(topic) for topic in found if until_end}
+        ends = {topic.name: _end_offsets(topic, bootstrap_servers) for topic in found if until_end}
 
         def why_not() -> str:
             reasons = (_describe_uncommitted(admin, group_id, *each) for each in ends.items())
@@ -168,13 +169,20 @@ def _chunks(
         yield chunk, data
 
 
-def _end_offsets(topic: TopicInfo) -> dict[int, int]:
+def _end_offsets(topic: TopicInfo, servers: str | None) -> dict[int, int]:
     """Return the end offset of each non-empty partition. Raise the error of any that has none."""
     rows = topic.partitions
     for row in rows:
         if (error := end_offset_error(topic.name, row)) is not None:
             raise error
-    return {row.partition: row.high_watermark for row in rows if row.high_watermark > row.log_start}
+    ends = {row.partition: row.high_watermark for row in rows}
+    if held := [TopicPartition(topic.name, row.partition) for row in rows if row.held_back]:
+        with Consumer(
+            bootstrap_servers=servers, bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS
+        ) as asker:
+            found = asker.end_offsets(held, past_transactions=True)
+        ends |= {one.partition: end for one, end in found.items()}
+    return {number: end for number, end in ends.items() if end > rows[number].log_start}
 
 
 def _describe_uncommitted(admin: Admin, group_id: str, topic: str, ends: Mapping[int, int]) -> str:
