@@ -57,6 +57,8 @@ class Client(Protocol):
 
     sender: bytes
     """A unique identifier."""
+    serial: int
+    """Higher for a newer connection."""
     host: str
     """The client's IP address."""
     is_open: bool

@@ -116,6 +116,7 @@ class Connection:
         self._login_requests = 0
         self.host = host
         self.sender = sender
+        self.serial = next(gateway.core.transactions.serials)
         self.is_open = True
         self.state: dict[str, Any] = {}
         self.is_starved = False

@@ -77,7 +77,7 @@ async def _add(
 ) -> None:
     coordinator = call.gateway.core.transactions.coordinator(name)
     request = wire.JoinTransactionRequest(*producer, call.user, participants)
-    await spawn(coordinator.add(name, request))
+    await spawn(coordinator.add(name, request, serial=call.client.serial))
 
 
 async def add_partitions(
@@ -136,6 +136,13 @@ async def end_transaction(request: kafka.EndTxnRequest, call: Call) -> kafka.End
         request.transactional_id, request.producer_id, request.producer_epoch, request.committed
     )
     with attempt(_codes(call)) as outcome:
+        call.require(Operation.READ, Resource.GROUP, request.transactional_id)
+        coordinator = call.gateway.core.transactions.coordinator(request.transactional_id)
+        if coordinator.may_be_delayed(end, call.client.serial):
+            # A client that does wait for this response repeats the request on a new connection.
+            call.client.is_ending = True
+            raise Refused(Code.NOT_COORDINATOR)
+        # Nothing may be awaited between that check and the decision, which `native` makes at once.
         if (await call.native(end, wire.EndTransactionResponse)).committed != request.committed:
             raise Refused(Code.INVALID_TXN_STATE)
     return kafka.EndTxnResponse(0, outcome.code)

@@ -10,7 +10,7 @@
   never ahead of its output.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -68,7 +68,12 @@ class TransactionCoordinator:
     """Decides the outcomes of transactions and sends them to the participants."""
 
     def __init__(
-        self, number: int, context: CoordinatorContext, calls: Calls, site: SiteGuard
+        self,
+        number: int,
+        context: CoordinatorContext,
+        calls: Calls,
+        site: SiteGuard,
+        serials: Iterator[int],
     ) -> None:
         """Resume from the replayed state of the `__groups` partition `number`."""
         self.context = context
@@ -80,6 +85,8 @@ class TransactionCoordinator:
         self._pause = CommitPause(calls, context.runtime.monotonic_ms)
         self._is_watching = False
         self._inherited = {name: self._stored.ids[name].number for name in self._stored.unfinished}
+        self._opened_by = dict.fromkeys(self._inherited, next(serials))
+        """The serial of the newest connection that has added to each unfinished transaction."""
         self._caught_up_ms = context.runtime.monotonic_ms() + CATCH_UP_MS
         self._watch()
         for name in self._inherited:
@@ -120,12 +127,27 @@ class TransactionCoordinator:
         return await self.add(name, request, may_add=state is not None and bool(state.instance))
 
     async def add(
-        self, name: str, request: wire.JoinTransactionRequest, *, may_add: bool = True
+        self,
+        name: str,
+        request: wire.JoinTransactionRequest,
+        *,
+        may_add: bool = True,
+        serial: int = 0,
     ) -> wire.TransactionStatus:
-        """Add participants to an id's transaction, and open one if necessary."""
+        """Add participants to an id's transaction, and open one if necessary.
+
+        `serial` is that of a Kafka client's connection. See `may_be_delayed`.
+        """
+
+        def step() -> wire.TransactionStatus:
+            status = self._add(name, request, may_add=may_add)
+            if status.state == OPEN:
+                self._opened_by[name] = max(serial, self._opened_by.get(name, 0))
+            return status
+
         if may_add:
             await self._wait_until_finished(name)
-        return await self._confirmed(partial(self._add, name, request, may_add=may_add))
+        return await self._confirmed(step)
 
     def _add(
         self, name: str, request: wire.JoinTransactionRequest, *, may_add: bool
@@ -173,6 +195,27 @@ class TransactionCoordinator:
                     f"the transaction's coordinator does not know topic {one.name!r}",
                     hint="try again in a moment",
                 )
+
+    def may_be_delayed(self, request: wire.EndTransactionRequest, serial: int) -> bool:
+        """Return True if a Kafka client may have sent this request for an earlier transaction.
+
+        Such a client keeps its epoch, so the request does not say which transaction it ends:
+
+        1. A commit is delayed on connection 1. The client times out, and repeats it on 2.
+        2. The client opens its next transaction on connection 2, and writes half of it.
+        3. The first request arrives, and would commit that half.
+
+        A connection keeps its requests in order, so only an older one can do this. If an earlier
+        coordinator opened the transaction, every connection from before this term counts as older.
+        """
+        name = request.transactional_id
+        state = self._stored.ids.get(name)
+        return (
+            state is not None
+            and state.state == OPEN
+            and state.producer == (request.producer_id, request.producer_epoch)
+            and serial < self._opened_by.get(name, 0)
+        )
 
     async def end(self, request: wire.EndTransactionRequest) -> wire.EndTransactionResponse:
         """Decide the outcome, or repeat the decision."""
@@ -405,6 +448,7 @@ class TransactionCoordinator:
                 if not left:
                     state = replace(self._stored.ids[name], state=COMMITTED if commit else ABORTED)
                     self._change(name, state)
+                    self._opened_by.pop(name, None)
                     break
             await self._calls.sleep(pause_ms)
             pause_ms = min(2 * pause_ms, MAX_RETRY_MS)

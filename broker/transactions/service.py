@@ -1,5 +1,6 @@
 """Wires together the transaction components of one broker, and routes their requests."""
 
+import itertools
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import NamedTuple
@@ -43,6 +44,8 @@ class TransactionService:
         self._calls = Calls(context, partitions, self._serve)
         self._joins = Joins(self._calls)
         self._shards: dict[int, _Shard] = {}
+        self.serials = itertools.count(1)
+        """Numbers Kafka connections and coordinator terms in the order in which they begin."""
         self.leaders = Leaders(partitions, self._calls, self._joins)
         groups.on_coordinator = self._on_coordinator
 
@@ -83,7 +86,7 @@ class TransactionService:
 
     def _on_coordinator(self, number: int, groups: GroupCoordinator) -> None:
         self._shards[number] = _Shard(
-            TransactionCoordinator(number, groups.context, self._calls, self._site),
+            TransactionCoordinator(number, groups.context, self._calls, self._site, self.serials),
             GroupHolds(groups, self._calls, self._joins),
         )
 
