@@ -54,7 +54,7 @@ from ringlog.client.producer.send_path import (
     unconfirmed_error,
 )
 from ringlog.client.producer.serializers import HeadersLike, Serializer
-from ringlog.client.producer.transaction import TransactionCore, refuse_plain_sends
+from ringlog.client.producer.transaction import OPEN, TransactionCore, refuse_plain_sends
 from ringlog.client.producer.transactional_id import TransactionalId
 from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.client.runtime.arguments import check_timeout, existing_topic, optional_timeout
@@ -588,9 +588,10 @@ class AsyncTransaction(TransactionCore):
         timestamp_ms: int | None = None,
     ) -> AsyncDelivery:
         """See `Transaction.send`."""
-        if not self._is_open or self._permit.error is not None:
+        if self._state is not OPEN or self._permit.error is not None:
             self._refuse()
-        owner, self._is_empty = self._owner, False
+        owner = self._owner
+        self._send_calls += 1
         owner.sending += 1
         try:
             delivery = await AsyncBatchProducer.send(

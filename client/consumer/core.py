@@ -205,10 +205,8 @@ class ConsumerCore(NotCopyable, InFlightOwner):
                 stored_bytes,
             )
             if self._poller.deserializes:
-                core.in_flight.keeps_sizes, self._prefetched.size_of = (
-                    size > 1,
-                    core.in_flight.stored_size,
-                )
+                core.in_flight.set_concurrency(size)
+                self._prefetched.size_of = core.in_flight.stored_size
             return HandlerScheduler(core, self._prefetched, self._changed, idle_semaphore, size)
 
     def _do_feed(self, scheduler: HandlerScheduler, *, until_end: bool) -> Operation[None]:

@@ -186,7 +186,7 @@ class Group:
         self.driver = GroupAgent(client, agent, core)
         self.wake = self.driver.wake
         self.liveness = PollLiveness(core, ahead, agent)
-        self.acks_after = core.in_flight.acks_batches = acks_after
+        self.acks_after = acks_after
         """Whether `ack_policy` is "after"."""
         self.last_batch: Sequence[Record] = ()
         """With `ack_policy="after"`, the records of the last poll. The next poll acks them."""
@@ -600,7 +600,7 @@ class Group:
         in_flight = self.core.in_flight
 
         def note(begins: bool) -> None:  # noqa: FBT001 the poller passes it positionally
-            in_flight.poll_batch = poll_batch if begins else None
+            in_flight.set_poll_batch(poll_batch if begins else None)
             poll_batch.since_ms = NEVER_MS if begins else monotonic_ms()
 
         until_ms = monotonic_ms() + wait_ms
@@ -617,7 +617,7 @@ class Group:
                 in_flight.move_to_batch(poll_batch, records)
             poll_batch.since_ms = monotonic_ms()
             poll_batch.is_single = len(records) == 1
-            in_flight.current = records[-1]
+            in_flight.note_received(records[-1])
             if self.acks_after:
                 self.last_batch = tuple(records)  # copy, as the application may modify the list
             if in_flight.acks_batches and not in_flight.timeouts.waits_for_commit:

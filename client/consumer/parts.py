@@ -91,10 +91,12 @@ class ConsumerParts:
             pause_on=None if config.pause_on is None else tuple(config.pause_on),
         )
         core.leases.linger_ms = config.lease_linger_ms
-        core.in_flight.rejects_undecodable = self.config.deserialization_errors == "dead-letter"
-        core.in_flight.timeouts.waits_for_commit = config.ack_policy == "commit"
+        core.in_flight.configure(
+            ack_policy=config.ack_policy,
+            rejects_undecodable=self.config.deserialization_errors == "dead-letter",
+            keeps_keys=self.config.key_deserializer is not None,
+        )
         if self.config.key_deserializer is not None:
-            core.in_flight.keeps_keys = True
             self.prefetched.key_of = core.in_flight.stored_key
         self.in_flight, core.backlog.prefetched = core.in_flight, self.prefetched
         self.agent.finders.append(ranges)

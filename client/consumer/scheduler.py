@@ -253,7 +253,7 @@ class HandlerScheduler:
         found = self._hanging(late, limits) if len(hung) == self._size else None
         if found != member.hanging:
             report_hanging(member, found, is_first=member.hanging is None)
-            self._core.in_flight.needs_step = True
+            self._core.in_flight.request_step()
         return self._next_check_ms
 
     def _replace(self, job: RunningRecord, limits: ProcessingLimits) -> bool:

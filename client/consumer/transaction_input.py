@@ -16,7 +16,7 @@ from ringlog.client.consumer.group_operations import Group, all_groups
 from ringlog.client.consumer.scheduler import handling
 from ringlog.client.errors import InvalidArgument, TransactionAborted
 from ringlog.client.group.aborts import Abort, Place, Suspects
-from ringlog.client.group.in_flight_blocks import ACKED, OPEN, OPEN_RUNS, Block
+from ringlog.client.group.in_flight_blocks import OPEN, OPEN_RUNS, Block
 from ringlog.client.network.engine import Driver, monotonic_ms
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.transactions import HeldRecords, HoldAcksRequest
@@ -62,14 +62,13 @@ class TransactionInput:
         group = self._group_of(consumer)
         check_record("ack", record)
         with group.changed:
-            if (found := group.core.in_flight.find_open(record)) is None:
-                raise _not_in_flight(TopicPartition(record.topic, record.partition), record.offset)
-            block = found[0]
-            block.held_until_ms = monotonic_ms() + self._most_ms
+            held = group.core.in_flight.hold(record, monotonic_ms() + self._most_ms)
+        if held is None:
+            raise _not_in_flight(TopicPartition(record.topic, record.partition), record.offset)
         self._known.add(group)
-        offsets = self.acked.setdefault(group, {}).setdefault(block, {})
+        offsets = self.acked.setdefault(group, {}).setdefault(held, {})
         offsets.setdefault(record.offset, sends)
-        self._last = consumer, block, offsets
+        self._last = consumer, held, offsets
 
     def _group_of(self, consumer: object) -> Group:
         if not isinstance(consumer, ConsumerCore):
@@ -124,13 +123,7 @@ class TransactionInput:
             in_flight = group.core.in_flight
             with group.changed:
                 for block, offsets in blocks.items():
-                    _resume_timeout(block)
-                    marks, base = block.marks, block.base
-                    for offset in offsets:
-                        if marks[offset - base] == OPEN:
-                            marks[offset - base] = ACKED
-                    assigned = group.core.partitions.get(block.partition)
-                    in_flight.is_urgent |= assigned is not None and assigned.has_suspects
+                    in_flight.commit_held(block, offsets, monotonic_ms())
                 is_urgent = in_flight.is_urgent
             if is_urgent:
                 group.wake()
@@ -150,7 +143,7 @@ class TransactionInput:
         for group in all_groups():
             with group.changed:
                 for block in self.acked.get(group, ()):
-                    _resume_timeout(block)
+                    group.core.in_flight.release_held(block, monotonic_ms())
                 if turn is None or turn.core is not group.core:
                     received[group] = self._received(group, runner)
         count = sum(map(len, received.values()))
@@ -210,11 +203,6 @@ def _ranges(group: Group, block: Block, offsets: _Offsets) -> Iterator[tuple[int
 def _has_ended(runner: object) -> bool:
     """Return True for a finished task, or a thread or task that no longer exists."""
     return runner is None or (hasattr(runner, "done") and bool(runner.done()))
-
-
-def _resume_timeout(block: Block) -> None:
-    block.held_until_ms = 0
-    block.restart_timeout(monotonic_ms())
 
 
 def _not_in_flight(partition: TopicPartition, offset: int) -> TransactionAborted:

@@ -115,7 +115,7 @@ class Aborts:
                 *block.partition, offset, attempt=block.attempt, generation=block.generation
             )
             core.fail(record, NACK, -1, abort.reason, now_ms)
-            core.in_flight.needs_step = True
+            core.in_flight.request_step()
 
     def _culprit(self, fault: Fault, suspects: Suspects) -> Place | None:
         if (place := suspects.likeliest) is None:

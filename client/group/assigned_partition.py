@@ -430,7 +430,8 @@ class AssignedPartition:
         due = list(self._skip.gaps(self.next_offset(start), end))
         for one in due:
             self.deliveries.add_gap(*one, is_lost=is_lost)
-        self._in_flight.is_urgent |= self.has_suspects
+        if self.has_suspects:
+            self._in_flight.request_step(sends_acks=True)
         return due
 
     def redeliver(self, back: list[tuple[Block, int]]) -> int | None:
@@ -521,7 +522,8 @@ class AssignedPartition:
         """
         here = 0 if self.fetch_state is None else self.fetch_state.position
         self._skipped_by_seek = range(min([here, *unseen, *self._skipped_by_seek[:1]]), sys.maxsize)
-        self.is_seeking = self._in_flight.is_urgent = True
+        self.is_seeking = True
+        self._in_flight.request_step(sends_acks=True)
         self.suspend()
         if self.committed in self._skip:
             self.outbox.next_check_ms = (

@@ -3,6 +3,9 @@
 The per-record state is in `in_flight_blocks`, and timeouts are in `ack_timeout`. The caller must
 hold the consumer's lock, except to ack a record of the most recently used block.
 
+Other modules change the table only through its methods. The exceptions are the two steps that run
+for every record without the lock: that ack, and an iteration's assignment to `current`.
+
 - The first acknowledgement of a delivery wins. Later ones are ignored, and so are those for a
   record that has since been redelivered or whose offset now belongs to a different record.
 - A record's ack timeout starts when the application receives it, not when it is prefetched.
@@ -80,6 +83,40 @@ class InFlightRecords:
         self._reached = (0, 0)
         """The application's progress: a block serial and the count of records received from it."""
 
+    def configure(self, *, ack_policy: str, rejects_undecodable: bool, keeps_keys: bool) -> None:
+        """Apply the consumer's settings, before the first record."""
+        self.acks_batches = ack_policy == "after"
+        self.timeouts.waits_for_commit = ack_policy == "commit"
+        self.rejects_undecodable = rejects_undecodable
+        self.keeps_keys = keeps_keys
+
+    def set_concurrency(self, handlers: int) -> None:
+        """Keep raw sizes if `run` has several handlers, whose deferred records have a limit."""
+        self.keeps_sizes = handlers > 1
+
+    # -- Steps of the I/O thread -------------------------------------------------------------
+
+    def request_step(self, *, sends_acks: bool = False) -> None:
+        """Ask for a step of the I/O thread. With `sends_acks`, acks do not wait for its tick."""
+        if sends_acks:
+            self.is_urgent = True
+        else:
+            self.needs_step = True
+
+    def take_step_request(self) -> bool:
+        """Return and clear `needs_step`. If it was set, the caller wakes the I/O thread."""
+        needs_step = self.needs_step
+        self.needs_step = False
+        return needs_step
+
+    def take_urgency(self) -> bool:
+        """Return and clear `is_urgent`. If it was set, the caller collects the acks."""
+        is_urgent = self.is_urgent
+        self.is_urgent = False
+        return is_urgent
+
+    # -- Deliveries --------------------------------------------------------------------------
+
     def add_partition(
         self, partition: TopicPartition, topic_uuid: bytes = b""
     ) -> PartitionDeliveries:
@@ -117,6 +154,28 @@ class InFlightRecords:
         (self._with_suspects.add if has_suspects else self._with_suspects.discard)(partition)
         if self.last.partition == partition:
             self.last = _NO_BLOCK
+
+    def set_isolating(self, *, is_isolating: bool) -> None:
+        """Set whether the coordinator leases records in isolation batches (`shared` mode)."""
+        self.is_isolating = is_isolating
+
+    def note_isolation(self, *, is_active: bool) -> None:
+        """Tell the timeouts of any isolation. `is_active` says if an owned partition has one."""
+        self.timeouts.is_isolating = is_active or self.is_isolating
+
+    def end_starvation(self, *, is_refused: bool | None = None) -> None:
+        """Clear `AckTimeouts.starved`. `is_refused` is the coordinator's answer, if it gave one."""
+        self.timeouts.starved = None
+        if is_refused is not None:
+            self.timeouts.is_refused = is_refused
+
+    def set_poll_batch(self, poll_batch: PollBatch | None) -> None:
+        """Put the records that are added from now on into this poll batch, or into none."""
+        self.poll_batch = poll_batch
+
+    def note_received(self, record: Record) -> None:
+        """Note the last record that the application has received."""
+        self.current = record
 
     def note_request(self) -> bool:
         """Note that the application wants more records. Return True if delivery waited for this."""
@@ -436,6 +495,33 @@ class InFlightRecords:
         """Take back prefetched records and return them to the group for another member."""
         for block, offset in self.take_back(records):
             self.partitions[block.partition].return_range(offset, offset + 1, block.attempt)
+
+    # -- Acks in a transaction ---------------------------------------------------------------
+
+    def hold(self, record: Record, until_ms: int) -> Block | None:
+        """Suspend the timeouts of a record's block and return it, or None if it is not in flight.
+
+        The record stays unacknowledged. The hold ends with `commit_held` or `release_held`.
+        """
+        found = self.find_open(record)
+        if found is None:
+            return None
+        block, _ = found
+        block.held_until_ms = until_ms
+        return block
+
+    def commit_held(self, block: Block, offsets: Iterable[int], now_ms: int) -> None:
+        """Ack the records of a committed transaction, and end the hold."""
+        self.release_held(block, now_ms)
+        for offset in offsets:
+            if block.marks[offset - block.base] == OPEN:
+                block.marks[offset - block.base] = ACKED
+        self.is_urgent |= block.partition in self._with_suspects
+
+    def release_held(self, block: Block, now_ms: int) -> None:
+        """End a hold, and start the block's timeouts again."""
+        block.held_until_ms = 0
+        block.restart_timeout(now_ms)
 
     # -- Timeouts ----------------------------------------------------------------------------
 

@@ -88,8 +88,8 @@ class GroupAgent:
         in_flight = self.core.in_flight
         may_take = self.core.pause.allowance > 0  # otherwise its leases go to other members
         is_back = may_take and self.core.is_shared and self.core.backlog.note_request()
-        if (may_take and in_flight.note_request()) or is_back or in_flight.needs_step:
-            in_flight.needs_step = False
+        needs_step = in_flight.take_step_request()
+        if (may_take and in_flight.note_request()) or is_back or needs_step:
             self.wake()
 
     def waited(self, time_ms: int) -> None:
@@ -150,6 +150,6 @@ class GroupAgent:
         with self._agent.changed:
             for assigned in notice.revoked:
                 assigned.is_revocation_reported = True
-            self.core.in_flight.is_urgent = True
+            self.core.in_flight.request_step(sends_acks=True)
         if notice.revoked:
             self._agent.wake()

@@ -314,7 +314,7 @@ class LeaseAcquirer:
         if not isinstance(answer.body, AcquireResponse):
             self._coordinator.on_error(answer, now_ms)
             return
-        self._in_flight.is_isolating = answer.body.is_isolating
+        self._in_flight.set_isolating(is_isolating=answer.body.is_isolating)
         if self.linger_ms and 1 < sum(one.end - one.start for one in answer.body.ranges) < most:
             self.not_before_ms = now_ms + self.linger_ms
         for one in answer.body.ranges:

@@ -223,7 +223,7 @@ class GroupCore:
     def flush(self, now_ms: int) -> dict[TopicPartition, int]:
         """Request that all acknowledgements be sent now. Pass the result to `is_flushed`."""
         self._collect(now_ms)
-        self.in_flight.is_urgent = True
+        self.in_flight.request_step(sends_acks=True)
         return start_flush(self.marks.partitions.values())
 
     def is_flushed(self, wanted: dict[TopicPartition, int]) -> bool:
@@ -269,7 +269,7 @@ class GroupCore:
         """Take back the records that an interrupted `poll` had collected."""
         if back := self.in_flight.take_back_batch(poll_batch):
             self._redeliver([*back, *self.in_flight.take_back(prefetched.drop(self.partitions))])
-            self.in_flight.needs_step = True
+            self.in_flight.request_step()
 
     def deliver_again(self, back: list[Place], prefetched: PrefetchQueue) -> None:
         """Deliver records that were taken back before any later ones of their partitions."""
@@ -282,7 +282,7 @@ class GroupCore:
             self.partitions[block.partition].deliveries.return_range(
                 offset, offset + 1, block.attempt, reason
             )
-        self.in_flight.is_urgent = True
+        self.in_flight.request_step(sends_acks=True)
         self._redeliver(self._make_way(places, prefetched))
         for partition in {block.partition for block, _ in places}:
             self._note_failures(self.partitions[partition])
@@ -294,7 +294,7 @@ class GroupCore:
             self.partitions[partition].redeliveries.is_returning = True
             self.partitions[partition].suspend()
             self.marks.touch(partition)
-            self.in_flight.needs_step = True
+            self.in_flight.request_step()
         return self.in_flight.take_back(prefetched.drop(partitions))
 
     def _redeliver(self, back: list[tuple[Block, int]]) -> None:
@@ -341,11 +341,10 @@ class GroupCore:
         self._follow_member(now_ms)
         marked = self.marks.partitions
         self.marks.touch_due(now_ms)
-        is_due = now_ms >= self._tick_ms or self.in_flight.is_urgent
+        is_due = self.in_flight.take_urgency() or now_ms >= self._tick_ms
         if is_due:
             self._was_touched, self.marks.is_touched = self.marks.is_touched, False
             self._tick_ms = now_ms + TICK_MS
-            self.in_flight.is_urgent = False
             self._collect(now_ms)
             for assigned in marked.values():
                 if assigned.deliveries.failures:
@@ -392,9 +391,7 @@ class GroupCore:
             self.marks.touch_all()
 
     def _collect(self, now_ms: int) -> None:
-        self.in_flight.timeouts.is_isolating = (
-            self._isolation.is_active or self.in_flight.is_isolating
-        )
+        self.in_flight.note_isolation(is_active=self._isolation.is_active)
         if self.in_flight.collect(now_ms, self.ack_timeout_ms, self.max_processing_ms):
             self.pause.on_success()
 
@@ -546,7 +543,8 @@ class GroupCore:
         """Handle the coordinator's response to a request to end isolation."""
         self.marks.touch_all()
         self._isolation.on_isolation_response(self.partitions.values(), is_kept=is_kept)
-        self.in_flight.is_isolating &= is_kept
+        if not is_kept:
+            self.in_flight.set_isolating(is_isolating=False)
 
     def _on_late(self, assigned: AssignedPartition) -> None:
         """Handle refused acknowledgements. Outside `shared` mode, the partition has been lost."""
@@ -609,7 +607,7 @@ class GroupCore:
             if is_finished or now_ms >= self._release_ms(assigned):
                 self._drop(assigned, "the group reassigned the partition to another member")
                 self.member.release([assigned.key])
-                self.in_flight.is_urgent = True
+                self.in_flight.request_step(sends_acks=True)
 
     # -- Fetching ----------------------------------------------------------------------------
 

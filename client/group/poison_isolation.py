@@ -79,7 +79,7 @@ class PoisonIsolation:
         """
         if (starved := self._in_flight.timeouts.starved) is not None and starved in partitions:
             return {starved: END_ISOLATION}
-        self._in_flight.timeouts.starved = None
+        self._in_flight.end_starvation()
         one = self.active
         if one is not None and partitions.get(one.partition) is not one:
             self.active = None
@@ -117,7 +117,7 @@ class PoisonIsolation:
         self, partitions: Iterable[AssignedPartition], *, is_kept: bool
     ) -> None:
         """Handle the coordinator's response to a request to end isolation."""
-        self._in_flight.timeouts.starved, self._in_flight.timeouts.is_refused = None, is_kept
+        self._in_flight.end_starvation(is_refused=is_kept)
         if not is_kept:
             self.active = None
             for one in partitions:

@@ -146,5 +146,5 @@ class DeserializerWatchdog:
             place = block.index_of(record)
             in_flight.partitions[block.partition].fail(block, place, place + 1, REJECT, why)
         self._core.take_back(before)
-        in_flight.is_urgent = True
+        in_flight.request_step(sends_acks=True)
         self._wake()

@@ -53,7 +53,7 @@ from ringlog.client.producer.send_path import (
     unconfirmed_error,
 )
 from ringlog.client.producer.serializers import HeadersLike, Serializer
-from ringlog.client.producer.transaction import TransactionCore, refuse_plain_sends
+from ringlog.client.producer.transaction import OPEN, TransactionCore, refuse_plain_sends
 from ringlog.client.producer.transactional_id import TransactionalId
 from ringlog.client.protocol.messages import ACKS_ALL
 from ringlog.client.protocol.scheduled import SUFFIX
@@ -676,12 +676,13 @@ class Transaction(TransactionCore):
             RinglogError: The record is invalid or has no destination, as in `BatchProducer.send`.
                 If the block catches this, the transaction can commit without the record.
         """
-        if not self._is_open or self._permit.error is not None:
+        if self._state is not OPEN or self._permit.error is not None:
             self._refuse()
-        owner, self._is_empty = self._owner, False
+        owner = self._owner
+        self._send_calls += 1
         owner.sending += 1
         try:
-            if not self._is_open:  # the block has just ended, and did not see this call
+            if self._state is not OPEN:  # the block has just ended, and did not see this call
                 self._refuse()
             delivery = BatchProducer.send(
                 self._producer, topic, value, key, headers, partition, timestamp_ms

@@ -8,6 +8,7 @@ Whatever ends the block, the consumers are told what became of its records.
 """
 
 import contextlib
+import enum
 from abc import ABC, abstractmethod
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn, Protocol
@@ -55,6 +56,34 @@ _BLAMELESS = (
 )
 
 
+class State(enum.Enum):
+    """The stage that a transaction has reached."""
+
+    NEW = enum.auto()
+    BEGINNING = enum.auto()
+    """It waits for its turn and for the coordinator."""
+    OPEN = enum.auto()
+    """The `with` block runs. Only now can it send and ack."""
+    ENDING = enum.auto()
+    """The block has ended, and no commit has been sent."""
+    IN_DOUBT = enum.auto()
+    """Its records may be finished: the commit was sent, or a group has refused to hold them."""
+    COMMITTED = enum.auto()
+    ABORTED = enum.auto()
+
+
+_NEXT_STATES = {
+    State.NEW: {State.BEGINNING},
+    State.BEGINNING: {State.OPEN, State.ABORTED},
+    State.OPEN: {State.ENDING},
+    State.ENDING: {State.IN_DOUBT, State.COMMITTED, State.ABORTED},
+    State.IN_DOUBT: {State.COMMITTED, State.ABORTED},
+}
+
+OPEN = State.OPEN
+"""For the check in every `send`, since a global is faster to look up than an enum member."""
+
+
 class Sent(Protocol):
     """A delivery of either producer."""
 
@@ -73,8 +102,17 @@ class TransactionCore(NotCopyable, ABC):
             )
         self._owner, self._permit = owner, owner.permit
         self._sent: list[Sent] = []
-        self._is_new = self._is_empty = True
-        self._is_open = self._is_in_doubt = False
+        self._send_calls = 0
+        """Also counts the calls that failed or still run, because they may have queued a record."""
+        self._state = State.NEW
+
+    def _move_to(self, state: State) -> None:
+        assert state in _NEXT_STATES.get(self._state, ()), f"{state} cannot follow {self._state}"
+        self._state = state
+
+    @property
+    def _is_empty(self) -> bool:
+        return not self._send_calls and not self._input.acked
 
     @abstractmethod
     def _runner(self) -> object:
@@ -104,7 +142,7 @@ class TransactionCore(NotCopyable, ABC):
             InvalidArgument: The consumer has no group, has `ack_policy="after"`, or reads from
                 another cluster. Or the `with` block has ended.
         """
-        if not self._is_open or self._permit.error is not None:
+        if self._state is not OPEN or self._permit.error is not None:
             self._refuse()
         try:
             self._input.add(consumer, record, len(self._sent))
@@ -113,16 +151,18 @@ class TransactionCore(NotCopyable, ABC):
             raise
 
     def _refuse(self) -> NoReturn:
-        if not self._is_open or self._permit.error is None:
+        if self._state is not OPEN or self._permit.error is None:
             raise InvalidArgument(
-                "the transaction has not begun" if self._is_new else "the transaction has ended",
+                "the transaction has not begun"
+                if self._state is State.NEW
+                else "the transaction has ended",
                 hint="use it only inside `with producer.transaction() as tx:`",
             )
         raise self._owner.failure(self._permit.error) from self._permit.error
 
     def _on_send_error(self, error: RinglogError) -> None:
         """Raise TransactionAborted if an outage, and not its record, made a send fail."""
-        if error.retriable and self._is_open:
+        if error.retriable and self._state is OPEN:
             self._permit.revoke(own_copy(error))
             self._refuse()
 
@@ -135,12 +175,14 @@ class TransactionCore(NotCopyable, ABC):
         owner, config = self._owner, self._owner.client.config
         owner.client.check_not_io_thread("transaction()")
         is_nested = not owner.client.forked and owner.runner is self._runner()
-        if is_nested or not self._is_new:
+        if is_nested or self._state is not State.NEW:
             raise InvalidArgument(
-                "transactions cannot be nested" if self._is_new else "a transaction is used once",
+                "transactions cannot be nested"
+                if self._state is State.NEW
+                else "a transaction is used once",
                 hint="end one `with producer.transaction()` block before the next begins",
             )
-        self._is_new = False
+        self._move_to(State.BEGINNING)
         self._wait_ms = max(MIN_WAIT_MS, owner.timeout_ms)
         most_ms = owner.timeout_ms + 2 * self._wait_ms + config.request_timeout_ms
         self._input = TransactionInput(owner.client, owner.consumers, most_ms)
@@ -152,6 +194,7 @@ class TransactionCore(NotCopyable, ABC):
             failure = owner.failure(error) if is_passing else error
             fatal = None if is_passing else own_copy(error)
             owner.aborts += 1
+            self._move_to(State.ABORTED)
             self._input.on_aborted(Abort(reason_of(failure), fatal=fatal), self._runner(), None)
             if is_passing:
                 raise failure from error
@@ -176,7 +219,7 @@ class TransactionCore(NotCopyable, ABC):
                 yield RunCallback(partial(self._sleep, _LATE_SEND_S))
             yield RunCallback(partial(self._flush, self._wait_ms / 1000))
             yield from owner.begin()
-            self._is_open = True
+            self._move_to(State.OPEN)
         except BaseException:
             owner.runner = None
             self._give_turn()
@@ -186,7 +229,7 @@ class TransactionCore(NotCopyable, ABC):
 
     def _end(self, raised: BaseException | None) -> Operation[None]:
         owner, outcome = self._owner, raised
-        self._is_open = False
+        self._move_to(State.ENDING)
         if owner.client.forked:  # the transaction is the parent's
             if raised is None:
                 owner.check_usable()
@@ -214,15 +257,15 @@ class TransactionCore(NotCopyable, ABC):
         except BaseException as error:
             yield from self._abort(error)
             raise
-        is_empty = self._is_empty and not self._input.acked
+        is_empty = self._is_empty
         has_failed = permit.error is not None
         request = None if has_failed else owner.decide(commit=True, is_empty=is_empty)
         if request is not None:
-            self._is_in_doubt = True
+            self._move_to(State.IN_DOUBT)
             try:
                 yield from owner.commit(request)
             except TransactionAborted:
-                self._is_in_doubt = False
+                self._move_to(State.ABORTED)
                 raise
         elif has_failed or not is_empty:  # the latter if `close` has just aborted it
             yield from self._abort(TransactionAborted(""))
@@ -242,14 +285,15 @@ class TransactionCore(NotCopyable, ABC):
             owner.agent.expedite_all()
             for response in (yield SendRequests(holds, self._wait_ms)):
                 if response.error is not None:
-                    self._is_in_doubt = not response.error.retriable
+                    if not response.error.retriable:
+                        self._move_to(State.IN_DOUBT)
                     raise response.error
         yield RunCallback(partial(self._flush, max(0, until_ms - monotonic_ms()) / 1000))
 
     def _abort(self, raised: BaseException) -> Operation[None]:
         """Abort. If `raised` only says that the transaction is over, raise the reason instead."""
         owner, cause = self._owner, self._permit.error
-        request = owner.decide(commit=False, is_empty=self._is_empty and not self._input.acked)
+        request = owner.decide(commit=False, is_empty=self._is_empty)
         if request is not None and not isinstance(raised, GeneratorExit):
             with contextlib.suppress(RinglogError):  # the next transaction repeats it
                 yield from owner.end(request, 0 if isinstance(raised, Exception) else QUICK_END_MS)
@@ -260,8 +304,11 @@ class TransactionCore(NotCopyable, ABC):
         owner, permit = self._owner, self._permit
         if outcome is None:
             owner.aborts = 0
+            self._move_to(State.COMMITTED)
             self._input.on_committed()
             return
+        if self._state is State.ENDING:
+            self._move_to(State.ABORTED)
         cause, refused = outcome, None
         if isinstance(outcome, TransactionAborted) and permit.error is not None:
             cause = permit.error
@@ -279,7 +326,7 @@ class TransactionCore(NotCopyable, ABC):
         abort = Abort(
             reason_of(cause if refused is not None else outcome),
             fault,
-            is_in_doubt=self._is_in_doubt,
+            is_in_doubt=self._state is State.IN_DOUBT,
             fatal=own_copy(outcome) if isinstance(outcome, ProducerFenced) else None,
         )
         self._input.on_aborted(abort, self._runner(), refused)

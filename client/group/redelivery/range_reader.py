@@ -151,7 +151,7 @@ class RangeReader:
             chosen = records[first:last]
             if attempt == KEY_LOOKUP:
                 self.looked_up += chosen
-                self._in_flight.needs_step = True
+                self._in_flight.request_step()
             elif (
                 chosen and chosen[0].attempt == attempt
             ):  # as decoded, which is true of most leases
@@ -161,7 +161,7 @@ class RangeReader:
             else:
                 self._deliveries.add_acked(start, end)  # these offsets do not exist in the log
             self._advance(chosen[-1].offset + 1 if chosen else end)
-        self._in_flight.needs_step = True
+        self._in_flight.request_step()
         self.close_gate()
         return 0, []
 
@@ -192,9 +192,10 @@ class RangeReader:
                 self._deliveries.add_gap(first, last, is_lost=is_lost)
         self.pending = pending
         self.stamp += 1
-        self._in_flight.is_urgent |= self._in_flight.is_isolating
+        if self._in_flight.is_isolating:
+            self._in_flight.request_step(sends_acks=True)
         if not pending:
-            self._in_flight.needs_step = True
+            self._in_flight.request_step()
             self.close_gate()
         return due
 
@@ -207,7 +208,7 @@ class RangeReader:
             if len(self.pending) == count:
                 self.pending.popleft()
             self.add_first(first)
-            self._in_flight.needs_step = True
+            self._in_flight.request_step()
 
         return undo
 

@@ -273,7 +273,7 @@ class Redeliveries:
         """Move ranges back from the range reader if `waits` is true of their first offset."""
         for one in self._reader.withdraw(waits):
             self.schedule(one)
-            self._in_flight.needs_step = True
+            self._in_flight.request_step()
 
     def next_due_ms(self, now_ms: int) -> int | None:
         """Return the earliest future time at which a retry becomes due, or None."""

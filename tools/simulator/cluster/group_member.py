@@ -225,7 +225,7 @@ class GroupMember:
             return
         for holding in notice.revoked:
             holding.is_revocation_reported = True
-        self.core.in_flight.is_urgent = True
+        self.core.in_flight.request_step(sends_acks=True)
 
     def _take(self) -> bool:
         consumer, held = self._consumer, self.core.in_flight

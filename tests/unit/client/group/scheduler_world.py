@@ -53,6 +53,7 @@ class PrefetchedRecords:
                 begin=self.begin,
                 late_ms=lambda _record: None,
                 is_over=False,
+                request_step=lambda: None,
                 set_error_pending=lambda _record, **_how: None,
             ),
         )

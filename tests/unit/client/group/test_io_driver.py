@@ -10,6 +10,7 @@ from ringlog.client.errors import GroupTaken
 from ringlog.client.fetch.prefetch import PrefetchQueue
 from ringlog.client.group.aborts import Aborts
 from ringlog.client.group.coordinator_client import CoordinatorRequest
+from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.io_driver import GroupAgent
 from ringlog.client.group.member import GroupCore
 from ringlog.client.group.rebalance_listener import Callbacks, Notice
@@ -40,7 +41,7 @@ class World(AgentWorld):
             needs_wakeup=False,
             has_events=True,
             is_idle=False,
-            in_flight=SimpleNamespace(is_urgent=False),
+            in_flight=InFlightRecords(),
         )
         self.group = GroupAgent(
             cast("Client", self.client), self.agent, cast("GroupCore", self.core)
