@@ -39,6 +39,8 @@ UNREADABLE_HINT: Final = (
 
 _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9._@-]{0,63}")
 _PATTERN = re.compile(r"[A-Za-z0-9._-]{1,249}\*?|\*")
+_ID_PATTERN = re.compile(r"[!-)+-~]{1,249}\*?|\*")
+"""A transactional id often has a host and port in it, so this takes any visible ASCII character."""
 
 
 class Resource(enum.StrEnum):
@@ -47,6 +49,7 @@ class Resource(enum.StrEnum):
     TOPIC = "topic"
     GROUP = "group"
     CLUSTER = "cluster"
+    TRANSACTIONAL_ID = "transactional-id"
 
 
 class Operation(enum.StrEnum):
@@ -59,13 +62,28 @@ class Operation(enum.StrEnum):
     ALTER = "alter"
     DESCRIBE = "describe"
     ALL = "all"
+    DESCRIBE_CONFIGS = "describe-configs"
+    IDEMPOTENT_WRITE = "idempotent-write"
 
 
 OPERATIONS: Final = {
     Resource.TOPIC: ("read", "write", "create", "delete", "alter", "describe", "all"),
     Resource.GROUP: ("read", "delete", "alter", "describe", "all"),
     Resource.CLUSTER: ("alter", "describe", "all"),
+    Resource.TRANSACTIONAL_ID: ("write", "describe", "all"),
 }
+
+KAFKA_OPERATIONS: Final[dict[Resource, tuple[str, ...]]] = {
+    Resource.TOPIC: ("describe-configs",),
+    Resource.GROUP: ("describe-configs",),
+    Resource.CLUSTER: ("idempotent-write",),
+    Resource.TRANSACTIONAL_ID: (),
+}
+"""Operations that Kafka's guides grant, and that no request needs here.
+
+They are stored, so that Kafka's tools find what they created. A denial would have no effect, so it
+is refused. `describe-configs` allows `describe`, and `idempotent-write` allows nothing.
+"""
 
 
 class ScramVerifier(msgspec.Struct, frozen=True, array_like=True):
@@ -106,6 +124,8 @@ class Rule(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unkn
 
     def applies(self, operation: Operation, resource: Resource, name: str) -> bool:
         """Return True if this rule has a say in the operation on the named resource."""
+        if self.operation is Operation.IDEMPOTENT_WRITE:
+            return False
         is_implied = operation is Operation.DESCRIBE and self.effect == "allow"
         return (
             resource is self.resource
@@ -129,17 +149,33 @@ class AccessState(msgspec.Struct, frozen=True, omit_defaults=True):
     """Why the stored value cannot be read. The other fields then hold an older one."""
 
 
+def has_level_4_rules(access: AccessState) -> bool:
+    """Return True if a rule has a resource or an operation that release 0.3.0 cannot decode."""
+    return any(
+        rule.resource is Resource.TRANSACTIONAL_ID
+        or rule.operation in KAFKA_OPERATIONS[rule.resource]
+        for rule in access.rules
+    )
+
+
 def new_rule(user: str, effect: str, resource: str, pattern: str, operation: str) -> Rule:
     """Return the rule with these fields, or raise BadAccessChange."""
     if effect not in {"allow", "deny"} or resource not in OPERATIONS:
-        raise BadAccessChange("a rule must allow or deny, on a topic, a group or the cluster")
+        raise BadAccessChange(
+            "a rule must allow or deny, on a topic, a group, a transactional id or the cluster"
+        )
     kind = Resource(resource)
-    if operation not in OPERATIONS[kind]:
+    if operation in KAFKA_OPERATIONS[kind] and effect == "deny":
+        raise BadAccessChange(
+            f"denying {operation} would have no effect", hint="deny describe or write instead"
+        )
+    if operation not in OPERATIONS[kind] + KAFKA_OPERATIONS[kind]:
         raise BadAccessChange(
             f"{operation[:64]!r} is not an operation on a {kind}",
             hint=f"valid operations: {', '.join(OPERATIONS[kind])}",
         )
-    if pattern if kind is Resource.CLUSTER else _PATTERN.fullmatch(pattern) is None:
+    valid = _ID_PATTERN if kind is Resource.TRANSACTIONAL_ID else _PATTERN
+    if pattern if kind is Resource.CLUSTER else valid.fullmatch(pattern) is None:
         raise BadAccessChange(
             f"{pattern[:256]!r} is not a valid {kind} pattern",
             hint="use a name such as orders, or a prefix with one * at its end, such as 'orders*'",

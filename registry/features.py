@@ -55,6 +55,9 @@ FEWER_REPLICAS: Final = Feature(4, "lower a replication factor")
 EXTERNAL_LISTENERS: Final = Feature(4, "turn on an external listener")
 PEER_REQUESTS: Final = Feature(4, "send requests to a peer listener")
 """Stores nothing, so it is used with each broker that supports it, whatever the cluster's level."""
+PRODUCER_ACLS: Final = Feature(
+    4, "store an ACL on a transactional id, DescribeConfigs or IdempotentWrite"
+)
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
     "cleanup.policy=*compact*": Feature(2, "use cleanup.policy=compact"),
     "ringlog.mirror.*": Feature(2, "mirror topics"),

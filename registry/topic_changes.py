@@ -8,9 +8,15 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 
 from ringlog.registry import model
-from ringlog.registry.access import AccessState
+from ringlog.registry.access import AccessState, has_level_4_rules
 from ringlog.registry.errors import TopicMissing
-from ringlog.registry.features import ACCESS_CONTROL, UNDERSCORE_NAMES, Feature, topic_feature
+from ringlog.registry.features import (
+    ACCESS_CONTROL,
+    PRODUCER_ACLS,
+    UNDERSCORE_NAMES,
+    Feature,
+    topic_feature,
+)
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo
 
 Change = Callable[[RegistryState], RegistryState]
@@ -94,6 +100,8 @@ class TopicChanges(ABC):
     def change_access(self, change: Callable[[AccessState], AccessState]) -> None:
         """Change the users and ACLs with a function of `registry.access`."""
         self.require_feature_level(ACCESS_CONTROL)
+        if has_level_4_rules(model.change_access(self.view(), change).access):  # a trial
+            self.require_feature_level(PRODUCER_ACLS)
         self._change(lambda state: model.change_access(state, change))
 
     def _configure(self, name: str, config: Mapping[str, str | None], change: Change) -> TopicInfo:

@@ -87,7 +87,7 @@ async def add_partitions(
     name, topics = request.v3_and_below_transactional_id, request.v3_and_below_topics
     refused: dict[tuple[str, int], int] = {}
     with attempt(_codes(call)) as outcome:
-        call.require(Operation.READ, Resource.GROUP, name)
+        call.require(Operation.WRITE, Resource.TRANSACTIONAL_ID, name)
         known, participants = call.gateway.context.registry.view().topics, []
         unwritable = call.refused_topics(Operation.WRITE, (topic.name for topic in topics))
         for key in ((topic.name, number) for topic in topics for number in topic.partitions):
@@ -123,7 +123,7 @@ async def add_offsets(
         call.require(Operation.READ, Resource.GROUP, request.group_id)
         partition_of(request.group_id)
         with attempt(_codes(call), outcome):
-            call.require(Operation.READ, Resource.GROUP, request.transactional_id)
+            call.require(Operation.WRITE, Resource.TRANSACTIONAL_ID, request.transactional_id)
             producer = request.producer_id, request.producer_epoch
             group = wire.Participant(request.group_id)
             await _add(call, request.transactional_id, producer, [group])
@@ -136,7 +136,7 @@ async def end_transaction(request: kafka.EndTxnRequest, call: Call) -> kafka.End
         request.transactional_id, request.producer_id, request.producer_epoch, request.committed
     )
     with attempt(_codes(call)) as outcome:
-        call.require(Operation.READ, Resource.GROUP, request.transactional_id)
+        call.require(Operation.WRITE, Resource.TRANSACTIONAL_ID, request.transactional_id)
         coordinator = call.gateway.core.transactions.coordinator(request.transactional_id)
         if coordinator.may_be_delayed(end, call.client.serial):
             # A client that does wait for this response repeats the request on a new connection.
@@ -180,7 +180,7 @@ async def describe_transactions(
     rows = []
     for name in dict.fromkeys(request.transactional_ids):
         with attempt(_CODES) as outcome:
-            call.require(Operation.DESCRIBE, Resource.GROUP, name)
+            call.require(Operation.DESCRIBE, Resource.TRANSACTIONAL_ID, name)
             listing = wire.ListTransactionsRequest(
                 coordinator_partition(name), transactional_id=name
             )

@@ -18,7 +18,7 @@ from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 from ringlog.broker.runtime.audit import AuditLog
-from ringlog.broker.security.grants import denial, is_granted
+from ringlog.broker.security.grants import denial, is_granted, may_use_transactional_id
 from ringlog.broker.security.keys import KEY_CHARACTERS, KeyRing
 from ringlog.client.admin.dead_letter_topic import (
     REDRIVE_KEPT_LENGTH,
@@ -204,7 +204,12 @@ class Authorizer:
                 return self._missing(user, need._replace(name=owner.topic))
         if resource is Resource.GROUP and name.endswith(REDRIVE_SUFFIX):
             return self._missing_for_redrives(user, need)
-        return None if self._is_allowed(user, need) else need
+        if resource is Resource.TRANSACTIONAL_ID:
+            own = self._rules.get(user, ())
+            is_allowed = may_use_transactional_id(own, self._state.access.rules, operation, name)
+        else:
+            is_allowed = self._is_allowed(user, need)
+        return None if is_allowed else need
 
     def _missing_for_redrives(self, user: str, need: Need) -> Need | None:
         """Follow the redriven group. A long id is cut and hashed, so look for it in the rules."""

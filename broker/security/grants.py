@@ -41,6 +41,31 @@ def denial(
     return None
 
 
+def may_use_transactional_id(
+    own: Sequence[Rule], everyones: Sequence[Rule], operation: Operation, name: str
+) -> bool:
+    """Return True if a user with the rules `own` may write or describe a transactional id.
+
+    Release 0.3.0 had no rules for these ids, and asked for the right to read the group of the same
+    name. So that its producers keep working, that right still counts, with two exceptions: for a
+    user who may write nothing, and for an id that a rule has given to someone by name or prefix.
+    """
+    need = (operation, Resource.TRANSACTIONAL_ID, name)
+    if any(rule.applies(*need) for rule in own):
+        return is_granted(own, *need)
+    if operation is Operation.DESCRIBE:
+        return is_granted(own, Operation.DESCRIBE, Resource.GROUP, name)
+    if any(
+        one.effect == "allow" and one.pattern != "*" and one.applies(*need) for one in everyones
+    ):
+        return False
+    # A pattern stands for the names that it matches: a denial covers it only if it covers them all.
+    patterns = (rule.pattern for rule in own if rule.resource is Resource.TOPIC)
+    may_write = any(is_granted(own, Operation.WRITE, Resource.TOPIC, one) for one in patterns)
+    is_administrator = is_granted(own, Operation.ALTER, Resource.CLUSTER, "")
+    return (may_write or is_administrator) and is_granted(own, Operation.READ, Resource.GROUP, name)
+
+
 def _wildcard_covers_schemas(rules: Sequence[Rule], operation: Operation, name: str) -> bool:
     """Return True if a wildcard rule counts for the schema registry's topic.
 

@@ -83,8 +83,8 @@ def group(operation: Operation) -> Needs:
 
 
 def transactional_id(request: Any) -> list[Need]:  # noqa: ANN401  any request with that field
-    """Need the right to read the group that has the name of the request's `transactional_id`."""
-    return [Need(READ, GROUP, request.transactional_id)]
+    """Need the right to write with the request's `transactional_id`."""
+    return [Need(WRITE, Resource.TRANSACTIONAL_ID, request.transactional_id)]
 
 
 def topic(operation: Operation, field: str = "topic") -> Needs:
@@ -149,7 +149,7 @@ def _visible_transactions(
             groups=[name for name in row.groups if sees(GROUP, name)],
         )
         for row in response.transactions
-        if sees(GROUP, row.transactional_id)
+        if sees(Resource.TRANSACTIONAL_ID, row.transactional_id)
     ]
     return replace(response, transactions=rows)
 

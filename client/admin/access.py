@@ -101,9 +101,20 @@ class AccessCalls(DeadLetterCalls):
         topic: str | Sequence[str] = (),
         group: str | Sequence[str] = (),
         cluster: bool = False,
+        transactional_id: str | Sequence[str] = (),
     ) -> Steps[list[Acl]]:
         """Implement `Admin.allow`."""
-        return self._add_acls(acls_for(user, "allow", operations, topic, group, cluster=cluster))
+        return self._add_acls(
+            acls_for(
+                user,
+                "allow",
+                operations,
+                topic,
+                group,
+                cluster=cluster,
+                transactional_id=transactional_id,
+            )
+        )
 
     def deny(
         self,
@@ -113,9 +124,20 @@ class AccessCalls(DeadLetterCalls):
         topic: str | Sequence[str] = (),
         group: str | Sequence[str] = (),
         cluster: bool = False,
+        transactional_id: str | Sequence[str] = (),
     ) -> Steps[list[Acl]]:
         """Implement `Admin.deny`."""
-        return self._add_acls(acls_for(user, "deny", operations, topic, group, cluster=cluster))
+        return self._add_acls(
+            acls_for(
+                user,
+                "deny",
+                operations,
+                topic,
+                group,
+                cluster=cluster,
+                transactional_id=transactional_id,
+            )
+        )
 
     def remove_acls(self, acls: Sequence[Acl]) -> Steps[None]:
         """Implement `Admin.remove_acls`."""
@@ -169,24 +191,31 @@ def acls_for(
     group: str | Sequence[str],
     *,
     cluster: bool,
+    transactional_id: str | Sequence[str] = (),
 ) -> list[Acl]:
     """Return one rule for each resource and operation. Raises InvalidArgument.
 
-    Only topics can be written or created, so those operations are skipped for other resources
-    when topics are named too.
+    If several kinds of resource are named, groups and the cluster skip `write` and `create`, and
+    transactional ids skip what they do not have, such as `read`.
     """
     names = [one.strip() for text in _texts("operations", operations) for one in text.split(",")]
     topics = [("topic", pattern) for pattern in _texts("topic", topic)]
     others = [("group", pattern) for pattern in _texts("group", group)]
     others += [("cluster", "")] * bool(cluster)
-    if not names or not topics + others:
+    ids = [("transactional-id", one) for one in _texts("transactional_id", transactional_id)]
+    if not names or not topics + others + ids:
         raise InvalidArgument(
             "a rule needs an operation and a resource",
-            hint="name a topic, a group or the cluster, and operations such as read,write",
+            hint="name a topic, a group, a transactional id or the cluster, and operations such "
+            "as read,write",
         )
-    shared = [name for name in names if not (topics and name in {"write", "create"})] or names
+    skipped = {"write", "create"} if topics else {"write"} if ids else set()
+    shared = [name for name in names if name not in skipped] or names
+    skipped = {"read", "create", "delete", "alter"} if topics + others else set()
+    on_ids = [name for name in names if name not in skipped] or names
     pairs = [(one, name) for one in topics for name in names]
     pairs += [(one, name) for one in others for name in shared]
+    pairs += [(one, name) for one in ids for name in on_ids]
     user = check_text("user", user)
     return [Acl(user, effect, *one, name) for one, name in dict.fromkeys(pairs)]
 

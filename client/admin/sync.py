@@ -702,6 +702,7 @@ class Admin(NotCopyable):
         topic: str | Sequence[str] = (),
         group: str | Sequence[str] = (),
         cluster: bool = False,
+        transactional_id: str | Sequence[str] = (),
     ) -> list[Acl]:
         """Allow a user some operations, and return the rules, one per resource and operation.
 
@@ -712,12 +713,20 @@ class Admin(NotCopyable):
             topic: One or more topic names, or prefixes followed by `*`.
             group: One or more group ids, or prefixes followed by `*`.
             cluster: Apply the operations to the cluster.
+            transactional_id: One or more transactional ids, or prefixes followed by `*`.
 
         Raises:
             UnknownUser, InvalidRequest, NotAuthorized.
         """
         return self._run(
-            self._calls.allow(user, operations, topic=topic, group=group, cluster=cluster)
+            self._calls.allow(
+                user,
+                operations,
+                topic=topic,
+                group=group,
+                cluster=cluster,
+                transactional_id=transactional_id,
+            )
         )
 
     def deny(
@@ -728,10 +737,18 @@ class Admin(NotCopyable):
         topic: str | Sequence[str] = (),
         group: str | Sequence[str] = (),
         cluster: bool = False,
+        transactional_id: str | Sequence[str] = (),
     ) -> list[Acl]:
         """Like `allow`, but deny the operations, even if other rules allow them."""
         return self._run(
-            self._calls.deny(user, operations, topic=topic, group=group, cluster=cluster)
+            self._calls.deny(
+                user,
+                operations,
+                topic=topic,
+                group=group,
+                cluster=cluster,
+                transactional_id=transactional_id,
+            )
         )
 
     def remove_acls(self, acls: Sequence[Acl]) -> None:

@@ -52,7 +52,7 @@ class Acl(Message):
     effect: str
     """`allow` or `deny`."""
     resource: str
-    """`topic`, `group` or `cluster`."""
+    """`topic`, `group`, `transactional-id` or `cluster`."""
     pattern: str
     """A name, or a prefix followed by `*`. Empty for the cluster."""
     operation: str

@@ -156,6 +156,7 @@ class _LocalServers(ABC):
         topic: str | Sequence[str] = (),
         group: str | Sequence[str] = (),
         cluster: bool = False,
+        transactional_id: str | Sequence[str] = (),
     ) -> Path:
         """Add a user with the rights given as for `Admin.allow`, and return its key file.
 
@@ -168,8 +169,15 @@ class _LocalServers(ABC):
         with self._admin(self.address) as admin:
             admin.add_user(name, key.public_key)
             rules: list[Acl] = []
-            if topic or group or cluster:
-                rules = admin.allow(name, operations, topic=topic, group=group, cluster=cluster)
+            if topic or group or cluster or transactional_id:
+                rules = admin.allow(
+                    name,
+                    operations,
+                    topic=topic,
+                    group=group,
+                    cluster=cluster,
+                    transactional_id=transactional_id,
+                )
         path = Path(tempfile.mkdtemp(prefix="user-", dir=self._folder)) / "user.key"
         write_new(path, key)
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ringlog.broker.security.grants import denial, is_granted
+from ringlog.broker.security.grants import denial, is_granted, may_use_transactional_id
 from ringlog.client.protocol.access import Acl
 from ringlog.client.protocol.owned_topics import Acls, apparent_owner, owner_of
 from ringlog.registry.access import Operation, Resource, Rule
@@ -54,7 +54,7 @@ class Rights(NamedTuple):
                 yield from self._on_topic(change, topic)
                 yield Operation.READ, Resource.GROUP, group
             case ["transactions", transactional_id]:
-                yield Operation.READ, Resource.GROUP, transactional_id
+                yield Operation.WRITE, Resource.TRANSACTIONAL_ID, transactional_id
             case ["groups", group, "delete"]:
                 yield Operation.DELETE, Resource.GROUP, group
             case ["groups", group, "reset"]:
@@ -84,4 +84,6 @@ class Rights(NamedTuple):
                 yield operation, Resource.TOPIC, name
 
     def _has(self, operation: Operation, resource: Resource, name: str) -> bool:
+        if resource is Resource.TRANSACTIONAL_ID:  # the rules of other users are not known here
+            return may_use_transactional_id(self.rules, (), operation, name)
         return is_granted(self.rules, operation, resource, name)

@@ -20,11 +20,23 @@ from ringlog.broker.kafka.security.operations import KafkaOperation, kafka_opera
 from ringlog.client.protocol import access as native
 from ringlog.client.protocol.messages import Done
 from ringlog.registry import access
-from ringlog.registry.access import OPERATIONS, AccessState, Operation, Resource, Rule
+from ringlog.registry.access import (
+    KAFKA_OPERATIONS,
+    OPERATIONS,
+    AccessState,
+    Operation,
+    Resource,
+    Rule,
+)
 
 ANY, MATCH, LITERAL, PREFIXED = 1, 2, 3, 4
 DENY, ALLOW = 2, 3
-RESOURCE_TYPES = {Resource.TOPIC: 2, Resource.GROUP: 3, Resource.CLUSTER: 4}
+RESOURCE_TYPES = {
+    Resource.TOPIC: 2,
+    Resource.GROUP: 3,
+    Resource.CLUSTER: 4,
+    Resource.TRANSACTIONAL_ID: 5,
+}
 CLUSTER_NAME = "kafka-cluster"
 
 _TOGETHER = "on a topic, ringlog has one right for Alter and AlterConfigs; name both together"
@@ -59,17 +71,18 @@ def _rule_for(entry: Entry) -> Rule:
     """Return the rule that has this entry. Raises Refused or BadAccessChange if there is none."""
     resource = next((r for r, code in RESOURCE_TYPES.items() if code == entry.resource_type), None)
     if resource is None:
-        raise _inexpressible("ringlog has ACLs only for topics, groups and the cluster")
+        raise _inexpressible(
+            "ringlog has ACLs only for topics, groups, transactional ids and the cluster"
+        )
     operations = {
         int(code): operation
-        for operation in map(Operation, OPERATIONS[resource])
+        for operation in map(Operation, OPERATIONS[resource] + KAFKA_OPERATIONS[resource])
         for code in kafka_operations(resource, operation)
     }
     if entry.operation not in operations:
         names = ", ".join(KafkaOperation(code).name.title().replace("_", "") for code in operations)
         raise _inexpressible(
-            f"the operations on a {resource} are {names}; Describe includes DescribeConfigs, and "
-            "idempotent producers need only Write"
+            f"the operations on a {resource} are {names}; Describe includes DescribeConfigs"
         )
     if entry.host != "*":
         raise _inexpressible("ringlog's ACLs apply to all hosts, so the host must be *")

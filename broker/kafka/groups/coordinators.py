@@ -46,6 +46,7 @@ from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 T = TypeVar("T")
 
 GROUP_KEY, TRANSACTION_KEY = 0, 1
+_RESOURCES = {GROUP_KEY: Resource.GROUP, TRANSACTION_KEY: Resource.TRANSACTIONAL_ID}
 PREPARE_TIMEOUT_MS = 5_000
 
 STANDARD_ASSIGNORS = ("range", "roundrobin", "sticky", "cooperative-sticky")
@@ -253,8 +254,8 @@ async def find_coordinator(
 ) -> kafka.FindCoordinatorResponse:
     """Name the coordinator of each group or transactional id, and create `__groups` if needed."""
     keys = request.coordinator_keys if call.header.version >= 4 else [request.key]
-    if request.key_type in {GROUP_KEY, TRANSACTION_KEY} and any(
-        call.allows(Operation.DESCRIBE, Resource.GROUP, key) for key in keys
+    if request.key_type in _RESOURCES and any(
+        call.allows(Operation.DESCRIBE, _RESOURCES[request.key_type], key) for key in keys
     ):
         with suppress(BrokerError):  # the client is told to try again
             await create_groups_topic(call)
@@ -272,16 +273,18 @@ def _coordinator(
     call: Call, key_type: int, key: str, nodes: dict[int, Node | None]
 ) -> kafka.Coordinator:
     failed = partial(kafka.Coordinator, key, -1, "", -1)
-    if key_type not in {GROUP_KEY, TRANSACTION_KEY}:
+    if key_type not in _RESOURCES:
         return failed(Code.INVALID_REQUEST, "ringlog has no share groups")
     try:
-        call.require(Operation.DESCRIBE, Resource.GROUP, key)
+        call.require(Operation.DESCRIBE, _RESOURCES[key_type], key)
     except NotAuthorized as error:
         # Monitoring tools ask too, but a client's next refusal has no room for a message.
-        who, code = "consumer", group_code(error)
+        need = "a consumer needs read"
+        code = group_code(error)
         if key_type == TRANSACTION_KEY:
-            who, code = "transactional producer", Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
-        told = NotAuthorized(f"{error.cause} (a {who} needs read)", hint=error.hint)
+            need = "a transactional producer needs write"
+            code = Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED
+        told = NotAuthorized(f"{error.cause} ({need})", hint=error.hint)
         return failed(code, message_of(told))
     if node := nodes.get(coordinator_partition(key)):
         return kafka.Coordinator(key, node.node_id, node.host, node.port)

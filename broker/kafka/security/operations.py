@@ -9,7 +9,7 @@ NOT_REPORTED = -(2**31)
 
 
 class KafkaOperation(enum.IntEnum):
-    """The operations on topics, groups and the cluster that ringlog has a right for."""
+    """The operations that ringlog has a rule for."""
 
     ALL = 2
     READ = 3
@@ -20,6 +20,7 @@ class KafkaOperation(enum.IntEnum):
     DESCRIBE = 8
     DESCRIBE_CONFIGS = 10
     ALTER_CONFIGS = 11
+    IDEMPOTENT_WRITE = 12
 
 
 def kafka_operations(resource: Resource, operation: Operation) -> tuple[KafkaOperation, ...]:

@@ -32,6 +32,12 @@ def _rule_options(function: Callable[P, R]) -> Callable[P, R]:
             help="Any of read, write, create, delete, alter, describe and all, with commas.",
         ),
         click.option("--cluster", is_flag=True, help="The cluster: brokers, plans, users, ACLs."),
+        click.option(
+            "--transactional-id",
+            multiple=True,
+            metavar="PATTERN",
+            help=f"Transactional id: a {pattern}",
+        ),
         click.option("--group", multiple=True, metavar="PATTERN", help=f"Group {pattern}"),
         click.option("--topic", multiple=True, metavar="PATTERN", help=f"Topic {pattern}"),
         click.argument("user"),
