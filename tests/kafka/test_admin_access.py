@@ -111,7 +111,6 @@ def test_acls_become_rules_and_read_back_unchanged(admin, operator):
         {"name": "*", "resource_pattern_type": "PREFIXED"},
         {"operation": "ALTER"},
         {"operation": "ALTER_CONFIGS"},
-        {"operation": "DESCRIBE_CONFIGS"},
         {"operation": "CREATE", "restype": "BROKER", "name": "kafka-cluster"},
         {"operation": "ALTER", "restype": "BROKER", "name": "another-cluster"},
         {"restype": "TRANSACTIONAL_ID"},
@@ -124,6 +123,20 @@ def test_an_acl_that_cannot_be_expressed_changes_nothing(admin, operator, change
     assert error.args[0].code() == Code.INVALID_REQUEST
     assert all(create(admin, acl("ALL"), acl(**changes, permission_type="DENY")))
     assert (operator.list_users(), operator.list_acls()) == before
+
+
+def test_the_usual_acls_of_a_producer_read_back_unchanged(admin, operator):
+    usual = [
+        acl("DESCRIBE_CONFIGS"),
+        acl("WRITE", restype="TRANSACTIONAL_ID", name="app-", resource_pattern_type="PREFIXED"),
+        acl("DESCRIBE", restype="TRANSACTIONAL_ID", name="app-1"),
+        acl("IDEMPOTENT_WRITE", restype="BROKER", name="kafka-cluster"),
+    ]
+    assert not any(create(admin, *usual))
+    assert all(create(admin, acl("DESCRIBE_CONFIGS", permission_type="DENY")))
+    assert set(admin.describe_acls(anything()).result(WAIT_TIMEOUT_S)) == set(usual)
+    assert set(result(admin.delete_acls([anything()]))) == set(usual)
+    assert not rules(operator)
 
 
 def test_a_deletion_removes_no_more_than_it_names(admin, operator):

@@ -135,17 +135,19 @@ def transaction_cases(name):
     offsets = [transactions.TxnOffsetCommitRequestTopic(name, [offset])]
     return [
         Case(groups.FindCoordinatorRequest(key_type=1, coordinator_keys=[own]), "describe:id"),
-        Case(core.InitProducerIdRequest(own, 9000), "read:id"),
+        Case(core.InitProducerIdRequest(own, 9000), "write:id"),
         Case(
-            transactions.AddPartitionsToTxnRequest(own, 0, 0, added), "read:id write:topic", unknown
+            transactions.AddPartitionsToTxnRequest(own, 0, 0, added),
+            "write:id write:topic",
+            unknown,
         ),
-        Case(transactions.AddOffsetsToTxnRequest(own, 0, 0, name), "read:group read:id", unknown),
+        Case(transactions.AddOffsetsToTxnRequest(own, 0, 0, name), "read:group write:id", unknown),
         Case(
             transactions.TxnOffsetCommitRequest(own, name, topics=offsets),
             "read:group read:topic",
             unknown,
         ),
-        Case(transactions.EndTxnRequest(own), "read:id", unknown),
+        Case(transactions.EndTxnRequest(own), "write:id", unknown),
         Case(
             transactions.DescribeTransactionsRequest([own]),
             "describe:id",
@@ -256,7 +258,7 @@ def codes_in(value):
 
 def on(resource, name):
     if resource == "id":
-        return {"group": f"id-{name}"}
+        return {"transactional_id": f"id-{name}"}
     return {resource: True if resource == "cluster" else f"{name}*"}
 
 

@@ -102,13 +102,14 @@ def values(client, topic="t", **options):
 class WireProducer:
     """A producer that speaks Kafka's protocol."""
 
-    def __init__(self, wire, timeout_ms=600_000):
+    def __init__(self, wire, timeout_ms=600_000, name="id"):
+        self.name = name
         self.wire, self.timeout_ms, self.producer = wire, timeout_ms, (-1, -1)
         await_coordinator(wire)
         until(lambda: self.init() == 0)
 
     def init(self):
-        request = core.InitProducerIdRequest("id", self.timeout_ms, *self.producer)
+        request = core.InitProducerIdRequest(self.name, self.timeout_ms, *self.producer)
         response = self.wire.ask(request, core.InitProducerIdResponse)
         if not response.error_code:
             self.producer = response.producer_id, response.producer_epoch
@@ -116,7 +117,7 @@ class WireProducer:
 
     def add(self, *topics, partition=0):
         rows = [txn.AddPartitionsToTxnTopic(name, [partition]) for name in topics]
-        request = txn.AddPartitionsToTxnRequest("id", *self.producer, rows)
+        request = txn.AddPartitionsToTxnRequest(self.name, *self.producer, rows)
         found = self.wire.ask(request, txn.AddPartitionsToTxnResponse).results_by_topic_v3_and_below
         return [one.results_by_partition[0].partition_error_code for one in found]
 
@@ -125,18 +126,18 @@ class WireProducer:
 
     def send_offset(self, offset, *member):
         self.wire.ask(
-            txn.AddOffsetsToTxnRequest("id", *self.producer, "g"), txn.AddOffsetsToTxnResponse
+            txn.AddOffsetsToTxnRequest(self.name, *self.producer, "g"), txn.AddOffsetsToTxnResponse
         )
         rows = [
             txn.TxnOffsetCommitRequestTopic("t", [txn.TxnOffsetCommitRequestPartition(0, offset)])
         ]
-        request = txn.TxnOffsetCommitRequest("id", "g", *self.producer, *member, topics=rows)
+        request = txn.TxnOffsetCommitRequest(self.name, "g", *self.producer, *member, topics=rows)
         return (
             self.wire.ask(request, txn.TxnOffsetCommitResponse).topics[0].partitions[0].error_code
         )
 
     def end(self, commit, version=None):
-        request = txn.EndTxnRequest("id", *self.producer, commit)
+        request = txn.EndTxnRequest(self.name, *self.producer, commit)
         return self.wire.ask(request, txn.EndTxnResponse, version).error_code
 
     def describe(self, name="id"):

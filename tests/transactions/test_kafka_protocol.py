@@ -112,3 +112,18 @@ def test_offsets_can_be_read_back_right_after_the_commit(broker, monkeypatch):
         assert (producer.add("t"), producer.send(), producer.send_offset(1)) == ([0], 0, 0)
         assert producer.end(True) == 0
         assert offset_of(wire, stable=False) == (0, 1)
+
+
+@pytest.mark.parametrize("commit", [True, False])
+def test_a_delayed_end_does_not_end_the_next_transaction(broker, commit):
+    with broker.wire() as old:
+        producer = WireProducer(old)
+        producer.add("t")
+        delayed = txn.EndTxnRequest("id", *producer.producer, commit)
+        with broker.wire() as producer.wire:
+            assert producer.end(commit) == 0
+            until(lambda: producer.add("t") == [0])
+            assert old.ask(delayed, txn.EndTxnResponse).error_code == Code.NOT_COORDINATOR
+            assert old.is_closed_by_broker()
+            assert producer.describe().transaction_state == "Ongoing"
+            assert producer.end(not commit) == 0

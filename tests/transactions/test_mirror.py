@@ -11,9 +11,9 @@ from ringlog.client import BatchProducer, Consumer
 from ringlog.client.errors import Busy, DeadlineExceeded, RinglogError
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol.mirror import MirrorAppendRequest, MirrorPartition
-from ringlog.services.mirror.status import differences_between
+from ringlog.services.mirror.status import differences_between, topic_statuses
 from ringlog.storage.records.markers import marker_batch
-from tests.fixtures.clients import consumer_of, make_topic, read
+from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import until
 from tests.transactions.kafka_writer import KAFKA, Writer
@@ -101,11 +101,25 @@ def test_progress_waits_for_output_behind_an_open_transaction(pair):
         until(lambda: second.committed("plain") == {("input", 0): 5})
         assert (second.committed("billing"), second.values("t")) == ({}, [])
         texts = [one.text for one in differences_between(first.client, second.client)]
-        assert "topic 't' has records that wait for an unfinished transaction" in texts
+        assert "topic 't' has records that wait for an unfinished transaction" in " ".join(texts)
         slow.abort()
         until(lambda: second.committed("billing") == {("input", 0): 2})
         assert second.values("t") == [b"a"]
         until(lambda: not differences_between(first.client, second.client))
+
+
+def test_the_lag_counts_the_records_behind_an_open_transaction(pair):
+    def status():
+        found = topic_statuses(pair.second.client.survey(), with_lag=True)
+        return next(one for one in found if one.topic == "t")
+
+    with pair.mirror():
+        until(lambda: status().lag_seconds is not None)
+        slow = Writer(pair.first.broker, "slow").open(b"x")
+        fill(pair.first.address, "t", 5)
+        until(lambda: status().lag_records == 6 and status().lag_seconds > 2)
+        slow.abort()
+        until(lambda: status().lag_records == 0 and status().lag_seconds < 2)
 
 
 def test_a_copy_refuses_transactional_batches(pair):

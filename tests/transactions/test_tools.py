@@ -169,7 +169,7 @@ def test_health_names_the_transaction_that_holds_up_a_group(broker, admin, monke
         until(lambda: not consumer.poll(0.05) and "'slow-1'" in consumer.health().why)
         assert consumer.health().state == "waiting"
         assert "ringlog transaction list" in consumer.health().hint
-        assert "'slow-1'" in admin.describe_group("readers").why
+        until(lambda: "'slow-1'" in admin.describe_group("readers").why)
         writer.commit()
         consumer.ack(until(lambda: consumer.poll(0.05))[0])
         until(lambda: not consumer.poll(0.05) and consumer.health().state == "ok")

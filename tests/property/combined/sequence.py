@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 
-from tests.property.combined import backup, standby, steps
+from tests.property.combined import backup, open_transactions, standby, steps
 from tests.property.combined.system import System
 
 LENGTH = 9
@@ -45,9 +45,7 @@ def run_sequence(seed, variant=""):
     ):
         try:
             for step in (steps.create_topic, steps.produce, *drawn, kind.finish):
-                run.notes.append(step.__name__)
-                step(run)
-                run.check()
+                open_transactions.take_step(run, step)
         except BaseException as error:
             command = f"python -m {__spec__.name} {seed} 1 {variant}"
             error.add_note("\n  ".join([command, *run.notes]))

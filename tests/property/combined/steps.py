@@ -35,6 +35,8 @@ class Run:
     notes: list = field(default_factory=list)
     groups: set = field(default_factory=set)
     """The groups that have read the topic."""
+    open: object = None
+    """The transaction that `open_transactions` has left open, if any."""
 
     def note(self, *words):
         self.notes[-1] += "".join(f" {word}" for word in words)
@@ -127,7 +129,7 @@ def transact(run):
 
     if is_native:
         logs = run.model.logs
-        has_input = len(logs) == 1 and log.due(group) & log.required()
+        has_input = not run.open and len(logs) == 1 and log.due(group) & log.required()
         run.note("natively", f"with acks of {group}" * bool(has_input))
         acked = system.transact_native(number, contents, commit, meanwhile, has_input and group)
         if acked:
@@ -138,7 +140,10 @@ def transact(run):
     for content in contents if commit else ():
         log.append(content)
     log.end += 1 if commit else 1 + len(contents)
-    until(lambda: not system.admin.list_transactions(), "the markers")
+    until(
+        lambda: all(one.transactional_id != "id" for one in system.admin.list_transactions()),
+        "the markers",
+    )
 
 
 def _change_schedule(run, number, changes):

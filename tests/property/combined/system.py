@@ -1,5 +1,6 @@
 """The broker under test, and its clients of both protocols."""
 
+import threading
 import time
 from contextlib import ExitStack, suppress
 
@@ -34,6 +35,7 @@ class System:
         self._settings = settings
         self._folder, self.address = folder, address
         self._clients = ExitStack()
+        self._restarting = threading.Lock()
         self._start()
 
     def _start(self):
@@ -57,13 +59,14 @@ class System:
 
     def restart(self, is_clean):
         """Restart the broker. An unclean stop abandons its work, as after a disk failure."""
-        if is_clean:
-            self.stop()
-        else:
-            self.broker.server.fatal(OSError("planned crash"))
-            assert self.broker.server.wait() != 0
-            self._clients.close()
-        self._start()
+        with self._restarting:
+            if is_clean:
+                self.stop()
+            else:
+                self.broker.server.fatal(OSError("planned crash"))
+                assert self.broker.server.wait() != 0
+                self._clients.close()
+            self._start()
 
     def consumer(self, *topics, **options):
         if "group_id" in options:
@@ -111,14 +114,27 @@ class System:
 
     def transact_kafka(self, partition, contents, commit, meanwhile):
         """Write a transaction. `meanwhile` may restart the broker."""
-        producer = WireProducer(self._wire)
+        producer = self.open_transaction(partition, contents, "id")
+        meanwhile()
+        self.end_transaction(producer, commit)
+
+    def open_transaction(self, partition, contents, name):
+        """Write records in a Kafka client's transaction, and return its producer."""
+        producer = WireProducer(self._wire, name=name)
         until(lambda: producer.add(TOPIC, partition=partition) == [0])
         keys, values, headers = zip(*contents, strict=True)
         batch = transactional_batch(values, producer.producer, 0, keys, headers)
         assert not self._wire.produce(batch, topic=TOPIC, partition=partition).error_code
-        meanwhile()
-        producer.wire = self._wire
-        until(lambda: producer.end(commit) == 0)
+        return producer
+
+    def end_transaction(self, producer, commit):
+        """End a transaction on a new connection. Any thread may call this, even in a restart."""
+
+        def attempt():
+            with self._restarting, self.broker.wire() as producer.wire:
+                return producer.end(commit) == 0
+
+        until(attempt)
 
     def schedule_native(self, partition, changes, codec):
         """Apply (id, content, due time) changes in order. A content of None cancels the id."""
@@ -167,6 +183,6 @@ class System:
                     records = decode_records(data, position, from_offset=offset)
                     found += [(one.offset, content_of(one)) for one in records]
                 offset = header.next_offset
-            if offset >= result.high_watermark:
+            if offset >= result.last_stable_offset:
                 return (result.log_start_offset, result.high_watermark), found
             assert offset > before, f"a Kafka client cannot get past offset {offset}"

@@ -15,9 +15,9 @@ from ringlog.client.errors import (
     OffsetOutOfRange,
     RinglogError,
 )
+from ringlog.client.fetch.requests import COMMITTED_END
 from ringlog.client.health import Health
 from ringlog.client.network.operations import Operation, T
-from ringlog.client.protocol.messages import LATEST
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
@@ -60,7 +60,7 @@ class ListReader:
         self, partitions: Iterable[TopicPartition], target: int
     ) -> Operation[dict[TopicPartition, int]]:
         yield from ()
-        found = self.tops if target == LATEST else self.starts
+        found = self.tops if target == COMMITTED_END else self.starts
         return {one: found[one.partition] for one in partitions}
 
     def find_times(
@@ -83,6 +83,9 @@ class ListReader:
     def extend_ends(self, ends):
         yield from ()
         return ends
+
+    def waits_for_transaction(self):
+        return False
 
     def possibly_at_end(self, ends: Mapping[TopicPartition, int]) -> list[TopicPartition]:
         return list(ends)
