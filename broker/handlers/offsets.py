@@ -297,15 +297,16 @@ class DeleteRecordsHandler:
         before = partition.high_watermark if is_all else Offset(request.before_offset)
         began_ms = self._runtime.monotonic_ms()
         timeout_ms = min(request.timeout_ms, MAX_TIMEOUT_MS)
+        # A client abandons an attempt after a third of the timeout, and must get the reason first.
+        give_up_ms = began_ms + timeout_ms // 4
         wait = _DeleteWait(self._runtime, partition, reply, began_ms + timeout_ms)
 
         def attempt() -> None:
             try:
                 partition.delete_records(before, wait)
             except TransactionUnfinished as error:
-                # Give up at half of the timeout, so that the reason reaches the client in time.
                 tried_ms = self._runtime.monotonic_ms()
-                if tried_ms < began_ms + timeout_ms // 2 and reply.is_connected:
+                if tried_ms < give_up_ms and reply.is_connected:
                     self._runtime.call_at(tried_ms + TRANSACTION_POLL_MS, attempt)
                     return
                 blocker = self._partitions.first_transaction(partition)

@@ -102,6 +102,13 @@ def partitions(operation: Operation) -> Needs:
     return lambda request: [Need(operation, TOPIC, row.topic) for row in request.partitions]
 
 
+def _prepared_id(request: g.PrepareGroupRequest) -> list[Need]:
+    """Need the right to use the group or the transactional id that is to get a coordinator."""
+    if request.for_transactions and not request.topics:
+        return [Need(WRITE, Resource.TRANSACTIONAL_ID, request.group_id)]
+    return [Need(READ, GROUP, request.group_id)]
+
+
 def _dead_letter_topic(request: Any) -> Iterator[Need]:  # noqa: ANN401  any group request
     """Need the right to create a dead-letter topic whose name the user has chosen."""
     name = getattr(getattr(request, "settings", request), "dead_letter_topic", None)
@@ -196,7 +203,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
         [lambda one: [Need(WRITE if one.create else DESCRIBE, TOPIC, one.topic)]]
     ),
     g.PrepareGroupRequest: Permission(
-        [group(READ), topics(READ), _dead_letter_topic], changes=True
+        [_prepared_id, topics(READ), _dead_letter_topic], changes=True
     ),
     g.GroupHeartbeatRequest: Permission([group(READ), topics(READ), _dead_letter_topic]),
     g.SettleRequest: Permission([group(READ)]),

@@ -183,7 +183,7 @@ class Admin(NotCopyable):
             DeadlineExceeded: No leader could determine the high watermark in time.
             OutcomeUnknown: The deletion may still happen. The message names any brokers whose full
                 disks are delaying it.
-            TransactionUnfinished: A transaction in that range did not end within half of the
+            TransactionUnfinished: A transaction in that range did not end within a quarter of the
                 timeout. Nothing was deleted.
             UnknownTopic, UnknownPartition, OffsetOutOfRange.
         """

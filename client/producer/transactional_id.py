@@ -98,7 +98,9 @@ class TransactionalId:
         lookup = MetadataRequest([groups.GROUPS_TOPIC])
         response = yield from send_request(ANY_BROKER, lookup, timeout_ms=timeout_ms)
         if any(row.error for row in response.expect(MetadataResponse).topics):
-            prepare = groups.PrepareGroupRequest(self.name, [], "", timeout_ms)
+            prepare = groups.PrepareGroupRequest(
+                self.name, [], "", timeout_ms, for_transactions=True
+            )
             response = yield from send_request(AT_CONTROLLER, prepare, timeout_ms=timeout_ms)
             response.expect(groups.PrepareGroupResponse)
         request = wire.InitTransactionsRequest(self.name, self.timeout_ms, self._instance)

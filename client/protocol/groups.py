@@ -95,6 +95,8 @@ class PrepareGroupRequest(Message):
     dead_letter_topic: str
     """As in `GroupSettings`."""
     timeout_ms: Int64
+    for_transactions: bool = False
+    """Whether `group_id` is a transactional id, whose producer needs only `__groups`."""
 
 
 class PrepareGroupResponse(Message):

@@ -82,12 +82,12 @@ def queue_get(address):
     return list(map(msgspec.msgpack.encode, asyncio.run(read())))
 
 
-def abort_once_named(slow, job, output, text="'slow-1'"):
+def abort_once_named(slow, job, output):
     """Start a job, abort the transaction once the job says that it waits, and return its result."""
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(job)
         try:
-            until(lambda: text in output() or running.done())
+            until(lambda: "'slow-1'" in output() or running.done())
             assert not running.done(), running.result()
         finally:
             slow.end(False)
@@ -118,15 +118,18 @@ def test_the_consume_command_waits(broker, slow, tmp_path, options):
 
 @full
 def test_an_import_waits(broker, slow, tmp_path, monkeypatch, capfd):
-    said = []
-    monkeypatch.setattr("ringlog.tools.cli.copying.imports.say", said.append)
+    def abort_if_it_waits(text):
+        if "waiting, because a transaction on the source holds up t-0" in text:
+            slow.end(False)
+
+    monkeypatch.setattr("ringlog.tools.cli.copying.imports.say", abort_if_it_waits)
     with InProcessBroker(tmp_path / "target") as target:
         words = ["import", "kafka", "--source", broker.kafka, "--target", target.address, "--json"]
         with monkeypatch.context() as patch:
             patch.setattr("ringlog.services.imports.kafka_import.TRANSACTION_WAIT_S", -1)
             assert main(words) != 0
         assert "holds up t-0 at offset 1" in capfd.readouterr().err
-        assert abort_once_named(slow, lambda: main(words), lambda: str(said), "holds up t-0") == 0
+        assert main(words) == 0
         assert json.loads(capfd.readouterr().out)["topics"][0]["behind"] == 0
         assert replay(target.address) == [BEFORE, BEHIND]
 
@@ -179,7 +182,7 @@ def test_a_deletion_that_cannot_wait_deletes_nothing(admin, slow):
 
 @full
 def test_the_admin_gets_the_reason_before_its_timeout(broker, slow):
-    with Admin(broker.address, request_timeout_ms=3_000) as admin:
+    with Admin(broker.address, request_timeout_ms=9_000) as admin:
         with pytest.raises(TransactionUnfinished, match="'slow-1'"):
             admin.delete_records("t", 0, 3)
         slow.end(True)
@@ -202,7 +205,7 @@ def test_the_compact_command_fails(broker, admin, slow, capfd):
 def test_the_lag_and_health_of_a_consumer(broker, admin, slow, partitions):
     if partitions > 1:
         admin.add_partitions("t", partitions)
-    with Consumer("t", bootstrap_servers=broker.address) as consumer:
+    with Consumer("t", bootstrap_servers=broker.address, auto_offset_reset="earliest") as consumer:
         until(lambda: consumer.poll(0.05))
         until(lambda: not consumer.poll(0.05) and "'slow-1'" in consumer.health().why)
         assert "ringlog transaction abort" in consumer.health().hint

@@ -13,7 +13,8 @@ pytestmark = pytest.mark.full
 @pytest.fixture
 def broker(tmp_path):
     with SecuredBroker(tmp_path) as running:
-        running.create_topic("t")
+        with running.admin() as admin:
+            admin.create_topic("t")
         yield running
 
 
