@@ -129,7 +129,7 @@ def test_the_usual_acls_of_a_producer_read_back_unchanged(admin, operator):
     usual = [
         acl("DESCRIBE_CONFIGS"),
         acl("WRITE", restype="TRANSACTIONAL_ID", name="app-", resource_pattern_type="PREFIXED"),
-        acl("DESCRIBE", restype="TRANSACTIONAL_ID", name="app-1"),
+        acl("DESCRIBE", restype="TRANSACTIONAL_ID", name="host:80"),
         acl("IDEMPOTENT_WRITE", restype="BROKER", name="kafka-cluster"),
     ]
     assert not any(create(admin, *usual))

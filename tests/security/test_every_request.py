@@ -93,12 +93,16 @@ CASES = [
         "STALE_TOPIC",
     ),
     Case(ga.DeleteGroupRequest("absent"), "group:absent:delete", "UNKNOWN_GROUP"),
-    Case(tx.InitTransactionsRequest("id", WAIT, b"1"), "group:id:read"),
+    Case(tx.InitTransactionsRequest("id", WAIT, b"1"), "transactional-id:id:write"),
     Case(tx.HoldAcksRequest("g", MEMBER, 1, 0, 0, []), "group:g:read", "UNKNOWN_TRANSACTION"),
     Case(
-        tx.EndTransactionRequest("absent", 0, 0, True), "group:absent:read", "UNKNOWN_TRANSACTION"
+        tx.EndTransactionRequest("absent", 0, 0, True),
+        "transactional-id:absent:write",
+        "UNKNOWN_TRANSACTION",
     ),
-    Case(tx.AbortTransactionRequest("absent"), "group:absent:read", "UNKNOWN_TRANSACTION"),
+    Case(
+        tx.AbortTransactionRequest("absent"), "transactional-id:absent:write", "UNKNOWN_TRANSACTION"
+    ),
     Case(tx.ListTransactionsRequest(0)),
     # Only brokers may send these.
     Case(RelayRequest(0, m.ApiKey.METADATA, b"", WAIT), "", "NOT_AUTHORIZED"),
@@ -187,7 +191,9 @@ def test_request_needs_exactly_its_rights(broker, case):
     with broker.client_as(broker.add_user(user)) as client, broker.admin() as admin:
 
         def allow(acl):
-            admin.allow(user, acl.operation, **{acl.resource: acl.pattern or True})
+            admin.allow(
+                user, acl.operation, **{acl.resource.replace("-", "_"): acl.pattern or True}
+            )
 
         if needed:
             assert error_of(client, case.request).code == ErrorCode.NOT_AUTHORIZED

@@ -69,9 +69,9 @@ def test_the_right_on_the_group_counts_until_the_id_has_a_rule(broker, admin):
 def test_a_refusal_names_the_command_that_allows_it(broker):
     key = broker.add_user("app", "write", topic="t")
     with pytest.raises(NotAuthorized) as refused:
-        commit(broker, key, "host:80")
+        commit(broker, key)
     broker.follow_hint(refused.value.hint)
-    commit(broker, key, "host:80")
+    commit(broker, key)
 
 
 def test_idempotent_write_does_not_reveal_the_cluster(broker):
