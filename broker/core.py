@@ -125,9 +125,6 @@ class BrokerCore:
         self._groups = GroupService(context, self.partitions, cluster.routing, clock, self.site)
         self.group_contexts = self._groups.contexts
         self.transactions = TransactionService(context, self.partitions, self._groups, self.site)
-        self._list_offsets = ListOffsetsHandler(
-            runtime, self.transactions.leaders, self._fair_queue
-        )
         self.schedules = self._make_schedules()
         self._timers: dict[str, Timer] = {}
         self._stopped = False
@@ -244,7 +241,9 @@ class BrokerCore:
             ApiKey.INIT_PRODUCER_ID: broker.init_producer_id,
             ApiKey.PRODUCE: produce,
             ApiKey.FETCH: fetch,
-            ApiKey.LIST_OFFSETS: self._list_offsets.handle,
+            ApiKey.LIST_OFFSETS: ListOffsetsHandler(
+                self._runtime, self.transactions.leaders, self._fair_queue
+            ).handle,
             ApiKey.DELETE_RECORDS: self._delete_records.handle,
             ApiKey.COMPACT: CompactHandler(self._runtime, self.partitions, self._cleaner).handle,
             ApiKey.DESCRIBE_BROKER: broker.describe,
