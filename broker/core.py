@@ -40,6 +40,9 @@ from ringlog.broker.handlers.schedule import prepare_schedule_handler
 from ringlog.broker.handlers.topics import TopicHandlers
 from ringlog.broker.handlers.transactional_batches import TransactionGate
 from ringlog.broker.handlers.transfer_leader import TransferLeaderHandler
+from ringlog.broker.health.monitor import HealthMonitor
+from ringlog.broker.health.readiness import Readiness
+from ringlog.broker.health.safe_stop import SafeStop
 from ringlog.broker.peers.raft_transport import RaftTransport
 from ringlog.broker.replicas.cleaner import Cleaner
 from ringlog.broker.replicas.directories import PartitionDirectories
@@ -107,16 +110,7 @@ class BrokerCore:
         self._delete_records = DeleteRecordsHandler(runtime, self.partitions)
         self._transfer_leader = self._make_transfer_leader()
         self._topic_handlers = TopicHandlers(context, self.partitions, cluster)
-        auto_create = AutoCreate(
-            runtime,
-            cluster.routing,
-            cluster.gossip,
-            self._topic_handlers.auto_create,
-            allowed=config.auto_create_topics,
-        )
-        cluster.on_topics_requested = auto_create.on_topics_requested
-        self._metadata = MetadataHandlers(context, self.partitions, cluster.routing, auto_create)
-        self._cluster_handlers = ClusterHandlers(context, cluster, self.site)
+        self._metadata = self._make_metadata()
         self._plan_handlers = PlanHandlers(context, cluster)
         self._scrubber = self._make_scrubber()
         self._broker_handlers = BrokerHandlers(context, self.partitions, self._scrubber)
@@ -126,6 +120,8 @@ class BrokerCore:
         self.group_contexts = self._groups.contexts
         self.transactions = TransactionService(context, self.partitions, self._groups, self.site)
         self.schedules = self._make_schedules()
+        self._monitor = self._make_monitor()
+        self.status = ClusterHandlers(context, cluster, self.site, self._monitor.reports)
         self._timers: dict[str, Timer] = {}
         self._stopped = False
 
@@ -203,6 +199,29 @@ class BrokerCore:
         partitions.on_term = on_term
         return schedules
 
+    def _make_metadata(self) -> MetadataHandlers:
+        context = self._context
+        cluster = self.cluster
+        auto_create = AutoCreate(
+            self._runtime,
+            cluster.routing,
+            cluster.gossip,
+            self._topic_handlers.auto_create,
+            allowed=context.config.auto_create_topics,
+        )
+        cluster.on_topics_requested = auto_create.on_topics_requested
+        return MetadataHandlers(context, self.partitions, cluster.routing, auto_create)
+
+    def _make_monitor(self) -> HealthMonitor:
+        return HealthMonitor(
+            self._context,
+            self.cluster,
+            self.partitions,
+            site=self.site,
+            schedules=self.schedules,
+            coordinators=self.group_contexts,
+        )
+
     def _make_scrubber(self) -> Scrubber:
         context = self._context
         return Scrubber(
@@ -216,6 +235,10 @@ class BrokerCore:
             on_damage=self.partitions.damage,
         )
 
+    def watch_readiness(self) -> Readiness:
+        """Begin to check whether the replicas have caught up. Call this once it has started."""
+        return Readiness(self._context, self.cluster.routing, self.partitions)
+
     def group_coordinator(self, number: int) -> GroupCoordinator:
         """Return the coordinator of a `__groups` partition, or raise BrokerError."""
         return self._groups.coordinator(number)
@@ -223,7 +246,7 @@ class BrokerCore:
     def handlers(self) -> Mapping[ApiKey, Handler]:
         """Return the handler of each API except Versions, which the server handles itself."""
         topics, broker = self._topic_handlers, self._broker_handlers
-        cluster, plans = self._cluster_handlers, self._plan_handlers
+        cluster, plans = self.status, self._plan_handlers
         append = guard_produce(self._produce.handle, self.site)
         gate = TransactionGate(self._runtime, self.transactions.leaders, self.site, append)
         produce = self.checker.before(gate.produce)
@@ -265,6 +288,7 @@ class BrokerCore:
             **self._groups.handlers(),
             **self.transactions.handlers(),
             **self._mirror_handlers(),
+            **SafeStop(self._context, self.cluster, self.partitions).handlers(),
         }
         return guard_changes(table, self.site)
 
@@ -295,6 +319,7 @@ class BrokerCore:
                 self._schedule_space_check()
                 self._schedule_retention(list(self._open_partitions()))
                 self._scrubber.start()
+                self._monitor.start()
             on_done(error)
 
         self.partitions.damage_history.start()
@@ -333,6 +358,7 @@ class BrokerCore:
         self.site.stop()
         self._leadership.stop()
         self._scrubber.stop()
+        self._monitor.stop()
         self._cleaner.stop()
         self.schedules.stop()
         self.transactions.stop()

@@ -48,7 +48,7 @@ from ringlog.broker.network.internal_client import NetworkInternalClient, own_ad
 from ringlog.broker.network.io_runtime import IoRuntime
 from ringlog.broker.network.reactor import Reactor
 from ringlog.broker.peers.transport import PeerTransport
-from ringlog.broker.runtime import stdio
+from ringlog.broker.runtime import stdio, systemd
 from ringlog.broker.runtime.error_codes import is_known
 from ringlog.broker.runtime.flusher import MARKS_INTERVAL_S, Flusher
 from ringlog.broker.runtime.interface import Core
@@ -456,13 +456,20 @@ class Server:
             self._kafka.start()
             self._announce(f"Kafka clients can connect to {self._kafka.description}")
         if self._metrics is not None:
+            if isinstance(self._core, BrokerCore):
+                self._metrics.obstacle = self._core.watch_readiness().obstacle
             self._announce(f"metrics on http://{self._metrics.endpoint}/metrics")
         if self._backup is not None:
             self._backup.start()
             self._announce(f"backup to {self._config.object_store}")
         self._announce(f"listening on {self.endpoint}")
         self._ready_file.announce(str(self.endpoint))
+        self._notify("READY=1")
         self._ready.set()
+
+    def _notify(self, message: str) -> None:
+        if self._thread is None:  # a broker on a thread must not speak for its program
+            systemd.notify(message)
 
     def _announce_access(self) -> None:
         config, zookeeper = self._config, self._config.zookeeper_address
@@ -505,6 +512,7 @@ class Server:
             return
         self._stopping = True
         _log.info("stopping")
+        self._notify("STOPPING=1")
         deadline_ms = self._reactor.monotonic_ms() + self._config.stop_timeout_ms
         self._stop_timer = self._reactor.call_at(deadline_ms, self._stop_expired)
         self._ready_file.remove()

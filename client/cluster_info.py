@@ -1,10 +1,20 @@
 """Result types of the `Admin` calls for clusters and reassignment plans."""
 
+from collections.abc import Iterator
 from typing import Self
 
 import msgspec
 
 from ringlog.client.protocol import cluster
+from ringlog.client.protocol.health import (
+    AT_RISK,
+    STUCK,
+    Problem,
+    broken_link,
+    by_severity,
+    problem,
+)
+from ringlog.client.protocol.mirror import DIFFERS
 
 NO_CONTROLLER = -1
 PLAN_KINDS = ("join", "decommission", "replace", "weight")
@@ -146,24 +156,61 @@ class ClusterStatus(msgspec.Struct, frozen=True):
     pending_deletions: int
     """The number of deleted topics that still have directories on a broker that is down."""
     warnings: tuple[str, ...]
-    """Conditions that are not failures but deserve attention, such as a weak flush policy."""
+    """The text of each problem that the other fields do not show. See `problems`."""
     moves: tuple[PlanMove, ...] = ()
     """The reassignments in progress (at most 1,000). Available even if the plans cannot be read."""
     is_at_risk: bool = False
-    """True if an internal or owned topic has too few replicas. A warning names it."""
+    """True if a safeguard is missing: for example, a replica lags or a link is broken."""
+    warning_details: tuple[Problem, ...] = ()
+    """The kind and severity of the first `warnings`. Brokers before 0.4.0 send none."""
+
+    @property
+    def problems(self) -> tuple[Problem, ...]:
+        """Everything that is stuck, at risk or worth a warning, the most severe first."""
+        found = [*self._registry_problems(), *self._broker_problems()]
+        found += [
+            problem("partition", row.trouble, topic=row.topic, partition=row.partition)
+            for row in self.troubles
+        ]
+        found += self.warning_details
+        found += [
+            problem("mirror" if text.startswith(DIFFERS) else "other", text)
+            for text in self.warnings[len(self.warning_details) :]
+        ]
+        return tuple(by_severity(found))
 
     @property
     def is_healthy(self) -> bool:
-        """True if there is a controller, and neither the registry nor a topic has a problem."""
-        has_controller = self.controller != NO_CONTROLLER
-        registry_is_well = self.registry_connected and not self.registry_trouble
-        return has_controller and registry_is_well and not self.troubles
+        """True if nothing is stuck. The cluster may still be at risk: see `is_at_risk`."""
+        return all(one.severity != STUCK for one in self.problems)
+
+    def _registry_problems(self) -> Iterator[Problem]:
+        where = f"broker {self.broker_id}"
+        if self.registry_trouble or not self.registry_connected:
+            cause = self.registry_trouble or "not connected"
+            hint = self.registry_hint or "see ringlog cluster status"
+            yield problem("registry", f"{where}: {cause}; {hint}", broker_id=self.broker_id)
+        elif self.controller == NO_CONTROLLER:
+            yield problem("controller", f"{where}: there is no controller; retry in a few seconds")
+
+    def _broker_problems(self) -> Iterator[Problem]:
+        for row in self.brokers:
+            name = f"broker {row.broker_id}"
+            if row.registered and not row.connected:
+                yield broken_link(self.broker_id, row.broker_id)
+            elif not row.connected:
+                replicas = f"{row.replicas} replica{'s' if row.replicas != 1 else ''}"
+                text = f"{name} is down and holds {replicas}; start it"
+                yield problem("broker_down", text, broker_id=row.broker_id)
+            elif self.registry_connected and not row.registered:
+                text = f"{name} has no ZooKeeper session; read its log"
+                yield problem("broker_unregistered", text, broker_id=row.broker_id)
 
     @classmethod
     def of(cls, found: cluster.DescribeClusterResponse) -> Self:
         """Convert from the wire message."""
         fields = {name: getattr(found, name) for name in _COPIED_FIELDS}
-        return cls(
+        status = cls(
             **fields,
             controller=found.controller_id,
             brokers=tuple(
@@ -177,7 +224,10 @@ class ClusterStatus(msgspec.Struct, frozen=True):
             ),
             warnings=tuple(found.warnings),
             moves=tuple(map(PlanMove.of, found.moves)),
+            warning_details=tuple(found.warning_details or ()),
         )
+        is_at_risk = found.is_at_risk or any(one.severity == AT_RISK for one in status.problems)
+        return msgspec.structs.replace(status, is_at_risk=is_at_risk)
 
 
 _COPIED_FIELDS = set(ClusterStatus.__struct_fields__) - {
@@ -185,9 +235,24 @@ _COPIED_FIELDS = set(ClusterStatus.__struct_fields__) - {
     "brokers",
     "troubles",
     "warnings",
+    "warning_details",
     "moves",
 }
 """The fields that are copied unchanged from the wire message."""
+
+
+class StopCheck(msgspec.Struct, frozen=True):
+    """Whether a broker can stop now. It is true in a condition only if the broker can."""
+
+    obstacles: tuple[str, ...]
+    """Why replicated partitions would or might lose their majority. Empty if none would."""
+    is_permanent: bool
+    """True if waiting cannot help, because a partition has two replicas or a broker is too old."""
+    unreplicated: int
+    """The number of partitions with one replica, which are unavailable while the broker is down."""
+
+    def __bool__(self) -> bool:
+        return not self.obstacles
 
 
 class Plan(msgspec.Struct, frozen=True):

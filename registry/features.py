@@ -58,6 +58,8 @@ PEER_REQUESTS: Final = Feature(4, "send requests to a peer listener")
 PRODUCER_ACLS: Final = Feature(
     4, "store an ACL on a transactional id, DescribeConfigs or IdempotentWrite"
 )
+HEALTH_REPORTS: Final = Feature(4, "report problems and in-sync replicas")
+"""Stores nothing either."""
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
     "cleanup.policy=*compact*": Feature(2, "use cleanup.policy=compact"),
     "ringlog.mirror.*": Feature(2, "mirror topics"),

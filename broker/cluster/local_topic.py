@@ -140,7 +140,15 @@ class LocalTopic:
             else:
                 is_restricted = slot.partition.group.is_restricted
         return ReplicaState(
-            self.topic.topic_uuid, number, state, epoch, info, report, size_bytes, is_restricted
+            self.topic.topic_uuid,
+            number,
+            state,
+            epoch,
+            info,
+            report,
+            size_bytes,
+            is_restricted,
+            lagging=slot.lagging if state is ReplicaStatus.LEADING else (),
         )
 
     def failed_state(self, number: int, error: BrokerError) -> ReplicaState:

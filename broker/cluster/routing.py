@@ -154,6 +154,15 @@ class Routing:
             for broker in topic.partitions[number].replicas
         )
 
+    def in_sync(self, topic: TopicInfo, number: int, leader: int) -> list[int]:
+        """Return a partition's brokers, without those whose replica is known to lag or be closed."""
+        states = self._gossip.states_of(topic.topic_uuid).get(number, {})
+        behind = set(states[leader].lagging if leader in states else ())
+        for broker, row in states.items():
+            if broker != leader and (row.is_being_filled or row.state is ReplicaStatus.DOWN):
+                behind.add(broker)
+        return [broker for broker in topic.partitions[number].replicas if broker not in behind]
+
     def has_vote(self, topic: TopicInfo, number: int, broker_id: int) -> bool:
         """Return False if the broker is known to have a new data directory that cannot vote yet."""
         return self._has_vote(topic, number, broker_id, self._registry.membership())

@@ -1,7 +1,7 @@
 """Metadata, DescribeTopicPartitions and DescribeCluster.
 
 Only brokers with a Kafka listener are listed. To Kafka clients, a partition that another broker
-leads has no leader. The in-sync replicas are the replicas on live brokers.
+leads has no leader. The in-sync replicas are those on live brokers that do not lag.
 """
 
 from collections.abc import Mapping
@@ -138,6 +138,7 @@ def _topic(
     partitions = []
     for number, leader in enumerate(routing.leaders(topic)):
         brokers, is_led = topic.partitions[number].replicas, leader.broker_id in nodes
+        in_sync = routing.in_sync(topic, number, leader.broker_id)
         partitions.append(
             kafka.MetadataResponsePartition(
                 error_code=Code.NONE if is_led else Code.LEADER_NOT_AVAILABLE,
@@ -145,7 +146,7 @@ def _topic(
                 leader_id=leader.broker_id if is_led else -1,
                 leader_epoch=leader.leader_epoch,
                 replica_nodes=brokers,
-                isr_nodes=[replica for replica in brokers if replica in live],
+                isr_nodes=[replica for replica in in_sync if replica in live],
                 offline_replicas=[replica for replica in brokers if replica not in live],
             )
         )

@@ -96,6 +96,7 @@ METRICS = {
     ),
     "group_series_omitted": Definition("Group series that were left out to limit the response."),
     # Cluster
+    "problems": Definition("Problems of the whole cluster.", ("kind", "severity")),
     "partitions_hosted": Definition("Replicas on this broker."),
     "partitions_led": Definition("Partitions that this broker leads."),
     "partitions_leaderless": Definition(

@@ -14,6 +14,7 @@ from ringlog.broker.metrics.catalogue import Sample, families
 from ringlog.broker.metrics.groups import GroupSampler
 from ringlog.broker.metrics.mirror import mirror_samples
 from ringlog.broker.metrics.partitions import partition_samples
+from ringlog.broker.metrics.problems import problem_samples
 from ringlog.broker.metrics.reactor_calls import ReactorCalls
 from ringlog.broker.metrics.scheduled import scheduled_samples
 from ringlog.broker.metrics.transactions import transaction_samples
@@ -43,6 +44,7 @@ class BrokerCollector(Collector):
             [
                 *partition_samples(self._context, self._core, self._reactor),
                 *self._groups.samples(),
+                *self._reactor.scan(problem_samples(self._core)),
                 *self._reactor.scan(mirror_samples(self._context, self._core)),
                 *self._reactor.scan(balance_samples(self._context, self._core)),
                 *self._reactor.scan(backup_samples(self._context)),

@@ -31,10 +31,10 @@ from ringlog.registry.model import TopicInfo, TopicState
 from ringlog.storage.records.batch import iter_batches
 
 MAX_SERIES_PER_METRIC = 2_000
-"""Limit for each group metric on one broker. The series with the highest values are kept."""
+"""Limit for each group metric on one broker. Groups with members go first, then high values."""
 
 MAX_READS = 64
-"""Batches that one scrape may fetch. The partitions that were read longest ago go first."""
+"""Batches that one scrape may fetch. Groups with members go first, then the longest unread."""
 
 MAX_READ_BYTES = 1 << 20
 """The size of the last read that looks for a record behind a gap."""
@@ -102,14 +102,15 @@ class GroupSampler:
             add("group_unacked_records", row.labels, unfinished)
             if unfinished:
                 oldest.append((row, start))
-        ages_ms = self._ages_ms(oldest)
+        live = {labels[0] for labels, count in totals.get("group_members", {}).items() if count}
+        ages_ms = self._ages_ms(oldest, live)
         for labels, lag in totals.get("group_lag_records", {}).items():
             if labels in ages_ms or not lag:
                 add("group_lag_seconds", labels, ages_ms.get(labels, 0))
         samples = [
             Sample(name, value / 1000 if name.endswith("_seconds") else value, labels)
             for name, values in totals.items()
-            for labels, value in values.most_common(MAX_SERIES_PER_METRIC)
+            for labels, value in _kept(values, live)
         ]
         omitted = sum(map(len, totals.values())) - len(samples)
         return [*samples, Sample("group_series_omitted", omitted)]
@@ -194,7 +195,7 @@ class GroupSampler:
 
     # -- on the scrape's thread
 
-    def _ages_ms(self, oldest: list[tuple[_Progress, int]]) -> dict[_Labels, int]:
+    def _ages_ms(self, oldest: list[tuple[_Progress, int]], live: set[str]) -> dict[_Labels, int]:
         """Return the age of the oldest of these records for each group and topic, where known."""
         known = self._oldest = {
             (row.labels, row.key): self._oldest.get((row.labels, row.key), _Oldest())
@@ -203,6 +204,11 @@ class GroupSampler:
         moved = [(row, at) for row, at in oldest if known[row.labels, row.key].offset != at]
         # Break ties by partition number, so that one large group does not use up all reads.
         moved.sort(key=lambda one: (known[one[0].labels, one[0].key].read_ms, one[0].key[1]))
+        # Groups without members keep a few reads, because one whose consumers died needs an age.
+        of_live = [one for one in moved if one[0].labels[0] in live]
+        of_empty = [one for one in moved if one[0].labels[0] not in live]
+        reserved = MAX_READS // 8
+        moved = [*of_empty[:reserved], *of_live, *of_empty[reserved:]]
         now_ms = self._context.runtime.now_ms()
         if wanted := moved[:MAX_READS]:
             read: Mapping[int, int] = self._reactor.call(partial(self._read_timestamps, wanted))
@@ -218,6 +224,12 @@ class GroupSampler:
                 age_ms = (now_ms if last.offset == offset else last.read_ms) - last.timestamp_ms
                 ages_ms[row.labels] = max(ages_ms.get(row.labels, 0), age_ms)
         return ages_ms
+
+
+def _kept(values: Counter[_Labels], live: set[str]) -> list[tuple[_Labels, int]]:
+    """Return the series of one metric that fit, given the groups that have members."""
+    ranked = sorted(values.most_common(), key=lambda series: series[0][0] not in live)
+    return ranked[:MAX_SERIES_PER_METRIC]
 
 
 def _as_dead_letter_topic(topic: TopicInfo, names: Mapping[str, str]) -> DeadLetterTopic | None:

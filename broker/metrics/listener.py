@@ -3,11 +3,12 @@
 | The broker is              | /healthz | /readyz | /metrics |
 |----------------------------|----------|---------|----------|
 | starting or stopping       | 200      | 503     | 503      |
+| catching up after a start  | 200      | 503     | 200      |
 | serving                    | 200      | 200     | 200      |
 | serving, but reactor stuck | 503      | 503     | 503      |
 
-Neither check depends on ZooKeeper or on other brokers: restarting this broker, or routing clients
-away from it, would not help with those.
+Neither check fails because ZooKeeper or other brokers are down: restarting this broker, or routing
+clients away from it, would not help with those.
 """
 
 import contextlib
@@ -75,6 +76,8 @@ class MetricsListener(socketserver.ThreadingTCPServer):
         self.socket.settimeout(1)  # only on Linux can `close` interrupt an accept
         self._reactor = ReactorCalls(post)
         self._state = state
+        self.obstacle: Callable[[], str] = lambda: ""
+        """Returns why a serving broker is not ready, or "". Called on the reactor."""
         self._registry = CollectorRegistry()
         ProcessCollector(registry=self._registry)
         self._scraping = threading.Lock()
@@ -104,7 +107,11 @@ class MetricsListener(socketserver.ThreadingTCPServer):
                 is_alive = path == "/healthz" and state != "stuck"
                 status = HTTPStatus.OK if is_alive else HTTPStatus.SERVICE_UNAVAILABLE
                 return _Page(status, f"{state}\n".encode())
-            if path != "/metrics":
+            if path == "/readyz":
+                why: str = self._reactor.call(lambda done: done(self.obstacle()))
+                status = HTTPStatus.SERVICE_UNAVAILABLE if why else HTTPStatus.OK
+                return _Page(status, f"{why or 'ok'}\n".encode())
+            if path == "/healthz":
                 self._reactor.scan(iter(()))
                 return _Page(HTTPStatus.OK, b"ok\n")
             encode, content_type = choose_encoder(accept)

@@ -15,6 +15,7 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from ringlog.client.errors import ErrorInfo
+from ringlog.client.protocol.health import Problem
 
 MAX_TEXT = 300
 """Maximum length of an announced error's cause, and of its hint, in characters."""
@@ -87,6 +88,10 @@ class ReplicaState(msgspec.Struct, array_like=True, frozen=True):
     """The log size as returned by `rounded_up`. Only set by leaders."""
     is_being_filled: bool = False
     """True for a follower that lost its log and has not finished re-replicating it."""
+    lagging: tuple[int, ...] = ()
+    """The brokers whose replicas are behind or unreachable. Only set by leaders."""
+    problem: Problem | None = None
+    """Only set in the states that carry a broker's report (`broker.health.reports`)."""
 
     @property
     def key(self) -> Key:
@@ -133,7 +138,8 @@ def state_hash(state: ReplicaState) -> int:
     """Return a 64-bit hash of a replica state that is the same in every process and release.
 
     To keep releases compatible, a new field must stay out of the hash while it has its default
-    value. The size is never hashed, because the next update replaces a lost one.
+    value. The size is never hashed, because the next update replaces a lost one. Nor are `lagging`
+    and `problem`, which older brokers drop. A gap in the message numbers reveals their loss.
     """
     error = state.error
     summary = None if error is None else (error.code, error.cause, error.hint)

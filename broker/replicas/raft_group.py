@@ -251,8 +251,17 @@ class RaftGroup:
 
     def has_caught_up(self, member: str) -> bool:
         """Return True if another voter is reachable, may lead and has all committed entries."""
+        return self.has_stored(member, self._raft.committed)
+
+    def has_stored(self, member: str, position: Position) -> bool:
+        """Return True if another voter is reachable, may lead and has flushed up to `position`."""
         match = self._raft.successor_match(member)
-        return match is not None and match >= self._raft.committed and self._links.is_up(member)
+        return match is not None and match >= position and self._links.is_up(member)
+
+    @property
+    def committed(self) -> Position:
+        """The commit position that this replica knows."""
+        return self._raft.committed
 
     def not_available(self) -> OffsetNotAvailable:
         """Return the error for requests while this replica does not know its commit position."""

@@ -31,6 +31,7 @@ class ReplicaSlot:
         error: Why the partition is not open. Meaningful only while `partition` is None.
         discarded_end: The end position of a log that was open and is about to be discarded.
         is_dropped: Whether the broker has released the slot. A returning replica gets a new one.
+        lagging: The brokers whose replicas the local leader last found behind or unreachable.
         membership_report: The local leader's report on a membership that differs from the
             assignment.
         lowest_lag: The progress of new replicas, used by the leader to detect a stalled copy.
@@ -43,6 +44,7 @@ class ReplicaSlot:
         "error",
         "identity",
         "is_dropped",
+        "lagging",
         "lowest_lag",
         "membership_report",
         "partition",
@@ -57,6 +59,7 @@ class ReplicaSlot:
         self._broker_id = broker_id
         self.discarded_end: Position | None = None
         self.is_dropped = False
+        self.lagging: tuple[int, ...] = ()
         self.membership_report: ReconfigurationProgress | None = None
         self.lowest_lag: LowestLag | None = None
         self.partition: Partition | None = None

@@ -31,6 +31,7 @@ from ringlog.client.protocol import replicas as r
 from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.protocol.compaction import CompactRequest
+from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
 from ringlog.client.protocol.owned_topics import is_name_for_broker
 from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
@@ -231,6 +232,8 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     m.DescribeBrokerRequest: INSPECT,
     c.DescribeClusterRequest: INSPECT,
     c.ListPlansRequest: INSPECT,
+    CanStopRequest: INSPECT,
+    InSyncRequest: Permission(is_internal=True),
     c.MakePlanRequest: ADMINISTER,
     c.ApplyPlanRequest: ADMINISTER,
     c.CancelPlanRequest: ADMINISTER,

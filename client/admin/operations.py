@@ -28,6 +28,7 @@ from ringlog.client.cluster_info import (
     ClusterInfo,
     ClusterStatus,
     Plan,
+    StopCheck,
 )
 from ringlog.client.errors import (
     BrokerError,
@@ -74,6 +75,7 @@ from ringlog.client.protocol.cluster import (
     PlanDescription,
     RepublishRequest,
 )
+from ringlog.client.protocol.health import CanStopRequest, CanStopResponse
 from ringlog.client.protocol.messages import (
     AddPartitionsRequest,
     AlterTopicRequest,
@@ -452,6 +454,15 @@ class AdminCalls(TransactionCalls):
             DescribeClusterResponse
         )
         return ClusterStatus.of(found)
+
+    def can_stop(self, broker_id: int) -> Steps[StopCheck]:
+        """Implement `Admin.can_stop`."""
+        body = CanStopRequest(check_number("broker_id", broker_id, 0, _MAX_INT32))
+        # The answer takes a while, and a request to any broker would move on too soon.
+        responder = yield from self._ask(ANY_BROKER, MetadataRequest([]))
+        responder.expect(MetadataResponse)
+        found = (yield from self._ask(AtAddress(responder.address), body)).expect(CanStopResponse)
+        return StopCheck(tuple(found.obstacles), found.is_permanent, found.unreplicated)
 
     def make_plan(
         self, kind: str, broker_id: int, by: int | None = None, weight: int | None = None

@@ -16,7 +16,7 @@ from ringlog.client.admin.groups import ResetTarget
 from ringlog.client.admin.operations import AdminCalls
 from ringlog.client.admin.scheduled import ScheduledRecord
 from ringlog.client.admin.transactions import TransactionInfo
-from ringlog.client.cluster_info import BalancerStatus, ClusterInfo, ClusterStatus, Plan
+from ringlog.client.cluster_info import BalancerStatus, ClusterInfo, ClusterStatus, Plan, StopCheck
 from ringlog.client.group_info import DeadLetter, GroupInfo, GroupListing, RedriveResult
 from ringlog.client.network import operations
 from ringlog.client.network.engine import wall_ms
@@ -299,6 +299,14 @@ class Admin(NotCopyable):
     def cluster_status(self) -> ClusterStatus:
         """Return the state of the cluster, registry and topics, as seen by any one broker."""
         return self._run(self._calls.cluster_status())
+
+    def can_stop(self, broker_id: int) -> StopCheck:
+        """Check that every replicated partition keeps an in-sync majority without a broker.
+
+        The leaders measure their followers, which takes half a second. The answer reserves
+        nothing, so stop one broker at a time.
+        """
+        return self._run(self._calls.can_stop(broker_id))
 
     def make_plan(
         self, kind: str, broker_id: int, by: int | None = None, weight: int | None = None

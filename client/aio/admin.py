@@ -128,6 +128,7 @@ class AsyncAdmin(NotCopyable):
 
     describe_cluster = _async_method(Admin.describe_cluster)
     cluster_status = _async_method(Admin.cluster_status)
+    can_stop = _async_method(Admin.can_stop)
     make_plan = _async_method(Admin.make_plan)
     make_replication_plan = _async_method(Admin.make_replication_plan)
     apply_plan = _async_method(Admin.apply_plan)

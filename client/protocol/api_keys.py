@@ -70,3 +70,5 @@ class ApiKey(enum.IntEnum):
     WRITE_MARKER = 63
     RELAY = 68
     REPLICA_STATES = 69
+    CAN_STOP = 70
+    IN_SYNC = 71

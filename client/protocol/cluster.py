@@ -4,6 +4,7 @@ The field order is the wire format. The sender limits the length of each list (s
 `broker.handlers.cluster`).
 """
 
+from ringlog.client.protocol.health import Problem
 from ringlog.client.protocol.struct import Int64, Message
 
 
@@ -85,7 +86,9 @@ class DescribeClusterResponse(Message):
     moves: list[PlanMove]
     """Reassignments in progress, at most 1,000."""
     is_at_risk: bool = False
-    """True if an internal or owned topic has too few replicas. A warning names it."""
+    """True if one of `warning_details` is more than a warning."""
+    warning_details: list[Problem] | None = None
+    """The kind and severity of the first warnings. Each is a map with the fields of `Problem`."""
 
 
 class MakePlanRequest(Message):

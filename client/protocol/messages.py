@@ -62,6 +62,12 @@ from ringlog.client.protocol.groups import (
     SettleRequest,
     SettleResponse,
 )
+from ringlog.client.protocol.health import (
+    CanStopRequest,
+    CanStopResponse,
+    InSyncRequest,
+    InSyncResponse,
+)
 from ringlog.client.protocol.mirror import (
     AlterSiteRequest,
     DescribeSiteRequest,
@@ -598,6 +604,8 @@ APIS: dict[ApiKey, Api] = {
     ApiKey.REMOVE_USER: Api(RemoveUserRequest, Done),
     ApiKey.ALTER_ACLS: Api(AlterAclsRequest, Done),
     ApiKey.DESCRIBE_ACCESS: Api(DescribeAccessRequest, DescribeAccessResponse),
+    ApiKey.CAN_STOP: Api(CanStopRequest, CanStopResponse),
+    ApiKey.IN_SYNC: Api(InSyncRequest, InSyncResponse),
     ApiKey.DESCRIBE_BALANCER: Api(DescribeBalancerRequest, DescribeBalancerResponse),
     ApiKey.PAUSE_BALANCER: Api(PauseBalancerRequest, Done),
     ApiKey.BACKUP: Api(BackupRequest, BackupStatus),

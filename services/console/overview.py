@@ -21,6 +21,7 @@ from ringlog.client.cluster_info import BalancerStatus, BrokerStatus, ClusterSta
 from ringlog.client.errors import NotAuthorized, own_copy
 from ringlog.client.group_info import GroupInfo
 from ringlog.client.protocol.access import Acl
+from ringlog.client.protocol.health import STUCK
 from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
 from ringlog.client.topic_info import TopicInfo
 
@@ -139,7 +140,7 @@ class Overview:
         if severe := sum(finding.level == "bad" for finding in self.findings):
             return Finding("bad", f"Not healthy: {plural(severe, 'problem')} to resolve")
         if self.status is not None and self.status.is_at_risk:
-            return Finding("warn", "At risk: an internal or owned topic has too few replicas")
+            return Finding("warn", f"At risk: {plural(len(self.findings), 'problem')} to resolve")
         if self.findings:
             return Finding("warn", f"Healthy, with {plural(len(self.findings), 'warning')}")
         if self.status is None:
@@ -433,7 +434,7 @@ def diagnose(group: GroupInfo, stalled_s: float = 0) -> tuple[str, Finding | Non
 
 
 def _missing_topics(admin: Admin, status: ClusterStatus) -> list[Finding]:
-    """Ask the other brokers too, since each knows only the requests that it got."""
+    """Ask the other brokers too, since those before 0.4.0 do not tell each other."""
     others = [
         row.broker_id
         for row in status.brokers
@@ -465,17 +466,19 @@ def _long_transactions(admin: Admin, topics: list[TopicInfo]) -> Iterator[Findin
 
 
 def _cluster_findings(status: ClusterStatus) -> Iterator[Finding]:
-    if status.registry_trouble or not status.registry_connected:
-        why = status.registry_trouble or "it is not connected"
-        yield Finding("bad", f"The registry has a problem: {why}", status.registry_hint)
-    if status.controller < 0:
-        yield Finding("bad", "There is no controller", "Topics cannot be created or changed.")
-    for broker in status.brokers:
-        if (state := broker_state(broker)) != "up":
-            hint = f"It holds {plural(broker.replicas, 'replica')}. Check {broker.endpoint}."
-            yield Finding("warn", f"Broker {broker.broker_id} is {state}", hint)
-    for row in status.troubles:
-        name = row.topic if row.partition < 0 else f"{row.topic}-{row.partition}"
-        yield Finding("bad", f"{name}: {row.trouble}", topic=row.topic)
-    for warning in status.warnings:
-        yield Finding("warn", warning)
+    brokers = {row.broker_id: row for row in status.brokers}
+    for one in status.problems:
+        level: Level = "bad" if one.severity == STUCK else "warn"
+        match one.kind:
+            case "registry":
+                yield Finding(level, f"The registry has a problem: {one.text}")
+            case "broker_down" | "broker_unregistered":
+                broker = brokers[one.broker_id]
+                hint = f"It holds {plural(broker.replicas, 'replica')}. Check {broker.endpoint}."
+                yield Finding(level, f"Broker {broker.broker_id} is {broker_state(broker)}", hint)
+            case "partition":
+                name = one.topic if one.partition < 0 else f"{one.topic}-{one.partition}"
+                yield Finding(level, f"{name}: {one.text}", topic=one.topic)
+            case _:
+                is_transaction = one.kind.startswith("transaction_")
+                yield Finding(level, one.text, topic=one.topic, is_transaction=is_transaction)

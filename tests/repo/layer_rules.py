@@ -41,6 +41,7 @@ PACKAGE_ORDER = {
             "transactions",
             "scheduled",
             "backup",
+            "health",
             "handlers",
             "kafka",
             "metrics",
@@ -221,6 +222,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "broker/backup/pack_queue.py": ("threading", "stores several packs at once"),
     "broker/server.py": ("*", "composition root and life cycle"),
     "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),
+    "broker/runtime/systemd.py": ("socket", "notifies the service manager"),
     "broker/runtime/workers.py": ("*", "threads for calls that may block on the disk"),
     "broker/runtime/completions.py": ("threading", "passes results from threads to the reactor"),
 }

@@ -19,6 +19,7 @@ from ringlog.client.protocol import replicas as r
 from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.protocol.compaction import CompactRequest
+from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
 from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
 from ringlog.storage.records.codec import encode_batch
@@ -57,6 +58,8 @@ CASES = [
     Case(CompactRequest("t", b"", 0, -1, 0), "topic:t:alter", "INVALID_CONFIG"),
     Case(m.DescribeBrokerRequest(), DESCRIBE),
     Case(c.DescribeClusterRequest(), DESCRIBE),
+    Case(CanStopRequest(0), DESCRIBE),
+    Case(InSyncRequest(0), "", "NOT_AUTHORIZED"),
     Case(c.MakePlanRequest("replication", -1, -1, 0, WAIT, "t", 3), ALTER, "NEEDS_CLUSTER"),
     Case(c.ListPlansRequest(WAIT), DESCRIBE, "NEEDS_CLUSTER"),
     Case(c.ApplyPlanRequest("1", 0, WAIT), ALTER, "NEEDS_CLUSTER"),

@@ -1,25 +1,32 @@
-"""`ringlog cluster`: the command group and its `status`, `brokers` and `republish` commands.
+"""`ringlog cluster`: the command group, `status`, `brokers`, `can-stop` and `republish`.
 
 The other subcommands are in the modules `plan`, `replicas`, `recover` and `launch.cluster_command`.
 """
+
+import time
 
 import click
 import msgspec
 
 from ringlog.client import Admin
-from ringlog.client.cluster_info import ClusterStatus, Plan
-from ringlog.client.errors import RinglogError
+from ringlog.client.cluster_info import ClusterStatus, Plan, StopCheck
+from ringlog.client.errors import DeadlineExceeded, NoBrokerReachable, RinglogError
+from ringlog.client.protocol.health import AT_RISK, STUCK
+from ringlog.client.runtime.units import DURATION
 from ringlog.services.console.overview import balancer_of
 from ringlog.tools.cli import cluster_balance, replicas
 from ringlog.tools.cli import plan as plan_commands
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
+from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import counted, print_json, print_table, say, time_text
 from ringlog.tools.cli.recover import recover
 from ringlog.tools.launch.cluster_command import local
 
 MAX_SHOWN_PROBLEMS = 50
 """Maximum rows in the table of problems. `--json` lists all that the broker reported."""
+SHOWN_APART = frozenset({"registry", "controller", "partition"})
+"""The kinds of problem that have a line or a table of their own."""
+WAIT_PAUSE_S = 0.5
 
 
 @click.group(name="cluster")
@@ -46,20 +53,21 @@ for _command in (
 @bootstrap_option
 @json_option
 def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
-    """Show the cluster's health, as seen by one broker.
+    """Show the cluster's health and its problems.
 
     The first line of the output is one of:
 
     \b
-    - `healthy`
-    - `healthy, with warnings`: everything works, but for example a broker
-      is down, a replica cannot vote or a topic has a weak flush policy.
-    - `AT RISK`: everything works, but an internal topic such as `__groups`
-      has too few replicas, or a topic's dead letters, scheduled records
-      or chunks have fewer than the topic.
-    - `NOT healthy`: a partition has no reachable leader or rejects records
-      because a disk is full, a topic is being created or deleted, the
-      registry has a problem, or there is no controller.
+    - `healthy`: nothing is stuck or at risk.
+    - `healthy, with warnings`: the same, but for example a topic has a
+      weak flush policy.
+    - `AT RISK`: everything works, but for example a broker is down, a
+      replica lags, a link between brokers is broken, the backup is overdue
+      or an internal topic has too few replicas.
+    - `NOT healthy`: something is stuck. For example, a partition has no
+      reachable leader or rejects records, scheduled records are late, a
+      topic is being created or deleted, the registry has a problem, or
+      there is no controller.
 
     Running plans are shown with their progress. While ZooKeeper is unavailable, only their
     individual moves are shown. `ringlog cluster brokers --help` explains the broker states.
@@ -70,7 +78,11 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
         found = admin.cluster_status()
         plans, balancer = _active_plans(admin, found), balancer_of(admin, found)
     if as_json:
-        facts = {"is_healthy": found.is_healthy, "plans": msgspec.to_builtins(plans)}
+        facts = {
+            "is_healthy": found.is_healthy,
+            "problems": msgspec.to_builtins(found.problems),
+            "plans": msgspec.to_builtins(plans),
+        }
         print_json(msgspec.to_builtins(found) | facts | {"balancer": msgspec.to_builtins(balancer)})
     else:
         _print_status(found)
@@ -140,7 +152,11 @@ def _print_status(found: ClusterStatus) -> None:
     if found.pending_deletions:
         waiting = counted(found.pending_deletions, "deleted topic")
         facts.append(("deletions", f"{waiting} still to be removed from offline brokers"))
-    facts += [("warning", warning) for warning in found.warnings]
+    facts += [
+        (one.severity.replace("_", " "), one.text)
+        for one in found.problems
+        if one.kind not in SHOWN_APART
+    ]
     click.echo(f"{health}: {_unhealthy_reasons(found)}" if _unhealthy_reasons(found) else health)
     disconnected = [str(row.broker_id) for row in found.brokers if not row.connected]
     if disconnected:
@@ -163,10 +179,9 @@ def _print_status(found: ClusterStatus) -> None:
 def _health(found: ClusterStatus) -> str:
     if not found.is_healthy:
         return "NOT healthy"
-    if found.is_at_risk:
+    if found.is_at_risk or any(one.severity == AT_RISK for one in found.problems):
         return "AT RISK"
-    all_brokers_up = all(row.registered and row.connected for row in found.brokers)
-    return "healthy" if all_brokers_up and not found.warnings else "healthy, with warnings"
+    return "healthy, with warnings" if found.problems else "healthy"
 
 
 def _unhealthy_reasons(found: ClusterStatus) -> str:
@@ -178,6 +193,8 @@ def _unhealthy_reasons(found: ClusterStatus) -> str:
         reasons.append("there is no controller")
     if found.troubles:
         reasons.append(f"{counted(len(found.troubles), 'problem')} with topics")
+    if any(one.severity == STUCK and one.kind not in SHOWN_APART for one in found.problems):
+        reasons.append("work is stuck")
     return ", ".join(reasons)
 
 
@@ -229,6 +246,69 @@ def _broker_state(*, registered: bool, connected: bool) -> str:
             return "NOT REGISTERED"
         case _:
             return "AWAY"
+
+
+# -- Restarts ----------------------------------------------------------------------------------
+
+
+@command.command(name="can-stop")
+@click.option(
+    "--broker", required=True, type=click.IntRange(0), metavar="ID", help="Broker to stop."
+)
+@click.option("--wait", is_flag=True, help="Check again until the broker can stop.")
+@click.option(
+    "--timeout",
+    type=Amount(DURATION, "s", FiniteRange(0)),
+    help="Like --wait, but give up after this time.",
+)
+@bootstrap_option
+@json_option
+def can_stop(
+    broker: int, timeout: float | None, bootstrap_servers: str | None, *, wait: bool, as_json: bool
+) -> int:
+    """Check that stopping a broker costs no partition its majority.
+
+    The remaining replicas must be in sync, have disk space and reach each other. A partition with
+    two replicas needs both, so it ends `--wait` at once. Partitions with one replica are only
+    counted. The answer reserves nothing, so stop one broker at a time.
+
+    Exit codes: 0 it can stop; 1 it cannot, or that is unknown; 3 no such broker; 4 no broker
+    reachable.
+
+    Example: ringlog cluster can-stop --broker 2 --wait
+    """
+    if timeout is None:
+        timeout = float("inf") if wait else 0
+    with open_admin(bootstrap_servers) as admin:
+        check = _wait_for_stop(admin, broker, time.monotonic() + timeout)
+    if as_json:
+        print_json({"can_stop": bool(check)} | msgspec.to_builtins(check))
+    else:
+        click.echo(f"broker {broker} {'can' if check else 'CANNOT'} stop")
+        for obstacle in check.obstacles:
+            click.echo(obstacle)
+        if check.unreplicated:
+            say(f"{counted(check.unreplicated, 'partition')} with one replica will be unavailable")
+    return Exit.DONE if check else Exit.FAILED
+
+
+def _wait_for_stop(admin: Admin, broker: int, end_s: float) -> StopCheck:
+    """Return the first check that passes or that waiting cannot change, or else the last."""
+    told = ""
+    while True:
+        try:
+            check = admin.can_stop(broker)
+            if check or check.is_permanent or time.monotonic() >= end_s:
+                return check
+            reason = "; ".join(check.obstacles)
+        except (DeadlineExceeded, NoBrokerReachable) as error:  # it may just be restarting
+            if time.monotonic() >= end_s:
+                raise
+            reason = str(error)
+        if reason != told:
+            say(f"waiting: {reason}")
+            told = reason
+        time.sleep(WAIT_PAUSE_S)
 
 
 # -- Registry ----------------------------------------------------------------------------------

@@ -34,8 +34,8 @@ def command(bootstrap_servers: str | None, *, as_json: bool) -> int:
 
     Connects to the given and the advertised addresses. Checks each broker's version, clock, free
     space, file system, open-file limit, flush policy, certificates and known damage, and reports
-    unreachable brokers, leaderless partitions and cluster warnings. It does not read the logs; use
-    `ringlog log verify` for that.
+    the problems of `ringlog cluster status`. Whatever is stuck or at risk fails the check. It does
+    not read the logs; use `ringlog log verify` for that.
 
     Exit codes: 0 no problems; 1 problems found; 4 no broker reachable; 6 a partition is damaged.
 

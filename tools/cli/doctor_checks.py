@@ -4,13 +4,13 @@ A check that does not pass should say what the operator can do about it.
 """
 
 import enum
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from ringlog.broker.config.tls import DAY_MS, expiry_warning
-from ringlog.client.cluster_info import BrokerInfo, BrokerStatus, ClusterStatus
+from ringlog.client.cluster_info import BrokerInfo, ClusterStatus
+from ringlog.client.protocol.health import WARNING, Problem
 from ringlog.client.protocol.messages import DescribeBrokerResponse
-from ringlog.client.protocol.mirror import DIFFERS
 from ringlog.storage.portable import file_system_warning
 
 MAX_SKEW_MS = 1_000
@@ -127,69 +127,44 @@ def view_checks(asked: Sequence[BrokerProbe]) -> list[Check]:
     """Check the cluster status reported by each broker, listing each problem only once."""
     views = {(one.view.cluster_id, one.view.broker_id): one.view for one in asked}.values()
     known = {text for one in asked for text in one.answer.warnings}
-    checks: dict[Check, None] = {}
-    for view in views:
-        checks.update(dict.fromkeys(_registry(view)))
-    for row in _offline_brokers(views):
-        text = (
-            f"broker {row.broker_id} is down and holds {row.replicas} "
-            f"replica{'s' if row.replicas != 1 else ''}; start it"
-        )
-        checks[Check(row.endpoint, "broker", Level.WRONG, text)] = None
-    for view in views:
-        checks.update(dict.fromkeys(_missing_connections(view)))
-    problems = _topic_problems(views)
-    checks.update(dict.fromkeys(problems[:MAX_SHOWN_PROBLEMS]))
-    if len(problems) > MAX_SHOWN_PROBLEMS:
-        text = f"and {len(problems) - MAX_SHOWN_PROBLEMS} more; ringlog cluster status shows them"
-        checks[Check("", "topics", Level.WRONG, text)] = None
-    for view in views:
-        new = (text for text in view.warnings if text not in known)
-        for text in new:
-            what = ("mirror", Level.WRONG) if text.startswith(DIFFERS) else ("cluster", Level.NOTE)
-            checks[Check("", *what, text)] = None
-    return list(checks)
-
-
-def _registry(view: ClusterStatus) -> Iterator[Check]:
-    where = f"broker {view.broker_id}"
-    if view.registry_trouble or not view.registry_connected:
-        cause = view.registry_trouble or "not connected"
-        hint = view.registry_hint or "see ringlog cluster status"
-        yield Check(view.registry, "registry", Level.WRONG, f"{where}: {cause}; {hint}")
-    elif view.controller < 0:
-        text = "there is no controller; retry in a few seconds"
-        yield Check(view.registry, "controller", Level.WRONG, f"{where}: {text}")
-
-
-def _offline_brokers(views: Iterable[ClusterStatus]) -> list[BrokerStatus]:
-    """Return the brokers that no responding broker sees as registered or connected."""
     rows = [row for view in views for row in view.brokers]
     online = {row.broker_id for row in rows if row.registered or row.connected}
-    return list({row.broker_id: row for row in rows if row.broker_id not in online}.values())
-
-
-def _missing_connections(view: ClusterStatus) -> Iterator[Check]:
-    for row in view.brokers:
-        if row.registered and not row.connected:
-            text = (
-                f"broker {view.broker_id} has no connection to registered broker "
-                f"{row.broker_id}; either that broker just crashed, or its "
-                "peer_advertise address is unreachable"
-            )
-            yield Check(row.peer_endpoint, "link", Level.WRONG, text)
-
-
-def _topic_problems(views: Iterable[ClusterStatus]) -> list[Check]:
-    """Return one check for each topic or partition with a problem, using its first report."""
-    first: dict[tuple[str, int], str] = {}
+    checks: dict[Check, None] = {}
+    partitions: dict[str, Check] = {}
     for view in views:
-        for row in view.troubles:
-            first.setdefault((row.topic, row.partition), row.trouble)
-    return [
-        Check(topic if number < 0 else f"{topic}-{number}", "topics", Level.WRONG, trouble)
-        for (topic, number), trouble in first.items()
-    ]
+        for one in view.problems:
+            is_in_broker_checks = one.text in known or one.kind == "certificate"
+            if is_in_broker_checks or (one.kind == "broker_down" and one.broker_id in online):
+                continue
+            check = _check_of(one, view)
+            if one.kind == "partition":
+                partitions.setdefault(check.where, check)
+            else:
+                checks[check] = None
+    shown = list(partitions.values())[:MAX_SHOWN_PROBLEMS]
+    if more := len(partitions) - len(shown):
+        text = f"and {more} more; ringlog cluster status shows them"
+        shown.append(Check("", "topics", Level.WRONG, text))
+    return [*checks, *shown]
+
+
+def _check_of(one: Problem, view: ClusterStatus) -> Check:
+    level = Level.NOTE if one.severity == WARNING else Level.WRONG
+    broker = next((row for row in view.brokers if row.broker_id == one.broker_id), None)
+    match one.kind:
+        case "registry" | "controller":
+            return Check(view.registry, one.kind, level, one.text)
+        case "broker_down" if broker:
+            return Check(broker.endpoint, "broker", level, one.text)
+        case "link" if broker:
+            return Check(broker.peer_endpoint, "link", level, one.text)
+        case "partition":
+            where = one.topic if one.partition < 0 else f"{one.topic}-{one.partition}"
+            return Check(where, "topics", level, one.text)
+        case "mirror":
+            return Check("", "mirror", level, one.text)
+        case _:
+            return Check("", "cluster", level, one.text)
 
 
 _CheckResult = tuple[str, Level, str]

@@ -32,6 +32,7 @@ from ringlog.client.producer import config as producer_config
 from ringlog.client.producer import delivery
 from ringlog.client.producer import sync as producer
 from ringlog.client.protocol.groups import LIMITS
+from ringlog.client.protocol.health import Problem
 from ringlog.client.runtime import config
 from ringlog.storage import types
 
@@ -188,6 +189,8 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         cluster_info.ClusterStatus,
         cluster_info.BrokerStatus,
         cluster_info.TopicTrouble,
+        Problem,
+        cluster_info.StopCheck,
         cluster_info.Plan,
         cluster_info.PlanMove,
         group_info.GroupListing,

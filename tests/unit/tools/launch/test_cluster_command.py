@@ -151,8 +151,8 @@ def test_status_of_healthy_cluster_exits_with_0(capsys: pytest.CaptureFixture[st
         ({}, "healthy"),
         ({"warnings": ("too few replicas",), "is_at_risk": True}, "AT RISK"),
         ({"warnings": ("it is weak",)}, "healthy, with warnings"),
-        ({"brokers": (ONE, TWO)}, "healthy, with warnings"),
-        ({"brokers": (msgspec.structs.replace(ONE, registered=False),)}, "healthy, with warnings"),
+        ({"brokers": (ONE, TWO)}, "AT RISK"),
+        ({"brokers": (msgspec.structs.replace(ONE, registered=False),)}, "AT RISK"),
         ({"troubles": (TopicTrouble("o", 0, "bad"),)}, "NOT healthy: 1 problem with topics"),
     ],
 )
@@ -206,7 +206,13 @@ def test_status_truncates_long_list_of_topic_problems(
 def test_json_status_contains_all_fields(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["cluster", "status", "--json"]) == Exit.DONE
     found = json.loads(capsys.readouterr().out)
-    assert set(found) == {*ClusterStatus.__struct_fields__, "is_healthy", "plans", "balancer"}
+    assert set(found) == {
+        *ClusterStatus.__struct_fields__,
+        "is_healthy",
+        "problems",
+        "plans",
+        "balancer",
+    }
     assert found["brokers"][1]["connected"] is False
     assert found["is_healthy"] is True
 

@@ -1,0 +1,232 @@
+"""Looks for the problems that only this broker can see, and publishes them about once a second.
+
+To add one, give it a kind in `client.protocol.health` and yield it from `_find`. The status,
+`doctor`, the console, the metrics and the alerts of every broker then show it.
+"""
+
+from collections.abc import Callable, Hashable, Iterator, Mapping
+from itertools import islice
+
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.cluster.member import Cluster
+from ringlog.broker.cluster.site import SiteGuard
+from ringlog.broker.config.tls import expiry_warning
+from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.health import group_health
+from ringlog.broker.health.progress import LeaderProgress
+from ringlog.broker.health.reports import ProblemReports
+from ringlog.broker.health.wording import some_partitions
+from ringlog.broker.replicas.manager import PartitionManager
+from ringlog.broker.replicas.slots import ReplicaSlot
+from ringlog.broker.runtime.interface import Timer
+from ringlog.broker.scheduled.service import ScheduleService
+from ringlog.client.protocol.health import Problem, broken_link, problem
+from ringlog.client.protocol.mirror import DIFFERS
+
+INTERVAL_MS = 1_000
+SLICE = 200
+"""The number of replicas or groups after which a pass pauses, so that requests are served."""
+PAUSE_MS = 10
+
+STUCK_MS = 10_000
+"""Work that has waited this long is stuck. A failover takes less."""
+CONNECT_MS = 2_000
+"""The time that a new broker gets to connect, before the others hear of a missing link."""
+GROUP_PASSES = 5
+"""Groups that were not stuck are checked only in one of this many passes."""
+
+IMMEDIATE_KINDS = frozenset({"mirror", "backup", "missing_topic", "certificate"})
+"""The kinds that `immediate_problems` finds."""
+
+
+def immediate_problems(context: Context, site: SiteGuard) -> Iterator[Problem]:
+    """Yield those of this broker's problems that need no observation over time."""
+    now_ms = context.runtime.now_ms()
+    for text in site.differences()[1]:
+        yield problem("mirror", DIFFERS + text)
+    for text in context.backup.warnings(now_ms, context.config.backup_interval_ms):
+        yield problem("backup", text)
+    for text in context.missing_topics.warnings(context.registry.view().topics):
+        yield problem("missing_topic", text)
+    me = context.broker_id
+    for setting, expires_ms in list(context.certificate_expiry.items()):
+        if text := expiry_warning(setting, expires_ms, now_ms):
+            yield problem("certificate", f"broker {me}: {text}", broker_id=me)
+
+
+class HealthMonitor:
+    """Checks the work that this broker leads or coordinates. Reactor thread only."""
+
+    def __init__(
+        self,
+        context: Context,
+        cluster: Cluster,
+        partitions: PartitionManager,
+        *,
+        site: SiteGuard,
+        schedules: ScheduleService,
+        coordinators: Callable[[], Mapping[int, CoordinatorContext]],
+    ) -> None:
+        self.reports = ProblemReports(cluster.gossip, context.broker_id)
+        self._context = context
+        self._runtime = context.runtime
+        self._cluster = cluster
+        self._partitions = partitions
+        self._site = site
+        self._schedules = schedules
+        self._coordinators = coordinators
+        self._progress: dict[ReplicaSlot, LeaderProgress] = {}
+        self._since_ms: dict[Hashable, int] = {}
+        """When each condition of the running pass was first seen."""
+        self._previous_since_ms: dict[Hashable, int] = {}
+        self._passes = 0
+        self._timer: Timer | None = None
+
+    def start(self) -> None:
+        """Schedule the first pass."""
+        self._schedule(INTERVAL_MS, self._find(), [])
+
+    def stop(self) -> None:
+        """Stop checking."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _schedule(
+        self, delay_ms: int, steps: Iterator[Problem | None], found: list[Problem]
+    ) -> None:
+        def run_slice() -> None:
+            results = list(islice(steps, SLICE))
+            found.extend(filter(None, results))
+            if len(results) == SLICE:
+                self._schedule(PAUSE_MS, steps, found)
+            else:
+                self.reports.publish(found)
+                self._schedule(INTERVAL_MS, self._find(), [])
+
+        self._timer = self._runtime.call_at(self._runtime.monotonic_ms() + delay_ms, run_slice)
+
+    def _find(self) -> Iterator[Problem | None]:
+        """Make one pass. Anything can change at a `yield`, so each check iterates over copies."""
+        self._passes += 1
+        self._previous_since_ms = self._since_ms
+        self._since_ms = {}
+        yield from self._replication()
+        yield from self._groups()
+        yield from self._links()
+        yield from self._scheduled_records()
+        yield from self._transactions()
+        yield from self._moves()
+        yield from self._lease()
+        yield from immediate_problems(self._context, self._site)
+
+    def _has_lasted(self, condition: Hashable, duration_ms: int) -> bool:
+        """Note that a condition holds, and return True if it has in every pass for this long."""
+        now_ms = self._runtime.monotonic_ms()
+        self._since_ms[condition] = self._previous_since_ms.get(condition, now_ms)
+        return now_ms - self._since_ms[condition] >= duration_ms
+
+    def _replication(self) -> Iterator[Problem | None]:
+        """Announce the lagging followers of each partition, and report stalled commits."""
+        before = self._progress
+        self._progress = {}
+        stalled = []
+        for slot in list(self._partitions.slots()):
+            yield None
+            partition = slot.partition
+            if partition is None or partition.closed_by is not None or not partition.is_leader:
+                slot.lagging = ()
+                continue
+            progress = before.get(slot)
+            if progress is None or progress.epoch != partition.leader_epoch:
+                progress = LeaderProgress(partition.leader_epoch)
+            self._progress[slot] = progress
+            now_ms = self._runtime.monotonic_ms()
+            lagging = progress.lagging(slot, partition, now_ms)
+            if lagging != slot.lagging:
+                slot.lagging = lagging
+                self._partitions.on_state_change(partition)
+            if progress.stalled_ms(partition, now_ms) >= STUCK_MS:
+                stalled.append(str(partition.key))
+        if stalled:
+            me = self._context.broker_id
+            text = (
+                f"writes have waited for over {STUCK_MS // 1000} s in {some_partitions(stalled)}: "
+                f"no majority stores what broker {me} appends; check the replicas' brokers, "
+                "disks and links"
+            )
+            yield problem("commits_stalled", text, broker_id=me)
+
+    def _groups(self) -> Iterator[Problem | None]:
+        checks_all = self._passes % GROUP_PASSES == 0
+        for coordinator in list(self._coordinators().values()):
+            for group_id in list(coordinator.groups):
+                condition = ("group", group_id)
+                if not checks_all and condition not in self._previous_since_ms:
+                    continue
+                yield None
+                group = coordinator.groups.get(group_id)
+                if coordinator.is_dropped or group is None or not len(group.membership):
+                    continue
+                # A consumer may well start before its topic is created.
+                topics = coordinator.topics()
+                subscribed = [name for name in group.membership.subscribed() if name in topics]
+                health = group_health(group_id, group, coordinator, subscribed)
+                if health.state == "stuck" and self._has_lasted(condition, STUCK_MS):
+                    text = f"group {group_id!r} is stuck: {health.why}; {health.hint}"
+                    yield problem("group_stuck", text)
+
+    def _links(self) -> Iterator[Problem]:
+        routing = self._cluster.routing
+        for broker in routing.brokers():
+            if routing.is_connected(broker.broker_id):
+                continue
+            if self._has_lasted(("link", broker.boot_id, broker.broker_id), CONNECT_MS):
+                yield broken_link(self._context.broker_id, broker.broker_id)
+
+    def _scheduled_records(self) -> Iterator[Problem]:
+        for scheduler in filter(None, list(self._schedules.schedulers.values())):
+            # A record may be scheduled for a time in the past, so lateness alone proves nothing.
+            is_late = scheduler.is_closed or scheduler.lateness_ms() >= INTERVAL_MS
+            if is_late and self._has_lasted(("scheduled", scheduler.topic), STUCK_MS):
+                text = (
+                    f"scheduled records of topic {scheduler.topic} have been overdue for over "
+                    f"{STUCK_MS // 1000} s; check that its partitions accept records, and read "
+                    f"the log of broker {self._context.broker_id}"
+                )
+                yield problem("scheduled_late", text, topic=scheduler.topic)
+
+    def _transactions(self) -> Iterator[Problem]:
+        held: dict[tuple[str, str], list[str]] = {}
+        for partition, (offset, transaction) in self._partitions.blocked.items():
+            if partition.closed_by is None and partition.stable_end == offset:
+                is_stuck = self._has_lasted(("transaction", partition, offset), STUCK_MS)
+                kind = "transaction_stuck" if is_stuck else "transaction_open"
+                held.setdefault((kind, transaction), []).append(str(partition.key))
+        for (kind, transaction), names in held.items():
+            text = (
+                f"{transaction} holds up the readers of {some_partitions(names)}; "
+                "see ringlog transaction list"
+            )
+            yield problem(kind, text)
+
+    def _moves(self) -> Iterator[Problem]:
+        cluster = self._cluster
+        registry = self._context.registry
+        if not cluster.controller.is_active:
+            return
+        if cluster.balancer.decision.is_stuck:
+            yield problem("moves_blocked", f"healing is stuck: {cluster.balancer.decision.text}")
+        if cluster.reassigner.plan is not None:
+            moves = cluster.moves.progress(registry.view(), registry.membership())
+            is_blocked = any(one.obstacle is not None for one in moves.values())
+            if is_blocked and self._has_lasted("moves", STUCK_MS):
+                text = "a replica move makes no progress; ringlog cluster status gives the reason"
+                yield problem("moves_blocked", text)
+
+    def _lease(self) -> Iterator[Problem]:
+        site = self._site.current()
+        lacks_lease = site is not None and site.role == "primary" and not self._site.is_writable
+        if lacks_lease and self._has_lasted("lease", STUCK_MS):
+            me = self._context.broker_id
+            text = f"broker {me} refuses writes without the site's lease; see ringlog mirror status"
+            yield problem("site_lease", text, broker_id=me)
