@@ -11,6 +11,22 @@ groups:
           summary: "Broker {{ $labels.instance }} is down or does not respond"
           description: "Read its log and restart it. Run: ringlog cluster status"
 
+      - alert: RinglogWorkStuck
+        expr: max by (job, kind) (ringlog_problems{severity="stuck"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Work is stuck: {{ $value }} problems of the kind {{ $labels.kind }}"
+          description: "Run: ringlog cluster status"
+
+      - alert: RinglogAtRisk
+        expr: max by (job, kind) (ringlog_problems{severity="at_risk"}) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster is at risk: {{ $value }} problems of the kind {{ $labels.kind }}"
+          description: "Run: ringlog cluster status"
+
       - alert: RinglogPartitionsLeaderless
         expr: max by (job) (ringlog_partitions_leaderless) > 0
         for: 1m

@@ -21,6 +21,8 @@ metadata:
   name: ringlog
 spec:
   maxUnavailable: 1
+  # A broker that is catching up is not ready, so the next drain waits for it.
+  unhealthyPodEvictionPolicy: IfHealthyBudget
   selector:
     matchLabels: {app.kubernetes.io/name: ringlog}
 ---
@@ -33,9 +35,8 @@ spec:
   replicas: 3
   # A pod's ordinal is its broker ID, and 0 is reserved for standalone brokers.
   ordinals: {start: 1}
+  # All pods start together. An update still replaces one at a time, and waits until it is ready.
   podManagementPolicy: Parallel
-  # A ready broker may still be catching up, so a rolling update waits before it stops the next.
-  minReadySeconds: 60
   selector:
     matchLabels: {app.kubernetes.io/name: ringlog}
   template:
@@ -56,6 +57,13 @@ spec:
             - topologyKey: kubernetes.io/hostname
               labelSelector:
                 matchLabels: {app.kubernetes.io/name: ringlog}
+      # Nodes without this label get no broker. Remove the constraint if yours have no zones.
+      topologySpreadConstraints:
+        - topologyKey: topology.kubernetes.io/zone
+          maxSkew: 1
+          whenUnsatisfiable: DoNotSchedule
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: ringlog}
       containers:
         - name: broker
           image: ringlog # replace with the name under which you pushed the image
@@ -68,8 +76,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: RINGLOG_BROKER_ID
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+            # Pods get this label from Kubernetes 1.35 on. Without it, each broker is its own rack.
             - name: RINGLOG_RACK
-              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             # The root of a volume may hold other files, such as lost+found.
             - {name: RINGLOG_DATA_DIR, value: /var/lib/ringlog/data}
             - {name: RINGLOG_LISTEN, value: "0.0.0.0:5555"}
@@ -105,6 +114,7 @@ spec:
             httpGet: {path: /healthz, port: metrics}
             timeoutSeconds: 8
             failureThreshold: 6
+          # After a start, /readyz fails until the replicas have caught up.
           readinessProbe:
             httpGet: {path: /readyz, port: metrics}
             timeoutSeconds: 8

@@ -155,7 +155,7 @@ class Routing:
         )
 
     def in_sync(self, topic: TopicInfo, number: int, leader: int) -> list[int]:
-        """Return a partition's brokers, without those whose replica is known to lag or be closed."""
+        """Return a partition's brokers, except where the replica is known to lag or be closed."""
         states = self._gossip.states_of(topic.topic_uuid).get(number, {})
         behind = set(states[leader].lagging if leader in states else ())
         for broker, row in states.items():

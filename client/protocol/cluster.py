@@ -88,7 +88,7 @@ class DescribeClusterResponse(Message):
     is_at_risk: bool = False
     """True if one of `warning_details` is more than a warning."""
     warning_details: list[Problem] | None = None
-    """The kind and severity of the first warnings. Each is a map with the fields of `Problem`."""
+    """The kind and severity of the first warnings."""
 
 
 class MakePlanRequest(Message):

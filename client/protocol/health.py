@@ -43,7 +43,7 @@ KINDS: Final = {
 """The severity of each kind of problem. A later release may add kinds."""
 
 
-class Problem(msgspec.Struct, frozen=True):
+class Problem(msgspec.Struct, array_like=True, frozen=True):
     """One entry in a cluster's list of problems."""
 
     kind: str

@@ -73,7 +73,7 @@ def kubernetes_containers():
             "metadata.name": f"ringlog-{ordinal}",
             "metadata.namespace": NAMESPACE,
             "metadata.labels['apps.kubernetes.io/pod-index']": str(ordinal),
-            "spec.nodeName": f"node-{ordinal}",
+            "metadata.labels['topology.kubernetes.io/zone']": f"zone-{ordinal}",
         }
         name = f"ringlog-{ordinal}.{brokers['serviceName']}"
         pods.append(_pod([name, f"{name}.{NAMESPACE}.svc"], brokers, fields))

@@ -202,3 +202,13 @@ def test_series_limit_keeps_the_groups_with_most_lag(broker, listener, monkeypat
     scrape = scrape_when(listener, "group_lag_records", 2, **BILLING)
     assert scrape("group_lag_records", group="audit", topic="orders") is None
     assert scrape("group_series_omitted") > 0
+
+
+def test_series_limit_keeps_a_live_group_before_abandoned_ones(broker, listener, monkeypatch):
+    monkeypatch.setattr(groups, "MAX_SERIES_PER_METRIC", 1)
+    make_topic(broker.address, "orders", records=2)
+    member(broker, "audit").close()
+    with member(broker) as consumer:
+        consumer.ack(read(consumer, 2)[0])
+        scrape = scrape_when(listener, "group_lag_records", 1, **BILLING)
+    assert scrape("group_lag_records", group="audit", topic="orders") is None

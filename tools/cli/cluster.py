@@ -80,7 +80,8 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
     if as_json:
         facts = {
             "is_healthy": found.is_healthy,
-            "problems": msgspec.to_builtins(found.problems),
+            "problems": [msgspec.structs.asdict(one) for one in found.problems],
+            "warning_details": [msgspec.structs.asdict(one) for one in found.warning_details],
             "plans": msgspec.to_builtins(plans),
         }
         print_json(msgspec.to_builtins(found) | facts | {"balancer": msgspec.to_builtins(balancer)})

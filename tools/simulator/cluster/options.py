@@ -38,6 +38,10 @@ BALANCED_SEEDS: Final = range(3, 2**63, 4)
 DELAYED_MARKS_SEEDS: Final = range(2, 2**63, 3)
 """The seeds in which rounds share a flush of the durable marks, as they do in a busy broker."""
 
+OUTAGES: Final = ("link", "one-way-link", "one-way-broker", "all-links", "hung-disks")
+OUTAGE_SEEDS: Final = range(10, 2**63, 11)
+"""The seeds that also hold one of the `OUTAGES` for a long time, if they have several brokers."""
+
 DAMAGE: Final = frozenset({"flip", "wipe"})
 
 SETTINGS: Final = {
@@ -82,6 +86,8 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The consumer group that reads the topics, or None."""
     is_compacted: bool = False
     """Whether the topics are compacted, and the producers overwrite and delete keys."""
+    outage: str = ""
+    """The lasting fault that follows the recovery from the others, or empty."""
     marks_us: int = 0
     """The shortest time between two flushes of a broker's durable marks."""
     max_down_us: int = 2_500_000
@@ -133,6 +139,8 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
         options = msgspec.structs.replace(options, marks_us=int(MARKS_INTERVAL_S * 1_000_000))
     if seed in COMPACTED_SEEDS:
         options = _compacted(options, random.Random(f"compaction {seed}"))  # noqa: S311  must be repeatable
+    if seed in OUTAGE_SEEDS and brokers > 1:
+        options = msgspec.structs.replace(options, outage=OUTAGES[seed % len(OUTAGES)])
     left = {kind: ms for kind, ms in options.troubles.items() if kind not in without}
     return msgspec.structs.replace(options, troubles=left)
 

@@ -35,13 +35,15 @@ LONGEST_SYNC_US = 2_000_000
 class DiskSpeed:
     """The latency model of one broker's disk. Faults may change `slowness` at any time."""
 
-    __slots__ = ("_random", "marks_us", "slowness", "sync_us")
+    __slots__ = ("_random", "hangs_until_us", "marks_us", "slowness", "sync_us")
 
     def __init__(self, rng: random.Random, sync_us: int, marks_us: int) -> None:
         self._random = rng
         self.sync_us = sync_us
         self.marks_us = marks_us
         self.slowness = 1
+        self.hangs_until_us = 0
+        """No flush round completes before this time."""
 
     def flush_us(self) -> int:
         """Draw the duration of a flush."""
@@ -185,6 +187,7 @@ class VirtualRuntime:
                 self._fail(error)
         needs_sync = any(e.sync for place, e in enumerate(jobs) if place not in refused)
         delay_us = self._speed.flush_us() if needs_sync else 1
+        delay_us = max(delay_us, self._speed.hangs_until_us - self._process.events.now_us)
         self._process.later(delay_us, Kind.DISK, partial(self._sync, jobs), refused)
 
     def _sync(self, jobs: list[_Job], refused: dict[int, Exception]) -> None:

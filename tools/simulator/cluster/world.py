@@ -11,6 +11,7 @@ can report:
 - LIVE: The cluster did not become quiescent in time.
 - BP3, CP: A broker or a client raised an unexpected exception.
 - GR10: A quiescent group changed its members or its assignment.
+- STATUS: Work was stuck for 30 s, and the status of a broker named no problem.
 - FILES: The verifier found damage that no fault had injected.
 - HISTORY: The results that clients received contradict the final logs.
 """
@@ -52,6 +53,7 @@ from ringlog.tools.simulator.cluster.invariants import (
 from ringlog.tools.simulator.cluster.liveness import describe_pending, is_quiescent, replicas_of
 from ringlog.tools.simulator.cluster.network import Network
 from ringlog.tools.simulator.cluster.options import Options, draw_options
+from ringlog.tools.simulator.cluster.outage import Outage
 from ringlog.tools.simulator.cluster.peer_network import PeerNetwork
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.cluster.registry_service import RegistryService
@@ -287,6 +289,8 @@ class ClusterWorld:
                     lambda: is_quiescent(self), RECOVERY_TIMEOUT_US, lambda: describe_pending(self)
                 )
             self._check_group_is_stable()
+            if self.options.outage:
+                self._outage()
             if self.options.ends_dark:
                 self._blackout()
             self._close_group()
@@ -374,6 +378,11 @@ class ClusterWorld:
             process.resume()
         for broker in self.brokers.values():
             self.restart(broker)
+
+    def _outage(self) -> None:
+        Outage(self).run(self.options.outage)
+        self._end_faults()
+        self._until(lambda: is_quiescent(self), RECOVERY_TIMEOUT_US, lambda: describe_pending(self))
 
     def _blackout(self) -> None:
         """Cut the power of all brokers at once, to check that acked records survive."""

@@ -186,4 +186,4 @@ def _options(seed: int, without: Collection[str]) -> Options:
         kind: 3 * ms for kind, ms in options.troubles.items() if factor == 3 or kind not in DAMAGE
     }
     troubles |= {} if "compact" in without else {"compact": 700}
-    return replace(options, topics=topics, troubles=troubles, group=None, acks=ACKS_ALL)
+    return replace(options, topics=topics, troubles=troubles, group=None, acks=ACKS_ALL, outage="")

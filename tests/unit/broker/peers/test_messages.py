@@ -62,7 +62,7 @@ def test_encoding_matches_the_documented_bytes() -> None:
             2,
             3,
             True,
-            [[TOPIC, 3, 2, -1, [5, "cause", "hint", -1, "", -1], None, 0, False]],
+            [[TOPIC, 3, 2, -1, [5, "cause", "hint", -1, "", -1], None, 0, False, [], None]],
             [[TOPIC, -1]],
         ],
     ]

@@ -133,9 +133,7 @@ def test_status_of_healthy_cluster_exits_with_0(capsys: pytest.CaptureFixture[st
     assert main(["cluster", "status"]) == Exit.DONE
     out = capsys.readouterr().out
     rows = rows_of(out)
-    assert out.startswith(
-        "healthy, with warnings\nbroker 1 has no connection to these brokers: 2\n"
-    )
+    assert out.startswith("AT RISK\nbroker 1 has no connection to these brokers: 2\n")
     assert ["controller", "broker 2, epoch 7"] in rows
     assert ["registry", "zk:2181, connected since 1970-01-01 00:00:00 UTC"] in rows
     assert ["deletions", "2 deleted topics still to be removed from offline brokers"] in rows
