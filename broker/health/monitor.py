@@ -17,6 +17,7 @@ from ringlog.broker.health.progress import LeaderProgress
 from ringlog.broker.health.reports import ProblemReports
 from ringlog.broker.health.wording import some_partitions
 from ringlog.broker.replicas.manager import PartitionManager
+from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.slots import ReplicaSlot
 from ringlog.broker.runtime.interface import Timer
 from ringlog.broker.scheduled.service import ScheduleService
@@ -133,8 +134,10 @@ class HealthMonitor:
         for slot in list(self._partitions.slots()):
             yield None
             partition = slot.partition
-            if partition is None or partition.closed_by is not None or not partition.is_leader:
-                slot.lagging = ()
+            if partition is None or partition.closed_by is not None:
+                continue
+            if not partition.is_leader:
+                self._copy_lagging(slot, partition)
                 continue
             progress = before.get(slot)
             if progress is None or progress.epoch != partition.leader_epoch:
@@ -155,6 +158,14 @@ class HealthMonitor:
                 "disks and links"
             )
             yield problem("commits_stalled", text, broker_id=me)
+
+    def _copy_lagging(self, slot: ReplicaSlot, partition: Partition) -> None:
+        """Remember the leader's verdict, so that a failover does not hide a lagging replica."""
+        gossip = self._cluster.gossip
+        number = partition.key.partition
+        if (leader := gossip.leader_of(partition.topic_uuid, number)) is not None:
+            lagging = gossip.states_of(partition.topic_uuid)[number][leader.broker_id].lagging
+            slot.lagging = lagging and tuple(b for b in lagging if b != self._context.broker_id)
 
     def _groups(self) -> Iterator[Problem | None]:
         checks_all = self._passes % GROUP_PASSES == 0

@@ -39,7 +39,8 @@ class LeaderProgress:
         for broker_id, directory in zip(slot.replicas, slot.directories, strict=False):
             if directory == group.me or group.has_caught_up(directory):
                 continue
-            target = before.get(directory) or _Target(group.committed, now_ms)
+            was_late = broker_id in slot.lagging
+            target = before.get(directory) or _Target(group.committed, now_ms, was_late)
             is_late = now_ms - target.since_ms > LAG_MS or not group.is_up(directory)
             # A follower that was late or away stays so until it reaches a target in time.
             if group.has_stored(directory, target.position):

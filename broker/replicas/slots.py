@@ -31,7 +31,7 @@ class ReplicaSlot:
         error: Why the partition is not open. Meaningful only while `partition` is None.
         discarded_end: The end position of a log that was open and is about to be discarded.
         is_dropped: Whether the broker has released the slot. A returning replica gets a new one.
-        lagging: The brokers whose replicas the local leader last found behind or unreachable.
+        lagging: The brokers whose replicas the leader last found behind or unreachable.
         membership_report: The local leader's report on a membership that differs from the
             assignment.
         lowest_lag: The progress of new replicas, used by the leader to detect a stalled copy.

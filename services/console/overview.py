@@ -119,7 +119,10 @@ class Overview:
     @cached_property
     def findings(self) -> list[Finding]:
         """All problems, the severe ones first."""
-        found = [*(_cluster_findings(self.status) if self.status else ()), *self.gaps]
+        found = list(_cluster_findings(self.status)) if self.status else []
+        if any(gap.is_transaction for gap in self.gaps):  # the same warnings, in more detail
+            found = [one for one in found if one.level == "bad" or not one.is_transaction]
+        found += self.gaps
         found += [row.problem for row in self.groups.values() if row.problem]
         found += [
             Finding(

@@ -31,6 +31,10 @@ def test_a_follower_lags_only_after_seconds_and_until_it_has_caught_up():
     assert problems(cluster) == set()
     cluster.advance(4_000)
     assert problems(cluster) == {("replica_lagging", 3)}
+    cluster.partition_on(1).transfer(cluster.directory_id(2))
+    cluster.advance(1_500)
+    assert cluster.leaders() == [2]
+    assert problems(cluster) == {("replica_lagging", 3)}
     cluster.bench(3).hold_flushes = False
     cluster.advance(2_000)
     assert problems(cluster) == set()

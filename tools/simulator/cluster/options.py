@@ -126,6 +126,7 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
         ends_dark=rng.random() < 0.5,
         troubles=troubles,
         group=draw_group(seed),
+        outage=OUTAGES[seed % len(OUTAGES)] if seed in OUTAGE_SEEDS and brokers > 1 else "",
     )
     if options.acks == 1 and random.Random(f"acks {seed}").random() < 0.4:  # noqa: S311  must be repeatable
         options = msgspec.structs.replace(options, acks=0)
@@ -139,8 +140,6 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
         options = msgspec.structs.replace(options, marks_us=int(MARKS_INTERVAL_S * 1_000_000))
     if seed in COMPACTED_SEEDS:
         options = _compacted(options, random.Random(f"compaction {seed}"))  # noqa: S311  must be repeatable
-    if seed in OUTAGE_SEEDS and brokers > 1:
-        options = msgspec.structs.replace(options, outage=OUTAGES[seed % len(OUTAGES)])
     left = {kind: ms for kind, ms in options.troubles.items() if kind not in without}
     return msgspec.structs.replace(options, troubles=left)
 
