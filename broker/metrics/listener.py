@@ -16,7 +16,7 @@ import logging
 import socket
 import socketserver
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
 from typing import Any, NamedTuple
@@ -108,7 +108,7 @@ class MetricsListener(socketserver.ThreadingTCPServer):
                 status = HTTPStatus.OK if is_alive else HTTPStatus.SERVICE_UNAVAILABLE
                 return _Page(status, f"{state}\n".encode())
             if path == "/readyz":
-                why: str = self._reactor.call(lambda done: done(self.obstacle()))
+                (why,) = self._reactor.scan(self._obstacles())
                 status = HTTPStatus.SERVICE_UNAVAILABLE if why else HTTPStatus.OK
                 return _Page(status, f"{why or 'ok'}\n".encode())
             if path == "/healthz":
@@ -127,6 +127,9 @@ class MetricsListener(socketserver.ThreadingTCPServer):
         except Exception:  # noqa: BLE001  a bug must fail only this request
             _log.exception("cannot serve %s; this is a bug of the broker, please report it", path)
             return _Page(HTTPStatus.INTERNAL_SERVER_ERROR, b"internal error; see the log\n")
+
+    def _obstacles(self) -> Iterator[str]:
+        yield self.obstacle()
 
     def _run(self) -> None:
         while not self._closed.is_set():

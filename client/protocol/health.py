@@ -52,11 +52,11 @@ class Problem(msgspec.Struct, array_like=True, frozen=True):
     """`stuck` (some work cannot go on), `at_risk` (a safeguard is missing) or `warning`."""
     text: str
     """What is wrong, and what to do about it."""
-    broker_id: int = -1
+    broker_id: Int64 = -1
     """The broker that it concerns, or -1."""
     topic: str = ""
     """The topic that it concerns, or empty."""
-    partition: int = -1
+    partition: Int64 = -1
     """The partition that it concerns, or -1."""
 
 

@@ -53,7 +53,6 @@ from ringlog.tools.simulator.cluster.invariants import (
 from ringlog.tools.simulator.cluster.liveness import describe_pending, is_quiescent, replicas_of
 from ringlog.tools.simulator.cluster.network import Network
 from ringlog.tools.simulator.cluster.options import Options, draw_options
-from ringlog.tools.simulator.cluster.outage import Outage
 from ringlog.tools.simulator.cluster.peer_network import PeerNetwork
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.cluster.registry_service import RegistryService
@@ -61,6 +60,7 @@ from ringlog.tools.simulator.cluster.virtual_runtime import DiskSpeed
 from ringlog.tools.simulator.cluster.workload import EndOffsetPoller, Producer, Reader
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedDisk
+from ringlog.tools.simulator.outage import Outage
 from ringlog.tools.simulator.violation import Violation
 
 if TYPE_CHECKING:
