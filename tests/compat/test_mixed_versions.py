@@ -29,6 +29,7 @@ from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clusters import LONG_SESSION, status_of, wait_for_brokers
 from tests.fixtures.replicated_cluster import make_topic, wait_until_in_sync
 from tests.kafka import clients as kafka
+from tests.metrics.scraping import get
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(400)]
 
@@ -406,3 +407,23 @@ def test_a_backup_notices_a_coordinator_that_cannot_pause(release, tmp_path):
             assert "cannot be paused" in source.pause_commits(1, 100)
     finally:
         broker.stop()
+
+
+@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
+def test_an_upgraded_broker_becomes_ready_among_older_ones(release, zookeeper, tmp_path):
+    programs = dict.fromkeys((1, 2), python(release, RUN_CLI))
+    metrics = f"127.0.0.1:{free_port()}"
+    with LocalCluster(tmp_path, zookeeper.hosts, programs=programs) as cluster:
+        wait_for_brokers(cluster)
+        make_topic(cluster, "t")
+        cluster.stop_broker(3)
+        with BatchProducer(cluster.addresses) as producer:
+            producer.send("t", b"missed").result()
+        cluster.broker(3).settings = {"RINGLOG_METRICS_LISTEN": metrics}
+        cluster.start_broker(3)
+        wait_until(lambda: get(metrics, "/readyz")[0] == 200, "readiness")
+        wait_until(lambda: not any(status_of(a).problems for a in cluster.addresses), "health")
+        for address in cluster.addresses[1:]:
+            asked = processes.ringlog("cluster", "can-stop", "--broker=1", "--wait", "-b", address)
+            assert asked.returncode != 0
+            assert b"upgrade" in asked.stdout + asked.stderr

@@ -1,6 +1,6 @@
 """Holds one fault for a long time, and checks that the status names a problem if work is stuck.
 
-The faults in `cluster.faults` end within seconds, and hide work that waits for as long as they last.
+The faults in `cluster.faults` end within seconds, and hide work that waits until they end.
 Whether work is stuck is judged by what the clients get done, not by what the brokers believe.
 """
 

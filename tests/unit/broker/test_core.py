@@ -190,6 +190,9 @@ def test_retention_pass_is_split_into_slices() -> None:
     class Spy:
         key = TopicPartition("t", 0)
 
+        def expire_producers(self) -> bool:
+            return False
+
         def apply_retention(self, now_ms: int, *, is_copy: bool) -> None:
             looked_at.append(bench.clock_ms)
 
