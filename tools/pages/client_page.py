@@ -366,7 +366,7 @@ def _result(cls: type) -> list[str]:
     for field, meaning in _fields(node):
         if not meaning:
             raise ValueError(f"{cls.__name__}.{ast.unparse(field.target)} has no docstring")
-        kind = ast.unparse(field.annotation).replace("|", r"\|")
+        kind = ast.unparse(field.annotation).replace("Int64", "int").replace("|", r"\|")
         lines.append(f"| `{ast.unparse(field.target)}` | `{kind}` | {meaning} |")
     return [*lines, "", *_methods(cls)]
 
