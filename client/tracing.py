@@ -1,4 +1,4 @@
-"""OpenTelemetry spans from `send` to the handler. Needs `pip install ringlog[tracing]`.
+"""OpenTelemetry spans from `send` to the handler. Needs the extra `tracing`.
 
 The trace context travels in the record's headers, written by the global propagator, which by
 default sets W3C `traceparent`. It therefore survives retries, dead-lettering and redrives. Spans
@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
 from ringlog import __version__
+from ringlog._extras import install_command
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.aio.producer import AsyncBatchProducer
 from ringlog.client.producer.delivery import Delivery, failure, outcome
@@ -25,7 +26,7 @@ try:
     from opentelemetry import context, propagate, trace
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
-        "ringlog.client.tracing needs OpenTelemetry; run: pip install 'ringlog[tracing]'",
+        f"ringlog.client.tracing needs OpenTelemetry; run: {install_command('tracing')}",
         name=error.name,
     ) from error
 

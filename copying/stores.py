@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Protocol
 
+from ringlog._extras import install_command
 from ringlog.client.runtime.config_error import ConfigError
 from ringlog.copying.store_url import URL_HINT, StoreUrl, parse_store_url
 from ringlog.storage.fs.object_folder import ObjectFolder
@@ -57,7 +58,7 @@ def open_store(text: str) -> ObjectStore:
     if not url.bucket:
         return ObjectFolder(url.path)
     if importlib.util.find_spec("obstore") is None:
-        raise ConfigError("an s3:// URL needs obstore", hint="run pip install 'ringlog[s3]'")
+        raise ConfigError("an s3:// URL needs obstore", hint=f"run {install_command('s3')}")
     # Without keys, obstore would ask the cloud's metadata service.
     if "credentials" not in url.options and not all(map(os.environ.get, _KEY_VARIABLES)):
         raise ConfigError(

@@ -1,4 +1,4 @@
-"""Redrive: send each dead letter back to its source topic exactly once.
+"""Redrive: send each pending dead letter back to its source topic.
 
 Progress is stored as the acks of a dedicated consumer group. Each batch goes through these steps:
 

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from ringlog._extras import install_command
 from ringlog.client import InvalidArgument
 from ringlog.client.topic_info import TopicInfo
 from ringlog.queue.connection import Connection
@@ -74,7 +75,7 @@ def _import_lance() -> "type[LanceStore]":
         from ringlog.queue.lance_store import LanceStore
     except ModuleNotFoundError as error:
         raise ImportError(
-            f"the lance backend needs the package {error.name}: pip install 'ringlog[lance]'"
+            f"the lance backend needs the package {error.name}: {install_command('lance')}"
         ) from error
     return LanceStore
 

@@ -2,9 +2,11 @@
 
 import importlib.util
 
+from ringlog._extras import install_command
+
 if importlib.util.find_spec("fastavro") is None:
     raise ModuleNotFoundError(
-        "Schemas need the module 'fastavro'. Install it with: pip install 'ringlog[schemas]'",
+        f"Schemas need the module 'fastavro'. Install it with: {install_command('schemas')}",
         name="fastavro",
     )
 

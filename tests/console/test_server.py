@@ -74,7 +74,7 @@ def test_command_explains_what_it_cannot_do(broker, capsys, monkeypatch):
     assert "--tls-key: " in error_of("127.0.0.1:0", "--tls-key", "a", "--tls-certificate", "b")
     assert "another process is listening" in error_of(broker.address)
     monkeypatch.setitem(sys.modules, "uvicorn", None)
-    assert "pip install 'ringlog[console]'" in error_of("127.0.0.1:0")
+    assert "pip install 'jinja2>=3.1' 'starlette" in error_of("127.0.0.1:0")
 
 
 @pytest.mark.cluster

@@ -112,4 +112,4 @@ def test_missing_opentelemetry_names_the_extra():
     done = subprocess.run(
         [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False
     )
-    assert "pip install 'ringlog[tracing]'" in done.stderr.splitlines()[-1]
+    assert "pip install 'opentelemetry-api>=1.20'" in done.stderr.splitlines()[-1]

@@ -7,6 +7,7 @@ from contextlib import closing
 import pytest
 import redis
 
+from ringlog._extras import install_command
 from ringlog.pubsub import LoginRefused, SubscriptionBusy, add_args, dead_letter_topic, get_pubsub
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.processes import run_program
@@ -249,5 +250,5 @@ for name in sys.argv[1:]:
         *(names := ["pulsar", "mqtt", "kafka", "rabbitmq", "redis"]),
     )
     assert [line.rpartition(": ")[2] for line in done.stdout.splitlines()] == [
-        f"pip install 'ringlog[{name}]'" for name in names
+        install_command(name) for name in names
     ], done.stderr

@@ -92,7 +92,7 @@ async def test_invalid_backend_arguments_create_nothing(broker, monkeypatch):
     monkeypatch.setitem(sys.modules, "lance", None)
     for module in ("lance_store", "lance_dataset"):
         monkeypatch.delitem(sys.modules, f"ringlog.queue.{module}", raising=False)
-    with pytest.raises(ImportError, match=r"pip install 'ringlog\[lance\]'"):
+    with pytest.raises(ImportError, match=r"pip install 'pylance>="):
         await queue.write("q", backend="lance")
     with pytest.raises(TypeError, match="lacks the async methods put, flush"):
         queue.register_backend("dict", dict)

@@ -27,7 +27,7 @@ def command(
 ) -> None:
     """Serve a web console for topics, groups and dead letters.
 
-    Needs `pip install 'ringlog[console]'`. The console prints its address, logs every change to
+    Needs the extra `console`. The console prints its address, logs every change to
     standard error and runs until Ctrl-C. If the brokers require keys, each user logs in with their
     key file and has their own rights. Otherwise, anyone who can connect to it can use it.
 

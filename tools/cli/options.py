@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import click
 
+from ringlog._extras import install_command
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.units import Quantity, parse_time
 
@@ -137,7 +138,7 @@ def require_extra(what: str, extra: str, *libraries: str) -> None:
     """Raise InvalidArgument, with the command that installs it, if a library is missing."""
     for library in libraries:
         if importlib.util.find_spec(library) is None:
-            hint = f"run pip install 'ringlog[{extra}]'"
+            hint = f"run {install_command(extra)}"
             raise InvalidArgument(f"{what} needs {library}", hint=hint)
 
 

@@ -27,7 +27,7 @@ def command(
 ) -> None:
     """Serve a schema registry with Confluent's REST API, for Avro, JSON Schema and Protobuf.
 
-    Needs `pip install 'ringlog[schemas]'`. It prints its address and runs until Ctrl-C. Several
+    Needs the extra `schemas`. It prints its address and runs until Ctrl-C. Several
     instances can share one topic. If the brokers require keys, clients log in with theirs, and a
     subject follows the rights of its topic.
 

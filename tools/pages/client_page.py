@@ -75,8 +75,8 @@ The default is the environment variable `RINGLOG_BOOTSTRAP_SERVERS` if it is set
   `dict(record.headers)` if no name repeats.
 - **Timestamps** are milliseconds since the Unix epoch. Arguments that end in `_ms` are in
   milliseconds, but `timeout` is in seconds.
-- **`create_topic` raises `TopicExists` if the topic already exists.** Catch the error, and check
-  the topic's partitions and settings with `describe_topic`. If another program is still creating
+- **`create_topic` raises `TopicExists` if the topic already exists.** Pass `exist_ok=True`, and
+  check the topic's partitions and settings with `describe_topic`. If another program is creating
   the topic, `send` and `subscribe` wait for it.
 
 ## Closing clients
@@ -113,9 +113,11 @@ are internal** and may change or move in any release.
 2. The other types that these pages name, imported from the module given in their section. Three
    return types have no section: `ringlog.client.messages.DescribeBrokerResponse`, and
    `DigestReplicaResponse` and `ForceReplicaResponse` from `ringlog.client.replica_messages`.
-3. `cli` and `main` from `ringlog.tools.cli`.
-4. The classes, functions and constants of the modules below that `tests/compat/api_0_1_0.json`
-   lists.
+3. The exported and documented names of `ringlog.pubsub`, `ringlog.queue`, `ringlog.testing`,
+   `ringlog.envelope`, `ringlog.idempotency`, `ringlog.schemas` and `ringlog.celery`, and `cli` and
+   `main` from `ringlog.tools.cli`.
+4. The classes, functions and constants of the modules below that any release's API snapshot in
+   `tests/compat` lists.
 
 | package | supported modules |
 |---|---|

@@ -3,6 +3,7 @@
 import importlib
 from typing import TYPE_CHECKING
 
+from ringlog._extras import install_command
 from ringlog.pubsub.errors import MissingExtra
 
 if TYPE_CHECKING:
@@ -29,7 +30,7 @@ def load_backend(name: str) -> "type[Backend]":
     except ModuleNotFoundError as error:
         raise MissingExtra(
             f"The {name} backend needs the module {error.name!r}. "
-            f"Install it with: pip install 'ringlog[{name}]'",
+            f"Install it with: {install_command(name)}",
             name=error.name,
         ) from error
     backend: type[Backend] = getattr(module, BACKENDS[name])

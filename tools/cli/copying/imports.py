@@ -80,7 +80,7 @@ def kafka(
 
     Kafka is only read. The copies are closed to producers until the import has caught up and has
     compared both sides. Run the same command again to continue after a kill, or to fetch what is
-    new. Needs the extra `ringlog[kafka]`.
+    new. Needs the extra `kafka`.
 
     Exit codes: 0 done; 1 the dry run found a conflict, the sides differ, or Kafka was still being
     written at the cut-over; 3 the import was refused.
