@@ -177,6 +177,9 @@ class Promoter:
             if there.record.epoch > here.record.epoch:
                 raise MirrorRefused(f"the site at {source.servers} is not the target's primary")
             check_pair(here, there)
+            if self._is_automatic and 2 * len(here.partitions) < len(here.partition_keys()):
+                # A drain could only time out, and the expired leases have stopped its writes.
+                raise MirrorRefused("most partitions of the source have no leader")
             if there.record.epoch < here.record.epoch or not here.record.peer:
                 join(source, target, here, there, Options())
                 raise MirrorConflict("the sites had to be paired first", hint="try again")
