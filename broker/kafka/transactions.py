@@ -143,6 +143,7 @@ async def end_transaction(request: kafka.EndTxnRequest, call: Call) -> kafka.End
             call.client.is_ending = True
             raise Refused(Code.NOT_COORDINATOR)
         # Nothing may be awaited between that check and the decision, which `native` makes at once.
+        # If a backup delays it, the coordinator checks that the transaction is still the same.
         if (await call.native(end, wire.EndTransactionResponse)).committed != request.committed:
             raise Refused(Code.INVALID_TXN_STATE)
     return kafka.EndTxnResponse(0, outcome.code)

@@ -222,7 +222,7 @@ class TransactionCoordinator:
         name = request.transactional_id
         try:
             if request.commit:
-                await self._pause.wait()
+                await self._wait_for_backup(name)
             response = await self._confirmed(partial(self._end, request))
         except BrokerError as error:
             state = self._stored.ids.get(name)
@@ -236,6 +236,18 @@ class TransactionCoordinator:
         if response.committed:
             self._check_lease()
         return response
+
+    async def _wait_for_backup(self, name: str) -> None:
+        """Delay a commit during a pause, but never into the id's next transaction.
+
+        A client may give up on the request, end its transaction on another connection, and open
+        the next one. `may_be_delayed` was asked before the wait, and so cannot notice that.
+        """
+        before = self._stored.ids.get(name)
+        await self._pause.wait()
+        after = self._stored.ids.get(name)
+        if before is not None and after is not None and before.number != after.number:
+            raise Busy(f"{name!r} began another transaction while this commit waited for a backup")
 
     def _end(self, request: wire.EndTransactionRequest) -> wire.EndTransactionResponse:
         name, commit = request.transactional_id, request.commit

@@ -2,6 +2,7 @@
 
 import shutil
 from concurrent.futures import ThreadPoolExecutor, wait
+from copy import copy
 
 import pytest
 
@@ -18,8 +19,9 @@ from tests.fixtures import gaps
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
+from tests.kafka.wire import KafkaBroker
 from tests.transactions.kafka_writer import KAFKA, Writer
-from tests.transactions.raw import RawProducer, call
+from tests.transactions.raw import RawProducer, WireProducer, call
 
 pytestmark = pytest.mark.full
 
@@ -187,3 +189,26 @@ def test_with_keys_the_backup_sees_the_transactions_and_pauses_commits(site):
     with site.target() as target:
         site.restore(target, "--at", at)
         assert values(target.address, "t") == [b"committed"]
+
+
+def test_a_commit_that_waited_in_a_pause_does_not_end_the_next_transaction(tmp_path, monkeypatch):
+    monkeypatch.setattr(tx, "MAX_PAUSE_MS", 30_000)
+    number = coordinator_partition("id")
+    with (
+        KafkaBroker(tmp_path) as broker,
+        broker.client() as client,
+        broker.wire() as old,
+        ThreadPoolExecutor() as pool,
+    ):
+        make_topic(broker.address, "t")
+        producer = WireProducer(old)
+        assert producer.add("t") == [0]
+        call(client, tx.PauseCommitsRequest(number, 1, 30_000))
+        commit = pool.submit(copy(producer).end, True)
+        assert not wait([commit], 0.3).done
+        with broker.wire() as producer.wire:
+            assert producer.end(False) == 0
+            until(lambda: producer.add("t") == [0])
+            call(client, tx.PauseCommitsRequest(number, 1, 0))
+            assert commit.result() != 0
+            assert producer.describe().transaction_state == "Ongoing"
