@@ -76,7 +76,8 @@ def _idle(_run):
 def disturbed_round(run):
     """Write, commit and compact between the reads of a round, and restore its checkpoint."""
     rng = run.rng
-    actions = rng.choices([_work, steps.produce, steps.compact, _idle], [3, 2, 1, 3], k=7)
+    compact = _idle if run.open else steps.compact
+    actions = rng.choices([_work, steps.produce, compact, _idle], [3, 2, 1, 3], k=7)
     broken = rng.choice([None, None, TOPIC, run.load.result])
     what = rng.choice(["records", "ends"])
     run.note(type(run.load).__name__, [one.__name__ for one in actions], f"no {what} of {broken}")
@@ -93,10 +94,10 @@ def disturbed_round(run):
         stack.callback(spare.stop)
         run.restore(status, spare)
         if not status.problems:
-            _check_earlier_state(spare, run.model, ends)
+            _check_earlier_state(spare, run.model, ends, run.open)
 
 
-def _check_earlier_state(system, model, ends):
+def _check_earlier_state(system, model, ends, opened):
     """Each restored partition is as it was at some time after it had reached `ends`."""
     records = system.replay()
     rows = system.admin.describe_topic(TOPIC).partitions
@@ -104,6 +105,8 @@ def _check_earlier_state(system, model, ends):
         assert ends[number] <= row.log_end <= log.end, f"partition {number} ends at {row.log_end}"
         log.forget_compaction()
         log.keep(range(row.log_end))
+        if opened and opened.partition == number:  # the model already has its later outcome
+            log.keep(log.entries.keys() - {opened.first})
         own = [(one.offset, content_of(one)) for one in records if one.partition == number]
         checks.check_read(log, own, f"a replay of the restored partition {number}")
 

@@ -25,6 +25,7 @@ SHARE = 0.3
 STAYS_OPEN = {
     *("produce", "transact", "schedule", "cancel_scheduled", "add_partition", "restart"),
     *("toggle_mirror", "restart_standby"),
+    *("back_up", "disturbed_round"),
 }
 """The steps that need no record behind the transaction."""
 
