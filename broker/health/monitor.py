@@ -23,6 +23,7 @@ from ringlog.broker.runtime.interface import Timer
 from ringlog.broker.scheduled.service import ScheduleService
 from ringlog.client.protocol.health import Problem, broken_link, problem
 from ringlog.client.protocol.mirror import DIFFERS
+from ringlog.client.protocol.transactions import BLOCKED_HINT
 
 INTERVAL_MS = 1_000
 SLICE = 200
@@ -214,10 +215,7 @@ class HealthMonitor:
                 kind = "transaction_stuck" if is_stuck else "transaction_open"
                 held.setdefault((kind, transaction), []).append(str(partition.key))
         for (kind, transaction), names in held.items():
-            text = (
-                f"{transaction} holds up the readers of {some_partitions(names)}; "
-                "see ringlog transaction list"
-            )
+            text = f"{transaction} holds up the readers of {some_partitions(names)}; {BLOCKED_HINT}"
             yield problem(kind, text)
 
     def _moves(self) -> Iterator[Problem]:

@@ -4,6 +4,7 @@ from ringlog.broker.health import monitor
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.cluster_info import ClusterStatus
 from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.transactions import BLOCKED_HINT
 from ringlog.services.console.overview import Overview
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.cli import main
@@ -69,6 +70,7 @@ def test_every_tool_shows_a_transaction_that_holds_up_readers(tmp_path, monkeypa
     monkeypatch.setattr(monitor, "INTERVAL_MS", 50)
     monkeypatch.setattr(monitor, "STUCK_MS", 100)
     text = "the transaction of 'billing' holds up the readers of 1 partition, for example t-0"
+    text += f"; {BLOCKED_HINT}"
     with (
         InProcessBroker(tmp_path, metrics_listen="127.0.0.1:0") as broker,
         Admin(broker.address) as admin,
