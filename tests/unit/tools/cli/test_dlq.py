@@ -46,8 +46,8 @@ class Admin:
     def describe_topic(self, name: str) -> SimpleNamespace:
         owner = {"ringlog.dead_letter_of": "aa:billing"} if name.endswith(".dlq") else {}
         partitions = [
-            SimpleNamespace(high_watermark=5, log_start=2, error=None),
-            SimpleNamespace(high_watermark=-1, log_start=-1, error=self.silence),
+            SimpleNamespace(held_back=0, high_watermark=5, log_start=2, error=None),
+            SimpleNamespace(held_back=0, high_watermark=-1, log_start=-1, error=self.silence),
         ]
         topic_uuid = b"\xbb" if owner else self.source_uuid
         return SimpleNamespace(
