@@ -5,7 +5,7 @@ A replica is addressed by its partition and the UUID of its broker's data direct
 - Messages without a payload are collected during an event-loop iteration, and sent to each broker
   together on the control link.
 - Messages with a payload (appends and resets) wait in a bounded `BulkQueue` per broker, and are
-  sent on the bulk link.
+  sent on the bulk link. So are probes, while that link is up.
 - An incoming message goes to the replica that is registered for its partition, provided that the
   registry lists the sender's data directory.
 - Broker heartbeats (`broker.peers.heartbeats`) travel with the messages on the control link.
@@ -30,6 +30,7 @@ from ringlog.broker.runtime.links import Clock, PeerLinks
 from ringlog.broker.runtime.log_throttle import LimitedLog
 from ringlog.registry.model import BrokerInfo
 from ringlog.replication.messages import (
+    Append,
     BadMessage,
     Heartbeat,
     Message,
@@ -72,7 +73,7 @@ class BulkQueue:
         """The total queued payload, including the head."""
 
     def put(self, row: Row, payload: Payload) -> bool:
-        """Queue a message with a non-empty payload. Return False if the queue is full."""
+        """Queue a message. Return False if the queue is full."""
         size_bytes = sum(map(len, payload))
         if self.size_bytes and self.size_bytes + size_bytes > MAX_QUEUED_BYTES:
             return False
@@ -118,6 +119,10 @@ class BulkQueue:
             size_bytes += row_bytes
         self._head_bytes, self._head_rows = size_bytes, len(rows)
         return encode_rows(rows, payloads)
+
+
+def _is_probe(message: Message) -> bool:
+    return type(message) is Append and message.previous == message.end
 
 
 def _joined(payload: Sequence[Buffer]) -> Payload:
@@ -254,7 +259,10 @@ class RaftTransport:
         if peer is None or not peer.up or (payload and not peer.bulk_up):
             self.dropped[DropReason.NO_LINK] += 1
             return
-        if not payload:
+        # A probe asks whether the earlier appends have arrived, so it must not overtake them. On a
+        # slow link the follower would reject each one, and the leader would send its whole window
+        # again, until the link carried little but duplicates.
+        if not payload and not (peer.bulk_up and _is_probe(message)):
             peer.rows.append((topic_uuid, partition, 0, message))
         elif not peer.bulk.put((topic_uuid, partition, 0, message), payload):
             self.dropped[DropReason.BULK_FULL] += 1

@@ -159,7 +159,7 @@ def test_a_rolling_restart_guided_by_can_stop_fails_no_send(cluster):
         try:
             for broker_id in (3, 2, 1):
                 began_s = time.monotonic()
-                assert can_stop(cluster, broker_id, "--wait") == 0
+                assert can_stop(cluster, broker_id, "--timeout", "100s") == 0
                 waits_s.append(time.monotonic() - began_s)
                 cluster.stop_broker(broker_id)
                 if broker_id == 3:

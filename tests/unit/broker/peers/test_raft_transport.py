@@ -116,6 +116,15 @@ def test_many_messages_are_split_and_stay_in_order(side: Side, clock: Clock) -> 
     assert [row.partition for part in parts for row in part] == list(range(2 * MESSAGE_ROWS + 1))
 
 
+def test_a_probe_does_not_overtake_the_appends_that_it_asks_about(side, clock):
+    probe = Append(3, APPEND.end, LeaderEpoch(3), APPEND.end, AT)
+    side.links.send(directory(PEER), T, 0, APPEND, (b"batch",))
+    side.links.send(directory(PEER), T, 0, probe)
+    clock.advance()
+    (bulk,) = side.wire.bulk[PEER]
+    assert [one.message for one in decode(bulk)] == [APPEND, probe]
+
+
 def test_payloads_use_the_bulk_link_and_other_messages_the_control_link(
     side: Side, clock: Clock
 ) -> None:
