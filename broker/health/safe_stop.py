@@ -19,6 +19,7 @@ from ringlog.broker.runtime.interface import Handler, Reply
 from ringlog.client.errors import InvalidRequest
 from ringlog.client.network.requests import AtBroker, Response
 from ringlog.client.protocol.health import (
+    TOO_OLD,
     CanStopRequest,
     CanStopResponse,
     InSyncPartition,
@@ -64,8 +65,7 @@ class SafeStop:
                 hint="ringlog cluster brokers lists the ids",
             )
         too_old = [
-            f"broker {key} runs a release before 0.4.0, which cannot report on its followers; "
-            "go by ringlog_partitions_under_replicated until it is upgraded"
+            f"broker {key} {TOO_OLD}"
             for key, one in live.items()
             if key != self._context.broker_id and version_and_level(one)[1] < HEALTH_REPORTS.level
         ]

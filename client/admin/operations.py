@@ -47,6 +47,7 @@ from ringlog.client.errors import (
     PartitionDamaged,
     TopicExists,
     UnknownTopic,
+    UnsupportedVersion,
     error_from,
 )
 from ringlog.client.network.metadata_refresh import ELECTION_MS
@@ -75,7 +76,7 @@ from ringlog.client.protocol.cluster import (
     PlanDescription,
     RepublishRequest,
 )
-from ringlog.client.protocol.health import CanStopRequest, CanStopResponse
+from ringlog.client.protocol.health import TOO_OLD, CanStopRequest, CanStopResponse
 from ringlog.client.protocol.messages import (
     AddPartitionsRequest,
     AlterTopicRequest,
@@ -461,7 +462,11 @@ class AdminCalls(TransactionCalls):
         # The answer takes a while, and a request to any broker would move on too soon.
         responder = yield from self._ask(ANY_BROKER, MetadataRequest([]))
         responder.expect(MetadataResponse)
-        found = (yield from self._ask(AtAddress(responder.address), body)).expect(CanStopResponse)
+        response = yield from self._ask(AtAddress(responder.address), body)
+        if isinstance(response.error, UnsupportedVersion):
+            why = f"the broker at {responder.address} {TOO_OLD}"
+            return StopCheck((why,), is_permanent=True, unreplicated=0)
+        found = response.expect(CanStopResponse)
         return StopCheck(tuple(found.obstacles), found.is_permanent, found.unreplicated)
 
     def make_plan(

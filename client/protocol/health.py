@@ -42,6 +42,11 @@ KINDS: Final = {
 }
 """The severity of each kind of problem. A later release may add kinds."""
 
+TOO_OLD: Final = (
+    "runs a release before 0.4.0, which cannot report on its followers; "
+    "go by ringlog_partitions_under_replicated until it is upgraded"
+)
+
 
 class Problem(msgspec.Struct, array_like=True, frozen=True):
     """One entry in a cluster's list of problems."""

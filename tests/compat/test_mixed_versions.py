@@ -425,5 +425,5 @@ def test_an_upgraded_broker_becomes_ready_among_older_ones(release, zookeeper, t
         wait_until(lambda: not any(status_of(a).problems for a in cluster.addresses), "health")
         for address in cluster.addresses[1:]:
             asked = processes.ringlog("cluster", "can-stop", "--broker=1", "--wait", "-b", address)
-            assert asked.returncode != 0
+            assert asked.returncode == 1
             assert b"upgrade" in asked.stdout + asked.stderr
