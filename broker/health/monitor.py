@@ -132,13 +132,19 @@ class HealthMonitor:
         before = self._progress
         self._progress = {}
         stalled = []
-        for slot in list(self._partitions.slots()):
+        # Idle partitions must cost nothing. One with an open question stays on the list.
+        active = self._partitions.active
+        slots = list(active)
+        active.clear()
+        for slot in slots:
             yield None
             partition = slot.partition
             if partition is None or partition.closed_by is not None:
                 continue
             if not partition.is_leader:
                 self._copy_lagging(slot, partition)
+                if slot.lagging:
+                    active[slot] = None
                 continue
             progress = before.get(slot)
             if progress is None or progress.epoch != partition.leader_epoch:
@@ -151,6 +157,8 @@ class HealthMonitor:
                 self._partitions.on_state_change(partition)
             if progress.stalled_ms(partition, now_ms) >= STUCK_MS:
                 stalled.append(str(partition.key))
+            if progress.is_waiting:
+                active[slot] = None
         if stalled:
             me = self._context.broker_id
             text = (

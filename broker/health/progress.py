@@ -30,6 +30,11 @@ class LeaderProgress:
         self._followers: dict[str, _Target] = {}
         self._commit: _Target | None = None
 
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a follower was behind, or an entry uncommitted, at the last check."""
+        return bool(self._followers) or self._commit is not None
+
     def lagging(self, slot: ReplicaSlot, partition: Partition, now_ms: int) -> tuple[int, ...]:
         """Return the brokers whose replicas lag. Call this at intervals below `LAG_MS`."""
         group = partition.group

@@ -94,6 +94,8 @@ class PartitionManager:
         """Called when a partition's offsets or leader may have changed, or it is closed."""
         self.unserved: dict[Partition, BrokerError] = {}
         """Locally led `__groups` partitions that could not be replayed, with their errors."""
+        self.active: dict[ReplicaSlot, None] = {}
+        """The replicas that have been awake since the health monitor last emptied this."""
         self.blocked: dict[Partition, tuple[Offset, str]] = {}
         """The first offset and a description of a long transaction that holds up readers."""
         self.readers: ByteWaits[Any, WaitingFetch] = ByteWaits()
@@ -205,6 +207,7 @@ class PartitionManager:
         self._leadership.register(slot, partition)
         self.damage_handler.register(topic, slot, partition)
         self.on_opened(partition)
+        partition.group.on_activity = partial(self.active.__setitem__, slot, None)
         partition.group.on_new_term = partial(self._notify_state_change, partition)
         partition.group.on_restriction_change = partial(self._on_restriction_change, partition)
 

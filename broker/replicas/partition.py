@@ -340,6 +340,7 @@ class Partition:
 
     def pump(self, *, sync: bool = False) -> None:
         """Start writing the appended batches. `sync` forces a flush whatever the flush policy."""
+        self.group.on_activity()
         self._driver.pump(sync=sync)
 
     def await_commit(self, end: Position, wait: Wait) -> None:

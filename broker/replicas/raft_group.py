@@ -90,6 +90,7 @@ class RaftGroup:
         "_topic_uuid",
         "is_restricted",
         "majority_space_problem",
+        "on_activity",
         "on_new_term",
         "on_peer_up",
         "on_repair_message",
@@ -118,6 +119,8 @@ class RaftGroup:
         self._joined = self._left = False
         self._leader: str | None = None
         self._handover: tuple[Timer, list[Callable[[], None]]] | None = None
+        self.on_activity: Callable[[], None] = lambda: None
+        """Called at each Raft timer and after a leader's appends, so never while it sleeps."""
         self.on_new_term: Callable[[], None] = lambda: None
         """Called when a sole voter begins a term without interrupting its leadership."""
         self.is_restricted = raft.is_restricted
@@ -480,6 +483,7 @@ class RaftGroup:
                 self.on_restriction_change()
 
     def _tick(self) -> None:
+        self.on_activity()
         self._timer = None
         if self._elections is not None and self._may_win_election():
             self._elections.add(self, self._check_deadline)
