@@ -52,7 +52,9 @@ def python(root, code):
         f"import os, sys; sys.path.insert(0, {str(root)!r}); import ringlog.client; "
         f"assert os.path.samefile(ringlog.client.__path__[0], {f'{root}/client'!r}), ringlog.client"
     )
-    return [sys.executable, "-c", f"{prelude}; {code}"]
+    # The launcher sets this variable, and 0.1.0 refuses those that it does not know.
+    unset = "ringlog.__version__ == '0.1.0' and os.environ.pop('RINGLOG_ZOOKEEPER_JOIN_WAIT_MS', 0)"
+    return [sys.executable, "-c", f"{prelude}; {unset}; {code}"]
 
 
 @pytest.fixture(scope="module", params=COMMITS)
