@@ -36,7 +36,7 @@ from tests.simulation.fault_free_group import TOPIC, fault_free_options
 STEPS = 3_000
 BUDGET = 40
 """The number of seeds within which each bug must be detected."""
-KNOWN_SEEDS = {"await_commit": 1, "retry": 4, "truncate": 36}
+KNOWN_SEEDS = {"await_commit": 1, "retry": 31, "truncate": 36}
 """The seed to try first, for the bugs that seed 0 does not detect."""
 
 
