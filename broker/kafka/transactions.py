@@ -11,7 +11,7 @@ from ringlog.broker.kafka.groups.coordinators import GROUP_CODES, partition_of
 from ringlog.broker.kafka.messages import core
 from ringlog.broker.kafka.messages import transactions as kafka
 from ringlog.broker.transactions.calls import spawn
-from ringlog.client.errors import BrokerError, CoordinatorNotReady, ErrorCode
+from ringlog.client.errors import BrokerError, CoordinatorNotReady, ErrorCode, TransactionAborted
 from ringlog.client.protocol import messages as native
 from ringlog.client.protocol import transactions as wire
 from ringlog.client.protocol.groups import GROUP_PARTITIONS, coordinator_partition
@@ -41,6 +41,9 @@ _STATES = {
     wire.ABORTED: "CompleteAbort",
 }
 _KNOWN_STATES = {*_STATES.values(), "Dead", "PrepareEpochFence"}
+
+_REFUSED_ID = "refused transactional id"
+"""In a connection's state: the id whose last addition was refused, until a commit is requested."""
 
 
 def _codes(call: Call, first_new_version: int = 2) -> Codes:
@@ -102,6 +105,7 @@ async def add_partitions(
             raise Refused(Code.OPERATION_NOT_ATTEMPTED)
         producer = request.v3_and_below_producer_id, request.v3_and_below_producer_epoch
         await _add(call, name, producer, participants)
+    call.client.state[_REFUSED_ID] = name if outcome.code else None
     results = [
         kafka.AddPartitionsToTxnTopicResult(
             one.name,
@@ -127,6 +131,7 @@ async def add_offsets(
             producer = request.producer_id, request.producer_epoch
             group = wire.Participant(request.group_id)
             await _add(call, request.transactional_id, producer, [group])
+    call.client.state[_REFUSED_ID] = request.transactional_id if outcome.code else None
     return kafka.AddOffsetsToTxnResponse(0, outcome.code)
 
 
@@ -135,6 +140,8 @@ async def end_transaction(request: kafka.EndTxnRequest, call: Call) -> kafka.End
     end = wire.EndTransactionRequest(
         request.transactional_id, request.producer_id, request.producer_epoch, request.committed
     )
+    if request.committed:
+        call.client.state[_REFUSED_ID] = None
     with attempt(_codes(call)) as outcome:
         call.require(Operation.WRITE, Resource.TRANSACTIONAL_ID, request.transactional_id)
         coordinator = call.gateway.core.transactions.coordinator(request.transactional_id)
@@ -144,8 +151,15 @@ async def end_transaction(request: kafka.EndTxnRequest, call: Call) -> kafka.End
             raise Refused(Code.NOT_COORDINATOR)
         # Nothing may be awaited between that check and the decision, which `native` makes at once.
         # If a backup delays it, the coordinator checks that the transaction is still the same.
-        if (await call.native(end, wire.EndTransactionResponse)).committed != request.committed:
-            raise Refused(Code.INVALID_TXN_STATE)
+        try:
+            if (await call.native(end, wire.EndTransactionResponse)).committed != request.committed:
+                raise Refused(Code.INVALID_TXN_STATE)
+        except TransactionAborted:
+            # An abort after a commit is an error, which ends the client. But after a refused
+            # addition, it is meant for the next transaction, which never opened. librdkafka sends
+            # one if the application aborts before the refusal has arrived.
+            if call.client.state.get(_REFUSED_ID) != request.transactional_id:
+                raise
     return kafka.EndTxnResponse(0, outcome.code)
 
 

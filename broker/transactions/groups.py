@@ -17,6 +17,9 @@ from ringlog.client.protocol.transactions import (
     WriteMarkerRequest,
 )
 
+MAX_SENDERS = 10_000
+"""For how many Kafka producers the newest connection is remembered."""
+
 
 class GroupHolds:
     """Begins and ends the holds of one group coordinator, for one leadership term."""
@@ -27,6 +30,8 @@ class GroupHolds:
         self._calls = calls
         self._joins = joins
         self._watched: set[str] = set()
+        self._senders: dict[int, int] = {}
+        """Connection serials by producer id, the least recently used first."""
         for group_id in self._context.groups:
             if self._transactions_in(group_id):
                 self.watch(group_id)
@@ -38,6 +43,18 @@ class GroupHolds:
         request = JoinTransactionRequest(producer_id, epoch, user, [Participant(group_id)])
         status, is_valid = await self._joins.join(request)
         return status.number, is_valid
+
+    def accept_sender(self, producer_id: int, serial: int) -> bool:
+        """Note a Kafka producer's connection. Return False if it has sent offsets on a newer one.
+
+        Its request does not name the transaction. One that was delayed, and repeated on a new
+        connection, could otherwise put the offsets of an aborted transaction into the next one.
+        """
+        newest = max(serial, self._senders.pop(producer_id, 0))
+        self._senders[producer_id] = newest
+        if len(self._senders) > MAX_SENDERS:
+            del self._senders[next(iter(self._senders))]
+        return serial == newest
 
     async def hold(self, request: HoldAcksRequest, user: str) -> None:
         """Hold a native member's acks, and return once that has committed."""

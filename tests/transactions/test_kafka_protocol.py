@@ -1,5 +1,8 @@
 """Kafka's transactions, with confluent-kafka and with single requests."""
 
+import threading
+from copy import copy
+
 import confluent_kafka as ck
 import pytest
 
@@ -9,6 +12,7 @@ from ringlog.broker.kafka.messages import transactions as txn
 from ringlog.broker.transactions import coordinator
 from ringlog.broker.transactions.leaders import Leaders
 from ringlog.client import Consumer
+from ringlog.client.errors import Busy
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.kafka.clients import consume, consumer_of
 from tests.kafka.members import ClassicMember
@@ -127,3 +131,62 @@ def test_a_delayed_end_does_not_end_the_next_transaction(broker, commit):
             assert old.is_closed_by_broker()
             assert producer.describe().transaction_state == "Ongoing"
             assert producer.end(not commit) == 0
+
+
+def test_delayed_offsets_do_not_join_the_next_transaction(broker):
+    with broker.wire() as old:
+        producer = WireProducer(old)
+        delayed = copy(producer)
+        with broker.wire() as producer.wire:
+            assert (producer.send_offset(9), producer.end(False)) == (0, 0)
+            until(lambda: producer.send_offset(2) == 0)
+            assert delayed.send_offset(9) == Code.NOT_COORDINATOR
+            assert old.is_closed_by_broker()
+            assert producer.end(True) == 0
+            until(lambda: offset_of(producer.wire, stable=True) == (0, 2))
+
+
+def test_a_transaction_that_never_opened_can_be_aborted_but_a_commit_cannot(broker):
+    with broker.wire() as wire:
+        producer = WireProducer(wire)
+        assert (producer.add("t"), producer.add("absent"), producer.end(True)) == ([0], [3], 0)
+        assert producer.end(False) == Code.INVALID_TXN_STATE
+        assert (producer.add("absent"), producer.end(False)) == ([3], 0)
+        until(lambda: producer.describe().transaction_state == "CompleteCommit")
+
+
+@pytest.mark.full
+def test_confluent_kafka_aborts_while_the_last_commit_waits_for_a_marker(broker, monkeypatch):
+    write_marker = Leaders.write_marker
+    add = coordinator.TransactionCoordinator.add
+    is_reachable = threading.Event()
+    is_adding = threading.Event()
+
+    async def delayed(leaders, request):
+        if not is_reachable.is_set():
+            raise Busy("the marker is late")
+        await write_marker(leaders, request)
+
+    def noted(*arguments, **options):
+        is_adding.set()
+        return add(*arguments, **options)
+
+    monkeypatch.setattr(Leaders, "write_marker", delayed)
+    producer = ck.Producer({"bootstrap.servers": broker.kafka, "transactional.id": "id"})
+    producer.init_transactions(WAIT_TIMEOUT_S)
+    producer.begin_transaction()
+    producer.produce("t", b"first")
+    producer.commit_transaction(WAIT_TIMEOUT_S)
+
+    monkeypatch.setattr(coordinator.TransactionCoordinator, "add", noted)
+    producer.begin_transaction()
+    producer.produce("t", b"aborted")
+    assert is_adding.wait(WAIT_TIMEOUT_S)
+    producer.abort_transaction(WAIT_TIMEOUT_S)
+
+    is_reachable.set()
+    producer.begin_transaction()
+    producer.produce("t", b"last")
+    producer.commit_transaction(WAIT_TIMEOUT_S)
+    with Consumer(bootstrap_servers=broker.address) as consumer:
+        assert [record.value for record in consumer.replay("t")] == [b"first", b"last"]

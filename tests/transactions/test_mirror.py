@@ -173,3 +173,15 @@ def test_a_restored_source_is_noticed_although_the_copy_ends_in_a_gap(
     with pair.mirror() as mirror:
         until(lambda: "the source does not have" in mirror.problems.current.get(("t", 0), ""))
     assert pair.second.values("t") == [b"a"]
+
+
+def test_a_failback_saves_the_records_behind_an_open_transaction(pair):
+    first = pair.first
+    Writer(first.broker, "slow").open(b"x")
+    fill(first.address, "t", 2)
+    pair.lose_first()
+    first.start()
+    with pair.mirror():
+        until(lambda: "t.unmirrored.2" in first.admin.list_topics())
+        pair.wait_for_copy("t")
+    assert first.values("t.unmirrored.2") == [b"0", b"1"]

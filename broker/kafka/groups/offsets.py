@@ -135,6 +135,10 @@ async def _hold(
     keys = [(row.topic_uuid, row.partition) for row in rows]
 
     def check() -> None:
+        if not holds.accept_sender(producer_id, call.client.serial):
+            # A client that does wait for this response repeats the request on a new connection.
+            call.client.is_ending = True
+            raise Refused(Code.NOT_COORDINATOR)
         if is_member:
             _check_member(context, handlers, request, request.generation_id, keys)
         elif group.membership and group.membership.protocol == NATIVE:
