@@ -157,6 +157,8 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
     Following these links finds each deleted topic without reading every checkpoint.
     """
+    is_of_standby: bool = False
+    """A mirror copies each partition on its own, so a standby can have part of a transaction."""
 
     @property
     def size_bytes(self) -> int:

@@ -114,6 +114,11 @@ class Restore:
             )
         if not all(one.writer for one in selection.checkpoints()):
             self._warn("release 0.3.0 wrote this backup, so it may hold part of a transaction")
+        if any(one.is_of_standby for one in selection.checkpoints()):
+            self._warn(
+                "a mirror's standby wrote this backup, so it lacks what the mirror had not copied, "
+                "and may hold part of a transaction"
+            )
         self._target.max_batch_bytes()  # refuses brokers that are too old
         self._check_target(self._items, self._rows)
 

@@ -205,14 +205,22 @@ class Selection:
     def _check_all_found(self) -> None:
         if self.pattern is None:
             return
-        is_flat = not re.search(r"[(\[]|\\\|", self.pattern)
-        for part in self.pattern.split("|") if is_flat else [self.pattern]:
+        for part in _alternatives(self.pattern):
             if not any(re.fullmatch(part, name) for name in self.topics):
                 when = "" if self._at_ms is None else f" up to {time_of(self._at_ms)}"
                 raise ImportRefused(
                     f"the backup has no checkpoint{when} with a topic that matches {part!r}",
                     hint=f"see ringlog backup list --cluster {self.archive.cluster_id}",
                 )
+
+
+def _alternatives(pattern: str) -> list[str]:
+    """Split a list such as `a|b` or `shop-(a|b)` into patterns, each of which must find a topic."""
+    text = r"(?:[\w.-]|\\[.-])*"
+    if found := re.fullmatch(rf"\^?({text})\((?:\?:)?({text}(?:\|{text})+)\)({text})\$?", pattern):
+        prefix, choices, suffix = found.groups()
+        return [prefix + choice + suffix for choice in choices.split("|")]
+    return [pattern] if re.search(r"[(\[]|\\\|", pattern) else pattern.split("|")
 
 
 def _is_same(one: TopicBackup, other: TopicBackup) -> bool:

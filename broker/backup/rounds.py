@@ -15,6 +15,7 @@ from ringlog.broker.backup.source import Bounds, Groups
 from ringlog.broker.backup.tails import TailChanged, copy_tail
 from ringlog.broker.backup.uploader import Upload, Writer
 from ringlog.broker.cluster.context import Context
+from ringlog.broker.cluster.site import site_in
 from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.groups import coordinator_partition
@@ -70,6 +71,7 @@ class Round:
     def run(self, is_spoiled: Callable[[Copy], bool]) -> Checkpoint:
         """Return the checkpoint. A copy for which `is_spoiled` is true is made anew."""
         registry = self._context.registry
+        site = site_in(registry.view())
         cut = take_cut(self._writer.source, registry.view, self._context.rng.getrandbits(63))
         self._problems += cut.problems
         # An election spoils one cut. Do not wait a whole interval to find out if that was all.
@@ -95,6 +97,7 @@ class Round:
             writer=self._writer.id,
             interval_ms=self._context.config.backup_interval_ms,
             earlier=self._last.link_from(topics),
+            is_of_standby=site is not None and site.role == "standby",
         )
 
     # -- copying ---------------------------------------------------------------------------

@@ -55,7 +55,9 @@ def test_each_topic_comes_from_its_own_last_checkpoint(site, monkeypatch):
         listed = site.run("backup", "list", "--from", site.url, "--cluster", cluster, "--json")[1]
         deleted = [one for one in json.loads(listed) if one["state"] == "deleted"]
         assert [(one["topic"], one["offsets"]) for one in deleted] == [("t", 2), ("u", 3)]
-        assert "matches 'typo'" in site.restore(source, "--topics", "t|typo", code=3)
+        for pattern in ("t|typo", "(t|typo)", "^(?:t|typo)$"):
+            assert "matches 'typo'" in site.restore(source, "--topics", pattern, code=3)
+        assert "matches 'tx'" in site.restore(source, "--topics", "t(|x)", code=3)
         read = []
         checkpoint = Archive.checkpoint
         monkeypatch.setattr(Archive, "checkpoint", lambda a, n: read.append(n) or checkpoint(a, n))

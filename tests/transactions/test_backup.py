@@ -17,6 +17,7 @@ from tests.backup.conftest import Site, contents
 from tests.backup.workloads import Transfers, between_reads, next_checkpoint, values
 from tests.fixtures import gaps
 from tests.fixtures.clients import fill, make_topic
+from tests.fixtures.mirror import Pair
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
 from tests.kafka.wire import KafkaBroker
@@ -212,3 +213,12 @@ def test_a_commit_that_waited_in_a_pause_does_not_end_the_next_transaction(tmp_p
             call(client, tx.PauseCommitsRequest(number, 1, 0))
             assert commit.result() != 0
             assert producer.describe().transaction_state == "Ongoing"
+
+
+def test_a_restore_says_that_a_standby_may_hold_part_of_a_transaction(site):
+    with Pair(site.folder, object_store=site.url) as pair, site.target() as target:
+        make_topic(pair.first.address, "t", 1)
+        pair.copy("t")
+        for one in (pair.first, pair.second):
+            plan = site.restore(target, "--cluster", site.now(one)["cluster_id"], "--dry-run")
+            assert ("may hold part of a transaction" in plan) == (one is pair.second)
