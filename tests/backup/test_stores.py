@@ -169,6 +169,15 @@ def test_expiry_keeps_what_the_remaining_checkpoints_need(site, monkeypatch, wid
     assert {one.number for one in archive.packs()} == spans.keys() - {2, 3, 4, 11}
 
 
+def test_expiry_deletes_nothing_from_a_store_that_was_swapped(site):
+    archive = Archive(open_store(site.url), "cluster")
+    for number in (1, 2):
+        archive.add_checkpoint(Checkpoint(number, number, writer="them"))
+    with pytest.raises(StoreFailed, match="another store"):
+        expire(archive, Checkpoint(2, 2, writer="us"), 3, lambda: None)
+    assert list(archive.ascending()) == [1, 2]
+
+
 @pytest.mark.long
 @pytest.mark.usefixtures("keys")
 def test_ten_times_the_checkpoints_take_at_most_twice_the_requests(tmp_path):

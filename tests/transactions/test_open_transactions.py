@@ -141,6 +141,15 @@ def test_a_replay_outlasts_its_timeout_but_does_not_wait_forever(broker, slow, m
         replay(broker.address, request_timeout_ms=2_000)
 
 
+def test_a_replay_waits_if_only_a_committed_transaction_is_behind_the_open_one(broker, caplog):
+    with broker.client() as client:
+        slow = RawProducer(client, "slow-1")
+        slow.send(OPEN)
+        RawProducer(client).run(BEHIND)
+        found = abort_once_named(slow, lambda: replay(broker.address), lambda: caplog.text)
+    assert found == [BEHIND]
+
+
 def test_a_replay_does_not_wait_for_its_own_transaction(broker):
     with BatchProducer(broker.address, transactional_id="own") as producer:
         with producer.transaction() as tx:
