@@ -13,6 +13,7 @@ from ringlog.broker.cluster import deletions
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.cluster.site import SiteGuard
+from ringlog.broker.handlers.passwords import password_handler
 from ringlog.broker.handlers.plans import respond_from_worker
 from ringlog.broker.runtime.interface import Handler, Reply
 from ringlog.client.errors import MirrorConflict
@@ -73,6 +74,7 @@ def access_handlers(
         ApiKey.ALTER_USER: change,
         ApiKey.REMOVE_USER: change,
         ApiKey.ALTER_ACLS: change,
+        ApiKey.CHECK_PASSWORD: password_handler(context),
         ApiKey.DESCRIBE_ACCESS: describe,
     }
 

@@ -257,6 +257,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     mi.ReportDifferencesRequest: Permission([cluster(ALTER)]),
     # Users and ACLs.
     a.DescribeAccessRequest: Permission(visible=_visible_access),
+    a.CheckPasswordRequest: Permission(),  # it shows nothing to someone without the password
     a.AlterUserRequest: ADMINISTER,
     a.RemoveUserRequest: ADMINISTER,
     a.AlterAclsRequest: ADMINISTER,

@@ -5,6 +5,7 @@ from typing import Any
 
 from ringlog.client.admin.dead_letters import DeadLetterCalls
 from ringlog.client.errors import (
+    AuthenticationFailed,
     InvalidArgument,
     RegistryLost,
     UnknownAcl,
@@ -17,6 +18,8 @@ from ringlog.client.protocol.access import (
     Acl,
     AlterAclsRequest,
     AlterUserRequest,
+    CheckPasswordRequest,
+    CheckPasswordResponse,
     DescribeAccessRequest,
     DescribeAccessResponse,
     RemoveUserRequest,
@@ -143,6 +146,14 @@ class AccessCalls(DeadLetterCalls):
         """Implement `Admin.remove_acls`."""
         body = AlterAclsRequest([], list(acls), self._timeout_ms)
         return self._change_access(body, gone=UnknownAcl)
+
+    def check_password(self, user: str, password: str) -> Steps[list[Acl]]:
+        """Implement `Admin.check_password`."""
+        request = CheckPasswordRequest(check_text("user", user), password.encode())
+        found = (yield from self._ask(ANY_BROKER, request)).expect(CheckPasswordResponse)
+        if not found.is_valid:
+            raise AuthenticationFailed("wrong user name or password")
+        return found.acls
 
     def list_acls(self, user: str | None = None) -> Steps[list[Acl]]:
         """Implement `Admin.list_acls`."""

@@ -767,6 +767,14 @@ class Admin(NotCopyable):
         """
         self._run(self._calls.remove_acls(acls))
 
+    def check_password(self, user: str, password: str) -> list[Acl]:
+        """Return a user's rules if this is its Kafka password, which is sent to a broker.
+
+        Raises:
+            AuthenticationFailed: The name or the password is wrong.
+        """
+        return self._run(self._calls.check_password(user, password))
+
     def list_acls(self, user: str | None = None) -> list[Acl]:
         """Return the rules of one user or of all that `list_users` returns."""
         return self._run(self._calls.list_acls(user))

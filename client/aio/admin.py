@@ -167,6 +167,7 @@ class AsyncAdmin(NotCopyable):
     allow = _async_method(Admin.allow)
     deny = _async_method(Admin.deny)
     remove_acls = _async_method(Admin.remove_acls)
+    check_password = _async_method(Admin.check_password)
     list_acls = _async_method(Admin.list_acls)
 
     async def _run(self, call: Steps[T]) -> T:

@@ -97,3 +97,21 @@ class DescribeAccessResponse(Message):
     """Why the stored users and ACLs cannot be read. Until they can, all users are refused."""
     salts: dict[str, tuple[bytes, Int64]] | None = None
     """A password's salt and iterations, by mechanism. None from brokers before release 0.3.0."""
+
+
+class CheckPasswordRequest(Message):
+    """Check a user's Kafka password, for a service that the user has logged in to."""
+
+    user: str
+    password: bytes
+
+    def __repr__(self) -> str:
+        """Leave out the password."""
+        return "CheckPasswordRequest()"
+
+
+class CheckPasswordResponse(Message):
+    """Whether the password is valid, and if so the user's rules."""
+
+    is_valid: bool
+    acls: list[Acl]

@@ -72,3 +72,4 @@ class ApiKey(enum.IntEnum):
     REPLICA_STATES = 69
     CAN_STOP = 70
     IN_SYNC = 71
+    CHECK_PASSWORD = 72

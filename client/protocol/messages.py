@@ -18,6 +18,8 @@ from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.access import (
     AlterAclsRequest,
     AlterUserRequest,
+    CheckPasswordRequest,
+    CheckPasswordResponse,
     DescribeAccessRequest,
     DescribeAccessResponse,
     RemoveUserRequest,
@@ -603,6 +605,7 @@ APIS: dict[ApiKey, Api] = {
     ApiKey.ALTER_USER: Api(AlterUserRequest, Done),
     ApiKey.REMOVE_USER: Api(RemoveUserRequest, Done),
     ApiKey.ALTER_ACLS: Api(AlterAclsRequest, Done),
+    ApiKey.CHECK_PASSWORD: Api(CheckPasswordRequest, CheckPasswordResponse),
     ApiKey.DESCRIBE_ACCESS: Api(DescribeAccessRequest, DescribeAccessResponse),
     ApiKey.CAN_STOP: Api(CanStopRequest, CanStopResponse),
     ApiKey.IN_SYNC: Api(InSyncRequest, InSyncResponse),

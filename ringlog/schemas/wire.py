@@ -137,8 +137,10 @@ class Reader:
         named: dict[str, Any] = {}
         try:
             for text in dict.fromkeys(texts.values()):
-                fastavro.parse_schema(msgspec.json.decode(text), named)
-            schema = fastavro.parse_schema(msgspec.json.decode(found["schema"]), named)
+                fastavro.parse_schema(msgspec.json.decode(text), named, _ignore_default_error=True)
+            schema = fastavro.parse_schema(
+                msgspec.json.decode(found["schema"]), named, _ignore_default_error=True
+            )
             shape = _Shape(named)
             shape.empty_depth(schema)
             whole = fastavro.parse_schema(shape.inlined(schema, set()))

@@ -1,6 +1,6 @@
 """The operations of the REST API. Each returns its response, or a `Write` that holds it."""
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar, get_args
@@ -8,7 +8,8 @@ from typing import Any, TypeVar, get_args
 import msgspec
 
 from ringlog.registry.access import Operation
-from ringlog.services.schema_registry import formats, protobuf
+from ringlog.services.schema_registry import sources
+from ringlog.services.schema_registry.checkers import Job, Result, Results, Source
 from ringlog.services.schema_registry.errors import ApiError, Code
 from ringlog.services.schema_registry.logins import Rights
 from ringlog.services.schema_registry.state import (
@@ -50,6 +51,7 @@ class Call:
     """One request. `subject` and `number` are the parts of its path that vary."""
 
     state: State
+    results: Results
     rights: Rights
     query: Mapping[str, str]
     body: bytes
@@ -87,14 +89,14 @@ class Call:
             raise ApiError(Code.NO_VERSION, f"Subject {self.subject!r} has no version {number}")
         return number
 
-    def given(self) -> tuple[_Given, Schema]:
-        """Return the body, and the checked schema in it."""
+    def given(self) -> tuple[_Given, Source, Result]:
+        """Return the body, its schema, and the result of parsing that."""
         try:
             given = msgspec.json.decode(self.body, type=_Given)
         except (ValueError, RecursionError) as error:
-            raise formats.invalid(f"the request is malformed: {error}") from None
+            raise sources.invalid(f"the request is malformed: {error}") from None
         if any(any(one.values()) for one in (given.metadata, given.rule_set) if one):
-            raise formats.invalid("metadata and rule sets are not supported")
+            raise sources.invalid("metadata and rule sets are not supported")
         references = given.references or []
         for one in references:
             self.rights.require(Operation.DESCRIBE, one.subject)
@@ -105,15 +107,34 @@ class Call:
             for one in references
         )
         kind = given.schema_type or "AVRO"
-        return given, formats.checked(self.state, kind, given.schema, [*dict.fromkeys(pinned)])
+        source = sources.source_of(self.state, kind, given.schema, [*dict.fromkeys(pinned)])
+        (parsed,) = self.results.of(Job("parse", source))
+        if parsed.error:
+            raise sources.invalid(parsed.error)
+        return given, source, parsed
+
+    def source(self, schema_id: int) -> Source:
+        """Return a stored schema as the input of a check."""
+        schema = self.state.schemas[schema_id]
+        return sources.source_of(self.state, schema.type, schema.text, schema.references)
+
+    def conversions(self, schema_id: int) -> list[Job]:
+        """Return the job that puts a schema into the requested format, if it needs one."""
+        schema = self.state.schemas[schema_id]
+        if schema.type != "PROTOBUF":
+            return []
+        if self.query.get("format") == "serialized":
+            return [Job("serialize", self.source(schema_id))]
+        return [] if ";" in schema.text else [Job("as_text", self.source(schema_id))]
 
     def shown(self, schema_id: int) -> dict[str, Any]:
         """Return the fields that describe a schema."""
         schema = self.state.schemas[schema_id]
         fields: dict[str, Any] = {"schema": schema.text}
-        if schema.type == "PROTOBUF" and self.query.get("format") == "serialized":
-            used = formats.dependencies(self.state, schema.references)
-            fields["schema"] = protobuf.serialized(schema.text, formats.named_texts(used))
+        for converted in self.results.of(*self.conversions(schema_id)):
+            if converted.error and self.query.get("format") == "serialized":
+                raise sources.invalid(converted.error)
+            fields["schema"] = converted.text or schema.text  # a broken one must not fail a listing
         fields |= {"schemaType": schema.type} if schema.type != "AVRO" else {}
         return fields | ({"references": schema.references} if schema.references else {})
 
@@ -174,27 +195,76 @@ def _schemas(call: Call) -> list[dict[str, Any]]:
         for subject in _subjects(call)
         for version in list(call.state.versions(subject, deleted=call.flag("deleted")))[first:]
     )
-    return [call.shown_version(*row) for row in call.page(rows)]
+    page = call.page(rows)
+    ids = (call.state.subjects[subject][version].id for subject, version in page)
+    call.results.of(*(job for one in ids for job in call.conversions(one)))  # all in one round
+    return [call.shown_version(*row) for row in page]
 
 
-def _find(call: Call, schema: Schema, versions: Mapping[int, Version]) -> int | None:
-    digests = {call.state.schemas[one.id].digest: number for number, one in versions.items()}
-    return digests.get(schema.digest)
+def _same_id(call: Call, parsed: Result, ids: Sequence[int]) -> int | None:
+    """Return the first of these ids whose schema means the same, preferring the same spelling.
+
+    Release 0.3.0 and other registries may have given several spellings their own ids.
+    """
+    stored = call.state.schemas
+    for one in ids:
+        is_same_text = (stored[one].digest, stored[one].text) == (parsed.digest, parsed.text)
+        if is_same_text:
+            return one
+    for digest in (parsed.spelling_digest, parsed.digest):
+        for one in ids:
+            if stored[one].digest == digest:
+                return one
+    again = call.results.of(*(Job("parse", call.source(one)) for one in ids))
+    same = (one for one, found in zip(ids, again, strict=True) if found.digest == parsed.digest)
+    return next(same, None)
+
+
+def _find(call: Call, parsed: Result, versions: Mapping[int, Version]) -> int | None:
+    numbers = {one.id: number for number, one in versions.items()}
+    schema_id = _same_id(call, parsed, list(reversed(numbers)))
+    return None if schema_id is None else numbers[schema_id]
+
+
+def _refuse_flaws(parsed: Result) -> None:
+    if parsed.problems:
+        raise sources.invalid(parsed.problems[0])
 
 
 def _look_up(call: Call) -> dict[str, Any]:
     versions = call.versions()
-    if (version := _find(call, call.given()[1], versions)) is None:
+    _, _, parsed = call.given()
+    if (version := _find(call, parsed, versions)) is None:
+        _refuse_flaws(parsed)
         raise ApiError(Code.NO_SCHEMA, f"Subject {call.subject!r} does not have this schema")
     return call.shown_version(call.subject, version)
 
 
-def _problems(call: Call, schema: Schema, numbers: list[int] | None = None) -> list[str]:
-    state, versions = call.state, call.state.versions(call.subject)
-    level = state.setting(call.subject, "compatibility")
+def _problems(
+    call: Call, new: Source, parsed: Result, numbers: list[int] | None = None
+) -> list[str]:
+    """Return why a schema may not follow the subject's versions at its compatibility level."""
+    _refuse_flaws(parsed)
+    versions = call.state.versions(call.subject)
+    level = call.state.setting(call.subject, "compatibility")
+    if level == "NONE":
+        return []
     for number in numbers or list(reversed(versions))[: None if "TRANSITIVE" in level else 1]:
-        old = state.schemas[versions[number].id]
-        if found := formats.incompatibilities(state, level, schema, old):
+        old = call.source(versions[number].id)
+        jobs = {}
+        if not level.startswith("FORWARD"):
+            jobs["the new schema cannot read old data"] = Job("compare", new, old)
+        if not level.startswith("BACKWARD"):
+            jobs["the old schema cannot read new data"] = Job("compare", old, new)
+        found = []
+        for what, result in zip(jobs, call.results.of(*jobs.values()), strict=True):
+            found += [f"{what}: {why}" for why in result.problems]
+            if result.error:
+                found.append(
+                    f"the schemas cannot be compared ({result.error}); if you have checked them "
+                    "yourself, set the level to NONE with PUT /config/SUBJECT"
+                )
+        if found:
             return [f"version {number}, level {level}: {one}" for one in found[:10]]
     return []
 
@@ -202,14 +272,16 @@ def _problems(call: Call, schema: Schema, numbers: list[int] | None = None) -> l
 def _test(call: Call) -> dict[str, Any]:
     is_first = call.number in {"", "latest"} and not call.state.versions(call.subject)
     numbers = None if is_first or not call.number else [call.version(deleted=False)]
-    problems = _problems(call, call.given()[1], numbers)
+    _, source, parsed = call.given()
+    problems = _problems(call, source, parsed, numbers)
     return {"is_compatible": not problems, "messages": problems}
 
 
 def _register(call: Call) -> object:
-    state, subject, (given, schema) = call.state, call.subject, call.given()
+    state, subject = call.state, call.subject
+    given, source, parsed = call.given()
     versions, has_id = state.versions(subject), (given.id or 0) > 0
-    known = _find(call, schema, versions)
+    known = _find(call, parsed, versions)
     if known and not has_id:
         return call.shown_version(subject, known)
     call.rights.require(Operation.WRITE, subject)
@@ -225,24 +297,26 @@ def _register(call: Call) -> object:
             version = given.version
         elif known and versions[known].id == schema_id:
             version = known
-        if _is_imported(call, schema, schema_id, version):
+        if _is_imported(call, parsed, schema_id, version):
             return call.shown_version(subject, version)
-    elif problems := _problems(call, schema):
+    elif problems := _problems(call, source, parsed):
         text = f"The schema is incompatible with subject {subject!r}: {'; '.join(problems)}"
         raise ApiError(Code.INCOMPATIBLE, text)
     else:
-        schema_id = state.ids.get(schema.digest) or state.next_id()
+        same = state.ids.get(parsed.spelling_digest) or state.ids.get(parsed.digest)
+        schema_id = same or state.next_id()
     if max(version, schema_id) > MAX_ID:
         raise ApiError(Code.INVALID_VERSION, f"Ids and versions end at {MAX_ID}")
+    schema = Schema(source.type, parsed.text, source.references, parsed.digest)
     new = None if schema_id in state.schemas else schema
     return Write(
         Registered(subject, version, schema_id, new), {"id": schema_id, "version": version}
     )
 
 
-def _is_imported(call: Call, schema: Schema, schema_id: int, version: int) -> bool:
+def _is_imported(call: Call, parsed: Result, schema_id: int, version: int) -> bool:
     """Return whether this very version exists. Raise ApiError if its id or number is taken."""
-    if call.state.schemas.get(schema_id, schema).digest != schema.digest:
+    if schema_id in call.state.schemas and _same_id(call, parsed, [schema_id]) is None:
         raise ApiError(Code.NOT_PERMITTED, f"Id {schema_id} belongs to another schema")
     existing = call.state.subjects.get(call.subject, {}).get(version)
     if existing is not None and existing.id != schema_id:

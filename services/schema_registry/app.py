@@ -1,5 +1,6 @@
 """The registry's HTTP application: routing, logins, limits and error responses."""
 
+import asyncio
 import os
 import ssl
 from collections.abc import Collection, Iterator
@@ -20,8 +21,8 @@ from ringlog.client.runtime.credentials import CredentialsSource, credentials_fr
 from ringlog.schemas.registry import CHALLENGE, CONTENT_TYPE
 from ringlog.services.http_server import checking_host, listening, running
 from ringlog.services.schema_registry.api import MAX_SUBJECT_LENGTH, ROUTES, Call, schema_by_id
+from ringlog.services.schema_registry.checkers import MAX_BYTES, PROCESSES, NotChecked, Results
 from ringlog.services.schema_registry.errors import ApiError, Code
-from ringlog.services.schema_registry.formats import MAX_BYTES
 from ringlog.services.schema_registry.logins import Logins, Rights
 from ringlog.services.schema_registry.state import State
 from ringlog.services.schema_registry.store import Store, log
@@ -65,13 +66,28 @@ def serving(
 
 
 def _application(store: Store, logins: Logins) -> ASGIApp:
+    checkers = asyncio.Semaphore(PROCESSES)
+
+    async def answer(request: Request, rights: Rights, body: bytes) -> object:
+        """Run the operation until it has all its checks. Waiting for one takes up no thread."""
+        results = Results()
+        while True:
+            try:
+                return await run_in_threadpool(_answer, store, request, rights, body, results)
+            except NotChecked as missing:
+                for job in missing.jobs:
+                    async with checkers:
+                        if await request.is_disconnected():
+                            raise ClientDisconnect from None
+                        await run_in_threadpool(results.compute, job)
+
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
         request = Request(scope, receive)
         address = request.client.host if request.client else "unknown"
         try:
             login = request.headers.get("authorization", "")
             rights = await run_in_threadpool(logins.rights, login, address)
-            found = await run_in_threadpool(_answer, store, request, rights, await _body(request))
+            found = await answer(request, rights, await _body(request))
             content = found if isinstance(found, str) else msgspec.json.encode(found)
             response = Response(content, media_type=CONTENT_TYPE)
         except (ApiError, RinglogError) as error:
@@ -97,14 +113,16 @@ async def _body(request: Request) -> bytes:
     return bytes(body)
 
 
-def _answer(store: Store, request: Request, rights: Rights, body: bytes) -> object:
+def _answer(
+    store: Store, request: Request, rights: Rights, body: bytes, results: Results
+) -> object:
     route, subject, number = _route(request)
     need, operation = ROUTES[route]
     if need is not None:
         rights.require(need, subject)
 
     def handle(state: State) -> object:
-        return operation(Call(state, rights, request.query_params, body, subject, number))
+        return operation(Call(state, results, rights, request.query_params, body, subject, number))
 
     if operation is schema_by_id and number.isascii() and number.isdecimal():
         with suppress(ApiError, KeyError):  # the state may be out of date, or changing

@@ -10,15 +10,69 @@ from avro.compatibility import SchemaCompatibilityResult, SchemaCompatibilityTyp
 from avro.constants import PRIMITIVE_TYPES
 from avro.name import Names
 
+PRIMITIVES = tuple(PRIMITIVE_TYPES)
+_NAMED = ("record", "error", "enum", "fixed")
 
-def check(document: Any, references: Sequence[str]) -> Any:
-    """Raise an exception unless a schema is valid. Return it, with a primitive type unwrapped."""
-    _parse([*references, json.dumps(document)])
+
+def normal_form(texts: Sequence[str]) -> Any:
+    """Return the last schema with full names and plain primitives. Raise if it is unusable.
+
+    Unlike Avro's canonical form, it keeps defaults, aliases, logical types and documentation.
+    """
+    _parse(texts)
+    return _normal_forms(texts)[-1]
+
+
+def check_strictly(texts: Sequence[str]) -> None:
+    """Raise an exception for an invalid name or default, which other registries tolerate."""
+    _parse(texts, is_strict=True)
     named: dict[str, Any] = {}
-    for one in (*map(json.loads, dict.fromkeys(references)), document):
-        fastavro.parse_schema(one, named)  # only this checks the defaults
-    is_wrapped = isinstance(document, dict) and list(document) == ["type"]
-    return document["type"] if is_wrapped and document["type"] in PRIMITIVE_TYPES else document
+    for text in dict.fromkeys(texts):
+        fastavro.parse_schema(json.loads(text), named, _ignore_default_error=text != texts[-1])
+
+
+def _normal_forms(texts: Sequence[str]) -> list[Any]:
+    return [_normal(json.loads(text), "") for text in dict.fromkeys(texts)]
+
+
+def _normal(document: Any, namespace: str) -> Any:
+    match document:
+        case str():
+            return document if document in PRIMITIVES else _full(document, namespace)
+        case list():
+            return [_normal(branch, namespace) for branch in document]
+        case {"type": kind, "name": str()} if kind in _NAMED:
+            return _normal_named(document, namespace)
+        case {"type": "array", "items": items}:
+            return document | {"items": _normal(items, namespace)}
+        case {"type": "map", "values": values}:
+            return document | {"values": _normal(values, namespace)}
+        case {"type": str(name)} if len(document) == 1:
+            return _normal(name, namespace)
+        case _:
+            return document
+
+
+def _normal_named(document: dict[str, Any], outer: str) -> dict[str, Any]:
+    given = document.get("namespace")
+    namespace, _, name = _full(document["name"], outer if given is None else given).rpartition(".")
+    aliases = sorted({_full(one, namespace) for one in document.get("aliases", ())})
+    normal = document | {"name": name, "namespace": namespace, "aliases": aliases}
+    if "fields" in document:
+        normal["fields"] = [
+            {
+                "order": "ascending",
+                **field,
+                "type": _normal(field["type"], namespace),
+                "aliases": sorted(field.get("aliases", ())),
+            }
+            for field in document["fields"]
+        ]
+    return normal
+
+
+def _full(name: str, namespace: str) -> str:
+    return f"{namespace}.{name}" if namespace and "." not in name else name
 
 
 def problems(reader: Sequence[str], writer: Sequence[str]) -> list[str]:
@@ -31,10 +85,12 @@ def problems(reader: Sequence[str], writer: Sequence[str]) -> list[str]:
     return (checker.fields or sorted(result.messages)) if _has_failed(result) else []
 
 
-def _parse(texts: Sequence[str]) -> schema.Schema:
-    names = Names()
-    documents = (json.loads(one, object_hook=_without_logical_type) for one in dict.fromkeys(texts))
-    return [schema.make_avsc_object(one, names) for one in documents][-1]
+def _parse(texts: Sequence[str], *, is_strict: bool = False) -> schema.Schema:
+    """Parse the normal form, because the library does not put an alias into its namespace."""
+    names = Names(validate_names=is_strict)
+    documents = json.loads(json.dumps(_normal_forms(texts)), object_hook=_without_logical_type)
+    checks = {"validate_enum_symbols": is_strict, "validate_names": is_strict}
+    return [schema.make_avsc_object(one, names, **checks) for one in documents][-1]
 
 
 def _without_logical_type(document: dict[str, Any]) -> dict[str, Any]:
@@ -57,6 +113,8 @@ class _Checker(compatibility.ReaderWriterCompatibilityChecker):
         self, reader: schema.RecordSchema, writer: schema.RecordSchema, location: list[str]
     ) -> SchemaCompatibilityResult:
         result = super().check_reader_writer_record_fields(reader, writer, location)
+        # Each use of a record repeats its findings, which would double with each level of nesting.
+        result.incompatibilities = list(dict.fromkeys(result.incompatibilities))
         if _has_failed(result) and compatibility.schema_name_equals(reader, writer):
             for field in reader.fields:
                 what = f"field {field.name!r} of {reader.name}"

@@ -1,7 +1,7 @@
 """Who sends a request, and what they may do.
 
-The password of an HTTP login is the user's secret key. The registry connects with that key to ask
-the brokers for the user's name and ACLs, so it needs no right to read other users.
+The password of an HTTP login is the user's Kafka password or secret key. The brokers check either,
+and return that user's ACLs, so the registry needs no right to read other users.
 """
 
 import base64
@@ -16,7 +16,7 @@ from msgspec.structs import astuple
 
 from ringlog.broker.runtime.audit import AuditLog
 from ringlog.client import Admin, AuthenticationFailed, Credentials
-from ringlog.client.errors import Busy
+from ringlog.client.errors import Busy, UnsupportedVersion
 from ringlog.client.runtime.credentials import is_key
 from ringlog.registry.access import SUPERUSERS, Operation, Resource, Rule, new_rule
 from ringlog.services.schema_registry.errors import ApiError, Code
@@ -74,32 +74,51 @@ class Logins:
         """Return the rights of a request with this header. Raises ApiError or RinglogError."""
         if not self.is_required:
             return Rights("", None)
-        secret, (scheme, _, encoded) = "", authorization.partition(" ")
+        scheme, _, encoded = authorization.partition(" ")
+        name = secret = ""
         with suppress(ValueError):
-            secret = base64.b64decode(encoded).decode().rpartition(":")[2]
-        if scheme.lower() != "basic" or not is_key(secret):
-            text = "Log in with your user name, and the secret_key of your key file as the password"
+            name, _, secret = base64.b64decode(encoded).decode().partition(":")
+        if scheme.lower() != "basic" or not secret:
+            text = "Log in with your user name, and your Kafka password or your key's secret_key"
             raise ApiError(Code.LOGIN_NEEDED, text)
-        digest, now_s = hashlib.sha256(secret.encode()).digest(), time.monotonic()
+        digest = hashlib.sha256(f"{name}:{secret}".encode()).digest()
+        now_s = time.monotonic()
         if (known := self._known.get(digest)) is None or known[0] < now_s:
-            known = (now_s + CACHE_S, self._ask(secret, address))
+            known = (now_s + CACHE_S, self._ask(name, secret, address))
             fresh = {key: one for key, one in self._known.copy().items() if one[0] >= now_s}
             self._known = fresh | {digest: known}
         return known[1]
 
-    def _ask(self, secret: str, address: str) -> Rights:
-        assert self._own is not None
+    def _ask(self, name: str, secret: str, address: str) -> Rights:
         if not self._attempts.acquire(timeout=TIMEOUT_MS / 1000):
             raise Busy("too many logins are in progress", hint="try again in a moment")
-        trusted = tuple(filter(is_key, self._own.broker_keys))  # never without encryption
         try:
-            key = Credentials("user", secret, trusted)
-            with Admin(credentials=key, **self._store.settings) as admin:
-                if (user := admin.whoami()) in SUPERUSERS:
-                    return Rights(user, None)
-                return Rights(user, [new_rule(*astuple(one)) for one in admin.list_acls(user)])
+            # What looks like a key is never sent as a password: brokers must not see secret keys.
+            return self._with_key(secret) if is_key(secret) else self._with_password(name, secret)
         except AuthenticationFailed as error:
             self._audit.login_failed("schema-registry", address, error.cause)
-            raise ApiError(Code.LOGIN_NEEDED, "The brokers do not accept this key") from None
+            text = "The brokers do not accept this key, or this name and password"
+            raise ApiError(Code.LOGIN_NEEDED, text) from None
+        except UnsupportedVersion:
+            text = "A login with a password needs brokers of release 0.4.0; use a key's secret_key"
+            raise ApiError(Code.LOGIN_NEEDED, text) from None
         finally:
             self._attempts.release()
+
+    def _with_key(self, secret: str) -> Rights:
+        assert self._own is not None
+        trusted = tuple(filter(is_key, self._own.broker_keys))  # never without encryption
+        with Admin(
+            credentials=Credentials("user", secret, trusted), **self._store.settings
+        ) as admin:
+            if (user := admin.whoami()) in SUPERUSERS:
+                return Rights(user, None)
+            return Rights(user, [new_rule(*astuple(one)) for one in admin.list_acls(user)])
+
+    def _with_password(self, name: str, password: str) -> Rights:
+        assert self._own is not None
+        trusted = tuple(filter(is_key, self._own.broker_keys))
+        key = Credentials(self._own.user, self._own.secret_key, trusted)
+        with Admin(credentials=key, **self._store.settings) as admin:
+            acls = admin.check_password(name, password)
+        return Rights(name, [new_rule(*astuple(one)) for one in acls])

@@ -64,9 +64,9 @@ def test_an_incompatible_change_names_the_field_at_each_level(rest):
     assert rest.code("PUT", "/config", compatibility="SIDEWAYS") == 42203
 
 
-def test_an_unchecked_type_needs_the_level_none(rest):
+def test_an_incompatible_change_needs_the_level_none(rest):
     rest.register("j", {"type": "string"}, schemaType="JSON")
-    assert "only for Avro" in rest.register("j", {"type": "integer"}, schemaType="JSON")["message"]
+    assert "cannot be read" in rest.register("j", {"type": "integer"}, schemaType="JSON")["message"]
     rest.put("/config/j", json={"compatibility": "NONE"})
     assert rest.register("j", {"type": "integer"}, schemaType="JSON")["version"] == 2
 

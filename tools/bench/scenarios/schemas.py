@@ -15,7 +15,8 @@ from statistics import median
 import msgspec
 
 from ringlog.client import BatchProducer
-from ringlog.services.schema_registry.state import FORMAT, Entry, Registered, State
+from ringlog.services.schema_registry.checkers import Job, Source
+from ringlog.services.schema_registry.state import FORMAT, Entry, Registered, Schema
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.outcome import Grid
 from ringlog.tools.bench.peers.driver import TIMEOUT_S, invalid
@@ -43,14 +44,14 @@ def measure(folder: Path | None, *, schemas: int, runs: int) -> dict[str, Grid]:
 
 
 def _fill(address: str, count: int) -> None:
-    from ringlog.services.schema_registry.formats import checked  # needs the `schemas` extra
+    from ringlog.services.schema_registry import checks  # needs the `schemas` extra
 
-    state = State()
     fields = [{"name": f"field_{number}", "type": "string"} for number in range(FIELDS)]
     with BatchProducer(address, raise_on_failure=True) as producer:
         for offset in range(count):
             text = json.dumps({"type": "record", "name": f"Event{offset}", "fields": fields})
-            schema = checked(state, "AVRO", text, ())
+            parsed = checks.run(Job("parse", Source("AVRO", text, (), ())))
+            schema = Schema("AVRO", parsed.text, (), parsed.digest)
             change = Registered(f"events-{offset}-value", 1, offset + 1, schema)
             producer.send(TOPIC, msgspec.json.encode(Entry(FORMAT, offset, 1, change)))
 
