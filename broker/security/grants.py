@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from ringlog.client.protocol.owned_topics import Acls, apparent_owner
+from ringlog.client.protocol.owned_topics import SCHEMAS_TOPIC, Acls, apparent_owner
 from ringlog.registry.access import Operation, Resource, Rule
 
 
@@ -77,6 +77,11 @@ def _wildcard_covers_schemas(rules: Sequence[Rule], operation: Operation, name: 
         return True  # this user can grant itself any right
     if operation in {Operation.DELETE, Operation.ALTER}:
         return False  # a short retention deletes the schemas too
+    if any(
+        rule.pattern.startswith(SCHEMAS_TOPIC) and rule.applies(operation, Resource.TOPIC, name)
+        for rule in rules
+    ):
+        return True  # this prefix matches only schemas, so it was meant for them
     on_topics = [rule for rule in rules if rule.resource is Resource.TOPIC]
     hiding = {Operation.DESCRIBE, Operation.ALL}
     if any(rule.effect == "deny" and rule.operation in hiding for rule in on_topics):
@@ -85,6 +90,8 @@ def _wildcard_covers_schemas(rules: Sequence[Rule], operation: Operation, name: 
     can_run_registry = all(
         _allows(rules, needed, Resource.TOPIC, name) for needed in (Operation.READ, Operation.WRITE)
     )
+    if operation is Operation.WRITE:
+        return can_run_registry  # a record in this topic can delete or replace any schema
     return sees_all_subjects or can_run_registry
 
 

@@ -135,6 +135,7 @@ def secured(tmp_path):
         ({"topic": "*", "group": "*"}, "t.*", set(), set()),
         ({"topic": "*", "group": "*", "cluster": True}, "wages", ALL, ALL),
         ({"topic": SCHEMAS}, "wages", {SCHEMAS}, {SCHEMAS}),
+        ({"topic": f"{SCHEMAS}*"}, "wages", {SCHEMAS}, set()),
     ],
 )
 def test_each_operation_follows_the_acls_of_the_kind(
@@ -188,6 +189,9 @@ def test_a_registry_can_have_its_rights_from_a_wildcard(tmp_path, pattern):
         broker.add_user("reader", "read", topic=pattern)
         with native(broker, "reader") as calls:
             assert outcome(calls["read"], SCHEMAS) == ("done" if pattern == "*" else "denied")
+        broker.add_user("writer", "write", topic=pattern)
+        with native(broker, "writer") as calls:
+            assert outcome(calls["write"], SCHEMAS) == "denied"
 
 
 @pytest.mark.parametrize("group_protocol", ["classic", "consumer"])
