@@ -1,5 +1,7 @@
 """The exceptions with which a handler decides what becomes of its record."""
 
+import math
+
 from ringlog.client.runtime.config import check_number
 
 MAX_DELAY_MS = 7 * 86_400_000
@@ -12,14 +14,16 @@ class RetryLater(Exception):
     It uses up one attempt, so at the last one the record is dead-lettered. It never starts a pause.
     """
 
-    def __init__(self, reason: str = "", *, delay_ms: int | None = None) -> None:
+    def __init__(self, reason: str = "", *, delay_ms: float | None = None) -> None:
         """`delay_ms` is at most 7 days. None uses the group's backoff."""
         if not isinstance(reason, str):
             raise TypeError("the reason must be a string; give a delay as RetryLater(delay_ms=...)")
-        if delay_ms is not None:
-            check_number("delay_ms", delay_ms, 0, MAX_DELAY_MS)
         super().__init__(reason)
-        self.delay_ms = delay_ms
+        if isinstance(delay_ms, float) and math.isfinite(delay_ms):
+            delay_ms = math.ceil(delay_ms)  # as computed with jitter, or from Retry-After
+        self.delay_ms: int | None = None
+        if delay_ms is not None:
+            self.delay_ms = check_number("delay_ms", delay_ms, 0, MAX_DELAY_MS)
 
 
 class RejectRecord(Exception):

@@ -14,6 +14,8 @@ With `pause_on`, the exception decides (`failure_causes`). An outage pauses at o
 never pauses, and always uses an attempt. Other failures pause if they are of `after` different
 records. A record whose own dependency is gone for good, such as a webhook's host, must still end as
 a dead letter while other records succeed. So its outage errors are free only for `max_ms`.
+On a quiet topic, no ack may come between one outage and the next. So a new record's outage error
+starts a new pause in any state, if there has been no such error for `max_ms`.
 """
 
 import logging
@@ -64,6 +66,7 @@ class FailurePause:
         """The series of each record's first and latest failure, unless `counts_retries`."""
         self._outages: dict[tuple[str, int, int], int] = {}
         """When each record first failed with an outage error."""
+        self._last_outage_ms: int | None = None
         self._probe_ms: int | None = None
         self._has_opened = False
 
@@ -83,6 +86,10 @@ class FailurePause:
                 self._probe_ms = now_ms
             return None
         assert self.after is not None
+        if cause is Cause.OUTAGE and not has_delay:
+            if self._is_new_outage(record, now_ms):
+                self._start(f"paused after an outage error: {sendable(reason)}", settings, now_ms)
+            self._last_outage_ms = now_ms
         if not self.why and (has_delay or self._failures >= self.after):
             return None  # a postponed record is no sign of an outage, or the pause has expired
         if cause is Cause.OUTAGE:
@@ -90,6 +97,11 @@ class FailurePause:
         if not self.why and (why := self._count(record, settings, cause)):
             self._start(why + (reason and f", the last: {sendable(reason)}"), settings, now_ms)
         return _backoff_ms(now_ms - self.since_ms, settings) if self.why else None
+
+    def _is_new_outage(self, record: Record, now_ms: int) -> bool:
+        if (record.topic, record.partition, record.offset) in self._outages:
+            return False
+        return self._last_outage_ms is None or now_ms - self._last_outage_ms >= self._max_ms
 
     def _on_outage(
         self, record: Record, reason: str, settings: GroupSettings, now_ms: int

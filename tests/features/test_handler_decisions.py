@@ -73,7 +73,7 @@ def test_handler_rejects_and_postpones_without_a_pause(broker, run):
         calls.append(time.monotonic())
         if record.value == b"declined":
             raise RejectRecord("card declined")
-        raise RetryLater("busy", delay_ms=300 if record.attempt == 1 else None)
+        raise RetryLater("busy", delay_ms=299.5 if record.attempt == 1 else None)
 
     run(broker, [b"declined", b"busy"], handle, GROUP | {"pause_after_failures": 1})
     letters = [(one.reason, one.attempts) for one in dead_letters(broker)]
@@ -119,6 +119,25 @@ def test_record_whose_own_host_is_gone_is_dead_lettered_while_others_succeed(bro
         (letter,) = until(lambda: send(broker, b"good") or dead_letters(broker))
     assert letter.reason == "ConnectionError"
     assert caplog.text.count("has paused") == 1
+
+
+@pytest.mark.full
+def test_outage_long_after_an_expired_pause_uses_no_attempts(broker):
+    calls = []
+
+    def handle(record):
+        calls.append(record.value)
+        if calls.count(b"good") < 3:
+            raise ConnectionError
+
+    make_topic(broker.address, "t")
+    with consumer_of(broker.address, "t", **PAUSING, max_pause_ms=1_500) as consumer:
+        send(broker, b"gone")
+        consumer.run(handle, until_end=True)
+        time.sleep(1.5)
+        send(broker, b"good")
+        consumer.run(handle, until_end=True)
+    assert (calls.count(b"good"), len(dead_letters(broker))) == (3, 1)
 
 
 def test_errors_of_real_libraries_are_classified():

@@ -21,7 +21,8 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S, runs, until
 
 MODULE = """
 from __future__ import annotations
-import asyncio, functools, os, sys, time
+import asyncio, atexit, functools, os, re, sys, time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from ringlog.client import Record
@@ -69,6 +70,11 @@ async def lifespan_async():
 
 def text(value: str): note("done", value)
 async def blocks_loop(order: Order): charge(order)
+def holds_gil(order): re.match("(a+)+$", "a" * 99 + "b")
+def in_pool(order: Order):
+    atexit.register(note, "done", "flushed")
+    ThreadPoolExecutor().submit(charge, order).result()
+async def in_thread(order: Order): await asyncio.to_thread(in_pool, order)
 def leave(order): sys.exit(0)
 async def leave_async(order): sys.exit(0)
 def untyped(value): return value
@@ -456,6 +462,26 @@ def test_worker_that_can_start_no_job_fails_its_health_check_and_exits(shop, fun
         logged(process, "exiting, because")
         assert process.wait(WAIT_TIMEOUT_S) == 1
     assert len(shop.lines("started")) == started
+
+
+@pytest.mark.full
+def test_call_that_holds_the_gil_ends_the_process(shop):
+    shop.send(1)
+    with shop.worker("holds_gil", "--max-processing=1") as process:
+        assert process.wait(WAIT_TIMEOUT_S) == 1
+        assert b"in holds_gil" in process.stderr.read()
+
+
+@pytest.mark.full
+@pytest.mark.parametrize("function", ["in_pool", "in_thread"])
+def test_call_that_hangs_in_an_executor_does_not_prevent_the_exit(shop, function):
+    shop.send({"total": 1})
+    (shop.folder / "hold").touch()
+    with shop.worker(function, "--shutdown-timeout=0.5", "--lifespan=shop:lifespan") as process:
+        until(lambda: shop.lines("started"))
+        process.terminate()
+        assert process.wait(WAIT_TIMEOUT_S) == 0
+    assert shop.lines("done") == ["opened", "closed", "flushed"]
 
 
 @pytest.mark.full

@@ -21,6 +21,7 @@ from ringlog.client.errors import (
 )
 from ringlog.tools.cli.worker.function import Function
 from ringlog.tools.cli.worker.lifespan import Lifespan, opened, opened_async
+from ringlog.tools.cli.worker.unfinished import UnfinishedCalls
 from ringlog.tools.cli.worker.watchdog import Watchdog
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
 
@@ -47,6 +48,7 @@ class Worker:
     watchdog: Watchdog = field(default_factory=Watchdog, init=False)
     consumer: Consumer | AsyncConsumer | None = field(default=None, init=False)
     """Set once it has joined the group."""
+    _unfinished: UnfinishedCalls = field(default_factory=UnfinishedCalls, init=False)
     _waits_for: type | None = field(default=None, init=False)
 
     @property
@@ -59,7 +61,7 @@ class Worker:
             if self.function.is_async:
                 asyncio.run(self._run_async())
             else:
-                with opened(self.lifespan):
+                with self._unfinished.limiting_exit(), opened(self.lifespan):
                     self._run_blocking()
         except SystemExit as error:  # `main` would take it for success
             raise ClientError(
@@ -79,7 +81,7 @@ class Worker:
                     if self.consumer is not None:
                         break
                     time.sleep(RETRY_S)
-                handler = self.function.handler(consumer.reject)
+                handler = self._unfinished.tracking(self.function.handler(consumer.reject))
                 consumer.run(
                     handler, self.concurrency, until_end=self.until_end, spare_handlers=self._spares
                 )
@@ -97,8 +99,9 @@ class Worker:
             consumer.close(self._begin_shutdown())
 
     async def _run_async(self) -> None:
-        async with opened_async(self.lifespan):
-            await self._consume_async()
+        with self._unfinished.limiting_exit():
+            async with opened_async(self.lifespan):
+                await self._consume_async()
 
     async def _consume_async(self) -> None:
         consumer: AsyncConsumer = AsyncConsumer(**self.settings)
@@ -112,7 +115,7 @@ class Worker:
                     if self.consumer is not None:
                         break
                     await asyncio.sleep(RETRY_S)
-                handler = self.function.handler(consumer.reject)
+                handler = self._unfinished.tracking_async(self.function.handler(consumer.reject))
                 await consumer.run(
                     handler, self.concurrency, until_end=self.until_end, spare_handlers=self._spares
                 )
@@ -145,6 +148,7 @@ class Worker:
                 log.warning("waiting: %s", error)
         else:
             self.consumer = consumer
+            self.watchdog.postpone_hard_exit(consumer)
             self.on_joined()
             stored = consumer.group_settings()
             log.info(

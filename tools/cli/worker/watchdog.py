@@ -32,6 +32,7 @@ class Watchdog:
         self.problem = ""
         """Why the worker is stuck, or empty."""
         self._stopped = threading.Event()
+        self._timer_lock = threading.Lock()
         self._loop_ran_s = time.monotonic()
 
     @contextmanager
@@ -49,6 +50,19 @@ class Watchdog:
         finally:
             self._stopped.set()
             thread.join()
+            with self._timer_lock:
+                faulthandler.cancel_dump_traceback_later()
+
+    def postpone_hard_exit(self, consumer: Consumer | AsyncConsumer) -> None:
+        """Exit with 1 unless this is called again in time. Call it before the first job too.
+
+        A call that holds the GIL, such as a runaway regular expression, also stops the watching
+        thread. The timer of `faulthandler` needs no GIL.
+        """
+        limit_ms = consumer.group_settings().get("max_processing_ms")
+        with self._timer_lock:
+            if isinstance(limit_ms, int) and not self._stopped.is_set():
+                faulthandler.dump_traceback_later(limit_ms / 1000 + GRACE_S, file=2, exit=True)
 
     def _watch(
         self, consumer: Consumer | AsyncConsumer, loop: asyncio.AbstractEventLoop | None
@@ -56,6 +70,7 @@ class Watchdog:
         # Checks are counted, not timed, so that a process that was suspended gets its grace too.
         failed_checks = 0
         while not self._stopped.wait(CHECK_S):
+            self.postpone_hard_exit(consumer)
             self.problem = self._find_problem(consumer, loop)
             failed_checks = failed_checks + 1 if self.problem else 0
             if failed_checks * CHECK_S > GRACE_S:

@@ -1,0 +1,88 @@
+"""Let a worker exit although a call that it gave up on still has a thread.
+
+`asyncio.run` and the interpreter wait for the threads of executors without a limit. So a call that
+hangs in `asyncio.to_thread`, or in a pool of its own, would keep the stopped worker alive for good.
+"""
+
+import asyncio
+import atexit
+import logging
+import os
+import sys
+import threading
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from types import CoroutineType
+
+from ringlog.client import Record
+from ringlog.tools.cli.exits import Exit
+
+EXIT_WAIT_S = 3.0
+
+Handler = Callable[[Record], object]
+
+log = logging.getLogger("ringlog.worker")
+
+
+class UnfinishedCalls:
+    """Knows whether a call is still running, or was cancelled."""
+
+    def __init__(self) -> None:
+        self._running_threads: set[int] = set()
+        self._was_cancelled = False
+
+    def tracking(self, handler: Handler) -> Handler:
+        """Wrap a blocking handler."""
+
+        def handle(record: Record) -> object:
+            self._running_threads.add(threading.get_ident())
+            try:
+                return handler(record)
+            finally:
+                self._running_threads.discard(threading.get_ident())
+
+        return handle
+
+    def tracking_async(self, handler: Handler) -> Handler:
+        """Wrap a handler that may return a coroutine."""
+
+        async def finish(call: Awaitable[object]) -> object:
+            try:
+                return await call
+            except asyncio.CancelledError:
+                self._was_cancelled = True
+                raise
+
+        def handle(record: Record) -> object:
+            result = handler(record)
+            return finish(result) if isinstance(result, CoroutineType) else result
+
+        return handle
+
+    @contextmanager
+    def limiting_exit(self) -> Iterator[None]:
+        """If the block leaves a call unfinished, limit the wait for threads that follows it.
+
+        Otherwise there is no limit, because those threads may do the work of acked records.
+        """
+        failure = None
+        try:
+            yield
+        except (Exception, SystemExit) as error:
+            failure = error
+            raise
+        finally:
+            if self._running_threads or self._was_cancelled:
+                timer = threading.Timer(EXIT_WAIT_S, _exit, [failure])
+                timer.daemon = True
+                timer.start()
+                atexit.register(timer.cancel)  # the first to run, once all threads have ended
+
+
+def _exit(failure: BaseException | None) -> None:
+    try:
+        log.warning("exiting without the threads of unfinished calls", exc_info=failure)
+        atexit._run_exitfuncs()  # noqa: SLF001 the application's producers and logs must flush
+        sys.stdout.flush()
+    finally:
+        os._exit(Exit.DONE if failure is None else Exit.FAILED)
