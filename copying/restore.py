@@ -14,13 +14,14 @@ from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.ancestors import Ancestor, ancestors_of
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.mirror import IMPORT_SOURCE, GroupProgress, lineage_of
-from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
+from ringlog.client.protocol.owned_topics import DEAD_LETTERS, SCHEMAS, owner_of
 from ringlog.client.protocol.scheduled import (
     PrepareScheduleRequest,
     PrepareScheduleResponse,
 )
 from ringlog.copying.backups import Pack, read_packs, time_of
 from ringlog.copying.formats import ORIGIN, Copy, TopicBackup
+from ringlog.copying.schemas import check_schemas
 from ringlog.copying.selection import Chosen, Selection, sources_in
 from ringlog.copying.target import TIMEOUT_MS, Batch, Chunk, ImportRefused, Key, Target, Topic
 from ringlog.storage.log.committed_view import committed_view
@@ -45,6 +46,8 @@ class Choice(NamedTuple):
     suffix: str
     """Added to the names. Such topics get no groups and no dead letters."""
     config: Mapping[str, str]
+    with_schemas: bool = True
+    """Whether to bring the schemas along, or check them if the target has its own."""
 
 
 class Restored(NamedTuple):
@@ -84,6 +87,9 @@ class Restore:
         if not choice.suffix:
             selection.add_followers()
         self._items = list(self._find_items())
+        self._unrestored_schemas: list[TopicBackup] = []
+        if choice.with_schemas and any(owner_of(i.saved).kind is not SCHEMAS for i in self._items):
+            self._add_schemas()
         self._rows = [] if choice.suffix else list(self._find_rows())
 
     def plan(self) -> list[Restored]:
@@ -121,6 +127,9 @@ class Restore:
             )
         self._target.max_batch_bytes()  # refuses brokers that are too old
         self._check_target(self._items, self._rows)
+        for registry in self._unrestored_schemas:
+            topics = [one.saved for one in self._items]
+            check_schemas(selection.archive, registry, topics, self._target)
 
     def run(self, on_progress: Callable[[int, int], None]) -> None:
         """After `check`, restore and open the topics to producers. Raises ImportRefused."""
@@ -148,7 +157,7 @@ class Restore:
             if one.saved.done is None:
                 self.problems.append(f"topic {name!r} was not yet completely in the backup")
                 continue
-            item = self._item(one.saved, one.saved.done, sources.get(name))
+            item = self._item(one.saved, one.saved.done, sources.get(name), self._choice)
             if not one.is_named and self._stays_as_it_is(one, item):
                 continue
             if one.saved.config.get(IMPORT_SOURCE):
@@ -156,6 +165,24 @@ class Restore:
             if one.saved.config.get("storage") == "memory":
                 self._warn(f"topic {name!r} has storage=memory, so only its settings come back")
             yield item
+
+    def _add_schemas(self) -> None:
+        """Bring each registry's topic along, unless the target has another of that name."""
+        for chosen in self._selection.registries():
+            saved = chosen.saved
+            named = self._selection.topics.get(saved.name)
+            if named and named.saved.topic_uuid == saved.topic_uuid and not self._choice.suffix:
+                continue
+            if saved.done is None:
+                self.problems.append(f"the schemas in {saved.name!r} were not yet in the backup")
+                continue
+            # A registry finds its topic by name, and a replaced retention could delete schemas.
+            item = self._item(saved, saved.done, None, Choice(suffix="", config={}))
+            if named or self._conflict(item):
+                self._unrestored_schemas.append(saved)
+            else:
+                self._selection.topics[saved.name] = chosen
+                self._items.insert(0, item)
 
     def _stays_as_it_is(self, follower: Chosen, item: _Item) -> bool:
         """Return True if the target already has a topic that would come along with its owner."""
@@ -179,21 +206,23 @@ class Restore:
                 if numbers.get(row.topic_uuid) == checkpoint.number:
                     yield row
 
-    def _item(self, saved: TopicBackup, copy: Copy, source: TopicBackup | None) -> _Item:
+    def _item(
+        self, saved: TopicBackup, copy: Copy, source: TopicBackup | None, choice: Choice
+    ) -> _Item:
         own = {k: v for k, v in saved.config.items() if not k.startswith(("import.", "ringlog."))}
-        config = {**own, **self._choice.config}
+        config = {**own, **choice.config}
         kind = owner_of(saved).kind
         # A dead-letter topic is created with as many partitions as its source.
         like = source.done if source and kind is DEAD_LETTERS else None
         partitions = max(len(copy.partitions), len(like.partitions) if like else 0)
         factor = min(saved.replication_factor, self._brokers)
         replicas, wanted = factor or min(self._brokers, 3), int(own.get(_MIN_INSYNC, 1))
-        if min(wanted, replicas) > replicas // 2 + 1 and _MIN_INSYNC not in self._choice.config:
+        if min(wanted, replicas) > replicas // 2 + 1 and _MIN_INSYNC not in choice.config:
             config[_MIN_INSYNC] = str(replicas // 2 + 1)  # brokers refuse more than a majority
         # A later checkpoint does not continue a tail: it may have the transactions left out here.
         version = saved.tail.span.name if saved.tail else copy.generation
         topic = Topic(
-            name=saved.name + self._choice.suffix,
+            name=saved.name + choice.suffix,
             origin=f"{ORIGIN}{saved.topic_uuid.hex()} {version}",
             partitions=partitions,
             config=config,

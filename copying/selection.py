@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import NamedTuple
 
 from ringlog.client.protocol.ancestors import SAVED_OFFSETS
-from ringlog.client.protocol.owned_topics import DEAD_LETTERS, Ownership, owner_of
+from ringlog.client.protocol.owned_topics import DEAD_LETTERS, SCHEMAS, Ownership, owner_of
 from ringlog.copying.archive import Archive
 from ringlog.copying.backups import History, time_of
 from ringlog.copying.formats import Checkpoint, TopicBackup
@@ -129,6 +129,15 @@ class Selection:
                     owner = self.topics.get(sources[one.name].name) if one.name in sources else None
                     if owner is not None and owner.checkpoint is checkpoint:
                         self.topics.setdefault(one.name, Chosen(one, checkpoint, is_named=False))
+
+    def registries(self) -> list[Chosen]:
+        """Return the topics with schemas in the checkpoints that are used, each from its newest."""
+        found: dict[bytes, Chosen] = {}
+        for checkpoint in self.checkpoints():
+            for one in checkpoint.topics:
+                if owner_of(one).kind is SCHEMAS and (one.done is None or one.offsets):
+                    found.setdefault(one.topic_uuid, Chosen(one, checkpoint, is_named=False))
+        return list(found.values())
 
     def problems(self) -> Iterator[str]:
         """Describe each checkpoint that is used but not complete."""

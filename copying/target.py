@@ -17,7 +17,7 @@ from typing import NamedTuple, Self
 
 from msgspec.structs import replace
 
-from ringlog.client import Admin
+from ringlog.client import Admin, Consumer
 from ringlog.client.errors import (
     GroupNotEmpty,
     InvalidConfig,
@@ -97,6 +97,7 @@ class Target:
         """The open topics."""
         self._uuids: dict[str, bytes] = {}
         self._has_groups_topic = False
+        self._config = config
         self._client = Client(config)
         self.admin = Admin(
             config.bootstrap,
@@ -250,6 +251,12 @@ class Target:
         where = m.FetchPartition(key[0], self._uuids[key[0]], key[1], offset, 1)
         response = self._client.call(*partition_read(where), timeout_ms=TIMEOUT_MS)
         return batches_in(response, offset)
+
+    def values(self, topic: str) -> list[tuple[int, bytes | None]]:
+        """Return the offsets and values in the first partition of a small topic."""
+        config = self._config
+        with Consumer(bootstrap_servers=config.bootstrap, credentials=config.credentials) as reader:
+            return [(one.offset, one.value) for one in reader.replay(topic) if not one.partition]
 
     def write_groups(self, rows: Iterable[mi.GroupProgress]) -> dict[str, RinglogError]:
         """Store the groups' progress, cut off at `ends`. The rows' topic UUIDs are ignored.

@@ -17,13 +17,12 @@ import msgspec
 from ringlog.client.errors import DeserializationFailed, InvalidArgument, SerializationFailed
 from ringlog.client.producer.serializers import Headers, to_headers
 from ringlog.client.record import Record
-from ringlog.client.runtime.typed_values import convert, dump_model, json_decoder
+from ringlog.client.runtime.typed_values import convert, json_decoder, with_checked_objects
 
 _SPEC_VERSION = "1.0"
 _REQUIRED = ("ce_specversion", "ce_id", "ce_source", "ce_type")
 _RESERVED = frozenset({*_REQUIRED, "ce_time", "ce_dataversion"})
 _CONTENT_TYPE, _JSON, _BINARY = "content-type", "application/json", "application/octet-stream"
-_ENCODER = msgspec.json.Encoder(enc_hook=dump_model)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 _END_OF_9999_MS = 253_402_300_800_000
@@ -119,7 +118,10 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
             )
         is_binary = isinstance(self.payload, bytes | bytearray | memoryview)
         try:
-            value = bytes(self.payload) if is_binary else _ENCODER.encode(self.payload)
+            if is_binary:
+                value = bytes(self.payload)
+            else:
+                value = msgspec.json.encode(with_checked_objects(self.payload))
         except (TypeError, ValueError) as error:
             raise SerializationFailed(
                 f"the payload cannot be encoded as JSON: {error}",

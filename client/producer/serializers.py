@@ -11,7 +11,7 @@ from typing import Literal
 
 from ringlog.client.errors import InvalidArgument, SerializationFailed
 from ringlog.client.runtime.config import check_callback_result
-from ringlog.client.runtime.typed_values import to_builtins
+from ringlog.client.runtime.typed_values import to_checked_builtins
 
 SerializeFunction = Callable[[object], bytes | str | None]
 Serializer = SerializeFunction | Literal["json"]
@@ -21,7 +21,7 @@ HeadersLike = Mapping[str, HeaderValue] | Iterable[tuple[str, HeaderValue]]
 Headers = tuple[tuple[str, bytes | None], ...]
 
 
-_JSON = json.JSONEncoder(allow_nan=False, default=to_builtins)
+_JSON = json.JSONEncoder(allow_nan=False, default=to_checked_builtins)
 
 
 def to_json(value: object) -> str | None:
@@ -32,7 +32,7 @@ def to_json(value: object) -> str | None:
     try:
         return None if value is None else _JSON.encode(value)
     except TypeError:  # `default` is not called for dict keys, such as UUIDs
-        return _JSON.encode(to_builtins(value))
+        return _JSON.encode(to_checked_builtins(value))
 
 
 def to_bytes(what: str, value: object, serializer: SerializeFunction | None) -> bytes | None:

@@ -4,66 +4,106 @@ msgspec handles dataclasses, structs and scalars such as `UUID` and `datetime`. 
 left to pydantic, which is imported only after the application has passed one of its types.
 """
 
-from collections.abc import Callable, Collection, Iterator
+import json
+import math
+from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
 from types import CoroutineType
-from typing import TYPE_CHECKING, Any, get_args
+from typing import Any
 
 import msgspec
 import msgspec.inspect
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.invalid_fields import raise_if_several
-
-if TYPE_CHECKING:
-    from pydantic import TypeAdapter
+from ringlog.client.runtime.models import converter
+from ringlog.client.runtime.value_comparison import check_equal, fields_of
+from ringlog.client.runtime.value_types import is_pydantic, names_pydantic, parts
 
 Decode = Callable[[bytes | None], object]
 
-_MASK = "**********"
-"""What pydantic writes to JSON instead of a secret."""
 
-
-def dump_model(value: Any) -> object:  # noqa: ANN401 any object
+def dump_model(value: object) -> object:
     """The `enc_hook` for msgspec. Return a pydantic model's fields as JSON types."""
-    if not _is_pydantic(type(value)):
+    cls: type = type(value)
+    if not is_pydantic(cls):
         raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
-    dump = partial(value.model_dump, by_alias=True, round_trip=True)
-    fields = dump(mode="json")
-    if _MASK in repr(fields) and _is_masked(dump(), fields):
-        raise ValueError(
-            f"pydantic would replace a secret in {type(value).__name__} with asterisks; give that "
-            "field a serializer that calls get_secret_value(), or exclude it"
-        )
-    return fields
+    return converter(cls).dump(value)
 
 
-def _is_masked(original: object, dumped: object) -> bool:
-    """Return True if `dumped` has the mask where `original` has a secret."""
-    if isinstance(original, dict) and isinstance(dumped, dict):
-        return any(map(_is_masked, original.values(), dumped.values()))
-    if isinstance(original, Collection) and isinstance(dumped, list):
-        return any(map(_is_masked, original, dumped))
-    return dumped == _MASK and hasattr(original, "get_secret_value")
-
-
-def to_builtins(value: object) -> object:
-    """Convert a value to the dicts, lists and scalars of JSON."""
+def to_builtins(value: object, kind: object = None) -> object:
+    """Convert a value, which will be read as `kind`, to the dicts, lists and scalars of JSON."""
+    if is_pydantic(type(value)):
+        return dump_model(value)  # msgspec would take a pydantic dataclass for a plain one
+    if names_pydantic(kind) and not is_pydantic(kind):
+        return converter(kind).dump(value)
     return msgspec.to_builtins(value, str_keys=True, enc_hook=dump_model)
+
+
+def to_checked_builtins(value: object) -> object:
+    """Like `to_builtins`, but raise ValueError if an object's own class would read it changed."""
+    return to_builtins(with_checked_objects(value))
+
+
+def with_checked_objects(value: object) -> object:
+    """Replace each object that has fields with its JSON form, after reading that back."""
+    if isinstance(value, float) and not math.isfinite(value):
+        raise ValueError(f"JSON cannot represent {value}")  # msgspec would write null
+    if value is None or isinstance(value, str | int | float):
+        return value
+    if isinstance(value, dict):
+        return {key: with_checked_objects(item) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return [with_checked_objects(item) for item in value]
+    if fields_of(value) is None:
+        return value
+    plain = to_builtins(value)
+    cls: object = getattr(value, "__orig_class__", type(value))  # with its type arguments
+    if decode := _own_decoder(cls):
+        try:
+            check_equal(value, decode(msgspec.json.encode(plain)))
+        except ValueError as error:
+            raise ValueError(
+                f"{type(value).__name__} cannot be read back from its JSON: {error}; correct the "
+                "value or the field's type, or send a dict"
+            ) from error
+    return plain
+
+
+@lru_cache(maxsize=256)
+def _own_decoder(cls: object) -> Callable[[bytes], object] | None:
+    """Return None for a class that does not say how a consumer would read it."""
+    try:
+        if getattr(cls, "__parameters__", ()) or any(_unknown_classes(cls)):
+            return None
+        return json_decoder(cls)
+    except (TypeError, NameError):
+        return None
 
 
 def json_decoder(kind: object) -> Callable[[bytes], object]:
     """Return a function that parses JSON as `kind`, and raises ValueError if it is invalid."""
-    if _names_pydantic(kind):
-        return _adapter(kind).validate_json
-    return msgspec.json.Decoder(kind, dec_hook=_load_model).decode
+    if names_pydantic(kind):
+        return converter(kind).from_json
+    return msgspec.json.Decoder(kind, dec_hook=load_model).decode
 
 
 def convert(value: object, kind: object) -> object:
     """Convert an already parsed value to `kind`. Raises ValueError if it is invalid."""
-    if _names_pydantic(kind):
-        return _adapter(kind).validate_python(value)
-    return msgspec.convert(value, kind, dec_hook=_load_model)
+    if names_pydantic(kind):
+        return converter(kind).from_python(value)
+    return msgspec.convert(value, kind, dec_hook=load_model)
+
+
+def from_builtins(value: object, kind: object) -> Any:  # noqa: ANN401 a value of `kind`
+    """The reverse of `to_builtins`. Raises ValueError, which names every invalid field."""
+    if names_pydantic(kind):
+        return converter(kind).from_json(json.dumps(value))
+    try:
+        return msgspec.convert(value, kind, str_keys=True, dec_hook=load_model)
+    except msgspec.ValidationError:
+        raise_if_several(lambda: value, kind, _check_as_json)
+        raise
 
 
 def typed_deserializer(kind: object, deserializer: Decode | str | None) -> Decode:
@@ -74,16 +114,15 @@ def typed_deserializer(kind: object, deserializer: Decode | str | None) -> Decod
     """
     try:
         if callable(deserializer):
-            if not _names_pydantic(kind):
+            if not names_pydantic(kind):
                 msgspec.inspect.type_info(kind)
             return partial(_convert_result, deserializer, kind)
         if deserializer is None and kind in (bytes, bytes | None):
             return partial(_decode, bytes, kind)
         if deserializer is None and kind in (str, str | None):
             return partial(_decode, bytes.decode, kind)
-        if not _names_pydantic(kind):
-            for unknown in _unknown_classes(msgspec.inspect.type_info(kind), set()):
-                raise TypeError(f"{unknown!r} cannot be read from JSON")
+        for unknown in _unknown_classes(kind):
+            raise TypeError(f"{unknown!r} cannot be read from JSON")
         return partial(_decode, json_decoder(kind), kind)
     except (TypeError, NameError) as error:
         raise InvalidArgument(
@@ -124,38 +163,17 @@ def _check_as_json(value: object, kind: object) -> object:
     return json_decoder(kind)(msgspec.json.encode(value))
 
 
-def _is_pydantic(kind: object) -> bool:
-    return isinstance(kind, type) and hasattr(kind, "__pydantic_validator__")
-
-
-def _names_pydantic(kind: object) -> bool:
-    """Return True for a pydantic class, and for a union or container of one."""
-    return _is_pydantic(kind) or any(map(_names_pydantic, get_args(kind)))
-
-
-@lru_cache(maxsize=256)
-def _adapter(kind: Any) -> "TypeAdapter[object]":  # noqa: ANN401 any type annotation
-    from pydantic import TypeAdapter  # imported late: pydantic is optional
-
-    return TypeAdapter(kind)
-
-
-def _load_model(kind: type, value: object) -> object:
+def load_model(kind: type, value: object) -> object:
     """The `dec_hook` for msgspec, for a pydantic model in a field of a dataclass or struct."""
-    if not _is_pydantic(kind) or isinstance(value, kind):
+    if not is_pydantic(kind) or isinstance(value, kind):
         return value  # msgspec checks that it is an instance
     # A strict model accepts a string for a UUID or a time only from JSON.
-    return _adapter(kind).validate_json(msgspec.json.encode(value))
+    return converter(kind).from_json(msgspec.json.encode(value))
 
 
-def _unknown_classes(node: object, seen: set[int]) -> Iterator[object]:
-    """Yield the classes in a msgspec type description that neither library can decode."""
-    if isinstance(node, msgspec.inspect.CustomType):
-        if node.cls is not object and not _is_pydantic(node.cls):
-            yield node.cls
-    elif isinstance(node, tuple):
-        for child in node:
-            yield from _unknown_classes(child, seen)
-    elif isinstance(node, msgspec.inspect.Type | msgspec.inspect.Field) and id(node) not in seen:
-        seen.add(id(node))
-        yield from _unknown_classes(msgspec.structs.astuple(node), seen)
+def _unknown_classes(kind: object) -> Iterator[object]:
+    """Yield the classes in a type that neither library can decode."""
+    if not names_pydantic(kind):
+        found = parts(msgspec.inspect.type_info(kind), set())
+        classes = (one.cls for one in found if isinstance(one, msgspec.inspect.CustomType))
+        yield from (one for one in classes if one is not object and not is_pydantic(one))

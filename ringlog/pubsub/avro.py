@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Callable
+from functools import cache, partial
 from typing import Any
 
 import msgspec
@@ -27,7 +28,7 @@ class Avro:
     """The schemas of one connection. Without a registry, messages stay JSON."""
 
     def __init__(self, config: Config) -> None:
-        self._reader = None
+        self._reader_for = None
         if config.schema_registry_url and config.pubsub_backend in BACKENDS:
             try:
                 from ringlog.schemas import SchemaRegistry, wire
@@ -35,15 +36,17 @@ class Avro:
                 raise MissingExtra(str(error), name=error.name) from error
             url, key = config.schema_registry_url, config.ringlog_credentials
             self._registry = SchemaRegistry(url, credentials=key)
-            self._reader = wire.Reader(self._registry)
+            self._reader_for = cache(partial(wire.Reader, self._registry))
 
     def encoder(self, topic: Topic, codec: Codec[Any]) -> Callable[[Any], bytes]:
         """Register the schema of a producer, and return the function that encodes its messages."""
-        if self._reader is None or codec.schema is bytes:
+        if self._reader_for is None or codec.schema is bytes:
             return codec.encode
         from ringlog.schemas import SchemaRefused, derivation, wire
 
-        derived = derivation.Derivation(codec.schema, all_nullable=not codec.checks_types)
+        derived = derivation.Derivation(
+            codec.schema, all_nullable=not codec.checks_types, none_if_missing=True
+        )
         try:
             writer = wire.Writer(self._registry, f"{topic.flat}-value", derived)
         except SchemaRefused as error:
@@ -58,7 +61,7 @@ class Avro:
             nonlocal has_warned
             text = codec.encode(message)
             try:
-                return writer.write(msgspec.json.decode(text))
+                data, dropped = writer.write(msgspec.json.decode(text))
             except (ValueError, msgspec.DecodeError, OverflowError, RecursionError) as error:
                 if codec.checks_types:
                     raise SchemaError(f"Cannot send the message as Avro: {error}") from error
@@ -66,6 +69,8 @@ class Avro:
                     has_warned = True
                     log.warning("Some messages to %s stay JSON: %s", topic.flat, error)
                 return text
+            writer.warn(dropped)
+            return data
 
         return encode
 
@@ -73,10 +78,12 @@ class Avro:
         """Decode a message in either format. Raises SchemaError or SchemaUnavailable."""
         if codec.schema is bytes or not body.startswith(b"\0"):
             return codec.decode(body)
-        if self._reader is None:
+        if self._reader_for is None:
             raise SchemaError("The message is not JSON. To read Avro, set schema_registry_url.")
+        kind: object = codec.schema if codec.checks_types else Any
+        reader = self._reader_for(kind)
         try:
-            text = self._reader.read_json(body, _FETCH_WAIT_S)
+            text = reader.read_json(body, _FETCH_WAIT_S)
         except ValueError as error:
             raise SchemaError(f"Cannot read the message: {error}") from error
         except RinglogError as error:

@@ -1,4 +1,4 @@
-"""Conversion between dataclass messages and JSON."""
+"""Conversion between typed messages and JSON."""
 
 import dataclasses
 import functools
@@ -6,10 +6,13 @@ import math
 import types
 import typing
 from collections.abc import Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
+from ringlog.client.runtime.typed_values import dump_model, json_decoder, load_model, to_builtins
+from ringlog.client.runtime.value_comparison import check_equal
+from ringlog.client.runtime.value_types import names_pydantic
 from ringlog.pubsub.errors import SchemaError
 
 T = TypeVar("T")
@@ -29,19 +32,34 @@ class Codec(Generic[T]):
         self.schema = schema
         self._name = getattr(schema, "__name__", repr(schema))
         try:
-            self._decoder = msgspec.json.Decoder(schema)
+            self._decode = json_decoder(schema)
         except (TypeError, NameError) as error:
             raise TypeError(f"{self._name} cannot be used as a schema: {error}") from error
 
     def encode(self, message: T) -> bytes:
-        """Check a message against the schema and encode it, omitting fields that are None."""
+        """Check a message against the schema and encode it. It must read back equal."""
         try:
-            data = _to_builtins(message, "$", convert_text=self._convert_text)
-            checked = _restore_none(data, self.schema)
-            msgspec.convert(checked, self.schema, builtin_types=_BINARY, str_keys=True)
-            return bytes(data) if self.schema is bytes else msgspec.json.encode(data)
-        except (msgspec.MsgspecError, TypeError, NameError, UnicodeError, RecursionError) as error:
+            if names_pydantic(self.schema):
+                data: Any = to_builtins(message, self.schema)
+            else:
+                data = _to_builtins(message, "$", convert_text=self._convert_text)
+                checked = _restore_none(data, self.schema)
+                msgspec.convert(
+                    checked, self.schema, builtin_types=_BINARY, str_keys=True, dec_hook=load_model
+                )
+            if self.schema is bytes:
+                return bytes(data)
+            body = msgspec.json.encode(data)
+            received = self.decode(body)
+            is_stand_in = type(received) is self.schema and type(message) is not self.schema
+            check_equal(message, received, shared_fields_only=is_stand_in, skip=self._is_replaced)
+        except (msgspec.MsgspecError, TypeError, NameError, ValueError, RecursionError) as error:
             raise SchemaError(f"Cannot send the message as {self._name}: {error}") from error
+        return body
+
+    def _is_replaced(self, value: object) -> bool:
+        """None can stand for a default, and `convert_text` asks for a conversion."""
+        return value is None or (self._convert_text and isinstance(value, str | bytes))
 
     def decode(self, body: bytes) -> T:
         """Decode a message. Unknown fields are ignored, and missing ones get their defaults."""
@@ -49,10 +67,10 @@ class Codec(Generic[T]):
             return typing.cast("T", body)
         try:
             try:
-                return self._decoder.decode(body)
+                return typing.cast("T", self._decode(body))
             except msgspec.ValidationError:
                 data = _restore_none(msgspec.json.decode(body), self.schema)
-                return msgspec.convert(data, self.schema, str_keys=True)
+                return msgspec.convert(data, self.schema, str_keys=True, dec_hook=load_model)
         except Exception as error:  # a schema's __post_init__ can raise anything
             raise SchemaError(f"Cannot read the message as {self._name}: {error}") from error
 
@@ -79,9 +97,9 @@ def _to_builtins(value: Any, path: str, *, convert_text: bool) -> Any:
     cls: type = type(value)
     if hasattr(cls, "__dataclass_fields__"):
         value = {
-            name: _as_declared(item, hint) if convert_text else item
-            for name, hint, _ in _fields(cls)
-            if (item := getattr(value, name)) is not None
+            one.name: _as_declared(item, one.hint) if convert_text else item
+            for one in _fields(cls)
+            if (item := getattr(value, one.name)) is not None or one.needs_null
         }
     convert = functools.partial(_to_builtins, convert_text=convert_text)
     if isinstance(value, Mapping):
@@ -89,7 +107,7 @@ def _to_builtins(value: Any, path: str, *, convert_text: bool) -> Any:
     if isinstance(value, list | tuple | set | frozenset):
         return [convert(item, f"{path}[{index}]") for index, item in enumerate(value)]
     try:
-        return msgspec.to_builtins(value, builtin_types=_BINARY)
+        return msgspec.to_builtins(value, builtin_types=_BINARY, enc_hook=dump_model)
     except TypeError as error:
         raise TypeError(f"{error} - at `{path}`") from error
 
@@ -103,16 +121,24 @@ def _as_declared(value: object, hint: object) -> object:
     return value
 
 
+class _Field(NamedTuple):
+    name: str
+    hint: Any
+    is_none_if_omitted: bool
+    needs_null: bool
+    """Whether None is a valid value that would turn into another default if it were omitted."""
+
+
 @functools.cache
-def _fields(schema: type) -> list[tuple[str, Any, bool]]:
-    """List each field's name and type, and whether it is None when the message omits it."""
+def _fields(schema: type) -> list[_Field]:
     hints = typing.get_type_hints(schema)
     fields = []
     for field in dataclasses.fields(schema):
         hint = hints[field.name]
         required = field.default is field.default_factory is dataclasses.MISSING
         nullable = hint is Any or (_is_union(hint) and types.NoneType in typing.get_args(hint))
-        fields.append((field.name, hint, required and nullable))
+        needs_null = nullable and not required and field.default is not None
+        fields.append(_Field(field.name, hint, required and nullable, needs_null))
     return fields
 
 
@@ -123,7 +149,8 @@ def _is_union(hint: object) -> bool:
 def _restore_none(data: Any, hint: Any) -> Any:
     """Prepare data for msgspec, which distinguishes a null field from an omitted one.
 
-    A null field is treated as omitted, and an omitted `T | None` field without a default is None.
+    Null counts as omitted where the type excludes None, and an omitted `T | None` field without a
+    default is None.
     """
     arguments = typing.get_args(hint)
     if _is_union(hint):
@@ -131,8 +158,8 @@ def _restore_none(data: Any, hint: Any) -> Any:
     if isinstance(data, dict) and isinstance(hint, type) and dataclasses.is_dataclass(hint):
         return {
             name: _restore_none(data.get(name), field_hint)
-            for name, field_hint, none_if_omitted in _fields(hint)
-            if none_if_omitted or data.get(name) is not None
+            for name, field_hint, none_if_omitted, needs_null in _fields(hint)
+            if none_if_omitted or data.get(name) is not None or (needs_null and name in data)
         }
     if _SCALARS.issuperset(arguments):
         return data

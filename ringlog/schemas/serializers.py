@@ -3,11 +3,14 @@
 import logging
 import math
 import time
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 import msgspec
 
+from ringlog.client.errors import InvalidArgument
 from ringlog.client.fetch.deserializing import DESERIALIZE_SLICE_MS, Postponed, may_postpone
+from ringlog.client.runtime.typed_values import from_builtins, json_decoder, to_builtins
+from ringlog.client.runtime.value_comparison import check_equal
 from ringlog.schemas.derivation import Derivation
 from ringlog.schemas.registry import SchemaRefused, SchemaRegistry, SchemaRegistryUnavailable
 from ringlog.schemas.wire import Reader, Writer, schema_id
@@ -23,27 +26,49 @@ log = logging.getLogger("ringlog.schemas")
 class AvroSerializer(Generic[T]):
     """A `value_serializer` or `key_serializer` that writes Avro. None stays a tombstone.
 
-    The constructor registers the schema of `value_type`, so sending never waits for the registry.
+    The constructor finds a version of the subject that `value_type` fits, or else registers one,
+    so sending never waits for the registry.
 
     Args:
         registry: The registry, or its URL.
         subject: Usually `<topic>-value` or `<topic>-key`.
-        value_type: A dataclass, a msgspec struct or another type.
+        value_type: A dataclass, a msgspec struct, a pydantic model or another type.
+        unknown_fields: What to do if a value, such as a dict or an instance of a subclass, has a
+            field that the schema lacks: drop it and "warn" once in the log, or raise an "error".
 
     Raises:
         SchemaRefused: The schema is incompatible with the subject's, or a right is missing.
         SchemaRegistryUnavailable.
     """
 
-    def __init__(self, registry: SchemaRegistry | str, subject: str, value_type: type[T]) -> None:
-        msgspec.json.Decoder(value_type)  # refuses what cannot be read back, such as `str | bytes`
+    def __init__(
+        self,
+        registry: SchemaRegistry | str,
+        subject: str,
+        value_type: type[T],
+        *,
+        unknown_fields: Literal["warn", "error"] = "warn",
+    ) -> None:
+        if unknown_fields not in {"warn", "error"}:
+            hint = "use 'warn' or 'error'"
+            raise InvalidArgument(f"invalid unknown_fields {unknown_fields!r}", hint=hint)
+        json_decoder(value_type)  # refuses what cannot be read back, such as `str | bytes`
+        self._type = value_type
+        self._unknown_fields = unknown_fields
         self._writer = Writer(_registry(registry), subject, Derivation(value_type))
 
     def __call__(self, value: object) -> bytes | None:
-        """Encode a value. Raises ValueError, which names the field that has the wrong type."""
+        """Encode a value. Raises ValueError, which names the field that would not arrive equal."""
         if value is None:
             return None
-        return self._writer.write(msgspec.to_builtins(value, str_keys=True))
+        data, dropped = self._writer.write(to_builtins(value, self._type))
+        if dropped and self._unknown_fields == "error":
+            raise ValueError(f"the schema lacks the field {dropped[0]!r}; add it to the type")
+        received = from_builtins(self._writer.read_back(data), self._type)
+        is_stand_in = type(received) is self._type and type(value) is not self._type
+        check_equal(value, received, shared_fields_only=is_stand_in or bool(dropped))
+        self._writer.warn(dropped)
+        return data
 
 
 class AvroDeserializer(Generic[T]):
@@ -66,8 +91,8 @@ class AvroDeserializer(Generic[T]):
         *,
         timeout: float | None = None,
     ) -> None:
-        self._reader = Reader(_registry(registry))
         self._type: Any = value_type or Any
+        self._reader = Reader(_registry(registry), self._type)
         self._timeout = math.inf if timeout is None else timeout
         self._warn_at_s = 0.0
 
@@ -76,7 +101,7 @@ class AvroDeserializer(Generic[T]):
         if data is None:
             return None
         value = msgspec.json.decode(data) if schema_id(data) is None else self._read(data)
-        converted: T = msgspec.convert(value, self._type, str_keys=True)
+        converted: T = from_builtins(value, self._type)
         return converted
 
     def _read(self, data: bytes) -> object:

@@ -1,36 +1,30 @@
 """Confluent's wire format: a zero byte, the schema's id in four bytes, and the encoded value."""
 
 import io
+import logging
 import math
 import struct
 import threading
-from collections.abc import Callable
+from collections.abc import Iterator
 from concurrent import futures
 from functools import partial
 from typing import Any
 
 import fastavro
 import msgspec
-from fastavro import _read_py
-from fastavro.read import LOGICAL_READERS
 
-from ringlog.schemas.derivation import JSON_TYPE, OMITTED_IF_NULL, SPARSE_TYPE, Derivation
+from ringlog.client.runtime.value_types import describe
+from ringlog.schemas import graph, subjects
+from ringlog.schemas.derivation import Derivation
+from ringlog.schemas.encoding import datum
 from ringlog.schemas.registry import SchemaRefused, SchemaRegistry, SchemaRegistryUnavailable
+from ringlog.schemas.resolution import Decoder, decoder
 
-MAX_REFERENCES = 100
 _HEADER = struct.Struct(">bi")
 _CACHED_SCHEMAS = 1_000
-_NOT_FOUND = frozenset({40401, 40402, 40403})
-"""The only refusals that say something about a record. A plain 404 means that the URL is wrong."""
+_MAX_WARNINGS = 100
 
-_Decoder = Callable[[bytes], object]
-
-LOGICAL_READERS[f"string-{JSON_TYPE}"] = lambda text, *_: msgspec.json.decode(text)
-LOGICAL_READERS[f"record-{SPARSE_TYPE}"] = lambda fields, schema, *_: {
-    name: one
-    for name, one in fields.items()
-    if one is not None or name not in schema[OMITTED_IF_NULL]
-}
+log = logging.getLogger("ringlog.schemas")
 
 
 def schema_id(data: bytes | None) -> int | None:
@@ -42,27 +36,47 @@ def schema_id(data: bytes | None) -> int | None:
 
 
 class Writer:
-    """Registers a type's schema, and encodes values with it."""
+    """Finds or registers a type's schema, and encodes values with it."""
 
     def __init__(self, registry: SchemaRegistry, subject: str, derivation: Derivation) -> None:
-        self._derivation, self._schema = derivation, fastavro.parse_schema(derivation.schema)
-        self._header = _HEADER.pack(0, registry.register(subject, derivation.schema))
+        number, self._node = subjects.choose(registry, subject, derivation.node)
+        self._subject = subject
+        self._info = derivation.info
+        self._schema = graph.holder(type=self._node)
+        self._header = _HEADER.pack(0, number)
+        self._decode = decoder(self._node, self._info, list)
+        self._reported: set[str] = set()
 
-    def write(self, value: object) -> bytes:
-        """Encode a value in JSON form. Raises ValueError."""
+    def write(self, value: object) -> tuple[bytes, list[str]]:
+        """Encode a value in JSON form, and list the fields that it loses. Raises ValueError."""
+        dropped: list[str] = []
+        converted = datum(self._node, self._info, value, "$", dropped)
         out = io.BytesIO()
         out.write(self._header)
-        fastavro.schemaless_writer(out, self._schema, self._derivation.datum(value))
-        return out.getvalue()
+        fastavro.schemaless_writer(out, self._schema, {"value": converted})
+        return out.getvalue(), dropped
+
+    def read_back(self, data: bytes) -> object:
+        """Return what a reader gets from the result of `write`. Raises ValueError."""
+        return _decoded(self._decode, data)
+
+    def warn(self, dropped: list[str]) -> None:
+        """Log each lost field once."""
+        for name in dropped:
+            if name not in self._reported and len(self._reported) < _MAX_WARNINGS:
+                self._reported.add(name)
+                text = "field %r is not sent, because the schema of subject %r lacks it"
+                log.warning(text, name, self._subject)
 
 
 class Reader:
-    """Decodes Avro and JSON Schema values with the schemas that wrote them. It is thread-safe."""
+    """Decodes Avro and JSON Schema values for a type. It is thread-safe."""
 
-    def __init__(self, registry: SchemaRegistry) -> None:
+    def __init__(self, registry: SchemaRegistry, value_type: Any = Any) -> None:
+        self._info = describe(value_type)
         self._registry = registry
-        self._decoders: dict[int, _Decoder] = {}
-        self._loading: dict[int, futures.Future[_Decoder]] = {}
+        self._decoders: dict[int, Decoder] = {}
+        self._loading: dict[int, futures.Future[Decoder]] = {}
 
     def read(self, data: bytes, wait_s: float | None = None) -> object:
         """Return a value in JSON form, except that a float can be infinite or NaN.
@@ -80,11 +94,7 @@ class Reader:
             if len(self._decoders) >= _CACHED_SCHEMAS:
                 self._decoders = {}
             self._decoders[number] = decode
-        try:
-            return decode(data[_HEADER.size :])
-        except Exception as error:  # fastavro raises many types for malformed data
-            why = str(error) or type(error).__name__
-            raise ValueError(f"it cannot be decoded with schema {number}: {why}") from error
+        return _decoded(decode, data)
 
     def read_json(self, data: bytes, wait_s: float | None = None) -> bytes:
         """Like `read`, but return JSON. What JSON has no number for becomes a string."""
@@ -93,14 +103,14 @@ class Reader:
         except RecursionError:
             raise ValueError("it is nested too deeply") from None
 
-    def _load_within(self, number: int, wait_s: float) -> _Decoder:
+    def _load_within(self, number: int, wait_s: float) -> Decoder:
         def load() -> None:
             try:
                 new.set_result(self._load(number))
             except Exception as error:  # noqa: BLE001 `result` raises it
                 new.set_exception(error)
 
-        new: futures.Future[_Decoder] = futures.Future()
+        new: futures.Future[Decoder] = futures.Future()
         if (loading := self._loading.setdefault(number, new)) is new:
             threading.Thread(target=load, name="ringlog-schemas", daemon=True).start()
             futures.wait([new], wait_s)
@@ -109,129 +119,44 @@ class Reader:
         self._loading.pop(number, None)
         return loading.result()
 
-    def _load(self, number: int) -> _Decoder:
+    def _load(self, number: int) -> Decoder:
         try:
-            found = self._schema("schemas", "ids", number)
+            found = graph.fetch(self._registry, "schemas", "ids", number)
             match found.get("schemaType", "AVRO"):
                 case "JSON":
                     return msgspec.json.decode
                 case "AVRO":
-                    return self._avro_decoder(found)
+                    return self._avro_decoder(number, found)
                 case other:
                     return partial(_refuse, f"only Avro and JSON Schema are supported, not {other}")
         except SchemaRefused as error:
-            if error.error_code not in _NOT_FOUND:
+            if error.error_code not in graph.NOT_FOUND:
                 raise
             raise ValueError(f"its schema {number} cannot be loaded: {error.cause}") from error
 
-    def _schema(self, *path: object, query: str = "") -> dict[str, Any]:
-        found = self._registry.call("GET", *path, query=query)
-        if not (isinstance(found, dict) and isinstance(found.get("schema"), str)):
-            hint = "check the URL of the schema registry"
-            raise SchemaRegistryUnavailable("the answer holds no schema", hint=hint)
-        return found
-
-    def _avro_decoder(self, found: dict[str, Any]) -> _Decoder:
-        texts: dict[tuple[str, int], str] = {}
-        self._fetch_references(found, texts, set())
-        named: dict[str, Any] = {}
+    def _avro_decoder(self, number: int, found: dict[str, Any]) -> Decoder:
         try:
-            for text in dict.fromkeys(texts.values()):
-                fastavro.parse_schema(msgspec.json.decode(text), named, _ignore_default_error=True)
-            schema = fastavro.parse_schema(
-                msgspec.json.decode(found["schema"]), named, _ignore_default_error=True
-            )
-            shape = _Shape(named)
-            shape.empty_depth(schema)
-            whole = fastavro.parse_schema(shape.inlined(schema, set()))
+            written = graph.graph_of(self._registry, found)
+            return decoder(written, self._info, partial(self._versions, number))
+        except (SchemaRefused, SchemaRegistryUnavailable):
+            raise
         except Exception as error:  # noqa: BLE001 fastavro raises many types for an invalid schema
             return partial(_refuse, str(error))
-        # The compiled reader has no recursion limit, so deeply nested data would crash the process.
-        read = _read_py.schemaless_reader if shape.is_recursive else fastavro.schemaless_reader
 
-        def decode(payload: bytes) -> object:
-            value = read(source := io.BytesIO(payload), whole, None)
-            if source.tell() != len(payload):
-                raise ValueError("there are bytes after the value")
-            return msgspec.to_builtins(value)
-
-        return decode
-
-    def _fetch_references(
-        self, found: dict[str, Any], texts: dict[tuple[str, int], str], seen: set[tuple[str, int]]
-    ) -> None:
-        """Add the schemas that `found` refers to, each after those that it refers to itself."""
-        for reference in found.get("references") or ():
-            key = (reference["subject"], reference["version"])
-            if key not in seen and len(seen) < MAX_REFERENCES:
-                seen.add(key)
-                path = ("subjects", key[0], "versions", key[1])
-                other = self._schema(*path, query="deleted=true")
-                self._fetch_references(other, texts, seen)
-                texts[key] = other["schema"]
+    def _versions(self, number: int) -> Iterator[graph.Node]:
+        """Yield the versions of the subjects that have a schema."""
+        path = ("schemas", "ids", number, "versions")
+        uses = self._registry.call("GET", *path, query="deleted=true")
+        for subject in dict.fromkeys(one["subject"] for one in uses):
+            yield from (node for _, node in graph.versions_of(self._registry, subject))
 
 
-class _Shape:
-    """Inspects a parsed schema, whose named types are in `named`."""
-
-    def __init__(self, named: dict[str, Any]) -> None:
-        self._named = named
-        self._depths: dict[str, int | None] = {}
-        self.is_recursive = False
-
-    def empty_depth(self, schema: Any) -> int:
-        """Return how deeply a type that takes no bytes is nested, or 0 if it takes some.
-
-        Raises ValueError if a few bytes could expand to a huge value by repeating such a type.
-        """
-        match schema:
-            case str() if schema in self._named:
-                return self.empty_depth(self._named[schema])
-            case "null" | {"type": "null"} | {"type": "fixed", "size": 0}:
-                return 1
-            case list():
-                for branch in schema:
-                    self.empty_depth(branch)
-            case {"type": "map"}:
-                self.empty_depth(schema["values"])
-            case {"type": "array"} if self.empty_depth(schema["items"]):
-                raise ValueError("it has an array whose items take no bytes")
-            case {"type": "record" | "error", "name": name}:
-                if name not in self._depths:
-                    self._depths[name] = None
-                    depths = [self.empty_depth(one["type"]) for one in schema["fields"]]
-                    if max(depths, default=0) > 2:
-                        raise ValueError("it has nested records that take no bytes")
-                    self._depths[name] = max(depths, default=0) + 1 if all(depths) else 0
-                self.is_recursive |= self._depths[name] is None
-                return self._depths[name] or 0
-            case _:
-                pass
-        return 0
-
-    def inlined(self, schema: Any, defined: set[str]) -> Any:
-        """Return a schema that defines each named type where it is first used."""
-        match schema:
-            case str() if schema in self._named:
-                return self.inlined(self._named[schema], defined)
-            case list():
-                return [self.inlined(one, defined) for one in schema]
-            case {"type": "record" | "error" | "enum" | "fixed", "name": name}:
-                if name in defined:
-                    return name
-                defined.add(name)
-                fields = schema.get("fields", ())
-                own = {key: value for key, value in schema.items() if not key.startswith("__")}
-                inner = [
-                    {"name": f["name"], "type": self.inlined(f["type"], defined)} for f in fields
-                ]
-                return own | {"namespace": "", "fields": inner}
-            case {"type": "array"}:
-                return schema | {"items": self.inlined(schema["items"], defined)}
-            case {"type": "map"}:
-                return schema | {"values": self.inlined(schema["values"], defined)}
-            case _:
-                return schema
+def _decoded(decode: Decoder, data: bytes) -> object:
+    try:
+        return decode(data[_HEADER.size :])
+    except Exception as error:  # fastavro raises many types for malformed data
+        why = str(error) or type(error).__name__
+        raise ValueError(f"it cannot be decoded with schema {schema_id(data)}: {why}") from error
 
 
 def _refuse(why: str, _payload: bytes) -> object:

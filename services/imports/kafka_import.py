@@ -10,6 +10,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple
 
 from ringlog.client.protocol.mirror import GroupProgress
+from ringlog.client.protocol.owned_topics import SCHEMAS_TOPIC
+from ringlog.copying.schemas import schema_ids
 from ringlog.copying.target import Chunk, ImportRefused, Key, Target, Topic
 from ringlog.services.imports.kafka_settings import carry_over
 from ringlog.services.imports.kafka_source import (
@@ -97,6 +99,21 @@ class KafkaImport:
         conflicts += self._left_out_groups()
         behind = {key: end - self._starts[key] for key, end in ends.items()}
         return self._summaries(ends, behind), conflicts
+
+    def topics_that_need_schemas(self) -> list[str]:
+        """Return the topics with schema ids in the first or last batch of a sampled partition."""
+        ends = self._survey()
+        if any(one.name == SCHEMAS_TOPIC for one in self._topics):
+            return []  # the source is a ringlog cluster, and its schemas are copied as a topic
+        samples = {key[0]: key for key, end in ends.items() if end > self._starts[key]}
+        found = set()
+        for name, key in samples.items():
+            # The last offset may be a transaction's marker.
+            for offset in {self._starts[key], max(self._starts[key], ends[key] - 2)}:
+                chunk = self._source.fetch({key: offset}, 1).get(key)
+                if chunk and chunk.batches and any(schema_ids(chunk.batches[0].data)):
+                    found.add(name)
+        return sorted(found)
 
     def copy_all(self) -> None:
         """Copy all that the source has now, also the records behind its open transactions."""

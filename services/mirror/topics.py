@@ -41,6 +41,7 @@ from ringlog.client.protocol.mirror import (
 from ringlog.client.protocol.owned_topics import (
     DEAD_LETTER_OF,
     DEAD_LETTERS,
+    SCHEMAS,
     Ownership,
     dead_letter_owner,
     owner_of,
@@ -86,7 +87,10 @@ def dead_letter_source(topic: SiteTopic, survey: Survey) -> tuple[SiteTopic | No
 
 
 def selected(source: Survey, pattern: str) -> Iterator[SiteTopic]:
-    """Yield the topics that match or are mirrored already, with the topics that they own."""
+    """Yield the topics that match or are mirrored already, with the topics that they own.
+
+    The schemas are always among them, because any record may hold the id of one.
+    """
     topics = []
     names = set()
     for topic in source.topics.values():
@@ -96,7 +100,7 @@ def selected(source: Survey, pattern: str) -> Iterator[SiteTopic]:
         topics.append(topic)
         # A companion is never chosen alone, because its copy waits for that of its topic.
         is_chosen = re.fullmatch(pattern, topic.name) and not target_of(topic.name, topic.config)
-        if lineage is not None or is_chosen:
+        if lineage is not None or is_chosen or owner_of(topic).kind is SCHEMAS:
             names.add(topic.name)
     owned = Ownership(topics).followers(names, lambda kind: kind.is_copied_with_owner)
     names.update(topic.name for topic in owned)
@@ -119,6 +123,9 @@ def conflict(site: SiteClient, topic: SiteTopic, copy: SiteTopic | None) -> str:
     else:
         return ""
     other_way = ", or leave it out with --topics" if ours is None else ""
+    if owner_of(topic).kind is SCHEMAS:
+        why += ", so the schema ids in copied records would mean other schemas there"
+        other_way = ""
     return (
         f"topic {topic.name!r} on the target {why} (read what you need, then delete it there"
         f"{other_way})"

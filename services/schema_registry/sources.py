@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from ringlog.schemas.wire import MAX_REFERENCES
+from ringlog.schemas.graph import MAX_REFERENCES
 from ringlog.services.schema_registry.checkers import Source
 from ringlog.services.schema_registry.errors import ApiError, Code
 from ringlog.services.schema_registry.state import Reference, Schema, SchemaType, State

@@ -78,6 +78,49 @@ def test_value_survives_json_and_an_envelope(kind, value):
     assert Envelope.from_record(Record(**message), kind).payload == value
 
 
+def test_keys_that_release_0_3_0_wrote_are_read():
+    class Job(pydantic.BaseModel):
+        dry_run: bool = pydantic.Field(default=False, serialization_alias="dryRun")
+        owner: str = pydantic.Field("", validation_alias=pydantic.AliasPath("users", 1))
+
+    @pydantic.dataclasses.dataclass
+    class Task:
+        dry_run: bool = pydantic.Field(default=False, alias="dryRun")
+
+    job = typed_deserializer(Job, None)(b'{"dryRun": true, "owner": "b"}')
+    assert job == Job(dry_run=True, users=["a", "b"])
+    assert typed_deserializer(Task, None)(b'{"dry_run": true}').dry_run
+
+
+def test_a_subclass_that_would_arrive_as_its_base_is_refused():
+    @dataclass
+    class Gift(Order):
+        card: str = "hello"
+
+    with pytest.raises(ValueError, match=r"Gift would arrive as Order - at `\$\.parent`"):
+        to_json(Order(1, parent=Gift(2)))
+
+
+@pytest.mark.full
+def test_sqlmodel_rows_are_loaded_and_validated():
+    import sqlmodel  # slow to import
+
+    class Row(sqlmodel.SQLModel, table=True):
+        id: int = sqlmodel.Field(primary_key=True)
+        total: Decimal
+
+    engine = sqlmodel.create_engine("sqlite://")
+    Row.metadata.create_all(engine)
+    with sqlmodel.Session(engine) as session:
+        session.add(row := Row(id=1, total=Decimal("9.5")))
+        session.commit()
+        data = to_json([row]).encode()
+    engine.dispose()
+    assert typed_deserializer(list[Row], None)(data)[0].total == Decimal("9.5")
+    with pytest.raises(ValueError, match="total"):
+        typed_deserializer(Row, None)(b'{"id": 1}')
+
+
 def test_plain_values_are_encoded_as_by_the_json_module():
     value = {"é": [1e22, 2**70, (None, True)], 1: "\ud800", None: 0}
     assert to_json(value) == json.dumps(value)

@@ -224,9 +224,8 @@ def test_native_patterns_skip_dead_letters_and_scheduled_records(broker):
 def test_a_mirror_copies_owned_topics_with_their_owner(tmp_path):
     with Pair(tmp_path) as pair:
         create_all(pair.first.address)
-        pair.copy("t", *OF_T, topics="t")
-        assert set(pair.second.admin.list_topics()) == {"t", *OF_T}
-        pair.copy(SCHEMAS, topics=SCHEMAS)
+        pair.copy("t", *ALL, topics="t")
+        assert set(pair.second.admin.list_topics()) == {"t", *ALL}
         for name in ALL:
             assert pair.second.records(name) == pair.first.records(name)
 
@@ -237,8 +236,7 @@ def test_a_restore_brings_owned_topics_with_their_owner(tmp_path, capfd):
         create_all(source.address)
         site.now(source)
         site.restore(target, "--topics", "t")
-        assert set(admin.list_topics()) == {"t", *OF_T}
-        site.restore(target, "--topics", SCHEMAS)
+        assert set(admin.list_topics()) == {"t", *ALL}
         for name in ALL:
             assert contents(target, name) == contents(source, name)
         site.restore(target, "--suffix", ".old")

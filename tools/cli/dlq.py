@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable
 
 import click
+from msgspec.structs import replace
 
 from ringlog.client import Admin, RinglogError
 from ringlog.client.group_info import DeadLetter
@@ -11,7 +12,13 @@ from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
 from ringlog.client.topic_info import TopicInfo
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.json_records import json_record
-from ringlog.tools.cli.options import FiniteRange, bootstrap_option, json_option, open_admin
+from ringlog.tools.cli.options import (
+    FiniteRange,
+    bootstrap_option,
+    default_schema_registry_option,
+    json_option,
+    open_admin,
+)
 from ringlog.tools.cli.output import (
     bar_on_demand,
     counted,
@@ -108,6 +115,7 @@ def create(topic: str, group: str, bootstrap_servers: str | None) -> None:
     help="Maximum records to show.",
 )
 @click.option("--pending", is_flag=True, help="Show only records that have not been redriven.")
+@default_schema_registry_option
 @bootstrap_option
 @json_option
 def show(
@@ -116,6 +124,7 @@ def show(
     max_records: int,
     bootstrap_servers: str | None,
     *,
+    schema_registry: str | None,
     pending: bool,
     as_json: bool,
 ) -> None:
@@ -130,6 +139,8 @@ def show(
         count = len(letters)
         if count == max_records:
             count = admin.count_dead_letters(topic, group_id, pending=pending)
+    if schema_registry is not None:
+        letters = _decoded(letters, schema_registry)
     if as_json:
         for letter in letters:
             print_json(_as_json(letter))
@@ -141,6 +152,17 @@ def show(
     if count > len(letters):
         rest = "" if pending else ", --pending only those not yet redriven"
         say(f"showing the oldest {len(letters)} of {count}; --max-records {count} shows all{rest}")
+
+
+def _decoded(letters: list[DeadLetter], url: str) -> list[DeadLetter]:
+    """Return the letters with JSON in place of Avro, and warn about those that stay as they are."""
+    from ringlog.schemas import SchemaRegistry, readable  # needs the extra `schemas`
+
+    convert = readable.Readable(SchemaRegistry(url))
+    results = [convert(one.record) for one in letters]
+    for why in dict.fromkeys(str(error) for _, error in results if error):
+        say(f"warning: some records are shown undecoded: {why}")
+    return [replace(one, record=shown) for one, (shown, _) in zip(letters, results, strict=True)]
 
 
 def _print_dead_letters(letters: list[DeadLetter]) -> None:

@@ -23,6 +23,7 @@ R = TypeVar("R")
 _ESCAPE = re.compile(r"(\\(?:x[0-9A-Fa-f]{2}|.|$))", re.DOTALL)
 _ESCAPES = {r"\n": b"\n", r"\r": b"\r", r"\t": b"\t", r"\0": b"\0", "\\\\": b"\\"}
 
+SCHEMA_REGISTRY_VARIABLE = "RINGLOG_SCHEMA_REGISTRY_URL"
 BOOTSTRAP_TIMEOUT_MS = 5_000
 """How long a command tries to reach a broker before it fails."""
 
@@ -122,7 +123,14 @@ def json_option(command: Callable[P, R]) -> Callable[P, R]:
     return click.option("--json", "as_json", is_flag=True, help="Print JSON.")(command)
 
 
-def schema_registry_option(command: Callable[P, R]) -> Callable[P, R]:
+def default_schema_registry_option(command: Callable[P, R]) -> Callable[P, R]:
+    """Add the `--schema-registry` option, with its default from the environment."""
+    return schema_registry_option(command, from_environment=True)
+
+
+def schema_registry_option(
+    command: Callable[P, R], *, from_environment: bool = False
+) -> Callable[P, R]:
     """Add the `--schema-registry` option."""
 
     def check(_context: click.Context, _option: click.Parameter, url: str | None) -> str | None:
@@ -130,8 +138,14 @@ def schema_registry_option(command: Callable[P, R]) -> Callable[P, R]:
             require_extra("--schema-registry", "schemas", "fastavro")
         return url
 
-    text = "Show Avro and JSON Schema records as JSON, with the schemas of this registry."
-    return click.option("--schema-registry", metavar="URL", callback=check, help=text)(command)
+    return click.option(
+        "--schema-registry",
+        metavar="URL",
+        envvar=SCHEMA_REGISTRY_VARIABLE if from_environment else None,
+        callback=check,
+        help="Decode Avro and JSON Schema records with the schemas of this registry."
+        + (f" Default: ${SCHEMA_REGISTRY_VARIABLE}." if from_environment else ""),
+    )(command)
 
 
 def require_extra(what: str, extra: str, *libraries: str) -> None:

@@ -16,6 +16,7 @@ from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.credentials import credentials_from
 from ringlog.copying.target import Target, Topic
+from ringlog.tools.cli.copying.import_schemas import Schemas
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, json_option, pattern, require_extra
 from ringlog.tools.cli.output import print_json, print_table, say
@@ -62,6 +63,17 @@ def command() -> None:
     type=pattern,
     help="Copy the offsets of the groups that match, in those topics. Default: all.",
 )
+@click.option(
+    "--source-registry",
+    "--schema-registry",
+    metavar="URL",
+    help="Also copy this schema registry, with its ids. Needs the extra `schemas`.",
+)
+@click.option(
+    "--without-schemas",
+    is_flag=True,
+    help="Do not check for schema ids, because the clients keep using the source's registry.",
+)
 @click.option("--follow", is_flag=True, help="Keep copying. Ctrl-C or SIGTERM starts the cut-over.")
 @click.option("--dry-run", is_flag=True, help="Only list the topics and what would not carry over.")
 @json_option
@@ -71,6 +83,8 @@ def kafka(
     source_config: Path | None,
     credentials: str | None,
     *,
+    source_registry: str | None,
+    without_schemas: bool,
     follow: bool,
     dry_run: bool,
     as_json: bool,
@@ -88,12 +102,7 @@ def kafka(
     Example: ringlog import kafka --source kafka1:9092 --target broker1:5555 --follow
     """
     require_extra("importing from Kafka", "kafka", "kafka")
-    config = ClientConfig(
-        bootstrap_addresses(target, {}, "--target"),
-        client_id="ringlog-import",
-        bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
-        credentials=credentials_from(credentials, os.environ),
-    )
+    config = _client_config(target, credentials)
     notes: dict[str, None] = {}
 
     def warn(text: str) -> None:
@@ -103,11 +112,10 @@ def kafka(
 
     servers = bootstrap_addresses(source, {}, "--source")
     connect = partial(_connected, servers, source_config, config, patterns, warn)
-    followed = _follow(connect) if follow and not dry_run else {}
+    schemas = Schemas(url=source_registry, is_left_out=without_schemas, config=config, warn=warn)
+    followed = _follow(connect, schemas) if follow and not dry_run else {}
     with connect(is_patient=False) as (run, written):
-        if not dry_run:
-            run.copy_all()
-        topics, problems = run.dry_run() if dry_run else run.compare()
+        topics, problems = (_dry_run if dry_run else _copy)(run, written, schemas)
         if not topics:
             raise InvalidArgument(
                 f"the source has no topic that matches {patterns['topics']!r}",
@@ -125,6 +133,32 @@ def kafka(
             _finish(written, followed)
     _report(topics, list(notes), problems, dry_run=dry_run, as_json=as_json)
     return Exit.FAILED if problems else Exit.DONE
+
+
+def _client_config(target: str, credentials: str | None) -> ClientConfig:
+    return ClientConfig(
+        bootstrap_addresses(target, {}, "--target"),
+        client_id="ringlog-import",
+        bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
+        credentials=credentials_from(credentials, os.environ),
+    )
+
+
+def _dry_run(
+    run: "KafkaImport", target: Target, schemas: Schemas
+) -> tuple[list["TopicSummary"], list[str]]:
+    topics, problems = run.dry_run()
+    return topics, problems + schemas.conflicts(run, target)
+
+
+def _copy(
+    run: "KafkaImport", target: Target, schemas: Schemas
+) -> tuple[list["TopicSummary"], list[str]]:
+    schemas.copy(run, target)  # a conflict is found before any record is copied
+    run.copy_all()
+    if schemas.url is not None:
+        schemas.copy(run, target)  # the last records may use schemas that were added meanwhile
+    return run.compare()
 
 
 @contextmanager
@@ -157,11 +191,13 @@ def _connected(
 
 def _follow(
     connect: Callable[..., AbstractContextManager[tuple["KafkaImport", Target]]],
+    schemas: Schemas,
 ) -> dict[str, Topic]:
     """Copy until an interrupt, and return the open topics. The connections are not reused."""
     topics: dict[str, Topic] = {}
     with suppress(KeyboardInterrupt), connect(is_patient=True) as (run, target):
         topics = target.topics
+        schemas.copy(run, target)
         run.copy_all()
         say("caught up, and following. To cut over, stop Kafka's clients and press Ctrl-C")
         while True:

@@ -33,6 +33,11 @@ from ringlog.tools.cli.output import counted, print_json, print_table, say
     metavar="NAME=VALUE",
     help="Replace a setting of each restored topic. May be repeated.",
 )
+@click.option(
+    "--without-schemas",
+    is_flag=True,
+    help="Do not bring the schema registry's topic along, or compare it with the target's.",
+)
 @click.option("--dry-run", is_flag=True, help="Print and check the plan, and change nothing.")
 @json_option
 def command(  # noqa: PLR0913  one for each option
@@ -45,6 +50,7 @@ def command(  # noqa: PLR0913  one for each option
     cluster: str | None,
     suffix: str,
     config: tuple[str, ...],
+    without_schemas: bool,
     dry_run: bool,
     as_json: bool,
 ) -> int:
@@ -59,7 +65,7 @@ def command(  # noqa: PLR0913  one for each option
 
     Example: ringlog restore --from s3://backups/ringlog --target broker1:5555 --topics orders
     """
-    choice = Choice(suffix, parse_settings(config))
+    choice = Choice(suffix, parse_settings(config), with_schemas=not without_schemas)
     warnings: list[str] = []
 
     def warn(text: str) -> None:

@@ -13,7 +13,13 @@ from ringlog.broker.config.endpoint import Endpoint, parse_endpoint
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.units import DURATION
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option
+from ringlog.tools.cli.options import (
+    SCHEMA_REGISTRY_VARIABLE,
+    Amount,
+    FiniteRange,
+    bootstrap_option,
+    default_schema_registry_option,
+)
 from ringlog.tools.cli.worker.function import load, load_exception
 from ringlog.tools.cli.worker.lifespan import load_lifespan
 from ringlog.tools.cli.worker.running import Worker
@@ -115,6 +121,7 @@ GROUP_OPTIONS = ("mode", "max_attempts", *GROUP_DURATIONS)
     help="Brokers of the standby site, where the worker continues after a failover.",
 )
 @click.option("--joined-fd", type=int, hidden=True, help="The pipe to the parent process.")
+@default_schema_registry_option
 @bootstrap_option
 def command(**options: Any) -> int:  # noqa: ANN401 click has converted them
     """Call a Python function for each record, with retries and dead letters.
@@ -132,6 +139,8 @@ def command(**options: Any) -> int:  # noqa: ANN401 click has converted them
     logging.getLogger("ringlog.worker").setLevel(logging.INFO)
     if options["processes"]:
         _log_to_stderr()
+        if url := options.pop("schema_registry"):
+            os.environ[SCHEMA_REGISTRY_VARIABLE] = url  # keeps its password off the command lines
         commands = [_child_arguments(options | {"metrics_listen": one}) for one in endpoints]
         return supervise(
             commands,
@@ -165,7 +174,7 @@ def _worker(options: dict[str, Any]) -> Worker:
         "max_attempts": options["max_attempts"],
         "replace_group_settings": True,
         "standby_servers": options["standby_servers"],
-        **value_settings(function, options["value_format"]),
+        **value_settings(function, options["value_format"], options["schema_registry"]),
         "deserialization_errors": "dead-letter",
     }
     for name in GROUP_DURATIONS:

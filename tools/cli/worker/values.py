@@ -6,13 +6,31 @@ from contextlib import suppress
 from typing import Any
 
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.runtime.typed_values import typed_deserializer
 from ringlog.envelope import Envelope
 from ringlog.tools.cli.worker.function import Function
 
 log = logging.getLogger("ringlog.worker")
 
 
-def value_settings(function: Function, value_format: str | None) -> dict[str, Any]:
+def value_settings(function: Function, value_format: str | None, url: str | None) -> dict[str, Any]:
+    """Return the consumer's settings for values. `url` is that of a schema registry."""
+    settings = _plain_settings(function, value_format)
+    kind = settings["value_type"]
+    if url is None or (value_format is None and kind in (None, bytes, bytes | None)):
+        return settings
+    from ringlog.schemas import AvroDeserializer, wire  # needs the extra `schemas`
+
+    from_plain = typed_deserializer(kind or Any, settings.get("value_deserializer"))
+    from_avro = AvroDeserializer(url, kind)
+
+    def deserialize(data: bytes | None) -> object:
+        return from_plain(data) if wire.schema_id(data) is None else from_avro(data)
+
+    return {"value_deserializer": deserialize}
+
+
+def _plain_settings(function: Function, value_format: str | None) -> dict[str, Any]:
     """Return the consumer's `value_type` and `value_deserializer` for `--value-format`."""
     kind = function.value_type
     is_text = kind in (str, str | None)

@@ -1,0 +1,137 @@
+"""Converts pydantic's classes to and from JSON, so that they read what they have written."""
+# ruff: noqa: ANN401  annotations and parsed JSON can be anything
+
+import dataclasses
+import json
+from collections.abc import Collection, Iterator
+from functools import lru_cache, partial
+from typing import Any
+
+from msgspec import inspect
+
+from ringlog.client.runtime import value_types as vt
+from ringlog.client.runtime.value_comparison import fields_of
+
+_MASK = "**********"
+"""What pydantic writes to JSON instead of a secret."""
+
+
+class Converter:
+    """Converts the values of a pydantic class, or of a union or container of one."""
+
+    def __init__(self, kind: Any) -> None:
+        self._adapter = vt.adapter(kind)
+        self._info = vt.describe(kind)
+        models = [one for one in vt.parts(self._info, set()) if isinstance(one, vt.ModelType)]
+        self._has_rows = any(vt.is_row(one.cls) for one in models)
+        self._renames = any(_unread_keys(one, field) for one in models for field in one.fields)
+
+    def dump(self, value: object) -> object:
+        """Return a value in JSON form. Raises ValueError."""
+        for row in _rows(value) if self._has_rows else ():
+            fields_of(row)  # loads what a commit has expired, which pydantic would leave out
+        dump = partial(self._adapter.dump_python, value, by_alias=True, round_trip=True)
+        fields = dump(mode="json")
+        if _MASK in repr(fields) and _is_masked(dump(), fields):
+            raise ValueError(
+                f"pydantic would replace a secret in {type(value).__name__} with asterisks; give "
+                "that field a serializer that calls get_secret_value(), or exclude it"
+            )
+        return fields
+
+    def from_json(self, data: bytes | str) -> object:
+        """Parse and validate JSON. Raises ValueError."""
+        if self._renames:
+            data = json.dumps(_renamed(json.loads(data), self._info))
+        return self._with_valid_rows(self._adapter.validate_json(data))
+
+    def from_python(self, value: object) -> object:
+        """Validate a value that is already parsed. Raises ValueError."""
+        if self._renames:
+            value = _renamed(value, self._info)
+        return self._with_valid_rows(self._adapter.validate_python(value))
+
+    def _with_valid_rows(self, value: object) -> object:
+        """Validate SQLModel rows. Their constructor does not, so a Decimal would stay text."""
+        for row in _rows(value) if self._has_rows else ():
+            fields = vt.model_fields(type(row))
+            given = {
+                one.serialization_alias or name: vars(row)[name]
+                for name, one in fields.items()
+                if name in vars(row)
+            }
+            valid = row.model_validate(_renamed(given, vt.describe(row.__class__)))
+            for name in fields:
+                setattr(row, name, getattr(valid, name))
+        return value
+
+
+@lru_cache(maxsize=256)
+def converter(kind: Any) -> Converter:
+    """Return the converter of a type."""
+    return Converter(kind)
+
+
+def _is_masked(original: object, dumped: object) -> bool:
+    """Return True if `dumped` has the mask where `original` has a secret."""
+    if isinstance(original, dict) and isinstance(dumped, dict):
+        return any(map(_is_masked, original.values(), dumped.values()))
+    if isinstance(original, Collection) and isinstance(dumped, list):
+        return any(map(_is_masked, original, dumped))
+    return dumped == _MASK and hasattr(original, "get_secret_value")
+
+
+def _rows(value: object) -> Iterator[Any]:
+    if vt.is_row(type(value)):
+        yield value
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _rows(item)
+    elif fields := value if isinstance(value, dict) else fields_of(value):
+        yield from _rows(list(fields.values()))
+
+
+def _unread_keys(model: vt.ModelType, field: inspect.Field) -> list[str]:
+    """Return the keys that a field is written with, but that pydantic does not read."""
+    keys = [field.encode_name]
+    is_name_free = all(one.encode_name != field.name for one in model.fields)
+    if dataclasses.is_dataclass(model.cls) and is_name_free:
+        keys.append(field.name)  # release 0.3.0 ignored the aliases of dataclasses
+    return [key for key in keys if [key] not in model.inputs[field.name]]
+
+
+def _renamed(value: Any, info: inspect.Type) -> Any:
+    """Move each field from the key that it was written with to where pydantic looks for it."""
+    if not isinstance(value, list | dict) or isinstance(info, inspect.AnyType):
+        return value
+    infos = vt.options(info)
+    if isinstance(value, list):
+        for one in infos:
+            if isinstance(one, inspect.TupleType) and len(one.item_types) == len(value):
+                return list(map(_renamed, value, one.item_types))
+        return [_renamed(item, vt.item_type(infos)) for item in value]
+    if (record := vt.record_for(value, infos)) is None:
+        return {key: _renamed(item, vt.value_type(infos)) for key, item in value.items()}
+    kept = dict(value)
+    moved: dict[str, Any] = {}
+    for field in record.fields:
+        if field.encode_name in kept:
+            kept[field.encode_name] = _renamed(kept[field.encode_name], field.type)
+        if isinstance(record, vt.ModelType):
+            for key in filter(kept.__contains__, _unread_keys(record, field)):
+                moved = _placed(moved, record.inputs[field.name][0], kept.pop(key))
+    return moved | kept
+
+
+def _placed(holder: Any, path: list[Any], value: object) -> Any:
+    """Return `holder` with a value at a path of keys and list indexes."""
+    if not path:
+        return value
+    step = path[0]
+    if isinstance(step, str):
+        holder = {step: None, **(holder or {})}
+    else:
+        holder = list(holder or ())
+        holder += [None] * (abs(step) + 1 - len(holder))
+    holder[step] = _placed(holder[step], path[1:], value)
+    return holder

@@ -1,0 +1,177 @@
+"""A value arrives equal or is refused, and a compatible change keeps old records readable."""
+
+import io
+from datetime import date
+from random import Random
+from typing import Literal
+
+import fastavro
+import pytest
+
+from ringlog.client import Record
+from ringlog.client.errors import SerializationFailed
+from ringlog.client.producer.serializers import to_json
+from ringlog.client.runtime.typed_values import typed_deserializer
+from ringlog.envelope import Envelope
+from ringlog.pubsub import SchemaError
+from ringlog.pubsub.codec import Codec
+from ringlog.schemas import AvroDeserializer, AvroSerializer, SchemaRefused
+from tests.fixtures.schema_registry import record
+from tests.schemas.generated import REQUIRED, LocalRegistry, Types, make_class
+
+pytestmark = pytest.mark.timeout(600)
+examples = pytest.mark.parametrize(
+    "count", [pytest.param(300, marks=pytest.mark.full), pytest.param(5000, marks=pytest.mark.long)]
+)
+
+
+def run_seeds(check, count):
+    results = []
+    for seed in range(count):
+        try:
+            results.append(check(Random(seed)))
+        except Exception as error:
+            error.add_note(f"seed {seed}")
+            raise
+    return results
+
+
+def send_and_receive(random):
+    types = Types(random)
+    cls, make = types.record(random.choice(["dataclass", "struct", "model", "validated"]), 2)
+    value = make()
+    registry = LocalRegistry()
+    formats = {
+        "json": (lambda one: to_json(one).encode(), typed_deserializer(cls, None)),
+        "envelope": (
+            lambda one: Envelope(source="a", type="b", payload=one).to_message(),
+            lambda message: Envelope.from_record(Record(**message), cls).payload,
+        ),
+        "pub/sub": (Codec(cls).encode, Codec(cls).decode),
+        "avro": (AvroSerializer(registry, "s", cls), AvroDeserializer(registry, cls)),
+    }
+    for name, (encode, decode) in formats.items():
+        try:
+            data = encode(value)
+        except (ValueError, SerializationFailed, SchemaError):
+            if not types.is_risky:
+                raise
+        else:
+            assert decode(data) == value, name
+    AvroSerializer(registry, "s", cls)
+    assert len(registry.texts) == 1  # a type fits its own schema
+    return types.is_risky
+
+
+@examples
+def test_a_value_arrives_equal_or_is_refused(count):
+    assert sum(run_seeds(send_and_receive, count)) < count / 2
+
+
+def enum(*symbols, **more):
+    return {"type": "enum", "name": "Colour", "symbols": list(symbols), **more}
+
+
+Paid = make_class("struct", "Paid", {"cents": (int, REQUIRED)}, tag=True)
+Owed = make_class("struct", "Owed", {"cents": (int, REQUIRED)}, tag=True)
+PAID = record("Paid", cents="long")
+DATE = {"type": "int", "logicalType": "date"}
+BIG = 2**62 + 1
+CHANGES = [  # the old type and a value, the new type in Avro and in Python, and what must be read
+    ("int", 7, "long", int, 7),
+    ("int", 7, "double", float, 7.0),
+    ("long", BIG, "double", float, float(BIG)),
+    ("long", BIG, "int", int, None),
+    ("float", 0.5, "double", float, 0.5),
+    ("string", "abcd", "bytes", bytes, b"abcd"),
+    ("bytes", "é".encode(), "string", str, "é"),
+    ("string", "a", ["null", "string"], str | None, "a"),
+    (["null", "string"], None, "string", str, None),
+    (["null", "bytes"], b"a", ["string", "null"], str | None, "a"),
+    (["double", "long"], ("long", BIG), ["double", "long"], float | int, BIG),
+    (DATE, 1, ["null", DATE], date | None, date(1970, 1, 2)),
+    (DATE, 1, "long", int, 1),
+]
+NAMED_CHANGES = [
+    (enum("a", "b"), "b", enum("c", "b", "a"), Literal["a", "b", "c"], "b"),
+    (enum("a", "b"), "b", enum("a", "c", default="c"), Literal["a", "c"], "c"),
+    (enum("a", "b"), "b", enum("a", "c"), Literal["a", "c"], None),
+]
+UNION_CHANGES = [
+    (PAID, {"cents": 1}, [record("Owed", cents="long"), PAID], Owed | Paid, Paid(cents=1)),
+    (
+        [PAID, record("Due", cents="int")],
+        ("Due", {"cents": 2}),
+        [PAID, record("Owed", cents="long") | {"aliases": ["Due"]}],
+        Paid | Owed,
+        Owed(cents=2),
+    ),
+]
+ADDED = [  # the Avro type and default, and both in Python
+    ("long", 5, int, 5),
+    (["null", "string"], None, str | None, None),
+    ("bytes", "ab", bytes, b"ab"),
+    (DATE, 1, date, date(1970, 1, 2)),
+    ({"type": "array", "items": "long"}, [1], list[int], [1]),
+]
+
+
+def changed_record(random, style, depth):
+    """Return a change like those in `CHANGES`, with renamed, moved, added and dropped fields."""
+    changes = random.choices(CHANGES, k=random.randint(1, 2))
+    if depth:
+        changes.append(changed_record(random, style, depth - 1))
+    else:
+        changes.append(random.choice(NAMED_CHANGES + UNION_CHANGES * (style != "model")))
+    old = record(f"Old{depth}", dropped="int")
+    datum = {"dropped": 1}
+    new = record(random.choice([f"Old{depth}", f"New{depth}"]))
+    if new["name"] != old["name"]:
+        new["aliases"] = [old["name"]]
+    fields = {}
+    expected = {}
+    for number, change in enumerate(changes):
+        before, value, after, hint, read = in_array(*change) if random.random() < 0.2 else change
+        first = f"field_{number}"
+        name = random.choice([first, f"renamed_{number}"])
+        old["fields"].append({"name": first, "type": before})
+        new["fields"].append({"name": name, "type": after, "aliases": [first] * (name != first)})
+        datum[first] = value
+        fields[name] = (hint, hint() if hint in (int, str, float) else REQUIRED)
+        expected[name] = read
+    after, default, hint, expected["added"] = random.choice(ADDED)
+    defaults = {"default": default} if random.random() < 0.9 else {}
+    new["fields"].append({"name": "added", "type": after, **defaults})
+    fields["added"] = (hint, random.choice([REQUIRED, expected["added"]]))
+    random.shuffle(new["fields"])
+    options = {"struct": {"forbid_unknown_fields": True}, "model": {"extra": "forbid"}}
+    cls = make_class(style, f"Class{depth}", fields, **options.get(style, {}))
+    return old, datum, new, cls, getattr(cls, "model_construct", cls)(**expected)
+
+
+def in_array(before, value, after, hint, read):
+    arrays = [{"type": "array", "items": one} for one in (before, after)]
+    return arrays[0], [value], arrays[1], list[hint], [read]
+
+
+def change_and_read(random):
+    style = random.choice(["dataclass", "struct", "model"])
+    old, datum, new, cls, expected = changed_record(random, style, random.randrange(2))
+    namespace = random.choice([{}, {"namespace": "shop"}] if "Due" not in str(old) else [{}])
+    registry = LocalRegistry()
+    registry.register("s", old | namespace)
+    fastavro.schemaless_writer(body := io.BytesIO(), old, datum)
+    try:
+        registry.register("s", new | namespace)
+    except SchemaRefused:
+        return False
+    decode = AvroDeserializer(registry, cls)
+    assert decode(b"\0\0\0\0\1" + body.getvalue()) == expected
+    assert decode(AvroSerializer(registry, "s", cls)(expected)) == expected
+    assert len(registry.texts) == 2  # the class fits the hand-written schema
+    return True
+
+
+@examples
+def test_what_the_registry_accepts_is_read_correctly(count):
+    assert count / 3 < sum(run_seeds(change_and_read, count)) < count
