@@ -6,7 +6,13 @@ from typing import NamedTuple
 
 from msgspec.structs import astuple, replace
 
-from ringlog.client.errors import GroupNotEmpty, UnknownGroup, UnknownTopic, UserExists
+from ringlog.client.errors import (
+    GroupNotEmpty,
+    NotAuthorized,
+    UnknownGroup,
+    UnknownTopic,
+    UserExists,
+)
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import groups as g
@@ -178,7 +184,11 @@ class Restore:
                 continue
             # A registry finds its topic by name, and a replaced retention could delete schemas.
             item = self._item(saved, saved.done, None, Choice(suffix="", config={}))
-            if named or self._conflict(item):
+            try:
+                is_in_the_way = bool(named or self._conflict(item))
+            except NotAuthorized:  # `check` reports this if any record needs a schema
+                is_in_the_way = True
+            if is_in_the_way:
                 self._unrestored_schemas.append(saved)
             else:
                 self._selection.topics[saved.name] = chosen

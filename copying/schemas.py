@@ -5,7 +5,7 @@ from contextlib import suppress
 
 import msgspec
 
-from ringlog.client.errors import UnknownTopic
+from ringlog.client.errors import NotAuthorized, UnknownTopic
 from ringlog.client.protocol.owned_topics import SCHEMAS, owner_of
 from ringlog.copying.archive import Archive
 from ringlog.copying.backups import read_packs
@@ -100,8 +100,12 @@ def check_schemas(
     """
     saved = (one for batch in _batches(archive, registry) for one in decode_records(batch))
     ours = _Registry((one.offset, one.value) for one in saved)
-    theirs = _Registry(target.values(registry.name) if has_records(target, registry.name) else ())
-    if differences := ours.differences(theirs):
+    try:
+        stored = target.values(registry.name) if has_records(target, registry.name) else []
+        differences = ours.differences(_Registry(stored))
+    except NotAuthorized:
+        differences = dict.fromkeys(ours.schemas, "is closed to this user, who needs rights on it")
+    if differences:
         for topic in topics:
             if owner_of(topic).kind is not SCHEMAS:
                 _check_topic(archive, topic, registry.name, differences)

@@ -61,6 +61,17 @@ def test_restore(tmp_path, capfd):
         site.restore(used, "--topics", "t", "--without-schemas")
 
 
+def test_only_records_with_schemas_need_rights_on_the_registry(tmp_path, capfd):
+    site = Site(tmp_path, capfd)
+    with site.source() as source, SecuredBroker(tmp_path / "target") as target:
+        send(source)
+        make_topic(source.address, "text", 1)
+        site.now(source)
+        key = ("--credentials", target.add_user("mover", topic="t*", cluster=True))
+        site.restore(target, "--topics", "text", *key)
+        assert "needs rights" in site.restore(target, "--topics", "t", *key, code=3)
+
+
 def test_import(tmp_path, capfd):
     def run(target, *more):
         words = ["--source", source.kafka, "--target", target.address, "--topics", "t"]

@@ -40,8 +40,8 @@ class Schemas:
         """Return why the records could be read with the wrong schemas. Nothing is changed."""
         if self.is_left_out:
             return []
-        has_own = has_records(target, SCHEMAS_TOPIC)
         if self.url is not None:
+            has_own = has_records(target, SCHEMAS_TOPIC)
             with self._registries(self.url, with_target=has_own) as registries:
                 return registries.conflicts()
         if not (names := run.topics_that_need_schemas()):
@@ -50,7 +50,7 @@ class Schemas:
         hint = (
             "give --source-registry URL, or --without-schemas to keep using the source's registry"
         )
-        if has_own:
+        if has_records(target, SCHEMAS_TOPIC):  # asked last, as it needs a right on that topic
             return [f"{text}, but the target has schemas with ids of its own; {hint}"]
         self.warn(f"{text}; {hint}")
         return []
