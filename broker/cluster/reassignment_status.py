@@ -53,6 +53,9 @@ class Space(Protocol):
     def full(self) -> Mapping[int, ErrorInfo]:
         """Return the reported error of each full broker, by broker id."""
 
+    def is_full(self, broker_id: int) -> bool:
+        """Return True if a broker has reported that it has no space for records."""
+
     def available_bytes(self, broker_id: int) -> int | None:
         """Return a broker's free bytes above its reserve, or None if not reported."""
 
@@ -206,11 +209,36 @@ class MoveChecker:
             return f"the target of {where}, {_brokers(down)}, is down; start it, or cancel the plan"
         rows = list(self._gossip.states_of(move.topic_uuid).get(move.partition, {}).items())
         if any(row.state is ReplicaStatus.LEADING and self.is_up(one) for one, row in rows):
-            return ""
+            return self._unfit_replica(move, dict(rows)) if move.shrinks else ""
         row = topic.partitions[move.partition]
         offline = [one for one in row.replicas if not self.is_up(one)]
         hint = _start_or_recover(topic, row, offline) if offline else "see ringlog cluster status"
         return f"{where} has no leader; {hint}"
+
+    def _unfit_replica(self, move: Move, rows: Mapping[int, ReplicaState]) -> str:
+        """Return why a shrinking partition cannot rely on a replica that it keeps, or "".
+
+        Without the others, commits would wait for that replica, and its damage would be final.
+        """
+        lagging = {one for key, row in rows.items() if self.is_up(key) for one in row.lagging}
+        leaving = set(move.before).difference(move.after)
+        # If the leaving brokers are full too, removing replicas is a way to free space.
+        loses_space = any(self.is_up(one) and not self._space.is_full(one) for one in leaving)
+        for broker_id in sorted(set(move.after).intersection(move.before)):
+            row = rows.get(broker_id)
+            if row is not None and row.error is not None:
+                condition = f"has an error: {row.error.cause}"
+            elif row is None or row.is_being_filled or broker_id in lagging:
+                condition = "has not caught up"
+            elif loses_space and self._space.is_full(broker_id):
+                condition = "has no disk space"
+            else:
+                continue
+            return (
+                f"{move.topic}-{move.partition} would keep its replica on broker {broker_id}, "
+                f"which {condition}; see ringlog cluster status, or cancel the plan"
+            )
+        return ""
 
     def shortage(self, moves: Iterable[Move]) -> Shortage | None:
         """Return the first broker that lacks the space for all of `moves`, or None."""

@@ -95,6 +95,26 @@ def test_nothing_else_may_stop_until_a_restarted_broker_has_caught_up(cluster, c
 
 
 @pytest.mark.full
+def test_a_lowered_factor_waits_for_a_kept_replica_that_lags(cluster):
+    cluster.stop_broker(3)
+    with BatchProducer(cluster.addresses[:2], batch_bytes=50_000) as producer:
+        for number in range(3_000):
+            producer.send("orders", os.urandom(10_000), partition=number % PARTITIONS)
+    cluster.link.bytes_per_s = 200_000
+    cluster.start_broker(3)
+    until(lambda: "replica_lagging" in kinds(cluster.broker(1)))
+    with cluster.admin() as admin:
+        admin.apply_plan(admin.make_replication_plan("orders", 2, allow_fewer=True).plan_id)
+        time.sleep(2)  # long enough for a leader to remove a voter
+        with BatchProducer(cluster.addresses[:2], delivery_timeout_ms=10_000) as producer:
+            for partition in range(PARTITIONS):
+                producer.send("orders", b"meanwhile", partition=partition).result()
+        cluster.link.bytes_per_s = None
+        until(lambda: not admin.list_plans()[0].is_under_way)
+        assert {len(one.replicas) for one in admin.describe_topic("orders").partitions} == {2}
+
+
+@pytest.mark.full
 def test_a_cold_start_may_wait_for_each_broker_to_be_ready(cluster):
     for broker in cluster.brokers:
         broker.stop()

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from ringlog.broker.cluster.reassignment_status import MoveChecker, Shortage
 from ringlog.broker.peers.replica_states import ReplicaState, ReplicaStateTable, ReplicaStatus
 from ringlog.broker.replicas.disk_space import NEW_PARTITION_BYTES
+from ringlog.client.errors import ErrorCode, ErrorInfo
 from ringlog.registry.model import RegistryState, TopicInfo, TopicState
 from ringlog.registry.plan import Move, MoveState
 
@@ -20,6 +21,9 @@ class Space:
 
     def available_bytes(self, broker_id: int) -> int | None:
         return self._available.get(broker_id)
+
+    def is_full(self, broker_id):
+        return self._available.get(broker_id) == 0
 
 
 def checker_of(available: Mapping[int, int], partitions: int = 9) -> MoveChecker:
@@ -64,3 +68,19 @@ def test_a_move_that_lacks_space_next_to_active_ones_is_passed_over() -> None:
 def test_concurrency_limit_is_not_a_shortage() -> None:
     checker = checker_of({3: 0})
     assert checker.next_moves(moves([move(0, (1, 3))], [move(1, (1, 3))]), VIEW, 1) == ([], "")
+
+
+def test_a_partition_shrinks_to_a_full_disk_only_if_the_others_are_full_too():
+    assert "broker 1, which has no disk space" in checker_of({1: 0}).obstacle(move(0, (1,)), VIEW)
+    assert checker_of({1: 0}).obstacle(move(0, (2,)), VIEW) == ""
+    assert checker_of({1: 0, 2: 0}).obstacle(move(0, (1,)), VIEW) == ""
+
+
+def test_a_partition_does_not_shrink_to_a_damaged_replica():
+    rows = ReplicaStateTable()
+    damage = ErrorInfo(ErrorCode.PARTITION_DAMAGED, "a bad checksum", "")
+    rows.put(1, ReplicaState(TOPIC, 0, ReplicaStatus.LEADING, 5, damage))
+    rows.put(2, ReplicaState(TOPIC, 0, ReplicaStatus.FOLLOWING))
+    checker = MoveChecker(rows, Space({}), lambda _broker: True)
+    assert "a bad checksum" in checker.obstacle(move(0, (1,)), VIEW)
+    assert checker.obstacle(move(0, (2,)), VIEW) == ""
