@@ -181,8 +181,14 @@ class ClusterStatus(msgspec.Struct, frozen=True):
 
     @property
     def is_healthy(self) -> bool:
-        """True if nothing is stuck. The cluster may still be at risk: see `is_at_risk`."""
-        return all(one.severity != STUCK for one in self.problems)
+        """True if nothing is stuck or at risk."""
+        is_at_risk = self.is_at_risk or any(one.severity == AT_RISK for one in self.problems)
+        return not (is_at_risk or self.is_stuck)
+
+    @property
+    def is_stuck(self) -> bool:
+        """True if some work cannot proceed, such as writes to a partition without a leader."""
+        return any(one.severity == STUCK for one in self.problems)
 
     def _registry_problems(self) -> Iterator[Problem]:
         where = f"broker {self.broker_id}"

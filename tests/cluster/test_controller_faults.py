@@ -93,7 +93,7 @@ def test_topic_creation_completes_after_controller_dies(
             lambda: not any(row.error for row in admin.describe_topic("orders").partitions),
             what=lambda: admin.describe_topic("orders"),
         )
-        assert status_of(cluster.broker(witness).address).is_healthy
+        until(lambda: status_of(cluster.broker(witness).address).is_healthy)
     send(cluster.addresses, b"whole")
     assert read(cluster.addresses) == [[b"whole"]] * PARTITIONS
 

@@ -74,6 +74,7 @@ def test_nothing_else_may_stop_until_a_restarted_broker_has_caught_up(cluster, c
     cluster.start_broker(3)
     for broker in cluster.brokers:
         until(lambda one=broker: "replica_lagging" in kinds(one) and in_sync(one) == {1, 2})
+    assert not status_of(cluster.addresses[0]).is_healthy
     capfd.readouterr()
     assert can_stop(cluster, 2, "--timeout", "1s") == 1
     assert "broker 3 is down, behind" in capfd.readouterr().out

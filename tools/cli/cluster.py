@@ -11,7 +11,7 @@ import msgspec
 from ringlog.client import Admin
 from ringlog.client.cluster_info import ClusterStatus, Plan, StopCheck
 from ringlog.client.errors import DeadlineExceeded, NoBrokerReachable, RinglogError
-from ringlog.client.protocol.health import AT_RISK, STUCK
+from ringlog.client.protocol.health import STUCK
 from ringlog.client.runtime.units import DURATION
 from ringlog.services.console.overview import balancer_of
 from ringlog.tools.cli import cluster_balance, replicas
@@ -80,6 +80,7 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
     if as_json:
         facts = {
             "is_healthy": found.is_healthy,
+            "is_stuck": found.is_stuck,
             "problems": [msgspec.structs.asdict(one) for one in found.problems],
             "warning_details": [msgspec.structs.asdict(one) for one in found.warning_details],
             "plans": msgspec.to_builtins(plans),
@@ -93,7 +94,7 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
             plan_commands.print_active_moves(found.moves)
         for plan in plans or ():
             plan_commands.print_progress(plan)
-    return Exit.DONE if found.is_healthy else Exit.FAILED
+    return Exit.FAILED if found.is_stuck else Exit.DONE
 
 
 @command.command()
@@ -178,9 +179,9 @@ def _print_status(found: ClusterStatus) -> None:
 
 
 def _health(found: ClusterStatus) -> str:
-    if not found.is_healthy:
+    if found.is_stuck:
         return "NOT healthy"
-    if found.is_at_risk or any(one.severity == AT_RISK for one in found.problems):
+    if not found.is_healthy:
         return "AT RISK"
     return "healthy, with warnings" if found.problems else "healthy"
 

@@ -50,6 +50,12 @@ def test_status_contains_the_whole_response() -> None:
     assert status.is_healthy
 
 
+def test_a_cluster_at_risk_is_neither_healthy_nor_stuck():
+    down = msgspec.structs.replace(STATUS.brokers[0], registered=False, connected=False)
+    status = ClusterStatus.of(msgspec.structs.replace(STATUS, brokers=[down]))
+    assert (status.is_healthy, status.is_at_risk, status.is_stuck) == (False, True, False)
+
+
 @pytest.mark.parametrize(
     ("field", "value"),
     [

@@ -207,6 +207,7 @@ def test_json_status_contains_all_fields(capsys: pytest.CaptureFixture[str]) -> 
     assert set(found) == {
         *ClusterStatus.__struct_fields__,
         "is_healthy",
+        "is_stuck",
         "problems",
         "plans",
         "balancer",
