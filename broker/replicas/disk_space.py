@@ -214,6 +214,10 @@ class DiskSpace:
         # `segment_bytes`.
         self._used_inodes += SEGMENT_INODES * min(1, 2 * size_bytes / segment_bytes)
 
+    def claim_bytes(self, size_bytes: int) -> None:
+        """Count bytes that were written outside a log as used until the next measurement."""
+        self._appended_bytes += size_bytes
+
     def claim_inodes(self, inodes: int) -> None:
         """Count inodes for files about to be created as used until the next measurement."""
         self._used_inodes += inodes

@@ -51,6 +51,9 @@ MAX_TRANSFERS_AT_ONCE = 64
 MAX_RETURNS_AT_ONCE = 16
 """Limit on the transfers to preferred leaders, each of which is an election there."""
 MAX_TRANSFERS_PER_PARTITION = 2
+INDEX_HEADROOM = 1.25
+"""The free space that the next leader of scheduled records needs, as a multiple of their index."""
+
 SHED_PAUSE_MS = 200
 SHUTDOWN_LINGER_MS = 250
 """How long a stopping broker stays up after its last leadership transfer, to redirect clients to
@@ -95,6 +98,8 @@ class LeadershipManager:
         """Returns True if the given broker has no space for records. Set by `broker.core`."""
         self.is_full_for_groups: Callable[[int], bool] = lambda _broker_id: False
         """Like `is_full`, but for consumer group logs, which may use most of the reserve."""
+        self.available_bytes: Callable[[int], int | None] = lambda _broker_id: None
+        """Returns a broker's free bytes above its reserve, if known. Set by `broker.core`."""
         self.on_state_change: Callable[[Partition], None] = lambda _partition: None
         """Called when a partition's membership report changes. Set by `PartitionManager`."""
 
@@ -196,7 +201,7 @@ class LeadershipManager:
         if now_ms < self._preferred_due_ms.setdefault(partition, now_ms):
             return
         self._preferred_due_ms[partition] = now_ms + self._interval_ms
-        if directory is None or self.is_full(preferred):
+        if directory is None or not self._has_space_to_lead(preferred, partition):
             return
         if not partition.group.has_caught_up(directory):
             return
@@ -249,12 +254,27 @@ class LeadershipManager:
         if group.is_transferring:
             return None
         for broker_id in slot.replicas:
-            if broker_id == self._broker_id or self.is_full(broker_id):
+            if broker_id == self._broker_id or not self._has_space_to_lead(broker_id, partition):
                 continue
             directory = self._links.directory_of(broker_id)
             if directory in group.configuration.voters and group.has_caught_up(directory):
                 return directory
         return None
+
+    def _has_space_to_lead(self, broker_id: int, partition: Partition) -> bool:
+        """Return True if a broker has disk space, and would still have some as the leader.
+
+        The leader of scheduled records copies them into an index. If that filled the next disk
+        too, the leadership would circle for good, and no leader would get as far as a delivery.
+        """
+        if self.is_full(broker_id):
+            return False
+        available_bytes = self.available_bytes(broker_id)
+        if available_bytes is None or not partition.settings.scheduled_for:
+            return True
+        # The index is smaller than the log while it is built, and larger if that is compressed.
+        index_bytes = max(partition.schedule_index_bytes, partition.log.size_bytes)
+        return available_bytes >= INDEX_HEADROOM * index_bytes
 
     def _majority_space_problem(self, partition: Partition) -> str | None:
         """Explain why full disks prevent a majority from storing records, or return None.

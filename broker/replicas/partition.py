@@ -146,6 +146,7 @@ class Partition:
         "is_abandoned",
         "key",
         "log",
+        "schedule_index_bytes",
         "settings",
         "topic_uuid",
         "writers",
@@ -178,6 +179,8 @@ class Partition:
         self._confirm_waits: dict[int, Wait] = {}
         self._idle_below = Offset(0)
         self._tickets = 0
+        self.schedule_index_bytes = 0
+        """The size of the index that the leader of scheduled records keeps on its disk."""
         self._log_start_waits: CommitWaits[Wait] = CommitWaits()
         self._proposed_log_start = log.log_start
         self._retained_from: Offset | None = (

@@ -9,6 +9,7 @@ Each kind of write leaves room for the next one, and all stay above the half of 
 which followers accept batches.
 """
 
+from collections.abc import Iterable
 from typing import Final
 
 from ringlog.broker.groups.dead_letter_writer import COUNTER_BITS
@@ -16,13 +17,25 @@ from ringlog.broker.replicas.cleaner import Cleaner
 from ringlog.broker.replicas.partition import Partition
 from ringlog.client.protocol.scheduled import ID
 from ringlog.storage.records.batch import read_header
-from ringlog.storage.records.codec import decode_records
+from ringlog.storage.records.codec import Record, decode_records, record_size
 from ringlog.storage.records.validation import CheckResult
 
 OUTBOX_SHARE: Final = 1 / 4
 """The part of the reserve that a scheduler may use to take due records out of the companion."""
 DELIVERY_SHARE: Final = 3 / 8
 CANCEL_SHARE: Final = 7 / 16
+
+INDEX_ROW_BYTES: Final = 100
+"""An estimate of what the leader's index needs for a record, apart from the record itself."""
+
+
+def index_bytes_of(records: Iterable[Record]) -> int:
+    """Estimate the space that a companion's records take in the index. Cancels take none."""
+    return sum(
+        record_size(one.value, one.key, one.headers) + INDEX_ROW_BYTES
+        for one in records
+        if one.value is not None
+    )
 
 
 def reserve_share_of(partition: Partition, checked: CheckResult) -> float:

@@ -3,6 +3,8 @@
 The index is a cache in SQLite, which each leadership term builds anew from the log. Its file is
 unlinked at once, so it is never flushed and nothing is left after a crash. Use it from one thread
 at a time, and never from the reactor.
+
+It holds a copy of each pending record, and shrinks as they leave, so that deliveries free space.
 """
 
 import sqlite3
@@ -28,7 +30,7 @@ RECORD_OVERHEAD_BYTES = 100
 
 _SCHEMA = """
     PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF; PRAGMA locking_mode = EXCLUSIVE;
-    PRAGMA cache_size = -8192;
+    PRAGMA cache_size = -8192; PRAGMA auto_vacuum = FULL;
     CREATE TABLE pending (
         position INTEGER PRIMARY KEY, id BLOB UNIQUE, due INTEGER, target INTEGER, content BLOB
     );
@@ -102,6 +104,12 @@ class Index:
         with self._database as database:
             query = "DELETE FROM pending WHERE position < ?"
             self.count -= database.execute(query, [log_start]).rowcount
+
+    def size_bytes(self) -> int:
+        """Return the disk space that the index needs."""
+        pages: int = self._database.execute("PRAGMA page_count").fetchone()[0]
+        page_bytes: int = self._database.execute("PRAGMA page_size").fetchone()[0]
+        return pages * page_bytes
 
     def first_due_ms(self, after_ms: int = -1) -> int | None:
         """Return the earliest due time after `after_ms`, if there is one."""

@@ -15,6 +15,7 @@ from typing import NamedTuple
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.config.topic import max_batch_bytes_of
+from ringlog.broker.replicas.disk_space import DiskSpace
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.error_codes import DAMAGE
 from ringlog.broker.runtime.interface import Timer
@@ -48,6 +49,7 @@ class Services(NamedTuple):
     may_deliver: Callable[[Partition], bool]
     append: Callable[[Partition, memoryview, BatchHeader, int], None]
     on_damage: Callable[[Partition, StorageError], object]
+    space: DiskSpace
 
 
 class _Step(NamedTuple):
@@ -57,6 +59,7 @@ class _Step(NamedTuple):
     first_due_ms: int | None = None
     next_due_ms: int | None = None
     recovered: dict[int, bytes] | None = None
+    index_bytes: int = 0
 
 
 class _Then(NamedTuple):
@@ -85,6 +88,9 @@ class Scheduler:
         self._recent: deque[tuple[int, Collection[bytes]]] = deque()
         """The end offset and the ids of each batch from `_known_from` on that the index lacks."""
         self._recent_ids = 0
+        self._unindexed: deque[tuple[int, int]] = deque()
+        """The end offset of each new batch that the index lacks, and the space it will take."""
+        self.unindexed_bytes = 0
         self._known_from = self._known_end = partition.log.end.offset
         self._timer: Timer | None = None
         self._is_stepping = self._is_woken = False
@@ -110,13 +116,15 @@ class Scheduler:
             self._outbox.is_closed = True
             self._services.workers.run(lambda: self._index and self._index.close(), lambda *_: None)
 
-    def note(self, ids: Collection[bytes], begin: int) -> None:
+    def note(self, ids: Collection[bytes], begin: int, index_bytes: int = 0) -> None:
         """Remember the ids of the batch that has just been appended at the offset `begin`."""
         end = self.partition.log.end
         if begin != self._known_end:
             self.close()  # a mirror or an import has appended records
         self._known_end, self._recent_ids = end.offset, self._recent_ids + len(ids)
         self._recent.append((end.offset, ids))
+        self._unindexed.append((end.offset, index_bytes))
+        self.unindexed_bytes += index_bytes
         if self._recent_ids > MAX_RECENT_IDS:  # deliveries then wait for the index to catch up
             self._known_from, self._recent, self._recent_ids = end.offset, deque(), 0
         self.partition.await_commit(end, _Then(self.wake))
@@ -164,7 +172,12 @@ class Scheduler:
         index.trim(start)
         if plan is not None and (read := plan.run(cached_only=False)) is not None:
             index.apply(read.data, count)
-        step = _Step(index.position, index.count, (), index.first_due_ms())
+        step = _Step(
+            index.position,
+            index.count,
+            first_due_ms=index.first_due_ms(),
+            index_bytes=index.size_bytes(),
+        )
         if index.position < known:
             return step
         recovered, index.outbox = index.outbox, None
@@ -179,6 +192,7 @@ class Scheduler:
         if step is None:
             self._fail(error)
             return
+        self._count_space(step)
         has_read, self._last = (
             step.position > self._last.position,
             step._replace(due=(), recovered=None),
@@ -202,6 +216,13 @@ class Scheduler:
             self._wake_after(CHECK_MS)
             return
         self._plan_next(step, has_read=has_read)
+
+    def _count_space(self, step: _Step) -> None:
+        """Move what a step has indexed from `unindexed_bytes` to the estimate of the used space."""
+        while self._unindexed and self._unindexed[0][0] <= step.position:
+            self.unindexed_bytes -= self._unindexed.popleft()[1]
+        self._services.space.claim_bytes(max(0, step.index_bytes - self._last.index_bytes))
+        self.partition.schedule_index_bytes = step.index_bytes
 
     def _plan_next(self, step: _Step, *, has_read: bool) -> None:
         is_behind = step.position < max(self.partition.high_watermark, self._known_from)

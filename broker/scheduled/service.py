@@ -15,7 +15,8 @@ from ringlog.broker.replicas.retention_clock import RetentionClock
 from ringlog.broker.runtime.interface import Timer
 from ringlog.broker.runtime.topic_tasks import SerialQueue
 from ringlog.broker.scheduled.companions import check_records
-from ringlog.broker.scheduled.full_disk import compact_now
+from ringlog.broker.scheduled.full_disk import compact_now, index_bytes_of
+from ringlog.client.errors import DiskFull
 from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.storage.records.batch import BatchHeader
 from ringlog.storage.records.codec import decode_records
@@ -70,12 +71,24 @@ class ScheduleService:
             raise unknown_topic(name)
         records = decode_records(checked.batch) if checked.problem is None else []
         check_records(records, target, self._context.config.max_message_bytes)
+        scheduler = self.schedulers.get(partition)
+        if index_bytes := index_bytes_of(records):
+            self._check_index_space(index_bytes, scheduler.unindexed_bytes if scheduler else 0)
         produced = partition.produce(checked.batch, now_ms, checked)
         if records and abs(records[-1].timestamp - now_ms) < SAME_TIME_MS:  # as after a suspend
             self._confirmed_jump_ms = max(0, now_ms - self._clock.now_ms())
-        if not produced.is_duplicate and (scheduler := self.schedulers.get(partition)):
-            scheduler.note([record.key or b"" for record in records], produced.base_offset)
+        if not produced.is_duplicate and scheduler:
+            ids = [record.key or b"" for record in records]
+            scheduler.note(ids, produced.base_offset, index_bytes)
         return produced
+
+    def _check_index_space(self, size_bytes: int, unindexed_bytes: int) -> None:
+        """Raise DiskFull if the index would grow into the reserve, which deliveries need."""
+        try:
+            self._partitions.check_space(size_bytes + unindexed_bytes)
+        except DiskFull:
+            self._partitions.space.mark_full(size_bytes)
+            raise
 
     def _may_deliver(self, partition: Partition) -> bool:
         names = (partition.key.topic, partition.settings.scheduled_for)
@@ -113,6 +126,7 @@ class ScheduleService:
         services = Services(
             *(self._context, self._workers, self._now_ms, self._may_deliver),
             *(self._append, self._partitions.damage),
+            space=self._partitions.space,
         )
         scheduler = Scheduler(services, partition, partition.settings.scheduled_for)
         self._context.runtime.post(scheduler.wake)

@@ -9,13 +9,16 @@ import os
 import resource
 import subprocess
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from ringlog.client import Admin, BatchProducer, Consumer, DeadlineExceeded
-from ringlog.client.protocol.scheduled import ID
+from ringlog.client.protocol.scheduled import ID, SUFFIX
+from ringlog.tools.launch.local_cluster import LocalCluster
+from tests.fixtures.clusters import LONG_SESSION, create_topic
 from tests.fixtures.processes import CliBroker, running
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
@@ -26,13 +29,18 @@ MIB = 1 << 20
 
 @pytest.fixture
 def mount(tmp_path: Path) -> Iterator[Path]:
-    """Mount a 24 MiB tmpfs and yield its path."""
+    with small_disk(tmp_path / "disk", 24) as path:
+        yield path
+
+
+@contextlib.contextmanager
+def small_disk(path: Path, size_mib: int) -> Iterator[Path]:
+    """Mount a tmpfs and yield its path."""
     if os.geteuid() != 0:
         pytest.skip("only root may mount a file system")
-    path = tmp_path / "disk"
     path.mkdir()
     made = subprocess.run(
-        ["mount", "-t", "tmpfs", "-o", "size=24m", "none", str(path)],
+        ["mount", "-t", "tmpfs", "-o", f"size={size_mib}m", "none", str(path)],
         capture_output=True, timeout=60, check=False,
     )  # fmt: skip
     if made.returncode != 0:
@@ -126,3 +134,56 @@ def test_disk_that_scheduled_records_have_filled_recovers(mount, end):
 
         until(lambda: set(delivered()) >= set(ids))
         assert len(delivered()) <= len(ids) + 1
+
+
+@pytest.mark.full
+def test_scheduled_records_that_have_filled_their_leader_are_delivered(tmp_path, zookeeper):
+    """Only the leader has an index, so the followers seem to have the space to take over."""
+    settings = {
+        **LONG_SESSION,
+        "RINGLOG_DISK_RESERVE_BYTES": str(32 * MIB),
+        "RINGLOG_DISK_CHECK_INTERVAL_MS": "50",
+    }
+    cluster = LocalCluster(tmp_path, zookeeper.hosts, settings=settings)
+    with contextlib.ExitStack() as stack:
+        for broker in cluster.brokers:
+            stack.enter_context(small_disk(broker.place.data, 96))
+        admin = stack.enter_context(stack.enter_context(cluster).admin())
+        create_topic(cluster, "t", 3, 3)
+        producer = BatchProducer(cluster.addresses)
+        producer.schedule("t", b"creates the companion", delay_ms=3_600_000).result()
+        admin.alter_topic("t" + SUFFIX, {"segment.bytes": 2 * MIB})
+        due_s = time.monotonic() + 10
+        missing = set()
+        with contextlib.suppress(DeadlineExceeded):
+            while (left_s := due_s - time.monotonic()) > 0:
+                sent = producer.schedule("t", os.urandom(400_000), delay_ms=int(left_s * 1000))
+                sent.result(left_s)
+                missing.add(sent.id)
+        with contextlib.suppress(DeadlineExceeded):
+            producer.close(0)
+        consumer = stack.enter_context(Consumer("t", bootstrap_servers=cluster.addresses))
+
+        def has_all():
+            missing.difference_update(dict(one.headers)[ID].decode() for one in consumer.poll(0.1))
+            return not missing
+
+        until(has_all, lambda: f"{len(missing)} more records")
+        assert any("disk_reserve_bytes" in one.log() for one in cluster.brokers)
+
+
+@pytest.mark.full
+def test_no_more_records_are_scheduled_than_fit_into_the_index(mount):
+    """These records take next to no space in the log, and arrive faster than they are indexed."""
+    broker = CliBroker(mount, RINGLOG_DISK_RESERVE_BYTES=str(16 * MIB))
+    with broker, Admin(broker.address) as admin:
+        admin.create_topic("t", 1)
+        producer = BatchProducer(broker.address, compression="gzip")
+        sent = [producer.schedule("t", bytes(200_000), delay_ms=3_000) for _ in range(140)]
+        sent[0].result(WAIT_TIMEOUT_S)
+        with contextlib.suppress(DeadlineExceeded):
+            producer.close(2)
+        accepted = sum(one.done() and not one.exception() for one in sent)
+        assert accepted < len(sent)
+        with Consumer(bootstrap_servers=broker.address) as consumer:
+            until(lambda: len(list(consumer.replay("t"))) >= accepted)
