@@ -222,6 +222,8 @@ class Leader(Role):
             for member in members
             if member != self._replica.me
         }
+        if not self.progress:
+            self.is_isolated = False  # no response or deadline will come to end the isolation
         self._send_heartbeats(is_new=True)
 
     def replicate_all(self) -> None:
