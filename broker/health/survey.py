@@ -83,6 +83,8 @@ class Survey:
         yield from self._full_disks()
         for text in _listener_warnings(self.members):
             yield problem("listener", text)
+        for text in _shared_addresses(self.members):
+            yield problem("shared_address", text)
         for topic in self.view.topics.values():
             if risk := internal_topic_warning(topic, broker_count):
                 yield problem("too_few_replicas", risk)
@@ -269,3 +271,22 @@ def _listener_warnings(members: Membership) -> list[str]:
         for broker in members.brokers
         if not getattr(broker, field)
     ]
+
+
+def _shared_addresses(members: Membership) -> Iterator[str]:
+    """Describe each address for clients that several brokers advertise."""
+    for field, flag in (
+        ("endpoint", "--advertise"),
+        ("kafka_endpoint", "--kafka-advertise"),
+        ("external_endpoint", "--external-advertise"),
+        ("kafka_external_endpoint", "--kafka-external-advertise"),
+    ):
+        brokers = defaultdict[str, list[int]](list)
+        for broker in members.brokers:
+            brokers[getattr(broker, field)].append(broker.broker_id)
+        for address, ids in brokers.items():
+            if address and len(ids) > 1:
+                yield (
+                    f"brokers {', '.join(map(str, sorted(ids)))} advertise the same address, "
+                    f"{address}, so clients cannot reach each leader; give each its own {flag}"
+                )

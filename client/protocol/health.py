@@ -23,6 +23,7 @@ KINDS: Final = {
     "broker_down": AT_RISK,
     "broker_unregistered": AT_RISK,
     "link": AT_RISK,
+    "shared_address": AT_RISK,
     "under_replicated": AT_RISK,
     "replica_lagging": AT_RISK,
     "replica_failed": AT_RISK,

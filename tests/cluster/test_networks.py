@@ -60,7 +60,9 @@ def test_each_client_gets_the_addresses_of_its_listener(tmp_path, zookeeper):
                     assert f"{one.host}:{one.port}" == addresses[one.node_id - 1]
 
         del cluster.broker(3).settings["RINGLOG_EXTERNAL_LISTEN"]
+        cluster.broker(3).settings["RINGLOG_KAFKA_EXTERNAL_ADVERTISE"] = kafka_outside[0]
         cluster.restart_broker(3)
+        until(lambda: "brokers 1, 3 advertise the same address" in str(status_of(outside[0])))
         until(lambda: "broker 3 has no external listener" in str(status_of(outside[0])))
 
 
