@@ -65,6 +65,10 @@ def work(stack, lab, login):
         until(lambda n=n: admin.describe_group(f"g{n}").lag == 0)
         until(lambda n=n: admin.count_dead_letters("jobs", f"g{n}") == len(PARTITIONS))
 
+    bridge = (controller + 1) % 3 + 1
+    until(lambda: "cannot reach each other" in str(admin.can_stop(bridge)))
+    assert not admin.cluster_status().is_healthy
+
 
 def main(folder):
     broker_key, admin_key = create_keys(folder / "keys")

@@ -13,6 +13,7 @@ from ringlog.testing import LocalCluster
 from ringlog.tools.cli import main
 from tests.cluster.steady_load import SteadyLoad
 from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.clusters import cluster_of, create_topic
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.cluster
@@ -78,20 +79,15 @@ def test_replication_factors_are_lowered_and_all_raised_under_load(tmp_path, cap
         assert [one.value for one in admin.list_scheduled("orders")] == [b"tomorrow"]
 
 
-def test_a_pair_that_has_lost_a_broker_takes_records_once_it_is_lowered(tmp_path):
-    with LocalCluster(2, directory=tmp_path) as cluster, Admin(cluster.address) as admin:
-        admin.create_topic("orders", 2, 2)
-        rows = admin.describe_topic("orders").partitions
-        with BatchProducer(cluster.address) as producer:
-            for row in rows:
-                producer.send("orders", b"before", partition=row.partition).result()
-            cluster.stop(2)
-            until(
-                lambda: "commits_stalled" in {one.kind for one in admin.cluster_status().problems}
-            )
+def test_a_pair_that_has_lost_a_broker_takes_records_once_it_is_lowered(tmp_path, zookeeper):
+    with cluster_of(tmp_path, zookeeper.hosts, 2) as cluster, Admin(cluster.addresses[0]) as admin:
+        create_topic(cluster, "orders", 1, 2)
+        with BatchProducer(cluster.addresses[0]) as producer:
+            producer.send("orders", b"before").result()
+            cluster.stop_broker(2)
+            until(lambda: "commits_stalled" in str(admin.cluster_status().problems))
             admin.apply_plan(admin.make_replication_plan("orders", 1, allow_fewer=True).plan_id)
-            for row in rows:
-                producer.send("orders", b"after", partition=row.partition).result(WAIT_TIMEOUT_S)
+            producer.send("orders", b"after").result(WAIT_TIMEOUT_S)
         until(lambda: not admin.cluster_status().is_stuck)
 
 
