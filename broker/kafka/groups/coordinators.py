@@ -48,6 +48,8 @@ T = TypeVar("T")
 GROUP_KEY, TRANSACTION_KEY = 0, 1
 _RESOURCES = {GROUP_KEY: Resource.GROUP, TRANSACTION_KEY: Resource.TRANSACTIONAL_ID}
 PREPARE_TIMEOUT_MS = 5_000
+ELECTION_WAIT_MS = 2_000
+LEADER_POLL_MS = 20
 
 STANDARD_ASSIGNORS = ("range", "roundrobin", "sticky", "cooperative-sticky")
 """The classic assignors that need to know nothing about a member but its topics."""
@@ -259,6 +261,7 @@ async def find_coordinator(
     ):
         with suppress(BrokerError):  # the client is told to try again
             await create_groups_topic(call)
+        await _wait_for_leaders(call, set(map(coordinator_partition, keys)))
     nodes = _coordinator_nodes(call)
     rows = [_coordinator(call, request.key_type, key, nodes) for key in keys]
     if call.header.version >= 4:
@@ -267,6 +270,27 @@ async def find_coordinator(
     return kafka.FindCoordinatorResponse(
         0, row.error_code, row.error_message, row.node_id, row.host, row.port
     )
+
+
+async def _wait_for_leaders(call: Call, numbers: set[int]) -> None:
+    """Wait briefly while `__groups` is being created, or one of these partitions elects a leader.
+
+    Naming a broker that is not the coordinator is the last resort, because some calls, such as
+    librdkafka's `committed`, pass its NOT_COORDINATOR on to the application.
+    """
+    context = call.gateway.context
+    began_ms = context.runtime.monotonic_ms()
+    while (topic := context.registry.view().topics.get(GROUPS_TOPIC)) is not None:
+        limit_ms = PREPARE_TIMEOUT_MS
+        if topic.state is TopicState.ONLINE:
+            limit_ms = ELECTION_WAIT_MS
+            leaders = call.gateway.core.cluster.routing.leaders(topic)
+            if all(leaders[number].error is None for number in numbers):
+                return
+        now_ms = context.runtime.monotonic_ms()
+        if now_ms >= began_ms + limit_ms or not call.client.is_open:
+            return
+        await call.sleep_until(now_ms + LEADER_POLL_MS)
 
 
 def _coordinator(
