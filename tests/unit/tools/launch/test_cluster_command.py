@@ -213,7 +213,7 @@ def test_json_status_contains_all_fields(capsys: pytest.CaptureFixture[str]) -> 
         "balancer",
     }
     assert found["brokers"][1]["connected"] is False
-    assert (found["is_healthy"], found["is_stuck"]) == (False, False), "a broker is down"
+    assert (found["is_healthy"], found["is_stuck"]) == (False, False), "a link is broken"
 
 
 def test_brokers_are_listed(capsys: pytest.CaptureFixture[str]) -> None:
