@@ -17,6 +17,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
+import msgspec
+
 from ringlog.broker.runtime.audit import AuditLog
 from ringlog.broker.security.grants import denial, is_granted, may_use_transactional_id
 from ringlog.broker.security.keys import KEY_CHARACTERS, KeyRing
@@ -27,7 +29,8 @@ from ringlog.client.admin.dead_letter_topic import (
 )
 from ringlog.client.errors import NotAuthorized
 from ringlog.client.protocol.groups import GROUPS_TOPIC
-from ringlog.client.protocol.owned_topics import Acls, Owner, apparent_owner, owner_of
+from ringlog.client.protocol.mirror import SITE_SETTING, SITE_TOPIC, Site
+from ringlog.client.protocol.owned_topics import SCHEMAS, Acls, Owner, apparent_owner, owner_of
 from ringlog.registry.access import (
     SUPERUSERS,
     UNREADABLE_HINT,
@@ -185,6 +188,14 @@ class Authorizer:
         options = _options(missing, suggest if missing == need else "")
         return NotAuthorized(cause, hint=f"{lead}, run: ringlog acl allow {user} {options}")
 
+    def _is_mirror(self, user: str) -> bool:
+        """Return True for a mirror's user, as long as it could grant itself any right."""
+        if (topic := self._state.topics.get(SITE_TOPIC)) is None:
+            return False
+        if user not in msgspec.json.decode(topic.config[SITE_SETTING], type=Site).mirror_users:
+            return False
+        return self._missing(user, Need(Operation.ALTER, Resource.CLUSTER)) is None
+
     def _missing(self, user: str, need: Need) -> Need | None:
         """Return the right that the user lacks for `need`, or None if it has them all."""
         operation, resource, name = need
@@ -197,6 +208,8 @@ class Authorizer:
         if resource is Resource.TOPIC:
             topic = self._state.topics.get(name)
             owner = apparent_owner(name) if topic is None else owner_of(topic)
+            if owner.kind is SCHEMAS and self._is_mirror(user):
+                return None  # it copies the schemas with any topic
             if owner.kind.acls is Acls.OWNER_AND_GROUP:
                 return self._missing_for_dead_letters(user, need, owner)
             # A request can repeat the suffix in a name of any length, so bound the recursion.

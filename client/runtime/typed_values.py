@@ -5,6 +5,7 @@ left to pydantic, which is imported only after the application has passed one of
 """
 
 import json
+import logging
 import math
 from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
@@ -17,10 +18,12 @@ import msgspec.inspect
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.invalid_fields import raise_if_several
 from ringlog.client.runtime.models import converter
-from ringlog.client.runtime.value_comparison import check_equal, fields_of
+from ringlog.client.runtime.value_comparison import check_equal, field_names
 from ringlog.client.runtime.value_types import is_pydantic, names_pydantic, parts
 
 Decode = Callable[[bytes | None], object]
+
+log = logging.getLogger("ringlog.client")
 
 
 def dump_model(value: object) -> object:
@@ -35,13 +38,16 @@ def to_builtins(value: object, kind: object = None) -> object:
     """Convert a value, which will be read as `kind`, to the dicts, lists and scalars of JSON."""
     if is_pydantic(type(value)):
         return dump_model(value)  # msgspec would take a pydantic dataclass for a plain one
-    if names_pydantic(kind) and not is_pydantic(kind):
+    if kind is not None and names_pydantic(kind) and not is_pydantic(kind):
         return converter(kind).dump(value)
     return msgspec.to_builtins(value, str_keys=True, enc_hook=dump_model)
 
 
 def to_checked_builtins(value: object) -> object:
     """Like `to_builtins`, but raise ValueError if an object's own class would read it changed."""
+    cls: type = type(value)
+    if field_names(cls) is not None:
+        return _checked_object(value)
     return to_builtins(with_checked_objects(value))
 
 
@@ -55,19 +61,41 @@ def with_checked_objects(value: object) -> object:
         return {key: with_checked_objects(item) for key, item in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
         return [with_checked_objects(item) for item in value]
-    if fields_of(value) is None:
-        return value
+    cls: type = type(value)
+    return value if field_names(cls) is None else _checked_object(value)
+
+
+def _checked_object(value: object) -> object:
     plain = to_builtins(value)
     cls: object = getattr(value, "__orig_class__", type(value))  # with its type arguments
-    if decode := _own_decoder(cls):
-        try:
-            check_equal(value, decode(msgspec.json.encode(plain)))
-        except ValueError as error:
-            raise ValueError(
-                f"{type(value).__name__} cannot be read back from its JSON: {error}; correct the "
-                "value or the field's type, or send a dict"
-            ) from error
+    if (decode := _own_decoder(cls)) is None:
+        return plain
+    try:
+        received = decode(msgspec.json.encode(plain))
+    except Exception:  # noqa: BLE001 a validator or __post_init__ can raise anything
+        # Many classes are only ever written, and their consumers read dicts or other classes.
+        # One that does use this class gets an error, never a changed value.
+        with_checked_objects(plain)  # NaN would be lost for all of them
+        _warn_unreadable(type(value).__qualname__)
+        return plain
+    try:
+        check_equal(value, received)
+    except ValueError as error:
+        raise ValueError(
+            f"{type(value).__name__} cannot be read back from its JSON: {error}; correct the "
+            "value or the field's type, or send a dict"
+        ) from error
     return plain
+
+
+@lru_cache(maxsize=256)
+def _warn_unreadable(name: str) -> None:
+    """Warn once for each class. The cause is left out, because it may quote a secret."""
+    log.warning(
+        "sending a %s that its own class rejects, so a consumer with that value_type will fail; "
+        "check that its fields have the declared types",
+        name,
+    )
 
 
 @lru_cache(maxsize=256)

@@ -2,29 +2,42 @@
 # ruff: noqa: ANN401  values can be anything
 
 import dataclasses
+import json
+import logging
 from collections.abc import Callable, Mapping
+from datetime import date, datetime
 from decimal import Decimal
+from functools import lru_cache
 from typing import Any
+from uuid import UUID
 
 import msgspec
 
-from ringlog.client.runtime.value_types import is_pydantic, model_fields
+from ringlog.client.runtime import value_types as vt
 
-_SCALARS = frozenset({str, int, float, bool, bytes, type(None)})
+_SCALARS = frozenset({str, int, float, bool, bytes, type(None), date, datetime, UUID})
+
+log = logging.getLogger("ringlog.client")
+
+
+@lru_cache(maxsize=256)
+def field_names(cls: Any) -> tuple[str, ...] | None:
+    """Return the field names of a model, dataclass, struct or attrs class, or else None."""
+    if vt.is_pydantic(cls):
+        return tuple(vt.model_fields(cls))
+    if issubclass(cls, msgspec.Struct):
+        return tuple(cls.__struct_fields__)
+    if dataclasses.is_dataclass(cls):
+        return tuple(one.name for one in dataclasses.fields(cls))
+    if hasattr(cls, "__attrs_attrs__"):
+        return tuple(one.name for one in cls.__attrs_attrs__)
+    return None
 
 
 def fields_of(value: Any) -> dict[str, Any] | None:
-    """Return the fields of a model, dataclass, struct or attrs class, or else None."""
-    cls = type(value)
-    if is_pydantic(cls):
-        names = list(model_fields(cls))
-    elif isinstance(value, msgspec.Struct):
-        names = list(value.__struct_fields__)
-    elif dataclasses.is_dataclass(cls):
-        names = [one.name for one in dataclasses.fields(value)]
-    elif hasattr(cls, "__attrs_attrs__"):
-        names = [one.name for one in value.__attrs_attrs__]
-    else:
+    """Return the fields of an object whose class has `field_names`, or else None."""
+    cls: type = type(value)
+    if (names := field_names(cls)) is None:
         return None
     fields = {name: getattr(value, name, msgspec.UNSET) for name in names}
     return fields | (getattr(value, "__pydantic_extra__", None) or {})
@@ -37,12 +50,13 @@ def check_equal(
     *,
     shared_fields_only: bool = False,
     skip: Callable[[object], bool] | None = None,
+    field: tuple[type, str] | None = None,
 ) -> None:
     """Raise ValueError, which names the field, unless the values are equal.
 
     Objects are compared by their fields, since a class need not define `==`. A tuple equals a list,
     and NaN equals NaN. With `shared_fields_only`, objects may be of different classes. `skip`
-    says which of the sent values are meant to change.
+    says which of the sent values are meant to change. `field` is the class and name that hold them.
     """
     if (type(sent) in _SCALARS and sent == received) or (skip and skip(sent)):
         return
@@ -53,19 +67,72 @@ def check_equal(
             return  # a dict stands in for the class, and has passed its validation
         is_same_class = ours is sent or isinstance(received, type(sent))
         is_equal = shared_fields_only or (is_same_class and ours.keys() == theirs.keys())
-        pairs = [(f"{path}.{key}", one, theirs[key]) for key, one in ours.items() if key in theirs]
+        pairs = [(key, one, theirs[key]) for key, one in ours.items() if key in theirs]
     elif isinstance(sent, list | tuple) and isinstance(received, list | tuple):
         is_equal = len(sent) == len(received)
-        pairs = [(f"{path}[{n}]", one, received[n]) for n, one in enumerate(sent[: len(received)])]
+        pairs = list(zip(range(len(sent)), sent, received, strict=False))
     else:
-        is_equal = sent == received or (_is_nan(sent) and _is_nan(received))
+        is_equal = sent == received or _is_same_scalar(sent, received)
         pairs = []
     if not is_equal:
+        if _is_as_declared(sent, received, field):
+            where = f"{field[0].__name__}.{field[1]}" if field else "a value"
+            _warn_once(type(sent).__name__, where)
+            return
         # The values are left out, because they may be secret.
         how = "changed" if type(sent) is type(received) else f"as {type(received).__name__}"
         raise ValueError(f"the {type(sent).__name__} would arrive {how} - at `{path}`")
-    for where, one, other in pairs:
-        check_equal(one, other, where, shared_fields_only=shared_fields_only, skip=skip)
+    for key, one, other in pairs:
+        if type(one) not in _SCALARS or one != other:
+            check_equal(
+                one,
+                other,
+                f"{path}[{key}]" if ours is None else f"{path}.{key}",
+                shared_fields_only=shared_fields_only,
+                skip=skip,
+                field=field if ours is None or ours is sent else (type(sent), key),
+            )
+
+
+@lru_cache(maxsize=256)
+def _warn_once(kind: str, where: str) -> None:
+    log.warning("the %s in %s arrives in another form; declare its exact type", kind, where)
+
+
+def _is_as_declared(sent: object, received: object, field: tuple[type, str] | None) -> bool:
+    """Return whether all of a value arrives, but in the form that its field's type asks for.
+
+    Examples are a UUID in a `str` field, and a datetime in a `dict[str, Any]`. Only pydantic allows
+    unions such as `str | UUID`, in which the same JSON stands for two different, valid values.
+    """
+    if fields_of(received) is not None:
+        return False
+    if field and (declared := vt.model_fields(field[0]).get(field[1])):
+        parts = vt.parts(vt.describe_field(declared.annotation), set())
+        if not any(isinstance(one, msgspec.inspect.AnyType) for one in parts):
+            return False
+    if isinstance(sent, Mapping) and isinstance(received, Mapping) and len(sent) != len(received):
+        return False  # keys such as 1 and "1" have collided
+    try:
+        return _as_json(sent) == _as_json(received)
+    except (TypeError, ValueError):
+        return False
+
+
+def _as_json(value: object) -> object:
+    def dump(one: Any) -> object:
+        if not vt.is_pydantic(type(one)):
+            raise TypeError(type(one))
+        return vt.adapter(Any).dump_python(one, mode="json", by_alias=True, round_trip=True)
+
+    return json.loads(json.dumps(msgspec.to_builtins(value, str_keys=True, enc_hook=dump)))
+
+
+def _is_same_scalar(sent: object, received: object) -> bool:
+    if isinstance(sent, datetime) and isinstance(received, datetime):
+        # In the hour of a clock change, `==` is False for any two times in different zones.
+        return bool(sent.tzinfo and received.tzinfo) and not sent - received
+    return _is_nan(sent) and _is_nan(received)
 
 
 def _is_nan(value: object) -> bool:

@@ -74,6 +74,11 @@ def describe(kind: Any) -> inspect.Type:
     return _in_pydantic(kind, {}) if names_pydantic(kind) else inspect.type_info(kind)
 
 
+def describe_field(annotation: Any) -> inspect.Type:
+    """Describe the type of a field in a pydantic class."""
+    return _in_pydantic(annotation, {})
+
+
 def options(info: inspect.Type) -> list[inspect.Type]:
     """Return the members of a union, or the one type."""
     match info:

@@ -93,14 +93,18 @@ class Logins:
         if not self._attempts.acquire(timeout=TIMEOUT_MS / 1000):
             raise Busy("too many logins are in progress", hint="try again in a moment")
         try:
-            # What looks like a key is never sent as a password: brokers must not see secret keys.
-            return self._with_key(secret) if is_key(secret) else self._with_password(name, secret)
+            # A password can look like a key, as from `openssl rand -hex 32`. The key is tried
+            # first, so that the brokers never see a secret key that they accept.
+            if is_key(secret):
+                with suppress(AuthenticationFailed):
+                    return self._with_key(secret)
+            return self._with_password(name, secret)
         except AuthenticationFailed as error:
             self._audit.login_failed("schema-registry", address, error.cause)
             text = "The brokers do not accept this key, or this name and password"
             raise ApiError(Code.LOGIN_NEEDED, text) from None
         except UnsupportedVersion:
-            text = "A login with a password needs brokers of release 0.4.0; use a key's secret_key"
+            text = "This is not an accepted secret_key, and passwords need brokers of release 0.4.0"
             raise ApiError(Code.LOGIN_NEEDED, text) from None
         finally:
             self._attempts.release()

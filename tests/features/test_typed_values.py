@@ -5,10 +5,12 @@ import enum
 import json
 import subprocess
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
+from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import msgspec
 import pydantic
@@ -90,6 +92,43 @@ def test_keys_that_release_0_3_0_wrote_are_read():
     job = typed_deserializer(Job, None)(b'{"dryRun": true, "owner": "b"}')
     assert job == Job(dry_run=True, users=["a", "b"])
     assert typed_deserializer(Task, None)(b'{"dry_run": true}').dry_run
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "written"),
+    [
+        (dict[str, Any], {"total": Decimal("1.5")}, {"total": "1.5"}),
+        (dict, {1: 2}, {"1": 2}),
+        (list, [Refund(total=1)], [{"total": 1}]),
+        (Decimal, "1.5", "1.5"),
+        (
+            datetime,
+            datetime(2025, 10, 26, 2, 30, tzinfo=ZoneInfo("Europe/Berlin")),  # it occurs twice
+            "2025-10-26T02:30:00+02:00",
+        ),
+    ],
+)
+def test_a_value_that_loses_nothing_is_sent(hint, value, written):
+    for cls in (make_dataclass("A", [("x", hint)]), pydantic.create_model("A", x=(hint, ...))):
+        assert json.loads(to_json(cls(x=value))) == {"x": written}
+
+
+def test_a_value_that_would_become_another_valid_one_is_refused():
+    for hint, value in ((str | Decimal, Decimal(1)), (dict, {1: "a", "1": "b"})):
+        with pytest.raises(ValueError, match="would arrive"):
+            to_json(pydantic.create_model("A", x=(hint, ...))(x=value))
+
+
+def test_a_class_that_is_only_written_is_sent_with_one_warning(caplog):
+    class Signup(pydantic.BaseModel):
+        score: float
+        password: str = pydantic.Field(exclude=True)
+
+    for _ in range(2):
+        assert to_json(Signup(score=1, password="")) == '{"score": 1.0}'
+    assert caplog.text.count("Signup that its own class rejects") == 1
+    with pytest.raises(SerializationFailed, match="nan"):
+        Envelope(source="a", type="b", payload=Signup(score="nan", password="")).to_message()
 
 
 def test_a_subclass_that_would_arrive_as_its_base_is_refused():

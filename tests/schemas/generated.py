@@ -67,7 +67,7 @@ SAFE = [
     (Any, [1, "a", {"b": [None]}]),
 ]
 RISKY = [
-    (Any, [MOMENT, b"a", {1: 2}, Decimal(1), float("inf")]),
+    (Any, [{1: 2, "1": 3}, float("inf")]),
     (int, [2**70]),
     (float, [float("inf")]),
     (bytes, [b"\xff"]),

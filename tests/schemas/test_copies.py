@@ -4,15 +4,19 @@ from dataclasses import make_dataclass
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer
-from ringlog.schemas import AvroDeserializer, AvroSerializer
+from ringlog.client import Admin, BatchProducer, Consumer, Credentials
+from ringlog.client.runtime.config import ClientConfig
+from ringlog.schemas import AvroDeserializer, AvroSerializer, SchemaRegistry
+from ringlog.services.mirror.promotion import Promoter
+from ringlog.services.mirror.sites import SiteClient
 from ringlog.tools.cli import main
 from tests.backup.conftest import Site
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic
-from tests.fixtures.mirror import Pair
-from tests.fixtures.schema_registry import Rest, record, registry_for
+from tests.fixtures.mirror import Pair, mirror_between
+from tests.fixtures.schema_registry import TOPIC, Rest, record, registry_for
 from tests.fixtures.secured import SecuredBroker
+from tests.fixtures.waiting import until
 from tests.kafka.wire import KafkaBroker
 
 pytestmark = pytest.mark.full
@@ -44,6 +48,25 @@ def test_a_mirror_refuses_a_standby_with_its_own_schemas(tmp_path, capfd):
         sites = ["--source", pair.first.address, "--target", pair.second.address]
         assert main(["mirror", "run", *sites, "--topics", "t"]) == 3
         assert "would mean other schemas" in " ".join(capfd.readouterr().err.split())
+
+
+def test_a_mirror_needs_no_rule_for_the_schemas(tmp_path):
+    def client_of(broker):
+        key = Credentials.load(broker.add_user("mirror", "alter", cluster=True))
+        with broker.admin() as admin:
+            admin.allow("mirror", "all", topic="t")
+            admin.allow("mirror", "read", group="mirror")
+        return SiteClient(ClientConfig((broker.address,), credentials=key))
+
+    with SecuredBroker(tmp_path / "a") as first, SecuredBroker(tmp_path / "b") as second:
+        with registry_for(first.address, credentials=first.admin_key) as url:
+            SchemaRegistry(url, credentials=first.admin_key).register("t-value", record())
+        with client_of(first) as source, client_of(second) as target, second.admin() as admin:
+            with mirror_between(source, target, topics="t"):
+                until(admin.list_topics)
+                until(lambda: any(one.log_end for one in admin.describe_topic(TOPIC).partitions))
+            Promoter(source, target).promote()
+            assert target.survey().record.role == "primary"
 
 
 def test_restore(tmp_path, capfd):

@@ -178,5 +178,6 @@ def test_user_with_only_a_password_logs_in(tmp_path, monkeypatch):
             assert rest.register("pay-value", record())["error_code"] == 40301
             for login in (("shop", "wrong"), ("admin", "with:a colon"), ("registry", "x")):
                 assert rest.get("/subjects", auth=login).status_code == 401
-            admin.set_password("shop", "another one")
+            admin.set_password("shop", like_a_key := "5e" * 32)
             until(lambda: rest.get("/subjects").status_code == 401)
+            assert rest.get("/subjects", auth=("shop", like_a_key)).status_code == 200
