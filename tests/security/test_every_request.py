@@ -118,6 +118,7 @@ CASES = [
     Case(a.RemoveUserRequest("doomed", WAIT), ALTER),
     Case(a.AlterAclsRequest([a.Acl("kept", "allow", "topic", "x", "read")], [], WAIT), ALTER),
     Case(a.DescribeAccessRequest()),
+    Case(a.CheckPasswordRequest("kept", b"wrong")),
     Case(mi.DescribeSiteRequest(), DESCRIBE),
     Case(
         mi.AlterSiteRequest(mi.Site("pair", "standby", version=7), WAIT), ALTER, "MIRROR_CONFLICT"
