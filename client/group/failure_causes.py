@@ -91,4 +91,5 @@ def _wrapped_by(error: BaseException) -> list[BaseException]:
     """Return a group's members, or the cause and the arguments, where urllib puts the original."""
     if isinstance(error, BaseExceptionGroup):
         return list(error.exceptions)
-    return [one for one in (error.__cause__, *error.args) if isinstance(one, BaseException)]
+    cause = error.__cause__ if error.__suppress_context__ else error.__context__
+    return [one for one in (cause, *error.args) if isinstance(one, BaseException)]

@@ -150,9 +150,10 @@ def test_errors_of_real_libraries_are_classified():
     ):
         with pytest.raises(Exception, match="refused") as raised:
             call()
-        wrapper = Declined()
-        wrapper.__cause__ = raised.value
-        assert cause_of(raised.value, ()) is cause_of(wrapper, ()) is Cause.OUTAGE
+        for link in ("__cause__", "__context__"):
+            wrapper = Declined()
+            setattr(wrapper, link, raised.value)
+            assert cause_of(raised.value, ()) is cause_of(wrapper, ()) is Cause.OUTAGE
     assert cause_of(sqlite3.IntegrityError(), ()) is Cause.BAD_DATA
     assert cause_of(FileNotFoundError(), ()) is Cause.UNKNOWN
 
