@@ -9,10 +9,12 @@ from ringlog.client.protocol import cluster
 from ringlog.client.protocol.health import (
     AT_RISK,
     STUCK,
-    Problem,
     broken_link,
     by_severity,
     problem,
+)
+from ringlog.client.protocol.health import (
+    Problem as Problem,
 )
 from ringlog.client.protocol.mirror import DIFFERS
 

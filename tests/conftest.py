@@ -155,3 +155,9 @@ def clients(request: pytest.FixtureRequest) -> Iterator[Clients]:
     made = Clients(request.param)
     yield made
     made.close()
+
+
+@pytest.fixture
+def rare_health_checks(monkeypatch):
+    """For tests that simulate days, or that look at a broker's other timers."""
+    monkeypatch.setattr("ringlog.broker.health.monitor.INTERVAL_MS", 600_000)

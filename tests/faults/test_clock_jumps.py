@@ -32,6 +32,7 @@ def filled() -> Bench:
 
 
 @pytest.mark.parametrize("jump_ms", JUMPS)
+@pytest.mark.usefixtures("rare_health_checks")
 def test_clock_jump_neither_hastens_nor_prevents_retention(jump_ms: int) -> None:
     bench = filled()
     bench.wall_ms += jump_ms

@@ -46,7 +46,7 @@ def test_plain_dealer_can_create_produce_and_fetch(broker: InProcessBroker) -> N
         assert answer[0] == [[0, 0, None, -1]]  # readers ignore the fields that follow
         wanted = [["orders", b"", 0, 0, 1 << 20]]
         answer, frames = send_request(socket, ApiKey.FETCH, [1000, 1, 1 << 20, wanted])
-        assert answer[0] == [[2, 0, 0, None]]
+        assert [row[:4] for row in answer[0]] == [[2, 0, 0, None]]
         records = decode_records(frames[0])
         assert [record.value for record in records] == [b"hello", b"world"]
 

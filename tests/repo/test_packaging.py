@@ -74,6 +74,7 @@ def source(tmp_path):
 
 
 @pytest.mark.cluster
+@pytest.mark.full
 def test_zip_installed_without_a_compiler_runs_the_main_job(source, tmp_path):
     site = tmp_path / "site"
     assert install(shutil.make_archive(str(source), "zip", source), site) == expected_files()

@@ -221,7 +221,10 @@ _RESULTS: dict[str, tuple[type, ...]] = {
 }
 """The result types of each client class, in page order."""
 
-_PUBLIC_MODULES: dict[type, str] = {fetcher.Lost: "ringlog.client.fetcher"}
+_PUBLIC_MODULES: dict[type, str] = {
+    Problem: "ringlog.client.cluster_info",
+    fetcher.Lost: "ringlog.client.fetcher",
+}
 """The public import path of each result type that is defined in an internal module."""
 
 _ASYNCIO = """## Asyncio

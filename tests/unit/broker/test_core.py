@@ -160,6 +160,7 @@ def test_retention_deletes_records_of_an_idle_topic() -> None:
     assert bench.crashed().produce(batch()) == [1]
 
 
+@pytest.mark.usefixtures("rare_health_checks")
 def test_retention_can_be_disabled() -> None:
     bench = Bench(disk_check_interval_ms=600_000)
     bench.create(segment_bytes="16384", retention_ms="-1")

@@ -171,6 +171,7 @@ def test_topic_weakened_during_a_plan_waits_until_it_is_durable_again() -> None:
     cluster.until(lambda: is_done(cluster, plan_id))
 
 
+@pytest.mark.usefixtures("rare_health_checks")
 def test_standalone_broker_does_not_keep_polling_for_plans() -> None:
     bench = Bench(disk_check_interval_ms=600_000)
     bench.advance(10_000)

@@ -268,7 +268,7 @@ def test_every_api_is_either_reading_or_writing() -> None:
                ApiKey.EXPORT_ACCESS, ApiKey.REPORT_DIFFERENCES, ApiKey.DESCRIBE_BALANCER,
                ApiKey.BACKUP, ApiKey.PAUSE_COMMITS,
                ApiKey.LIST_TRANSACTIONS, ApiKey.CHECK_TRANSACTION,
-               ApiKey.REPLICA_STATES,
+               ApiKey.REPLICA_STATES, ApiKey.CAN_STOP, ApiKey.IN_SYNC, ApiKey.CHECK_PASSWORD,
                ApiKey.DESCRIBE_GROUP, ApiKey.WATCH_ENDS, ApiKey.DIGEST_REPLICA}  # fmt: skip
     assert set(ApiKey) == reading | WRITING_APIS | {ApiKey.PRODUCE}
     assert not reading & WRITING_APIS

@@ -30,6 +30,7 @@ NEVER_AWAITED: dict[type, set[str]] = {
     AsyncBatchProducer: {"health", "metrics", "transaction"},
     AsyncTransaction: {"ack"},
     AsyncConsumer: {
+        "group_settings",
         *("ack", "nack", "reject", "extend", "seek", "pause", "resume", "health", "replay"),
         "metrics",
     },
