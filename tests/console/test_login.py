@@ -209,6 +209,8 @@ def test_abort_is_offered_only_to_a_user_who_may_use_the_id(broker, web):
         transaction.send("orders", "x")
         assert "Abort" not in web.wait_for("/transactions", "a.b").text
         admin.allow("ann", "read", group="a.b")
+        assert "Abort" not in web.open("/transactions").text  # she may write nothing
+        admin.allow("ann", "write", transactional_id="a.b")
         assert "Abort" in web.open("/transactions").text
 
 

@@ -108,6 +108,7 @@ ALL_STEPS = {
 
 
 @pytest.mark.full
+@pytest.mark.timeout(400)
 def test_crash_at_every_call_of_two_200_step_workloads() -> None:
     """Each call is tested with three kinds of crash."""
     seen: set[str] = set()

@@ -56,7 +56,9 @@ class Hostile:
         match info:
             case inspect.StructType():
                 tag = [] if info.tag is None else [(info.tag_field or "", info.tag)]
-                fields = [*tag, *((row.encode_name, self._field(row)) for row in info.fields)]
+                # A field of a custom type exists only in memory.
+                sent = [row for row in info.fields if not isinstance(row.type, inspect.CustomType)]
+                fields = [*tag, *((row.encode_name, self._field(row)) for row in sent)]
                 return [value for _, value in fields] if info.array_like else dict(fields)
             case inspect.NamedTupleType():
                 return [self._field(field) for field in info.fields]
