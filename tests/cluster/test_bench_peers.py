@@ -30,7 +30,7 @@ def bench(tmp_path, capsys):
 
 def test_peers_keeps_the_json_of_the_first_release(bench, monkeypatch):
     monkeypatch.setattr("shutil.which", lambda *_, **__: None)
-    output = bench("peers", "--brokers", "redis", "--value-bytes", "7", "--json")
+    output = bench("peers", "--brokers", "redis", "--only", "bulk", "--value-bytes", "7", "--json")
     report = json.loads(output.out)
     assert "skipping Redis Streams: no redis-server" in output.err
     assert (list(report["missing"]), report["record_kind"]) == (["Redis Streams"], "bare")
@@ -45,7 +45,14 @@ def test_peers_keeps_the_json_of_the_first_release(bench, monkeypatch):
 
 def test_peers_prints_tables_and_saves_a_chart(bench, tmp_path):
     output = bench("peers", "--brokers", "ringlog", "--png", str(tmp_path / "chart.png"))
-    for text in ("lone send", "flushed to disk", "MiB at peak", "Produce, records/s"):
+    for text in (
+        "Lone send",
+        "Paced send",
+        "Paced, asyncio",
+        "flushed to disk",
+        "MiB at peak",
+        "Produce, records/s",
+    ):
         assert text in output.out
     assert (tmp_path / "chart.png").read_bytes().startswith(b"\x89PNG")
 

@@ -51,6 +51,14 @@ def test_transactions_step_fills_its_section(report, tmp_path, monkeypatch):
     assert all(part in page.read_text() for part in ("| Aborted transactions | ", "| 100 | "))
 
 
+@pytest.mark.full
+def test_recovery_step_compares_two_sizes(report, tmp_path):
+    assert report("recovery") == Exit.DONE
+    rows = json.loads((tmp_path / "out/recovery.json").read_text())["recovery"]["rows"]
+    few, many = rows["20 batches"], rows["200 batches"]
+    assert many["ratio"] == pytest.approx(many["seconds"] / few["seconds"])
+
+
 def test_bad_options_are_refused_before_measuring(report, tmp_path):
     (page := tmp_path / "page").write_text("No markers.\n")
     assert report("delivery", "--page", page) == report("sideways") == Exit.USAGE
@@ -73,4 +81,5 @@ def test_every_step_gives_a_table(report, tmp_path):
     assert "\nold " not in text
     for part in ("| Kafka, flushing | ", "Small requests/s, 200 partitions", "| 20 schemas | "):
         assert part in text
+    assert "**Kafka, flushing was NOT warmed up for small requests" in text
     assert "<svg" in (tmp_path / "benchmarks.svg").read_text()

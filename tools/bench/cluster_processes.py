@@ -5,21 +5,39 @@ fails.
 """
 
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
 from pathlib import Path
 
 from ringlog.client import Admin
 from ringlog.tools.bench.watch import watched
 from ringlog.tools.launch.broker_process import BrokerProcess
-from ringlog.tools.launch.local_cluster import LocalCluster
-from ringlog.tools.launch.ports import free_port
+from ringlog.tools.launch.local_cluster import PORTS_PER_BROKER, LocalCluster
+from ringlog.tools.launch.ports import free_port, is_free
 from ringlog.tools.launch.zookeeper_server import ZooKeeperServer
 
 BROKERS = 3
 READY_TIMEOUT_S = 60.0
 TOPIC_TIMEOUT_MS = 180_000
 _POLL_S = 0.2
+
+
+def broker_of(program: Path | None, folder: Path, settings: Mapping[str, str]) -> BrokerProcess:
+    """Return a broker of another installation's `ringlog` program, or with None of this one."""
+    if program is None:
+        return BrokerProcess(folder, settings=settings)
+    # PYTHONPATH could make the other program run this installation's code.
+    settings = {**settings, "PYTHONPATH": ""}
+    command = [str(program.absolute())]
+    return BrokerProcess(folder, name="other-broker", program=command, settings=settings)
+
+
+def free_base_port() -> int:
+    """Return a port for broker 1 of a cluster, such that those of the others are free too."""
+    while True:
+        port = free_port()
+        if all(is_free(port + PORTS_PER_BROKER * number) for number in range(BROKERS)):
+            return port
 
 
 def watched_broker(broker: BrokerProcess) -> AbstractContextManager[None]:
@@ -47,7 +65,7 @@ def running_process(broker: BrokerProcess) -> Iterator[BrokerProcess]:
 
 
 @contextmanager
-def running_cluster(folder: Path) -> Iterator[LocalCluster]:
+def running_cluster(folder: Path, kafka_port: int | None = None) -> Iterator[LocalCluster]:
     """Run ZooKeeper and three brokers in `folder`. Yield once all brokers see each other."""
     zookeeper = ZooKeeperServer(folder / "zookeeper", port=free_port())
     zookeeper.folder.mkdir()
@@ -55,7 +73,9 @@ def running_cluster(folder: Path) -> Iterator[LocalCluster]:
         zookeeper.start()
         with (
             watched("ZooKeeper", zookeeper.pid, zookeeper.log_path),
-            LocalCluster(folder, zookeeper.address, brokers=BROKERS) as cluster,
+            LocalCluster(
+                folder, zookeeper.address, brokers=BROKERS, kafka_port=kafka_port
+            ) as cluster,
             ExitStack() as watches,
         ):
             for broker in cluster.brokers:

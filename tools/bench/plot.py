@@ -91,7 +91,7 @@ def as_text(chart: Chart) -> str:
 
 
 def write_bars(charts: Sequence[Bars], path: Path, kind: str = "png") -> None:
-    """Write bar charts as `png` or `svg`, two in each row. The first bar of each is highlighted."""
+    """Write bar charts as `png` or `svg`, two in each row. ringlog's bars are highlighted."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg
     from matplotlib.figure import Figure
 
@@ -100,7 +100,7 @@ def write_bars(charts: Sequence[Bars], path: Path, kind: str = "png") -> None:
     FigureCanvasAgg(figure)
     for place, (title, values) in enumerate(charts, 1):
         axes = figure.add_subplot(rows, 2, place)
-        colors = ["tab:blue", *["silver"] * (len(values) - 1)]
+        colors = ["tab:blue" if name.startswith("ringlog") else "silver" for name in values]
         bars = axes.barh(list(values), list(values.values()), color=colors)
         axes.bar_label(bars, list(map(number, values.values())), padding=3)
         axes.margins(x=0.25)

@@ -17,7 +17,7 @@ from ringlog.tools.bench.cluster_processes import BROKERS
 from ringlog.tools.bench.machine import with_load_average
 from ringlog.tools.bench.outcome import Outcome, Table, of_comparisons, of_grids, spreads
 from ringlog.tools.bench.peers import brokers as peer_brokers
-from ringlog.tools.bench.peers import contest
+from ringlog.tools.bench.peers import contest, entrant
 from ringlog.tools.bench.peers import pubsub as pubsub_bench
 from ringlog.tools.bench.peers import records as samples
 from ringlog.tools.bench.plot import Chart
@@ -40,6 +40,7 @@ from ringlog.tools.bench.scenarios import (
     produce,
     queue,
     record_shapes,
+    recovery,
     replay,
     scale,
     scheduled,
@@ -105,8 +106,15 @@ _warm_up = _option(
     "--warm-up",
     20,
     Amount(DURATION, "s", click.IntRange(min=0)),
-    "How long each Kafka works before it is measured, so that its JVM reaches full speed.",
+    "Each Kafka first works for this long, and then until its CPU time per request stops falling, "
+    "for up to 12 times as long. 0 skips that.",
 )
+_program = click.option(
+    "--program",
+    type=click.Path(exists=True, dir_okay=False, executable=True, path_type=Path),
+    help="The `ringlog` program of another installation, whose broker is measured instead.",
+)
+_REQUESTS = 20_000
 _RATES = (_value_bytes, _runs)
 _logs = click.option(
     "--logs",
@@ -216,9 +224,10 @@ def _chosen(text: str, known: Collection[str], noun: str, option: str) -> list[s
 @click.option(
     "--only",
     metavar="NAME,...",
-    default=",".join(report_run.STEPS),
+    default=",".join(report_run.DEFAULT_STEPS),
     show_default=True,
-    help="Steps to run. With an empty list, only the tables and the chart are written.",
+    help="Steps to run. `all` adds secured, replicated-requests and recovery to the default. "
+    "With an empty list, only the tables and the chart are written.",
 )
 @click.option(
     "--page",
@@ -237,6 +246,8 @@ def report(out: Path, only: str, pages: tuple[Path, ...], **options: Any) -> Non
     Each result is saved as soon as it is measured. A step that fails or takes too long does not
     stop the others, and the exit code is then 1.
     """
+    if only == "all":
+        only = ",".join(report_run.STEPS)
     names = _chosen(only, report_run.STEPS, "step", "--only")
     require_extra("the report", "bench", "matplotlib")
     for path in pages:
@@ -251,7 +262,7 @@ def report(out: Path, only: str, pages: tuple[Path, ...], **options: Any) -> Non
         page.fill(path, texts)
     if "peers" in results:
         for folder in {out, *(path.parent for path in pages)}:
-            page.draw(results["peers"], folder / "benchmarks.svg")
+            page.draw(results, folder / "benchmarks.svg")
     say(f"saved {counted(len(results), 'result')} in {out}")
     if failures:
         raise ProcessFailed(
@@ -332,6 +343,7 @@ def _mirror(data_dir: Path | None, **sizes: int) -> Outcome:
     _batch_records,
     _count("--single-records", 5_000_000, "Records of a second topic, one per batch.", 5_000_000),
     _partitions(6, 1000),
+    _warm_up,
     _runs,
 )
 def _import(data_dir: Path | None, **sizes: int) -> Outcome:
@@ -352,7 +364,8 @@ def _import(data_dir: Path | None, **sizes: int) -> Outcome:
         )
         for shape, one in found.items()
     ]
-    return Outcome(found, tables)
+    warm_ups = [one.warm_up for one in found.values()]
+    return Outcome({**found, "warm_ups": warm_ups}, tables, list(map(str, warm_ups)))
 
 
 @scenario("cluster", _records(1_000_000), _batch_records, _replication_factor, *_RATES)
@@ -434,11 +447,24 @@ def _is_given(name: str) -> bool:
         show_default=True,
         help="Nodes of each broker, and replicas of each partition. 3 is for ringlog and Kafka.",
     ),
+    click.option(
+        "--keys",
+        is_flag=True,
+        help="Turn on encryption, logins and ACLs: keys for ringlog's client, TLS for Kafka's.",
+    ),
+    click.option(
+        "--only",
+        metavar="PART,...",
+        default="bulk,latency",
+        show_default=True,
+        help=f"What to measure: any of {', '.join(contest.PARTS)}.",
+    ),
     _option(
         "--requests",
         0,
         click.IntRange(min=0),
-        "Also send this many single-record requests per run to kafka-listener and kafka-flush.",
+        "Also send this many single-record requests per run to kafka-listener and kafka-flush. "
+        f"With `--only requests`, the default is {_REQUESTS:,}.",
     ),
     _logs,
     click.option(
@@ -457,6 +483,8 @@ def _peers(
     *,
     brokers: str,
     replicas: str,
+    keys: bool,
+    only: str,
     bare: bool,
     install: bool,
     **sizes: int,
@@ -471,11 +499,11 @@ def _peers(
     including `kafka-flush`, flush first. `kafka-listener` is ringlog with Kafka's client. Brokers
     that are not installed are skipped.
     """
-    known = peer_brokers.BROKERS if replicas == "1" else peer_brokers.CLUSTERS
-    names = f"ringlog,{brokers if _is_given('brokers') else ','.join(known)}"
-    chosen = [known[name] for name in _chosen(names, known, "broker", "--brokers")]
-    if sizes["requests"] and not any(one in peer_brokers.SMALL_REQUESTS for one in chosen):
-        raise click.UsageError("--requests needs kafka-listener or kafka-flush, with one replica.")
+    parts = set(_chosen(only, contest.PARTS, "part", "--only"))
+    if sizes["requests"]:
+        parts.add("requests")
+    sizes["requests"] = sizes["requests"] or _REQUESTS
+    chosen = _contestants(brokers, parts, is_replicated=replicas != "1", keys=keys)
     count, value_bytes = sizes.pop("records"), sizes.pop("value_bytes")
     if (bare := bare or _is_given("value_bytes")) and logs is not None:
         raise click.UsageError("--logs cannot be combined with --bare or --value-bytes.")
@@ -483,36 +511,47 @@ def _peers(
     if install:
         peer_brokers.install(chosen)
     present, absent = _present(chosen)
-    found = contest.measure(data_dir, brokers=present, rows=rows, **sizes)
-    rates = of_comparisons({"in": found.produce, "out": found.consume, **found.small_requests})
+    if not present:
+        raise ProcessFailed("none of the brokers is installed", hint="see the lines above")
+    found = contest.measure(data_dir, brokers=present, rows=rows, parts=parts, **sizes)
+    compared = (found.produce, found.consume, *found.small_requests.values(), found.transactions)
+    rates = of_comparisons({one.what: one for one in compared if one is not None})
     codec = speedups.describe()
     more = {"missing": absent, "record_kind": "bare" if bare else "real", "codec": codec}
     return Outcome(
         {**msgspec.to_builtins(found), **more},
         [*rates.tables, *_broker_tables(found.brokers)],
-        [*rates.notes, f"ringlog: {codec}"],
+        [*rates.notes, f"ringlog: {codec}", *map(str, found.warm_ups)],
         contest.charts(found),
     )
 
 
-def _broker_tables(brokers: list[contest.BrokerFigures]) -> list[Table]:
-    ours = brokers[0]
+def _contestants(
+    names: str, parts: set[str], *, is_replicated: bool, keys: bool
+) -> list[peer_brokers.Broker]:
+    """Return the brokers that `bench peers` must start for `parts`."""
+    if not parts:
+        raise click.UsageError(f"--only needs some of {', '.join(contest.PARTS)}.")
+    if is_replicated + keys + ("transactions" in parts) > 1:
+        raise click.UsageError("Choose only one of --keys, --replicas 3 and transactions.")
+    if "transactions" in parts:
+        require_extra("this benchmark", "bench", "confluent_kafka")
+    known = peer_brokers.CLUSTERS if is_replicated else peer_brokers.BROKERS
+    if keys:
+        known = peer_brokers.SECURED
+    names = f"ringlog,{names if _is_given('brokers') else ','.join(known)}"
+    chosen = [known[name] for name in _chosen(names, known, "broker", "--brokers")]
+    takers = [one for one in chosen if one.takes_requests]
+    if "requests" in parts and not takers:
+        raise click.UsageError("--requests needs kafka-listener or kafka-flush.")
+    return takers if parts == {"requests"} else chosen
 
-    def cells(own: Mapping[str, float], other: Mapping[str, float]) -> tuple[str, ...]:
-        return " / ".join(f"{ms:.2f}" for ms in other.values()), f"{other['p50'] / own['p50']:.2f}"
 
-    latencies = Table(
-        f"Latency in ms ({' / '.join(ours.lone_send_ms)}), and the ratio at p50",
-        ("", "lone send", "this / ringlog", "send to consumer", "this / ringlog"),
-        [
-            (
-                one.name,
-                *cells(ours.lone_send_ms, one.lone_send_ms),
-                *cells(ours.send_to_consumer_ms, one.send_to_consumer_ms),
-            )
-            for one in brokers
-        ],
-    )
+def _broker_tables(brokers: list[entrant.BrokerFigures]) -> list[Table]:
+    grids = [*contest.latency_grids(brokers), contest.memory_grid(brokers)]
+    tables = [grid.table() for grid in grids]
+    if not brokers[0].produce_us:
+        return tables
     resources = Table(
         "CPU microseconds per record (client + server), and the server's resident memory",
         ("", "acknowledged when", "CPU in", "CPU out", "start, s", "MiB at start", "MiB at peak"),
@@ -524,7 +563,7 @@ def _broker_tables(brokers: list[contest.BrokerFigures]) -> list[Table]:
             for one in brokers
         ],
     )
-    return [latencies, resources]
+    return [*tables, resources]
 
 
 @scenario(
@@ -572,9 +611,13 @@ def _transactions(data_dir: Path | None, logs: Path | None, records: int, **size
         require_extra("this benchmark", "bench", "confluent_kafka")
         from ringlog.tools.bench.peers import transactions
 
-        brokers, _ = _present(transactions.ENTRANTS)
-        rates = of_comparisons(transactions.measure(data_dir, brokers=brokers, rows=rows, **sizes))
-        figures["rates"] = rates.figures
+        brokers, _ = _present(peer_brokers.TRANSACTIONAL)
+        size = sizes.pop("transaction_records")
+        with entrant.entered(data_dir, brokers, rows, **sizes) as (_, entrants):
+            rates = of_comparisons(transactions.measure(entrants, size, sizes["runs"]))
+        warm_ups = [warm_up for one in entrants for warm_up in one.warm_ups]
+        rates = rates._replace(notes=[*rates.notes, *map(str, warm_ups)])
+        figures |= {"rates": rates.figures, "warm_ups": warm_ups}
     tables = list(rates.tables)
     if count:
         figures["aborted"] = grid = aborted.measure(data_dir, rows=rows, aborted=count)
@@ -823,10 +866,11 @@ def _idle(data_dir: Path | None, **sizes: int) -> Outcome:
     click.option(
         "--cold", is_flag=True, help="Drop the data from the page cache before each start."
     ),
+    _program,
 )
-def _start(data_dir: Path | None, *, cold: bool, **sizes: int) -> Outcome:
+def _start(data_dir: Path | None, program: Path | None, *, cold: bool, **sizes: int) -> Outcome:
     """Measure broker start-up time after a clean stop and kill -9."""
-    found = start.measure(data_dir, cold=cold, **sizes)
+    found = start.measure(data_dir, cold=cold, program=program, **sizes)
     title = (
         f"{found.data_bytes / 1e9:.2f} GB in {found.partitions:,} partitions, page cache "
         f"{'cold' if found.cold else 'warm'}; created in {found.made_s:.1f} s, filled in "
@@ -843,6 +887,12 @@ def _start(data_dir: Path | None, *, cold: bool, **sizes: int) -> Outcome:
         ("clean stop, s", found.stopped, 2),
     )
     return Outcome(found, [table])
+
+
+@scenario("recovery", _count("--batches", 200_000, "Batches of the smaller size."), _program)
+def _recovery(data_dir: Path | None, program: Path | None, batches: int) -> Outcome:
+    """Measure the start after kill -9 with one-record batches, and with ten times as many."""
+    return of_grids(recovery.measure(data_dir, batches=batches, program=program))
 
 
 def _cpu(cost: Mapping[str, float]) -> str:

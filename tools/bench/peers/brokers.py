@@ -2,6 +2,7 @@
 
 import importlib.util
 import logging
+import secrets
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager
@@ -9,9 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ringlog.tools.bench import plot
+from ringlog.tools.bench import plot, security
 from ringlog.tools.bench.cluster_processes import BROKERS as REPLICAS
-from ringlog.tools.bench.cluster_processes import running_cluster, running_process
+from ringlog.tools.bench.cluster_processes import free_base_port, running_cluster, running_process
 from ringlog.tools.bench.peers.driver import Driver
 from ringlog.tools.bench.peers.ringlog_driver import RinglogDriver
 from ringlog.tools.bench.watch import watched
@@ -63,6 +64,8 @@ class Broker(NamedTuple):
     part: int = 1
     """N, if the broker gets only 1/N of the records because a full run would take minutes."""
     is_jvm: bool = False
+    takes_requests: bool = False
+    """True if it speaks Kafka's protocol and flushes, so that small requests are compared."""
 
 
 @contextmanager
@@ -118,6 +121,68 @@ def _kafka_cluster(settings: Mapping[str, object], folder: Path) -> Iterator[Run
         yield nodes[0]._replace(other_pids=tuple(one.pid for one in nodes[1:]))
 
 
+@contextmanager
+def _kafka_listener_cluster(folder: Path) -> Iterator[Running]:
+    from ringlog.tools.bench.peers.kafka_driver import KafkaDriver
+
+    started_at = time.monotonic()
+    port = free_base_port()
+    with running_cluster(folder, port) as cluster:
+        first, *others = (broker.pid for broker in cluster.brokers)
+        connect = partial(KafkaDriver, replicas=REPLICAS)
+        yield Running(connect, f"{HOST}:{port}", first, started_at, tuple(others))
+
+
+@contextmanager
+def _secured_ringlog(folder: Path) -> Iterator[Running]:
+    options = security.make_keys(folder)
+    started_at = time.monotonic()
+    with running_process(BrokerProcess(folder, options)) as broker:
+        connect = partial(RinglogDriver, credentials=security.add_user(folder, broker.address))
+        yield Running(connect, broker.address, broker.pid, started_at)
+
+
+@contextmanager
+def _secured_kafka_listener(folder: Path) -> Iterator[Running]:
+    from ringlog.tools.bench.peers.kafka_driver import KafkaDriver
+
+    address = f"{HOST}:{free_port()}"
+    options = [*security.make_keys(folder), "--kafka-listen", address]
+    certificate, key = security.make_certificate(folder)
+    options += ["--kafka-tls-certificate", str(certificate), "--kafka-tls-key", str(key)]
+    started_at = time.monotonic()
+    with running_process(BrokerProcess(folder, options)) as broker:
+        security.add_user(folder, broker.address)
+        login = security.Login(certificate, security.add_password(folder, broker.address))
+        yield Running(partial(KafkaDriver, login=login), address, broker.pid, started_at)
+
+
+@contextmanager
+def _secured_kafka(folder: Path) -> Iterator[Running]:
+    from ringlog.tools.bench.peers.kafka_driver import KafkaDriver, allow_user
+
+    certificate, key = security.make_certificate(folder)
+    key.write_text(key.read_text() + certificate.read_text())  # Kafka reads both from one file
+    login = security.Login(certificate, secrets.token_hex())
+    settings = {
+        **_FLUSHING,
+        "ssl.keystore.type": "PEM",
+        "ssl.keystore.location": key,
+        "sasl.enabled.mechanisms": "PLAIN",
+        "listener.name.sasl_ssl.plain.sasl.jaas.config": (
+            "org.apache.kafka.common.security.plain.PlainLoginModule required "
+            f'user_{security.USER}="{login.password}";'
+        ),
+        "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+        "super.users": "User:ANONYMOUS",  # Kafka itself, on its other listeners
+    }
+    port = free_port()
+    server = peer_servers.kafka(folder, settings, listeners={"SASL_SSL": port})
+    with _running("Kafka", partial(KafkaDriver, login=login), server) as running:
+        allow_user(running.address)
+        yield running._replace(address=f"{HOST}:{port}")
+
+
 def _rabbitmq(folder: Path) -> AbstractContextManager[Running]:
     from ringlog.tools.bench.peers.rabbitmq_driver import RabbitMQDriver
 
@@ -170,6 +235,7 @@ BROKERS = {
         "default settings; confluent-kafka with the same settings as for Kafka",
         _kafka_listener,
         modules=("confluent_kafka",),
+        takes_requests=True,
     ),
     "kafka": _KAFKA,
     "kafka-flush": _KAFKA._replace(
@@ -177,6 +243,7 @@ BROKERS = {
         durability=_FLUSHED,
         settings=f"log.flush.interval.messages=1; {_KAFKA.settings}",
         start=partial(_kafka, _FLUSHING),
+        takes_requests=True,
     ),
     "rabbitmq": Broker(
         "RabbitMQ",
@@ -214,12 +281,19 @@ BROKERS = {
 """All brokers, by their name in `--brokers`."""
 CLUSTERS = {
     "ringlog": BROKERS["ringlog"]._replace(start=_ringlog_cluster),
+    "kafka-listener": BROKERS["kafka-listener"]._replace(start=_kafka_listener_cluster),
     "kafka": _KAFKA._replace(start=partial(_kafka_cluster, {})),
     "kafka-flush": BROKERS["kafka-flush"]._replace(start=partial(_kafka_cluster, _FLUSHING)),
 }
 """The brokers that can run as three nodes, with three replicas of each partition."""
-SMALL_REQUESTS = (BROKERS["kafka-listener"], BROKERS["kafka-flush"])
-"""The brokers that speak Kafka's protocol and flush before they acknowledge."""
+SECURED = {
+    "ringlog": BROKERS["ringlog"]._replace(start=_secured_ringlog),
+    "kafka-listener": BROKERS["kafka-listener"]._replace(start=_secured_kafka_listener),
+    "kafka-flush": BROKERS["kafka-flush"]._replace(start=_secured_kafka),
+}
+"""The brokers that can run with encryption, logins and ACLs."""
+TRANSACTIONAL = [BROKERS[name] for name in ("kafka-listener", "kafka-flush", "ringlog")]
+"""The brokers whose transactions are compared."""
 
 
 def install(brokers: Sequence[Broker]) -> None:

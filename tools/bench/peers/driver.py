@@ -1,10 +1,10 @@
 """What the benchmark needs from each broker's client, and the meter that times it."""
 
 import time
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager
 from statistics import median
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from ringlog.client.errors import RinglogError
 from ringlog.tools.bench.peers.records import Row
@@ -77,6 +77,17 @@ class Driver(Protocol):
 
     def close(self) -> None:
         """Close the connections."""
+
+
+AsyncSend = Callable[[str, Row], Awaitable[None]]
+
+
+@runtime_checkable
+class AsyncDriver(Protocol):
+    """A driver that can also send from an event loop."""
+
+    def async_sender(self) -> AbstractAsyncContextManager[AsyncSend]:
+        """Open a producer, and yield the asyncio form of `Driver.send_one`."""
 
 
 def invalid(cause: str) -> RinglogError:

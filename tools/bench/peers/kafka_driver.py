@@ -3,17 +3,21 @@
 Source: librdkafka's configuration properties.
 """
 
+import asyncio
+import threading
 import time
-from collections.abc import Callable, Sequence
-from contextlib import closing
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, closing
 from typing import Any
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
+from confluent_kafka import admin as kafka_admin
 from confluent_kafka.admin import AdminClient, OffsetSpec  # type: ignore[attr-defined]  # public
 from confluent_kafka.cimpl import NewTopic
 
-from ringlog.tools.bench.peers.driver import PARTITIONS, TIMEOUT_S, Meter, invalid
+from ringlog.tools.bench.peers.driver import PARTITIONS, TIMEOUT_S, AsyncSend, Meter, invalid
 from ringlog.tools.bench.peers.records import Row, total_value_bytes
+from ringlog.tools.bench.security import USER, Login
 
 CONSUME_RECORDS = 500
 SENDS_PER_POLL = 1000
@@ -25,15 +29,25 @@ LOOKUP_TIMEOUT_S = 1
 class KafkaDriver:
     """A `Driver` that uses no delivery callbacks in `produce`, which is the fastest way."""
 
-    def __init__(self, address: str, replicas: int = 1) -> None:
+    def __init__(self, address: str, replicas: int = 1, login: Login | None = None) -> None:
+        self.login = login
         self._replicas = replicas
         self._settings: dict[str, Any] = {"bootstrap.servers": address, "log_level": 2}
+        if login is not None:
+            self._settings |= {
+                "security.protocol": "SASL_SSL",
+                "ssl.ca.location": str(login.certificate),
+                "sasl.mechanism": "PLAIN",
+                "sasl.username": USER,
+                "sasl.password": login.password,
+            }
         self._admin = AdminClient(self._settings)
         safe = {**self._settings, "acks": "all", "enable.idempotence": True}
         safe["message.max.bytes"] = 2_000_000  # the default has no room for the largest value
         # The default of 5 ms makes small batches, which slow a replicated Kafka severalfold.
         self._batching: Any = Producer({**safe, "linger.ms": 100})
-        self._immediate: Any = Producer({**safe, "linger.ms": 0})
+        self._immediate_settings = {**safe, "linger.ms": 0}
+        self._immediate: Any = Producer(self._immediate_settings)
 
     def create_topic(self, topic: str, partitions: int = PARTITIONS) -> None:
         """Create a topic and wait until all its partitions are served.
@@ -45,6 +59,16 @@ class KafkaDriver:
         _wait(lambda: len(admin.list_topics(timeout=TIMEOUT_S).brokers) >= self._replicas)
         admin.create_topics([NewTopic(topic, partitions, self._replicas)])[topic].result(TIMEOUT_S)
         _wait(lambda: self._is_served(topic, partitions))
+
+    def leaders(self, topic: str) -> dict[int, tuple[str, int]]:
+        """Return the host and port of each partition's leader."""
+        found: Any = self._admin.list_topics(topic, TIMEOUT_S)
+        addresses = {one.id: (one.host, one.port) for one in found.brokers.values()}
+        return {one.id: addresses[one.leader] for one in found.topics[topic].partitions.values()}
+
+    def count_records(self, topic: str, partitions: int) -> int:
+        """Return the number of records in a topic."""
+        return sum(end.result().offset for end in self._ends(topic, partitions, TIMEOUT_S))
 
     def produce(self, topic: str, rows: Sequence[Row], meter: Meter) -> None:
         """Send all rows and flush."""
@@ -92,6 +116,35 @@ class KafkaDriver:
         if errors[0] is not None:
             raise invalid(f"Kafka did not store a record: {errors[0]}")
 
+    @asynccontextmanager
+    async def async_sender(self) -> AsyncIterator[AsyncSend]:
+        """Send from the loop, while a thread passes the delivery reports back to it."""
+        producer: Any = Producer(self._immediate_settings)
+        loop = asyncio.get_running_loop()
+        closed = threading.Event()
+
+        def poll() -> None:
+            while not closed.is_set():
+                producer.poll(0.5)
+
+        async def send(topic: str, row: Row) -> None:
+            value, key, headers = row
+            report = loop.create_future()
+
+            def on_delivery(error: object, _message: object) -> None:
+                loop.call_soon_threadsafe(report.set_result, error)
+
+            producer.produce(topic, value, key, headers=headers, on_delivery=on_delivery)
+            if (error := await report) is not None:
+                raise invalid(f"Kafka did not store a record: {error}")
+
+        polling = loop.run_in_executor(None, poll)
+        try:
+            yield send
+        finally:
+            closed.set()
+            await polling
+
     def listen(self, topic: str, arrived: Callable[[], None]) -> None:
         """Report each record. The client commits offsets in the background."""
         consumer = self._consumer(topic)
@@ -108,10 +161,13 @@ class KafkaDriver:
         # renew the client's metadata first, and use a short timeout.
         if not self._admin.list_topics(topic, TIMEOUT_S).topics[topic].partitions:
             return False
+        return not any(end.exception() for end in self._ends(topic, partitions, LOOKUP_TIMEOUT_S))
+
+    def _ends(self, topic: str, partitions: int, timeout_s: float) -> list[Any]:
+        """Return a future for the end offset of each partition."""
         latest = OffsetSpec.latest()  # type: ignore[no-untyped-call]  # the library is untyped here
         ends = {TopicPartition(topic, number): latest for number in range(partitions)}
-        lookups = self._admin.list_offsets(ends, request_timeout=LOOKUP_TIMEOUT_S)
-        return not any(lookup.exception() for lookup in lookups.values())
+        return list(self._admin.list_offsets(ends, request_timeout=timeout_s).values())
 
     def _consumer(self, topic: str) -> Consumer:
         # With the default backoff, the client sleeps for a second whenever its queue was full.
@@ -119,6 +175,18 @@ class KafkaDriver:
         consumer = Consumer({**self._settings, **own})
         consumer.subscribe([topic])
         return consumer
+
+
+def allow_user(address: str) -> None:
+    """Give `USER` its ACLs, through a listener whose clients are super users."""
+    names: Any = kafka_admin  # the library's annotations do not export these
+    rights = [
+        names.AclBinding(kind, USER, "PREFIXED", f"User:{USER}", "*", "ALL", "ALLOW")
+        for kind in ("TOPIC", "GROUP")
+    ]
+    admin = AdminClient({"bootstrap.servers": address, "log_level": 2})
+    for created in admin.create_acls(rights).values():
+        created.result(TIMEOUT_S)
 
 
 def _wait(is_ready: Callable[[], bool]) -> None:

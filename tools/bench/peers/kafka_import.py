@@ -24,6 +24,7 @@ from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.types import LeaderEpoch, Offset
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.peers import records as sample
+from ringlog.tools.bench.peers.warm_up import WarmUp, warm
 from ringlog.tools.bench.process_usage import peak_rss_bytes
 from ringlog.tools.bench.stats import Spread, spread
 from ringlog.tools.bench.workdir import working_directory
@@ -43,6 +44,7 @@ class ImportFigures(msgspec.Struct):
     ratio: Spread
     """The import's rate divided by the consumer's in the same run."""
     peak_rss_bytes: int
+    warm_up: WarmUp
 
 
 def measure(
@@ -53,6 +55,7 @@ def measure(
     single_records: int,
     partitions: int,
     runs: int,
+    warm_up: float,
 ) -> dict[str, ImportFigures]:
     """Write log lines to Kafka, in batches and one by one. Read and import them `runs` times."""
     counts = {BATCHED: records, SINGLE: single_records}
@@ -68,16 +71,29 @@ def measure(
         with kafka.stopped():
             _write_segments(workdir / "kafka" / "data", rows, single_records, partitions)
         return {
-            topic: _compare(kafka.address, target, topic, count, partitions, runs)
+            topic: _compare(kafka, target, topic, count, partitions, runs=runs, warm_up=warm_up)
             for topic, count in counts.items()
         }
 
 
 def _compare(
-    source: str, target: str, topic: str, records: int, partitions: int, runs: int
+    kafka: peer_servers.Server,
+    target: str,
+    topic: str,
+    records: int,
+    partitions: int,
+    *,
+    runs: int,
+    warm_up: float,
 ) -> ImportFigures:
     rates, peak = [], 0
-    _consume(source, topic, records, partitions)  # warms up the JVM
+    source = kafka.address
+
+    def read() -> int:
+        _consume(source, topic, records, partitions)
+        return records
+
+    warmed = warm("Kafka", [kafka.pid], f"reading {topic} records", read, warm_up)
     with Admin(target) as admin:
         for _ in range(runs):
             consumed = records / _consume(source, topic, records, partitions)
@@ -92,6 +108,7 @@ def _compare(
         spread([copied for _, copied in rates]),
         spread([copied / consumed for consumed, copied in rates]),
         peak,
+        warmed,
     )
 
 

@@ -1,9 +1,10 @@
 """Drive ringlog with `BatchProducer` and `Consumer`, both with their default settings."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 
-from ringlog.client import Admin, BatchProducer, Consumer
-from ringlog.tools.bench.peers.driver import PARTITIONS, TIMEOUT_S, Meter, invalid
+from ringlog.client import Admin, AsyncBatchProducer, BatchProducer, Consumer
+from ringlog.tools.bench.peers.driver import PARTITIONS, TIMEOUT_S, AsyncSend, Meter, invalid
 from ringlog.tools.bench.peers.records import Row
 
 
@@ -49,7 +50,21 @@ class RinglogDriver:
 
     def send_one(self, topic: str, row: Row) -> None:
         """Send a record and wait for its result."""
+        self.producer.send_and_wait(topic, *row, timeout=TIMEOUT_S)
+
+    def send_then_wait(self, topic: str, row: Row) -> None:
+        """Do the same in two calls, so that the producer does not know that a wait follows."""
         self.producer.send(topic, *row).result(TIMEOUT_S)
+
+    @asynccontextmanager
+    async def async_sender(self) -> AsyncIterator[AsyncSend]:
+        """Send with an `AsyncBatchProducer`."""
+        async with AsyncBatchProducer(self._address, credentials=self._credentials) as producer:
+
+            async def send(topic: str, row: Row) -> None:
+                await producer.send_and_wait(topic, *row, timeout=TIMEOUT_S)
+
+            yield send
 
     def listen(self, topic: str, arrived: Callable[[], None]) -> None:
         """Report and acknowledge each record."""

@@ -5,70 +5,62 @@ One producer commits one transaction after another. Afterwards a consumer counts
 
 import time
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, closing
+from contextlib import ExitStack
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 from confluent_kafka import Producer
 
 from ringlog.client import BatchProducer
 from ringlog.tools.bench.comparison import Comparison, Side, compare
-from ringlog.tools.bench.peers.brokers import BROKERS, Broker
+from ringlog.tools.bench.peers.brokers import BROKERS, TRANSACTIONAL
 from ringlog.tools.bench.peers.driver import TIMEOUT_S, Meter, invalid
+from ringlog.tools.bench.peers.entrant import Entrant
 from ringlog.tools.bench.peers.records import Row, total_value_bytes
 from ringlog.tools.bench.process_usage import tree_cpu_s
-from ringlog.tools.bench.workdir import working_directory
 
 TOPIC = "bench"
-ENTRANTS = [BROKERS[name] for name in ("kafka-listener", "kafka-flush", "ringlog")]
 
 _Commit = Callable[[Sequence[Row]], None]
 
 
-def measure(
-    folder: Path | None,
-    *,
-    brokers: Sequence[Broker],
-    rows: list[Row],
-    transaction_records: int,
-    runs: int,
-    warm_up: float,
-) -> Comparison:
-    """Send `rows` in each run. A JVM first commits transactions for `warm_up` seconds."""
+def measure(entrants: Sequence[Entrant], transaction_records: int, runs: int) -> Comparison:
+    """Send the entrants' rows in each run, to those of them that are in `TRANSACTIONAL`."""
+    entrants = [one for broker in TRANSACTIONAL for one in entrants if one.broker is broker]
+    rows = entrants[0].rows
+    size_bytes = total_value_bytes(rows)
     starts = range(0, len(rows), transaction_records)
     parts = [rows[at : at + transaction_records] for at in starts]
     with ExitStack() as stack:
-        size_bytes = total_value_bytes(rows)
-        workdir = stack.enter_context(working_directory(folder, (runs + 1) * size_bytes))
-        sides, drivers = [], []
-        for number, broker in enumerate(brokers):
-            (home := workdir / str(number)).mkdir()
-            server = stack.enter_context(broker.start(home))
-            driver = stack.enter_context(closing(server.connect(server.address)))
-            connect = _native if broker is BROKERS["ringlog"] else _confluent
-            driver.create_topic(TOPIC)
-            commit = connect(stack, server.address)
-            run, until_s = partial(_rate, commit, parts), time.monotonic() + warm_up
-            while broker.is_jvm and time.monotonic() < until_s:
-                _rate(commit, [part[:10] for part in parts[:100]])
-                run()
-            if not broker.is_jvm:
-                drivers.append((broker, server, driver))
-            sides.append(Side(broker.name, run, partial(_cpu_s, server.pid)))
+        sides = []
+        for one in entrants:
+            one.driver.create_topic(TOPIC)
+            connect = _native if one.broker is BROKERS["ringlog"] else _confluent
+            commit = connect(stack, one.server.address)
+            one.warm("transactions", partial(_exercise, commit, parts[0]))
+            run = partial(_rate, commit, parts)
+            sides.append(Side(one.broker.name, run, partial(_cpu_s, one.server.pid)))
         found = compare(
             f"{transaction_records:,} in each transaction",
             sides,
             runs=runs,
             records=len(rows),
             value_bytes=size_bytes // len(rows),
-            settings={one.name: one.settings.partition("; offsets")[0] for one in brokers},
+            settings={e.broker.name: e.broker.settings.partition("; offsets")[0] for e in entrants},
         )
-        for broker, server, driver in drivers:
-            read_bytes = driver.consume(TOPIC, (runs + 1) * len(rows), Meter(server.pid))
+    for one in entrants:
+        if not one.broker.is_jvm:  # whose topic also has the records of its warm-up
+            read_bytes = one.driver.consume(TOPIC, (runs + 1) * len(rows), Meter(one.server.pid))
             if read_bytes != (runs + 1) * size_bytes:
-                raise invalid(f"{broker.name} did not deliver what was committed")
-        return found
+                raise invalid(f"{one.broker.name} did not deliver what was committed")
+    return found
+
+
+def _exercise(commit: _Commit, rows: list[Row]) -> int:
+    """Commit mostly small transactions, which run the coordinator's code most often."""
+    parts = [rows, *[rows[:10]] * 10]
+    _rate(commit, parts)
+    return sum(map(len, parts))
 
 
 def _cpu_s(server_pid: int) -> float:

@@ -14,6 +14,7 @@ import msgspec
 from ringlog.tools.bench import plot
 from ringlog.tools.bench.outcome import Grid
 from ringlog.tools.bench.peers import contest
+from ringlog.tools.bench.peers.warm_up import WarmUp
 from ringlog.tools.bench.report.run import STEPS
 
 Result = dict[str, Any]
@@ -21,6 +22,12 @@ Result = dict[str, Any]
 
 MARKED = re.compile(r"(<!-- bench:([\w-]+) -->\n).*?(<!-- /bench -->)", re.DOTALL)
 _MIB = 2**20
+_CHARTED = {
+    "peers": ("", ("",)),
+    "secured": (", secured", ("Small", "Paced")),
+    "replicated-requests": (", 3 replicas", ("Small",)),
+}
+"""The steps in the chart, each with its label and the beginnings of the titles that are shown."""
 
 
 def _grid(headings: tuple[str, ...], rows: Mapping[str, tuple[float, ...]]) -> Grid:
@@ -46,28 +53,28 @@ def _both_ways(found: Result) -> Iterator[Grid]:
     yield _rates({"Produce, records/s": found["produce"], "Consume, records/s": found["consume"]})
 
 
-def _peers(found: Result) -> Iterator[Grid]:
-    yield from _both_ways(found)
-    delays = {"lone_send_ms": "Lone send", "send_to_consumer_ms": "Send to consumer"}
-    shares = [(field, share) for field in delays for share in ("p50", "p99")]
-    yield _grid(
-        (*(f"{delays[field]} {share}, ms" for field, share in shares), "Peak MiB", "Start-up, s"),
-        {
-            one["name"]: (
-                *(one[field][share] for field, share in shares),
-                *(one["peak_rss_bytes"] / _MIB, one["start_s"]),
-            )
-            for one in found["brokers"]
-        },
-    )
+def _contest(found: Result) -> Iterator[Grid]:
+    brokers = msgspec.convert(found, contest.PeersFigures).brokers
+    if found["produce"]:
+        yield from _both_ways(found)
     if small := found["small_requests"]:
         yield _rates({f"Small requests/s, {count} partitions": small[count] for count in small})
+    if found.get("transactions"):
+        yield _rates({"In transactions, records/s": found["transactions"]})
+    yield from contest.latency_grids(brokers)
+    yield contest.memory_grid(brokers)
 
 
-def _replicated(found: Result) -> Iterator[Grid]:
-    throughput, latency = _peers(found)
-    latency.columns.popitem()  # the brokers start one after another, so start-up says little
-    yield from (throughput, latency)
+def _peers(found: Result) -> Iterator[Grid]:
+    yield from _contest(found)
+    # In the other steps, start-up includes adding users or starting nodes one after another.
+    yield _grid(("Start-up, s",), {one["name"]: (one["start_s"],) for one in found["brokers"]})
+
+
+def _warnings(found: Result) -> list[str]:
+    """Return a paragraph for each warm-up that ended before Kafka had reached its full speed."""
+    warm_ups = msgspec.convert(found.get("warm_ups", []), list[WarmUp])
+    return [f"**{one}**" for one in warm_ups if not one.has_settled]
 
 
 def _own_grids(found: Result) -> Iterator[Grid]:
@@ -112,17 +119,11 @@ def _pubsub(found: Result) -> Iterator[Grid]:
     yield Grid("", {"descriptors": "Descriptors", "threads": "Threads"}, rows)
 
 
-def _transactions(found: Result) -> Iterator[Grid]:
-    if "rates" in found:
-        yield _rates({"Committed records/s": found["rates"]})
-    if "aborted" in found:
-        yield msgspec.convert(found["aborted"], Grid)
-
-
 _GRIDS: dict[str, Callable[[Result], Iterator[Grid]]] = {
     "peers": _peers,
-    "replicated": _replicated,
-    "transactions": _transactions,
+    "secured": _contest,
+    "replicated": _contest,
+    "replicated-requests": _contest,
     "idle": _idle,
     "start": _start,
     "keys": _both_ways,
@@ -159,7 +160,7 @@ def sections(results: Mapping[str, Result]) -> dict[str, str]:
             .format_map(found),
         )  # fmt: skip
         tables = map(_markdown, _GRIDS.get(name, _own_grids)(found))
-        texts[name] = "\n\n".join([f"`{found['command']}`", *tables])
+        texts[name] = "\n\n".join([f"`{found['command']}`", *tables, *_warnings(found)])
     return texts
 
 
@@ -173,12 +174,17 @@ def fill(page: Path, texts: Mapping[str, str]) -> None:
     page.write_text(MARKED.sub(section, page.read_text("utf-8")), "utf-8")
 
 
-def draw(peers: Result, path: Path) -> None:
+def draw(results: Mapping[str, Result], path: Path) -> None:
     """Save the chart of ringlog and Kafka as SVG."""
-    charts = [
-        plot.Bars(title, {name: one for name, one in values.items() if _is_charted(name)})
-        for title, values in contest.charts(msgspec.convert(peers, contest.PeersFigures))
-    ]
+    charts = []
+    for step, (label, titles) in _CHARTED.items():
+        if step not in results:
+            continue
+        caveat = "\n(Kafka was not fully warm)" if _warnings(results[step]) else ""
+        for title, values in contest.charts(msgspec.convert(results[step], contest.PeersFigures)):
+            if title.startswith(titles):
+                shown = {name: one for name, one in values.items() if _is_charted(name)}
+                charts.append(plot.Bars(title + label + caveat, shown))
     plot.write_bars(charts, path, "svg")
 
 

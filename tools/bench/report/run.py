@@ -25,25 +25,25 @@ class Step(NamedTuple):
 
 
 _FEW = "--records 200 --runs 1"
+_FEW_REQUESTS = f"{_FEW} --warm-up 0 --requests 200"
 STEPS = {
     "peers": Step(
-        "peers --runs 3 --requests 10000",
-        f"{_FEW} --warm-up 0 --requests 200",
-        limit_s=220,
+        "peers --only bulk,latency,requests,transactions --runs 3",
+        _FEW_REQUESTS,
+        limit_s=1200,
         takes_logs=True,
+    ),
+    "secured": Step(
+        "peers --keys --only latency,requests --runs 3", _FEW_REQUESTS, 700, takes_logs=True
+    ),
+    "replicated-requests": Step(
+        "peers --replicas 3 --only requests --runs 3", _FEW_REQUESTS, 800, takes_logs=True
     ),
     "replicated": Step(
-        "peers --replicas 3 --brokers kafka --runs 3 --warm-up 60",
-        f"{_FEW} --warm-up 0",
-        limit_s=200,
-        takes_logs=True,
+        "peers --replicas 3 --brokers kafka --runs 3", f"{_FEW} --warm-up 0", 700, takes_logs=True
     ),
-    "transactions": Step(
-        "transactions --runs 3",
-        f"{_FEW} --warm-up 0 --aborted 100",
-        limit_s=360,
-        takes_logs=True,
-    ),
+    "recovery": Step("recovery", "--batches 20", limit_s=600),
+    "transactions": Step("transactions --records 0", "--aborted 100", 360, takes_logs=True),
     "delivery": Step("delivery", "--records 5 --partitions 12"),
     "idle-member": Step("idle-member", "--partitions 12 --seconds 1"),
     "idle": Step("idle --seconds 10", "--partitions 3 --seconds 1"),
@@ -58,8 +58,8 @@ STEPS = {
     "celery": Step("celery --records 2000 --runs 3", _FEW, takes_logs=True),
     "import": Step(
         "import --records 2000000 --single-records 2000000 --runs 3",
-        f"{_FEW} --single-records 200",
-        limit_s=250,
+        f"{_FEW} --single-records 200 --warm-up 0",
+        limit_s=700,
     ),
     "keys": Step("keys --runs 5", _FEW, takes_logs=True),
     "metrics": Step("metrics --batches 1000 --runs 5", "--batches 5 --runs 1"),
@@ -69,6 +69,8 @@ STEPS = {
     "queue": Step("queue --records 2000 --runs 3", _FEW),
 }
 """The steps by name. The most important come first, because the time may run out."""
+DEFAULT_STEPS = [one for one in STEPS if one not in {"secured", "replicated-requests", "recovery"}]
+"""The default of `--only`, which stays as it was released."""
 
 
 def run(

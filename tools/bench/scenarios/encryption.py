@@ -5,19 +5,17 @@ requests are encrypted and checked against ACLs. Every produce run fills a new t
 run later reads that topic and checks the number and size of its records.
 """
 
-import subprocess
-from collections.abc import Sequence
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+from ringlog.tools.bench import security
 from ringlog.tools.bench.cluster_processes import running_process
 from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.peers.driver import Meter, invalid
 from ringlog.tools.bench.peers.records import Row, total_value_bytes
 from ringlog.tools.bench.peers.ringlog_driver import RinglogDriver
 from ringlog.tools.bench.workdir import working_directory
-from ringlog.tools.launch.broker_process import PROGRAM, BrokerProcess
-from ringlog.tools.launch.errors import ProcessFailed
+from ringlog.tools.launch.broker_process import BrokerProcess
 
 PRIMING_RECORDS = 100
 """Records sent to a new topic before the clock starts, so that the client knows its partitions."""
@@ -50,17 +48,12 @@ def measure(folder: Path | None, *, rows: list[Row], runs: int) -> dict[str, Com
     """Compare the two brokers. The result has the entries `produce` and `consume`."""
     size_bytes = total_value_bytes(rows)
     with working_directory(folder, 2 * (runs + 1) * size_bytes) as workdir, ExitStack() as stack:
-        _ringlog(["keys", "init", workdir])
-        options = ("--broker-key", str(workdir / "broker.key"))
+        options = security.make_keys(workdir)
         secured = stack.enter_context(running_process(BrokerProcess(workdir, options, name="keys")))
         plain = stack.enter_context(running_process(BrokerProcess(workdir, name="no-keys")))
-        key = workdir / "bench.key"
-        as_admin: list[object] = ["-b", secured.address, "--credentials", workdir / "admin.key"]
-        _ringlog(["user", "add", "bench", "--out", key, *as_admin])
-        rights = ["--topic", "bench*", "--group", "bench*", "--operations", "all"]
-        _ringlog(["acl", "allow", "bench", *rights, *as_admin])
+        key = security.add_user(workdir, secured.address)
         sides = {}
-        for name, broker, credentials in (("keys", secured, str(key)), ("no keys", plain, "")):
+        for name, broker, credentials in (("keys", secured, key), ("no keys", plain, "")):
             driver = stack.enter_context(closing(RinglogDriver(broker.address, credentials)))
             sides[name] = _Runs(driver, broker.pid, rows)
         return {
@@ -73,11 +66,3 @@ def measure(folder: Path | None, *, rows: list[Row], runs: int) -> dict[str, Com
             )
             for what in ("produce", "consume")
         }
-
-
-def _ringlog(words: Sequence[object]) -> None:
-    done = subprocess.run([*PROGRAM, *map(str, words)], capture_output=True, text=True, check=False)
-    if done.returncode:
-        raise ProcessFailed(
-            f"ringlog {words[0]} {words[1]} failed", hint="see its output above", log=done.stderr
-        )

@@ -25,7 +25,7 @@ from ringlog.client.protocol.messages import (
 )
 from ringlog.storage.records.codec import encode_batch
 from ringlog.tools.bench.baseline_write import Socket
-from ringlog.tools.bench.cluster_processes import running_process
+from ringlog.tools.bench.cluster_processes import broker_of, running_process
 from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.peers import records as samples
 from ringlog.tools.bench.peers.driver import PARTITIONS, invalid
@@ -78,10 +78,7 @@ def measure(
         workdir = stack.enter_context(working_directory(folder, (runs + 1) * value_bytes))
         brokers = {"ringlog": BrokerProcess(workdir)}
         if against is not None:
-            # PYTHONPATH could make the other program run this installation's code.
-            brokers[str(against)] = BrokerProcess(
-                workdir, name="other-broker", program=[str(against)], settings={"PYTHONPATH": ""}
-            )
+            brokers[str(against)] = broker_of(against, workdir, {})
         sides = []
         for name, broker in brokers.items():
             stack.enter_context(running_process(broker))

@@ -18,13 +18,12 @@ from typing import NamedTuple
 import msgspec
 
 from ringlog.client import Admin, BatchProducer, Delivery
-from ringlog.tools.bench.cluster_processes import watched_broker
+from ringlog.tools.bench.cluster_processes import broker_of, watched_broker
 from ringlog.tools.bench.process_usage import open_files_of, usage_of
 from ringlog.tools.bench.scenarios.produce import TOPIC, check_stored
 from ringlog.tools.bench.scenarios.replay import evict_from_page_cache
 from ringlog.tools.bench.stats import Spread, spread
 from ringlog.tools.bench.workdir import working_directory
-from ringlog.tools.launch.broker_process import BrokerProcess
 
 _log = logging.getLogger(__name__)
 
@@ -71,12 +70,12 @@ class _Restart(NamedTuple):
 class _FilledBroker:
     """The broker process that the benchmark fills and restarts."""
 
-    def __init__(self, folder: Path, partitions: int, *, cold: bool) -> None:
+    def __init__(self, folder: Path, partitions: int, *, cold: bool, program: Path | None) -> None:
         settings = {
             "RINGLOG_MAX_PARTITIONS": str(partitions + 16),
             "RINGLOG_STOP_TIMEOUT_MS": str(STEP_TIMEOUT_MS),
         }
-        self.broker = BrokerProcess(folder, settings=settings)
+        self.broker = broker_of(program, folder, settings)
         self.broker.start(STEP_TIMEOUT_MS / 1000)
         self._partitions = partitions
         self._cold = cold
@@ -119,6 +118,7 @@ def measure(
     value_bytes: int,
     runs: int,
     cold: bool,
+    program: Path | None = None,
 ) -> StartFigures:
     """Fill a broker with `megabytes` (of 1,000,000 bytes) and time its restarts.
 
@@ -128,7 +128,7 @@ def measure(
     value = os.urandom(value_bytes)
     records = max(1, megabytes * 1_000_000 // (value_bytes * partitions))
     with working_directory(folder, records * partitions * value_bytes) as workdir:
-        filled = _FilledBroker(workdir, partitions, cold=cold)
+        filled = _FilledBroker(workdir, partitions, cold=cold, program=program)
         broker = filled.broker
         try:
             with watched_broker(broker):

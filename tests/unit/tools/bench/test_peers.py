@@ -24,6 +24,10 @@ def test_values_come_from_the_log_files(tmp_path):
     ("options", "message"),
     [
         (["--brokers", "kafka,pulsar"], "unknown broker 'pulsar'. Valid names: ringlog, kafka"),
+        (["--only", "speed"], "unknown part 'speed'"),
+        (["--only", ""], "--only needs some of bulk"),
+        (["--keys", "--replicas", "3"], "Choose only one of"),
+        (["--only", "requests", "--brokers", "redis"], "needs kafka-listener or kafka-flush"),
         (["--logs", "."], "has no *.log file"),
         (["--logs", ".", "--value-bytes", "100"], "--logs cannot be combined"),
     ],

@@ -227,7 +227,7 @@ def test_start_prints_seconds_after_a_stop_and_after_a_kill(
 ) -> None:
     assert main(["bench", "start"]) == Exit.DONE
     sizes = {"partitions": 100, "megabytes": 10_000, "value_bytes": 1000, "runs": 3}
-    assert measured == [("start", None, {**sizes, "cold": False})]
+    assert measured == [("start", None, {**sizes, "cold": False, "program": None})]
     out = capsys.readouterr().out
     assert ["start after a clean stop, s", "1.00", "1.25", "2.00"] in rows_of(out)
     assert ["start after kill -9, s", "3.00", "4.50", "6.00"] in rows_of(out)
