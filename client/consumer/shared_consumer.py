@@ -24,7 +24,7 @@ class _NotifyingMonitor(Monitor):  # type: ignore[misc]  # typeshed marks RLock 
 
 
 class SharedConsumer(Consumer):
-    """A consumer for the pub/sub layer, where a process may have hundreds.
+    """A consumer for pub/sub and Celery, where a process may have hundreds.
 
     `on_change` is called whenever a waiting `poll` would wake up, so `poll(0)` after each call
     replaces a thread that waits. It runs on any thread with the lock held, and must not block.

@@ -76,6 +76,8 @@ class LeaseBacklog:
         """The number of `run` handlers, or 0 without `run`. Nothing is leased while all are busy.
         """
         self.is_inactive = True
+        self.allows_rare_polls = True
+        """False for an application that is told of new records, so a late poll means it is busy."""
         self.needs_wakeup = False
         """Whether blocked calls must be woken to ask again. The code that wakes them resets it."""
         self._is_requested = False
@@ -129,6 +131,11 @@ class LeaseBacklog:
         return backlog > self._count
 
     @property
+    def is_empty(self) -> bool:
+        """Whether every leased record had been started at the last `update`."""
+        return not self._count + self._arrived
+
+    @property
     def wanted(self) -> int:
         """The number of records to request. It is 0 until half are used, to save requests."""
         return 0 if 2 * self._count > self._target else self._target - self._count
@@ -163,7 +170,7 @@ class LeaseBacklog:
             self._started_ms, self._is_waiting = now_ms, False
             self._inactive_after_ms = min(self._inactive_after_ms, twice_ms)
         elif is_requested:
-            if self.is_inactive and self._is_waiting:
+            if self.is_inactive and self._is_waiting and self.allows_rare_polls:
                 self._inactive_after_ms = twice_ms  # the last leases were returned before it polled
             self._is_waiting = True
         elif self.is_inactive or not self._is_starved:
@@ -194,6 +201,10 @@ class LeaseAcquirer:
         """`on_lost` receives the deleted ranges that the coordinator reports."""
         self.backlog = LeaseBacklog()
         self.linger_ms = self.not_before_ms = 0
+        self.is_drained = False
+        """Whether the last response said that the group has nothing more to lease."""
+        self.probes = False
+        """Whether to learn `is_drained` promptly, through requests that do not wait."""
         self._in_flight = held
         self._marks = marks
         self._on_lost = on_lost
@@ -205,6 +216,7 @@ class LeaseAcquirer:
     def forget(self) -> None:
         """Ignore the leases in the outstanding response, which are obsolete or will be repeated."""
         self._generation += 1
+        self.is_drained = False
         self._is_outstanding = False
 
     def step(
@@ -269,6 +281,8 @@ class LeaseAcquirer:
             or now_ms < max(self.not_before_ms, self._coordinator.not_before_ms)
         ):
             return False
+        if self.probes and not any(one.is_initialized for one in partitions.values()):
+            return False  # an empty response would prove nothing
         # An inactive member sends a request with every partition paused, to cancel the waiting one.
         return self._has_requested or not self.backlog.is_inactive
 
@@ -284,12 +298,13 @@ class LeaseAcquirer:
             return
         self._is_outstanding = self._has_requested = True
         member, generation = self._coordinator.member, self._generation
+        is_probe = self.probes and not self.is_drained and not self._excluded
         body = AcquireRequest(
             member.group_id,
             member.member_id,
             member.epoch,
             most,
-            member.wait_ms,
+            0 if is_probe else member.wait_ms,
             held_ranges,
             tuple(sorted(self._excluded)),
             member.handlers,
@@ -315,6 +330,8 @@ class LeaseAcquirer:
             self._coordinator.on_error(answer, now_ms)
             return
         self._in_flight.set_isolating(is_isolating=answer.body.is_isolating)
+        self.is_drained = not answer.body.ranges and not self._excluded
+        self.backlog.needs_wakeup |= self.probes and self.is_drained
         if self.linger_ms and 1 < sum(one.end - one.start for one in answer.body.ranges) < most:
             self.not_before_ms = now_ms + self.linger_ms
         for one in answer.body.ranges:

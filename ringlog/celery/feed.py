@@ -1,33 +1,42 @@
-"""A channel's membership in the `shared` group of one durable queue."""
+"""A channel's membership in the `shared` group of one topic."""
 
-import threading
 import time
-from collections import deque
 from collections.abc import Callable
-from functools import partial
 
-from ringlog.celery.hub import POLL_S, Hub, log
-from ringlog.client import ClientClosed, Consumer, Record, RinglogError
+from ringlog.celery.errors import ConnectionLost
+from ringlog.celery.link import Link
+from ringlog.client import Record, TopicPartition
+from ringlog.client.consumer.shared_consumer import SharedConsumer
+from ringlog.client.network.engine import monotonic_ms
 
 DAY_MS = 86_400_000
-EXTEND_INTERVAL_S = 3_600
 MAX_ATTEMPTS = 20
 LINGER_MS = 20
-TRIM_INTERVAL_S = 30
+MAX_DOUBT_S = 15
+"""How long a feed whose session may have ended waits for the coordinator to tell."""
+MAX_EXPECTING_S = 2
+"""How long a feed that delivers nothing can hold up less urgent ones."""
 
 
-class Feed:
-    """Leases records on a thread of its own, as far as the channel's prefetch count allows.
+class Feed(SharedConsumer):
+    """Hands over one record at a time, and only when the application has room for it.
 
-    A record is held for as long as this process lives, however long its task takes.
+    The records that are leased in advance thus stay with the client, which returns them to the
+    group within about a second if the application is busy, even if its thread is blocked.
     """
 
-    def __init__(
-        self, hub: Hub, topic: str, wanted: Callable[[], int], on_records: Callable[[], None]
-    ) -> None:
-        self.consumer = Consumer(
-            topic,
-            **hub.connection,
+    def __init__(self, link: Link, topic: str, wake: Callable[[], None]) -> None:
+        self.topic = topic
+        self._wake_application = wake
+        self._has_news = True
+        self._first_grants: dict[TopicPartition, object] = {}
+        self._doubted_s: float | None = None
+        self._expected_s: float | None = None
+        super().__init__(
+            link.consumer_io,
+            self._note_news,
+            **link.client_settings,
+            topics=topic,
             group_id=topic,
             group_mode="shared",
             auto_offset_reset="earliest",
@@ -35,71 +44,80 @@ class Feed:
             ack_timeout_ms=DAY_MS,
             max_processing_ms=DAY_MS,
             lease_linger_ms=LINGER_MS,
+            session_timeout_ms=link.options.session_timeout_ms,
+            replace_group_settings=link.options.session_timeout_ms is not None,
         )
-        self.records: deque[Record] = deque()
-        """Leased, but not yet handed to the application."""
-        self.held: dict[str, Record] = {}
-        """Handed to the application, by delivery tag."""
-        self.may_poll = threading.Event()
-        """Set whenever `wanted` may have grown."""
-        self._wanted, self._on_records = wanted, on_records
-        self._is_active = False
-        self._closed = threading.Event()
-        self._trim = partial(hub.trim, topic)
-        threading.Thread(target=self._keep_trimming, name="ringlog-celery", daemon=True).start()
-        threading.Thread(target=self._run, name="ringlog-celery", daemon=True).start()
+        self._membership = self._in_group("poll")
+        self._core = self._membership.core
+        self._core.backlog.allows_rare_polls = False
 
-    def start(self) -> None:
-        """Lease records."""
-        self.consumer.resume()
-        self._is_active = True
-        self.may_poll.set()
+    def _note_news(self) -> None:
+        if not self._has_news:  # otherwise the application polls anyway once it has room
+            self._has_news = True
+            self._wake_application()
 
-    def stop(self) -> None:
-        """Lease no more records. Those that are held can still be acknowledged."""
-        self._is_active = False
-        self.consumer.pause()
-        self.may_poll.set()
+    def take(self) -> Record | None:
+        """Return a record that has arrived. If there is none, `wake` is called when one may be."""
+        if not self._has_news or not self.is_confirmed():
+            return None
+        self._has_news = False
+        if self._core.backlog.is_inactive:
+            self._expected_s = None
+        if not (records := self.poll(0, 1)):
+            return None
+        self._has_news = True
+        self._expected_s = None
+        self.is_confirmed()  # notes the record's grant, if that is new
+        return records[0]
 
-    def fetch_one(self, timeout: float) -> None:
-        """Wait for one record on the calling thread, unless the feed leases by itself."""
-        if not self._is_active and not self.records:
-            self.consumer.resume()
-            self.records += self.consumer.poll(timeout, 1)
+    def take_precedence(self) -> None:
+        """Prepare for calls of `expects_more`, which costs a request after each lease."""
+        if not self._core.leases.probes:
+            with self._changed:
+                self._core.leases.probes = True
+                self._core.leases.forget()
+            self._membership.wake()
 
-    def close(self) -> None:
-        """Send the acks, and leave the other records to other workers."""
-        self._closed.set()
-        self.may_poll.set()
-        self.consumer.close()
-        self._trim()  # a group that expires starts again at the oldest record
+    def expects_more(self) -> bool:
+        """After `take` has returned None, return True unless the topic is known to be drained."""
+        with self._changed:
+            if self._core.leases.is_drained and self._core.backlog.is_empty:
+                self._expected_s = None
+                return False
+        self._expected_s = self._expected_s or time.monotonic()
+        return time.monotonic() < self._expected_s + MAX_EXPECTING_S
 
-    def _keep_trimming(self) -> None:
-        while not self._closed.wait(TRIM_INTERVAL_S):
-            self._trim()
+    def is_confirmed(self) -> bool:
+        """Return True if the records that were taken certainly still belong to this member.
 
-    def _run(self) -> None:
-        extend_s = time.monotonic() + EXTEND_INTERVAL_S
-        while not self._closed.is_set():
-            try:
-                self._step()
-                if time.monotonic() > extend_s:
-                    extend_s = time.monotonic() + EXTEND_INTERVAL_S
-                    for record in [*self.held.copy().values(), *self.records.copy()]:
-                        self.consumer.extend(record, DAY_MS)
-            except ClientClosed:
-                return
-            except RinglogError as error:
-                log.warning("cannot receive tasks: %s", error)
-                time.sleep(POLL_S)
+        After a stall, only the coordinator knows: it keeps a member whose connection stayed alive,
+        as when a task holds the GIL. The result is False until it has answered.
 
-    def _step(self) -> None:
-        self.may_poll.clear()
-        if self._is_active and (count := self._wanted()) > 0:
-            if records := self.consumer.poll(POLL_S, count):
-                self.records += records
-                self._on_records()
-            return
-        while self.consumer.paused and not self._closed.is_set() and self.records:
-            self.consumer.nack(self.records.popleft(), 0, "the worker stopped reading this queue")
-        self.may_poll.wait(POLL_S)
+        Raises:
+            ConnectionLost: The records are lost, or the coordinator has not answered in time.
+        """
+        core = self._core
+        with self._changed:
+            if core.member.failure is not None:
+                raise self._lost_error(str(core.member.failure))
+            # The client rejoins by itself, but then has a new grant for each partition.
+            for partition, grant in self._first_grants.items():
+                if core.partitions.get(partition) is not grant:
+                    raise self._lost_error("the session has ended, or the queue was reset")
+            self._first_grants.update(core.partitions)
+            if not core.member.is_lapsed(monotonic_ms()):
+                self._doubted_s = None
+                return True
+            self._doubted_s = self._doubted_s or time.monotonic()
+            if time.monotonic() > self._doubted_s + MAX_DOUBT_S:
+                raise self._lost_error("the group's coordinator does not answer")
+            return False
+
+    def _lost_error(self, why: str) -> ConnectionLost:
+        return ConnectionLost(f"cannot receive from topic {self.topic!r}: {why}")
+
+    def send_acks(self) -> None:
+        """Send the acks now, instead of collecting more."""
+        with self._changed:
+            self._core.in_flight.request_step(sends_acks=True)
+        self._membership.wake()

@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from ringlog.celery import feed
+from ringlog.celery import intake
 from ringlog.client import BatchProducer
 from tests.fixtures.paths import ROOT
 from tests.fixtures.secured import SecuredBroker
@@ -94,7 +94,7 @@ def test_tasks_never_expire_and_finished_ones_are_deleted(shop, monkeypatch):
     def log_start():
         return admin.describe_topic("celery.celery").partitions[0].log_start
 
-    monkeypatch.setattr(feed, "TRIM_INTERVAL_S", 0.05)
+    monkeypatch.setattr(intake, "TRIM_INTERVAL_S", 0.05)
     for number in range(3):
         shop.send("add", number, 0)
     with shop.broker.admin() as admin:

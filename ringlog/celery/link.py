@@ -1,0 +1,151 @@
+"""A process's connections to a cluster: one set for its consumers, and one for everything else."""
+
+import logging
+import math
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from ringlog.celery.options import Options
+from ringlog.client import (
+    Admin,
+    BatchProducer,
+    DeadlineExceeded,
+    Delivery,
+    DeliveryUnknown,
+    NoBrokerReachable,
+    Record,
+    TopicExists,
+)
+from ringlog.client.admin.dead_letter_topic import PlainTopic, fetch_records, list_offset_bounds
+from ringlog.client.errors import ErrorCode
+from ringlog.client.network import operations
+from ringlog.client.network.io_thread import Client
+from ringlog.client.network.requests import ANY_BROKER
+from ringlog.client.network.shared_io import SharedIo
+from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse
+
+CLIENT_ID = "ringlog-kombu"
+REQUEST_TIMEOUT_MS = 5_000
+OUTAGE_WAIT_S = 4.5
+"""How long calls wait for a broker to come back, counted from the first call of an outage."""
+RETRY_WAIT_S = 0.25
+"""How long later calls wait. Their sum over kombu's retries must leave `delay` under 10 s."""
+OUTAGE_EXPIRY_S = 10
+
+log = logging.getLogger("ringlog.celery")
+
+T = TypeVar("T")
+
+
+class _BorrowingAdmin(Admin):
+    """Uses the producer's connections, and therefore also follows it to a standby site."""
+
+    def __init__(self, client: Client) -> None:
+        super().__init__(client.config.bootstrap, credentials=client.config.credentials)
+        self._client = client
+
+    def __del__(self, *_: object) -> None:  # type: ignore[override]  # only Python calls it
+        """Leave the connections to their owner."""
+
+
+class Link:
+    """Thread-safe."""
+
+    def __init__(self, options: Options) -> None:
+        self.options = options
+        self.client_settings: dict[str, Any] = {
+            "bootstrap_servers": options.servers,
+            "standby_servers": options.standby_servers,
+            "credentials": options.credentials,
+            "client_id": CLIENT_ID,
+        }
+        self.consumer_io = SharedIo()
+        self.producer = BatchProducer(**self.client_settings, max_block_ms=REQUEST_TIMEOUT_MS)
+        self._client = self.producer._client  # noqa: SLF001 shared to save a connection
+        self._agent = self.producer._agent  # noqa: SLF001 it knows whether that is connected
+        self.admin: Admin = _BorrowingAdmin(self._client)
+        self._outage_began_s = -math.inf
+        self._last_failure_s = -math.inf
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the site that the link uses now."""
+        return self._client.network.metadata.cluster_id
+
+    def connect(self) -> None:
+        """Return once a broker is connected, or raise NoBrokerReachable."""
+        if not self._agent.is_connected:
+            now_s = time.monotonic()
+            is_new = now_s > self._last_failure_s + OUTAGE_EXPIRY_S
+            began_s = now_s if is_new else self._outage_began_s
+            wait_s = max(RETRY_WAIT_S, began_s + OUTAGE_WAIT_S - now_s)
+            try:
+                self._metadata([], round(wait_s * 1000))
+            except (DeadlineExceeded, NoBrokerReachable) as error:
+                self._outage_began_s = began_s
+                self._last_failure_s = time.monotonic()
+                if isinstance(error, NoBrokerReachable):
+                    raise
+                raise NoBrokerReachable(error.cause, hint=error.hint) from error
+        self._last_failure_s = -math.inf
+
+    def confirm(self, delivery: Delivery) -> None:
+        """Wait until a record is stored. An outage ends the wait before `publish_timeout`."""
+        timeout_s = self.options.publish_timeout_s
+        until_s = time.monotonic() + timeout_s
+        hint = "the message may still be delivered; see ringlog cluster status"
+        while not delivery.done():
+            if (left_s := until_s - time.monotonic()) <= 0:
+                cause = f"not confirmed within {timeout_s} s: {self.producer.health().why}"
+                raise DeliveryUnknown(cause, hint=hint)
+            try:
+                delivery.exception(min(1, left_s))
+            except DeadlineExceeded:
+                try:
+                    self.connect()
+                except NoBrokerReachable as error:
+                    raise DeliveryUnknown(error.cause, hint=hint) from error
+        delivery.result()
+
+    def find(self, topics: Iterable[str]) -> dict[str, PlainTopic]:
+        """Return those of the topics that exist."""
+        self.connect()
+        absent = {ErrorCode.UNKNOWN_TOPIC, ErrorCode.NOT_AUTHORIZED}
+        return {
+            one.name: PlainTopic(one.name, one.topic_uuid, len(one.partitions))
+            for one in self._metadata(list(topics), REQUEST_TIMEOUT_MS).topics
+            if one.error is None or one.error.code not in absent
+        }
+
+    def create(self, topic: str, partitions: int, config: dict[str, str]) -> PlainTopic:
+        """Create a topic unless it exists. Only the creation needs the right to create."""
+        until_s = time.monotonic() + self.options.publish_timeout_s
+        while not (found := self.find([topic])):
+            if time.monotonic() > until_s:
+                raise DeadlineExceeded(f"topic {topic!r} is still being created or deleted")
+            with suppress(TopicExists):
+                self.admin.create_topic(topic, partitions, config=config)
+                continue
+            time.sleep(0.05)
+        return found[topic]
+
+    def bounds(self, topic: PlainTopic) -> tuple[int, int]:
+        """Return the start and the end offset of a topic's first partition."""
+        self.connect()
+        return self._run(list_offset_bounds(topic, REQUEST_TIMEOUT_MS))[0]
+
+    def read(self, topic: PlainTopic, start: int, end: int) -> Iterator[Record]:
+        """Yield a range of a topic's first partition, and perhaps some later records."""
+        while start < end:
+            fetched = self._run(fetch_records(topic, {0: start}, REQUEST_TIMEOUT_MS))[0]
+            yield from fetched.records
+            start = fetched.end
+
+    def _metadata(self, topics: list[str], timeout_ms: int) -> MetadataResponse:
+        steps = operations.send_request(ANY_BROKER, MetadataRequest(topics), timeout_ms=timeout_ms)
+        return self._run(steps).expect(MetadataResponse)
+
+    def _run(self, steps: operations.Steps[T]) -> T:
+        return operations.run(self._client, None, steps)

@@ -1,0 +1,34 @@
+"""Messages in the form of kombu's virtual transports. A record's value is one of them as JSON."""
+
+import time
+from contextlib import suppress
+from datetime import datetime
+from typing import Any
+
+import msgspec
+from kombu.utils.json import loads
+
+Payload = dict[str, Any]
+
+MALFORMED = (ValueError, KeyError, TypeError, AttributeError)
+"""What the use of a value that is no kombu message raises."""
+
+
+def decode(value: bytes) -> Payload:
+    """Parse a record's value. Only kombu's slower parser knows NaN and its tagged types."""
+    payload: Payload
+    try:
+        payload = loads(value) if b'"__type__"' in value else msgspec.json.decode(value)
+    except msgspec.DecodeError:
+        payload = loads(value)
+    return payload
+
+
+def due_time(message: Payload) -> datetime | None:
+    """Return a task's ETA, if it lies ahead and names its time zone."""
+    if eta := message["headers"].get("eta"):
+        with suppress(ValueError, TypeError):
+            due = datetime.fromisoformat(eta)
+            if due.tzinfo is not None and due.timestamp() > time.time():
+                return due
+    return None

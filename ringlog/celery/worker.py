@@ -1,0 +1,82 @@
+"""Adapts a Celery worker where kombu's interface is not enough.
+
+A connection error makes Celery drop its prefetched tasks, but too late: after a stall the pool may
+start one before the event loop sees the error, and a thread pool keeps its own queue of them. So
+the worker asks the channel just before it starts each task.
+"""
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from celery import bootsteps
+from celery.exceptions import TaskRevokedError
+
+
+def prepare_worker(sender: Any, **_: Any) -> None:
+    """Handle the signal `worker_init`. Workers on other brokers are left as they are."""
+    from celery.worker.consumer import Mingle  # only workers load it
+
+    with sender.app.connection_for_read() as connection:
+        if connection.transport.driver_type == "ringlog":
+            Mingle.compatible_transports.add("ringlog")
+            sender.app.steps["consumer"].add(LeaseGuard)
+
+
+class LeaseGuard(bootsteps.StartStopStep):
+    """Keeps a worker from starting tasks that it has lost, or that were revoked before it began."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+    _is_installed = False
+
+    def start(self, parent: Any) -> None:
+        """Run after each connection to the broker."""
+        from celery.concurrency.prefork import TaskPool  # only workers load it
+
+        parent.task_consumer.channel.on_revoked = parent.controller.state.revoked.add
+        if not self._is_installed:
+            self._is_installed = True
+            apply = _apply_in_child if isinstance(parent.pool, TaskPool) else _apply_in_process
+            parent.pool.on_apply = partial(apply, parent.pool.on_apply)
+
+
+def _request_of(options: dict[str, Any]) -> Any:
+    """Return the request that a call of the pool is for, if it came through this transport."""
+    request = getattr(options.get("accept_callback"), "__self__", None)
+    channel = getattr(getattr(request, "message", None), "channel", None)
+    return request if hasattr(channel, "may_start") else None
+
+
+def _may_start(request: Any) -> bool:
+    message = request.message
+    return bool(message.channel.may_start(message.delivery_tag, acks_late=request.task.acks_late))
+
+
+def _apply_in_child(apply: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    """The prefork pool is given a task when a child is free."""
+    request = _request_of(options)
+    if request is None or _may_start(request):
+        return apply(*args, **options)
+    if request.message.channel.closed:
+        raise TaskRevokedError(request.id)  # Celery only frees the task's slot
+    return None  # the coming reconnection frees all slots, without trying each waiting task
+
+
+def _apply_in_process(apply: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    """The other pools may queue a task, and call `accept_callback` just before it runs."""
+    if (request := _request_of(options)) is None:
+        return apply(*args, **options)
+    # Celery leaves an ack to its event loop without waking it.
+    wake = request.message.channel.waker.wake
+
+    def on_accepted(*details: Any) -> None:
+        if not _may_start(request):
+            raise TaskRevokedError(f"task {request.id} has gone back to its queue")
+        options["accept_callback"](*details)
+        wake()
+
+    def on_done(*details: Any, **more: Any) -> None:
+        options["callback"](*details, **more)
+        wake()
+
+    return apply(*args, **(options | {"accept_callback": on_accepted, "callback": on_done}))
