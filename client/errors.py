@@ -484,7 +484,7 @@ class ClientForked(ClientError):
 
 
 class UnsupportedRuntime(ClientError):
-    """Python is running without the GIL, shutting down, or patched by gevent or eventlet."""
+    """Python is running without the GIL, shutting down, or patched in an unsupported way."""
 
 
 class DeadlineExceeded(ClientError, TimeoutError, retriable=True):

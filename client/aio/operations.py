@@ -27,7 +27,7 @@ class AsyncCaller(Protocol):
         """Send requests in parallel, and return their responses in the same order."""
 
 
-class AsyncMonitor(Monitor):  # type: ignore[misc]  # typeshed marks RLock as final
+class AsyncMonitor(Monitor):
     """A consumer's lock and condition variable, with a wait that tasks can await.
 
     It inherits the C lock, because a counter kept in Python could be left wrong by an interrupt.

@@ -109,7 +109,8 @@ class PollLiveness:
     def _has_ended(self) -> bool:
         last = self._last
         thread = None if last is None else last()
-        return last is not None and (thread is None or not thread.is_alive())
+        # The dummy thread of a greenlet overrides `is_alive` to raise once it has ended.
+        return last is not None and (thread is None or not threading.Thread.is_alive(thread))
 
     @property
     def end_reason(self) -> str | None:

@@ -19,7 +19,6 @@
 
 import logging
 import sys
-import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -38,6 +37,7 @@ from ringlog.client.group_info import for_group
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.operations import Operation, WaitUntil, is_interruption, run_callback
 from ringlog.client.record import Record
+from ringlog.client.runtime.signal_safe import RLock
 
 log = logging.getLogger("ringlog.client")
 
@@ -106,7 +106,7 @@ class Poller:
         self._liveness: AbstractContextManager[None] = nullcontext()
         self._on_lost = on_lost or _warn_lost
         self._check_open = check_open
-        self._taking = threading.RLock()
+        self._taking = RLock()
         """Held while taking records. Always acquire it before the consumer's lock."""
 
     def poll(
@@ -168,7 +168,7 @@ class Poller:
         """Reset state in a forked child, where the thread that held the lock may not exist."""
         self.prefetched.take(sys.maxsize)  # these records belong to the parent
         self.deserializing.current = None
-        self._taking = threading.RLock()
+        self._taking = RLock()
 
     def _take(self, most: int, sink: Callable[[list[Record]], object]) -> int:
         if self.deserializing.resume_ms and self.deserializing.resume_ms <= monotonic_ms():

@@ -15,7 +15,7 @@ _OUTAGE_MS = 4_000
 """A close that takes this long has waited for the brokers in vain."""
 
 
-class _NotifyingMonitor(Monitor):  # type: ignore[misc]  # typeshed marks RLock as final
+class _NotifyingMonitor(Monitor):
     on_change: Callable[[], None]
 
     def notify_all(self) -> None:

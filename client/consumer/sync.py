@@ -42,6 +42,7 @@ from ringlog.client.record import Record, V_co
 from ringlog.client.runtime.arguments import check_timeout
 from ringlog.client.runtime.config import check_function, check_number
 from ringlog.client.runtime.credentials import CredentialsSource
+from ringlog.client.runtime.green import let_others_run
 from ringlog.client.runtime.signal_safe import Monitor, ReentryGuard
 from ringlog.storage.types import TopicPartition
 
@@ -240,6 +241,7 @@ class Consumer(ConsumerCore, Generic[V_co]):
             InvalidArgument: The timeout is negative, or nothing is assigned.
             ClientClosed, ClientForked.
         """
+        let_others_run()
         return self._run(self._do_poll(timeout, max_records, threading.current_thread()))
 
     def __iter__(self) -> Iterator[Record[V_co]]:

@@ -157,9 +157,11 @@ class Engine:
     The private methods are not thread-safe.
     """
 
+    _supports_gevent = False
+
     def __init__(self, config: ClientConfig, rng: random.Random | None = None) -> None:
         """Create an unconnected engine. `rng` is used for jitter and for choosing brokers."""
-        check_runtime()
+        check_runtime(supports_gevent=self._supports_gevent)
         self.config = config
         self._rng = rng or new_rng()
         self.network = self._new_network_client(MetadataCache())

@@ -38,6 +38,7 @@ from ringlog.client.network.engine import (
     monotonic_ms,
     request_of,
 )
+from ringlog.client.network.poller import new_poller
 from ringlog.client.network.pool import no_broker_error
 from ringlog.client.network.probe import ProbeState, connect_failure_reason, probe_address
 from ringlog.client.network.requests import Request, Response, Route
@@ -72,6 +73,8 @@ os.register_at_fork(after_in_child=_after_fork_in_child)
 
 class Client(Engine):
     """An engine with an I/O thread, which starts on the first call."""
+
+    _supports_gevent = True
 
     def __init__(self, config: ClientConfig, rng: random.Random | None = None) -> None:
         super().__init__(config, rng)
@@ -225,7 +228,8 @@ class Client(Engine):
         if self.forked:
             raise forked_error()
         if self._thread is None and self._failure is None:
-            check_runtime()  # check again: a server may monkey-patch after loading and forking
+            # Check again: a server may monkey-patch after loading and forking.
+            check_runtime(supports_gevent=True)
             try:
                 begun = self._start_thread()
             except OSError as error:
@@ -275,7 +279,7 @@ class Client(Engine):
             return
         enter_io_thread()
         ended: RinglogError = closed_error()
-        self._poller = zmq.Poller()
+        self._poller = new_poller()
         self._poller.register(self._wake_in.fileno(), zmq.POLLIN)
         try:
             while not self._stopping:

@@ -177,8 +177,8 @@ class Accumulator:
         """Held while a record is added on the slow path."""
         self._is_busy = False
         """True while the lock's holder is changing state. Used to detect re-entrant sends."""
-        self._thread_wait = threading.local()
-        """Per-thread storage whose `ticket` attribute is the thread's latest wait for space."""
+        self._tickets: dict[int, Ticket] = {}
+        """The ticket of each thread that waits for space, by thread ID."""
         self._owner = owner
         self._on_opened = on_opened
         self._on_buffer_full = on_buffer_full
@@ -224,9 +224,10 @@ class Accumulator:
         ticket = Ticket(waiter)
         # If this send has interrupted a waiting send on the same thread, it must go first: the
         # interrupted one cannot use the space that it is granted until this one returns.
-        ticket.is_urgent = self.pool.has(getattr(self._thread_wait, "ticket", None))
+        thread_id = threading.get_ident()
+        ticket.is_urgent = self.pool.has(self._tickets.get(thread_id))
         if not ticket.is_urgent:
-            self._thread_wait.ticket = ticket
+            self._tickets[thread_id] = ticket
         try:
             while (delivery := self.offer(topic, partition, record, ticket)) is None:
                 if not signal_safe.acquire(waiter, (until_ms - self._clock()) / 1000):
@@ -235,6 +236,9 @@ class Accumulator:
         except BaseException:
             self.leave(ticket)  # not `finally`: Ctrl-C may interrupt the call above
             raise
+        finally:
+            if not ticket.is_urgent:
+                self._tickets.pop(thread_id, None)
         if delivery is None:
             raise self.full_error()
         return delivery

@@ -147,7 +147,7 @@ class BatchProducer(NotCopyable):
         is_plain = connections.credentials is None and not connections.standby_servers
         if config.transactional_id is not None:
             self._transactional_id = TransactionalId(self._client, self._agent)
-            self._turn = threading.Lock()
+            self._turn = signal_safe.Lock()
             refuse_plain_sends(self)
         elif is_plain and config.enable_idempotence and config.wire_acks == ACKS_ALL:
             self._agent.lone = LoneSender(self._client, self._agent)

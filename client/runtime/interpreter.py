@@ -2,7 +2,8 @@
 
 - The GIL must be enabled. Lock-free code such as `client.producer.batch` would otherwise lose
   records.
-- Threads must not be patched by gevent or eventlet, or the first call would hang forever.
+- Threads must be real, or the first call would hang forever. Only the synchronous clients also
+  run under gevent (see `green`), if it has patched everything that they wait in.
 - The interpreter must not be shutting down, because no threads run then.
 
 The checks do not run at import time, because an extension module may enable the GIL later, and
@@ -15,9 +16,12 @@ import sys
 import threading
 
 from ringlog.client.errors import UnsupportedRuntime
+from ringlog.client.runtime.green import is_green
+
+_WAITING_MODULES = ("queue", "select", "socket", "time")
 
 
-def check_runtime() -> None:
+def check_runtime(*, supports_gevent: bool = False) -> None:
     """Raise UnsupportedRuntime if the GIL is off, threads are patched or Python is exiting."""
     check_not_finalizing()
     if not getattr(sys, "_is_gil_enabled", lambda: True)():
@@ -25,12 +29,24 @@ def check_runtime() -> None:
             "this Python runs without the GIL, which ringlog needs to avoid losing records",
             hint="start Python with PYTHON_GIL=1 or -X gil=1, or use a build with the GIL",
         )
-    if patched := _patched():
+    if supports_gevent and is_green():
+        _check_fully_patched()
+    elif patched := _patched():
         raise UnsupportedRuntime(
-            f"{patched}, but ringlog needs real threads and would hang on its first call",
-            hint="run without monkey-patching: use the asyncio clients, or real threads as "
-            "with gunicorn -k gthread or Celery -P threads; or keep it, and use kafka-python on "
-            "the broker's Kafka listener (--kafka-listen)",
+            f"{patched}, so this part of ringlog would hang on its first call",
+            hint="run without monkey-patching, or use the synchronous clients with gevent's "
+            "monkey.patch_all() and its default arguments",
+        )
+
+
+def _check_fully_patched() -> None:
+    monkey = sys.modules.get("gevent.monkey")
+    missing = [name for name in _WAITING_MODULES if not (monkey and monkey.is_module_patched(name))]
+    if missing:
+        raise UnsupportedRuntime(
+            f"gevent has patched threading but not {', '.join(missing)}, so ringlog would hang",
+            hint="call monkey.patch_all() with its default arguments, or run without "
+            "monkey-patching",
         )
 
 

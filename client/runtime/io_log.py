@@ -10,11 +10,14 @@ are dropped, so that a stuck handler neither exhausts memory nor delays the clie
 
 import atexit
 import contextlib
+import contextvars
 import logging
 import os
 import queue
 import sys
 import threading
+
+from ringlog.client.runtime.green import is_green
 
 MAX_LINES = 1_000
 EXIT_S = 1.0
@@ -22,7 +25,8 @@ EXIT_S = 1.0
 
 log = logging.getLogger("ringlog.client")
 
-_thread_state = threading.local()
+_is_io_thread = contextvars.ContextVar("is_io_thread", default=False)
+"""Unlike a `threading.local` from before gevent's patching, this is separate for each greenlet."""
 
 
 class _Writer:
@@ -33,6 +37,7 @@ class _Writer:
     """
 
     def __init__(self) -> None:
+        self.is_green = is_green()
         self._lines: queue.SimpleQueue[logging.LogRecord | threading.Event] = queue.SimpleQueue()
         self._thread: threading.Thread | None = None
 
@@ -80,7 +85,10 @@ _writer = _Writer()
 
 def enter_io_thread() -> None:
     """Mark the calling thread as an I/O thread, whose log records are queued."""
-    _thread_state.is_io = True
+    global _writer  # noqa: PLW0603  waiting in a native queue would block every greenlet
+    if is_green() and not _writer.is_green:
+        _writer = _Writer()
+    _is_io_thread.set(True)
 
 
 def flush(timeout: float = EXIT_S) -> None:
@@ -89,7 +97,7 @@ def flush(timeout: float = EXIT_S) -> None:
 
 
 def _queue_if_io_thread(line: logging.LogRecord) -> bool:
-    if not getattr(_thread_state, "is_io", False):
+    if not _is_io_thread.get():
         return True
     _writer.enqueue(line)
     return False
@@ -98,7 +106,7 @@ def _queue_if_io_thread(line: logging.LogRecord) -> bool:
 def _after_fork_in_child() -> None:
     global _writer  # noqa: PLW0603  the parent's writer thread does not survive the fork
     _writer = _Writer()
-    _thread_state.is_io = False
+    _is_io_thread.set(False)
 
 
 log.addFilter(_queue_if_io_thread)

@@ -9,6 +9,7 @@
 - `Monitor` replaces `threading.Condition`, whose `__exit__` is Python code: a Ctrl-C just before
   the release leaves the lock held forever. An `RLock` is always held inside `with` and free
   afterwards.
+- `Lock`, `RLock` and `Monitor` work under gevent even if they were created before it patched.
 """
 
 import _thread
@@ -18,13 +19,17 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from operator import attrgetter
+from typing import Any
+
+from ringlog.client.runtime.green import is_green
 
 SIGNAL_CHECK_S = 0.25
 
 _clock_s = time.monotonic  # noqa: TID251 lock timeouts use this clock
 
 
-def acquire(lock: threading.Lock, timeout: float | None) -> bool:
+def acquire(lock: "threading.Lock | Lock", timeout: float | None) -> bool:
     """Acquire `lock` within `timeout` seconds (None for no limit). Return True on success."""
     if threading.get_ident() != threading.main_thread().ident:
         return lock.acquire(timeout=-1 if timeout is None else max(0.0, timeout))
@@ -76,7 +81,7 @@ class ReentryGuard:
                 self._inside.discard(me)
 
 
-class RLock(_thread.RLock):  # type: ignore[misc]  # final in typeshed, but not in CPython
+class _NativeRLock(_thread.RLock):  # type: ignore[misc]  # final in typeshed, but not in CPython
     """A reentrant lock that `with` releases wherever a signal handler raises an exception."""
 
     if sys.version_info[:2] == (3, 14):
@@ -89,16 +94,86 @@ class RLock(_thread.RLock):  # type: ignore[misc]  # final in typeshed, but not 
             raise AssertionError
 
 
-class Monitor(RLock):  # type: ignore[misc]  # typeshed marks RLock as final
+class Lock:
+    """A lock that replaces its native lock with gevent's at the first use after patching.
+
+    A native lock would block all greenlets, and a reentrant one would admit them all at once.
+
+    The methods are properties that return those of the inner lock. No Python code, where a signal
+    handler could raise, therefore runs after acquiring or before releasing.
+    """
+
+    def __init__(self) -> None:
+        self._get_ident = threading.get_ident
+        self._is_green = is_green()
+        self._inner = self._new_inner()
+
+    def _new_inner(self) -> Any:  # noqa: ANN401 the lock types share no base class
+        return threading.Lock()
+
+    def _on_patched(self) -> None:
+        self._get_ident = threading.get_ident
+        if is_green() and not self._is_green:  # a debugger's patch changes nothing
+            self._is_green = True
+            self._inner = self._new_inner()
+
+    @property
+    def acquire(self) -> Callable[..., bool]:
+        """The inner lock's `acquire`."""
+        if self._get_ident is not threading.get_ident:
+            self._on_patched()
+        return self._inner.acquire  # type: ignore[no-any-return]  # see `_new_inner`
+
+    @property
+    def __enter__(self) -> Callable[[], bool]:
+        if self._get_ident is not threading.get_ident:
+            self._on_patched()
+        return self._inner.__enter__  # type: ignore[no-any-return]  # see `_new_inner`
+
+    @property
+    def __exit__(self) -> Callable[..., None]:  # noqa: PLE0302 it returns the method
+        # `with` looks up both methods before it acquires, in an order that depends on the version.
+        if self._get_ident is not threading.get_ident:
+            self._on_patched()
+        return self._inner.__exit__  # type: ignore[no-any-return]  # see `_new_inner`
+
+    release = property(attrgetter("_inner.release"))
+
+
+class RLock(Lock):
+    """A reentrant `Lock`."""
+
+    def _new_inner(self) -> Any:  # noqa: ANN401 the lock types share no base class
+        return threading.RLock() if self._is_green else _NativeRLock()
+
+    # `threading.Condition` uses these three.
+
+    def _is_owned(self) -> bool:
+        return bool(self._inner._is_owned())  # noqa: SLF001 as in `Condition`
+
+    def _release_save(self) -> object:
+        return self._inner._release_save()  # noqa: SLF001 as in `Condition`
+
+    def _acquire_restore(self, state: object) -> None:
+        self._inner._acquire_restore(state)  # noqa: SLF001 as in `Condition`
+
+
+def new_condition() -> threading.Condition:
+    """Return a standard condition variable, for use in `with`, that survives gevent's patching."""
+    return threading.Condition(RLock())  # type: ignore[arg-type]  # it has the same methods
+
+
+class Monitor(RLock):
     """A signal-safe condition variable that is its own reentrant lock."""
 
     def __init__(self) -> None:
+        super().__init__()
         self._waiters: list[threading.Lock] = []
 
     @property
     def is_owned(self) -> bool:
         """True if the calling thread holds the lock."""
-        return self._is_owned()  # type: ignore[attr-defined,no-any-return]  # as in `Condition`
+        return self._is_owned()
 
     def wait(self, timeout: float | None = None) -> bool:
         """Release the lock until notified or timed out. The lock must be held exactly once."""

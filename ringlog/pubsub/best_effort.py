@@ -2,11 +2,11 @@
 
 import logging
 import math
-import threading
 from collections import deque
 from collections.abc import Callable, Mapping
 from time import monotonic
 
+from ringlog.client.runtime.signal_safe import new_condition
 from ringlog.pubsub.workers import Workers
 
 log = logging.getLogger(__name__)
@@ -27,7 +27,7 @@ class Outbox:
     def __init__(self, workers: Workers, send: Callable[[bytes, Mapping[str, str]], float]) -> None:
         self._workers = workers
         self._send = send
-        self._changed = threading.Condition()
+        self._changed = new_condition()
         self._messages: deque[tuple[bytes, Mapping[str, str]]] = deque()
         self._bytes = 0
         self._draining = False

@@ -9,6 +9,8 @@ from concurrent.futures import Future
 from time import monotonic
 from typing import TypeVar
 
+from ringlog.client.runtime.signal_safe import new_condition
+
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
@@ -21,7 +23,7 @@ class Workers:
     """A few threads that run calls when they are due. The threads exist only while needed."""
 
     def __init__(self) -> None:
-        self._changed = threading.Condition()
+        self._changed = new_condition()
         self._calls: list[tuple[float, int, Callable[[], object]]] = []
         self._order = itertools.count()
         self._threads = self._busy = 0

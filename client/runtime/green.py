@@ -1,0 +1,26 @@
+"""Support for gevent, whose monkey-patching turns the clients' threads into greenlets.
+
+A server may patch after it has imported ringlog and created clients, as `gunicorn --preload` does.
+The synchronous clients therefore follow these rules:
+
+- Wait only in what gevent patches: locks, queues, sockets, `select.poll` and `time.sleep`. Look
+  them up in their modules at the time of use. For ZeroMQ sockets, use `client.network.poller`.
+- A lock that is created before a client's first call comes from `signal_safe`. Do not create a
+  queue or a `threading.local` that early.
+- A call that an application may repeat until it has a result calls `let_others_run`, because the
+  I/O thread runs only while all other greenlets wait.
+"""
+
+import threading
+import time
+
+
+def is_green() -> bool:
+    """Return True if gevent has patched `threading`. This may change, so do not cache it."""
+    return getattr(threading.get_ident, "__module__", None) == "gevent.thread"
+
+
+def let_others_run() -> None:
+    """Yield to the other greenlets. Does nothing with real threads."""
+    if is_green():
+        time.sleep(0)  # noqa: TID251 this only yields
