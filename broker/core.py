@@ -32,9 +32,9 @@ from ringlog.broker.handlers.mirror_local import read_local_sources
 from ringlog.broker.handlers.offsets import DeleteRecordsHandler, ListOffsetsHandler
 from ringlog.broker.handlers.plans import PlanHandlers
 from ringlog.broker.handlers.produce import ProduceHandler
-from ringlog.broker.handlers.quotas import ThrottledHandlers
-from ringlog.broker.handlers.read_only import guard_changes, guard_produce
-from ringlog.broker.handlers.record_checks import RecordChecker
+from ringlog.broker.handlers.produce_admission import ProduceAdmission
+from ringlog.broker.handlers.quotas import ThrottledFetch
+from ringlog.broker.handlers.read_only import guard_changes
 from ringlog.broker.handlers.replica_recovery import replica_handlers
 from ringlog.broker.handlers.schedule import prepare_schedule_handler
 from ringlog.broker.handlers.topics import TopicHandlers
@@ -102,10 +102,10 @@ class BrokerCore:
             runtime,
             self.partitions,
             context.registry,
+            self.site,
             max_unstored_bytes=config.max_unflushed_bytes,
             memory_bytes=config.max_memory_topic_bytes,
         )
-        self.checker = RecordChecker(runtime)
         self._fair_queue = FairQueue(runtime, threads=config.worker_threads)
         self._fetch = self._make_fetch()
         self._delete_records = DeleteRecordsHandler(runtime, self.partitions)
@@ -120,6 +120,8 @@ class BrokerCore:
         self._groups = GroupService(context, self.partitions, cluster.routing, clock, self.site)
         self.group_contexts = self._groups.contexts
         self.transactions = TransactionService(context, self.partitions, self._groups, self.site)
+        gate = TransactionGate(self.transactions.leaders, self.site)
+        self.admission = ProduceAdmission(context, gate, self._produce)
         self.schedules = self._make_schedules()
         self._monitor = self._make_monitor()
         self.status = ClusterHandlers(context, cluster, self.site, self._monitor.reports)
@@ -248,13 +250,9 @@ class BrokerCore:
         """Return the handler of each API except Versions, which the server handles itself."""
         topics, broker = self._topic_handlers, self._broker_handlers
         cluster, plans = self.status, self._plan_handlers
-        append = guard_produce(self._produce.handle, self.site)
-        gate = TransactionGate(self._runtime, self.transactions.leaders, self.site, append)
-        produce = self.checker.before(gate.produce)
         fetch: Handler = self._fetch.handle
         if self._context.authorizer is not None:
-            throttled = ThrottledHandlers(self._context, produce, self._fetch)
-            produce, fetch = throttled.produce, throttled.fetch
+            fetch = ThrottledFetch(self._context, self._fetch).fetch
         table: dict[ApiKey, Handler] = {
             ApiKey.METADATA: self._metadata.metadata,
             ApiKey.CREATE_TOPIC: topics.create,
@@ -263,7 +261,7 @@ class BrokerCore:
             ApiKey.ALTER_TOPIC: topics.alter,
             ApiKey.ADD_PARTITIONS: topics.add_partitions,
             ApiKey.INIT_PRODUCER_ID: broker.init_producer_id,
-            ApiKey.PRODUCE: produce,
+            ApiKey.PRODUCE: self.admission.handle,
             ApiKey.FETCH: fetch,
             ApiKey.LIST_OFFSETS: ListOffsetsHandler(
                 self._runtime, self.transactions.leaders, self._fair_queue
@@ -356,6 +354,7 @@ class BrokerCore:
 
     def _stop_periodic_work(self) -> None:
         self._stopped = True
+        self.admission.is_stopping = True
         self.site.stop()
         self._leadership.stop()
         self._scrubber.stop()

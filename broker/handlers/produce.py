@@ -1,4 +1,4 @@
-"""The Produce handler: append batches, and respond once each has succeeded or failed.
+"""The second half of the Produce path: append batches, and respond once each has a result.
 
 | acks | A batch succeeds when it is                       | A duplicate             |
 |------|---------------------------------------------------|-------------------------|
@@ -19,6 +19,7 @@
 - A batch is rejected if a majority would need a follower with a full disk, because deletions that
   free space would queue behind it. Followers keep storing down to half of their reserve, so batches
   appended earlier still commit.
+- On a paired site, the role is checked at the append, and the lease again before the response.
 """
 
 from collections.abc import Callable
@@ -26,13 +27,14 @@ from contextlib import suppress
 
 import msgspec
 
+from ringlog.broker.cluster.site import SiteGuard
 from ringlog.broker.groups.internal_topics import reject_internal_name
-from ringlog.broker.handlers.record_checks import CheckedPartition
+from ringlog.broker.handlers.produce_call import NO_DATA, NO_RESULT, Batch, ProduceCall
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition, Produced
 from ringlog.broker.runtime.error_codes import broker_error
-from ringlog.broker.runtime.interface import Reply, Runtime, Timer
-from ringlog.broker.runtime.metrics import CoreMetrics, Durations
+from ringlog.broker.runtime.interface import Runtime, Timer
+from ringlog.broker.runtime.metrics import Durations
 from ringlog.broker.scheduled.full_disk import reserve_share_of
 from ringlog.client.errors import (
     BatchTooLarge,
@@ -49,14 +51,13 @@ from ringlog.client.errors import (
 )
 from ringlog.client.protocol.messages import (
     ACKS_ALL,
-    ProduceRequest,
-    ProduceResponse,
     ProduceResult,
     StampedResult,
 )
 from ringlog.registry.errors import FeatureRefused
 from ringlog.registry.features import ONE_GROUP_COPIES, check_brokers
 from ringlog.registry.interface import Registry
+from ringlog.registry.model import INTERNAL_PREFIX
 from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import BatchHeader, read_header
 from ringlog.storage.records.codec import MAX_TIMESTAMP
@@ -66,7 +67,8 @@ from ringlog.storage.records.validation import CheckResult
 MAX_COMMIT_WAITS = 10_000
 """Maximum number of batches per partition that may wait for a commit."""
 
-MAX_TIMEOUT_MS = 600_000
+EXPIRY_PAUSE_MS = 20
+"""The least time between two searches for requests that have timed out."""
 
 SMALL_REQUEST_BYTES = 128 << 10
 """Smaller requests are written only after the reactor has read the others that are waiting.
@@ -98,77 +100,36 @@ def _unknown_outcome(cause: str, hint: str = "") -> RequestTimedOut:
     )
 
 
-class _Request:
-    """Collects the results of one Produce request."""
-
-    __slots__ = ("_metrics", "_reply", "_timer", "pending", "results")
-
-    def __init__(self, reply: Reply, count: int, metrics: CoreMetrics) -> None:
-        self._reply = reply
-        self._metrics = metrics
-        self._timer: Timer | None = None
-        self.results: list[ProduceResult | None] = [None] * count
-        # The extra count is the handler's. It delays the response until all batches are dispatched.
-        self.pending = count + 1
-
-    def put(self, index: int, result: ProduceResult) -> None:
-        """Set the result of one batch, unless it already has one, for example after a timeout."""
-        if self.results[index] is None:
-            self.results[index] = result
-            self.complete_one()
-
-    def complete_one(self) -> None:
-        """Decrement the pending count, and send the response when it reaches zero."""
-        self.pending -= 1
-        if self.pending == 0:
-            if self._timer is not None:
-                self._timer.cancel()
-            # Every result is set by now. The filter only narrows the type.
-            self._reply.send(ProduceResponse(list(filter(None, self.results))))
-
-    def expire_at(self, runtime: Runtime, deadline_ms: int) -> None:
-        """Respond at `deadline_ms`, with an unknown outcome for the batches still pending."""
-        self._timer = runtime.call_at(deadline_ms, self._expired)
-
-    def _expired(self) -> None:
-        error = _unknown_outcome("timed out waiting for the acknowledgement").info()
-        self._metrics.produce_timeouts += 1
-        for index, result in enumerate(self.results):
-            if result is None:
-                self.put(index, ProduceResult(-1, -1, error))
-
-
 class _BatchWait(msgspec.Struct):
     """A batch that waits to be stored or committed, depending on `acks`."""
 
-    request: _Request
-    index: int
+    handler: "ProduceHandler"
+    call: ProduceCall
+    batch: Batch
     partition: Partition
-    base_offset: int
-    append_time_ms: int = -1
+    result: ProduceResult
+    """The batch's result if the wait succeeds."""
     durations: Durations | None = None
     began_s: float = 0.0
-    rejection: ProduceResult | None = None
-    """The result to send instead of an offset."""
 
     def on_complete(self, error: BrokerError | None) -> None:
         """Set the batch's result: its offset, or an error that is true of an appended batch."""
-        log_start = self.partition.log.log_start
-        if error is None:
-            result = self.rejection or ProduceResult(self.base_offset, log_start)
-            if self.append_time_ms >= 0:
-                result = StampedResult(self.base_offset, log_start, None, -1, self.append_time_ms)
-            if self.durations:
-                self.durations.add_since(self.began_s)
-        else:
+        result = self.result
+        if error is not None:
             if not isinstance(error, _VALID_AFTER_APPEND):
                 error = _unknown_outcome(error.cause, error.hint)
-            result = ProduceResult(-1, log_start, error.info())
-        self.request.put(self.index, result)
+            result = ProduceResult(-1, self.partition.log.log_start, error.info())
+        elif result.error is None:
+            result.log_start = self.partition.log.log_start
+            if self.durations is not None:
+                self.durations.add_since(self.began_s)
+        if self.batch.result is NO_RESULT:  # otherwise the request has timed out
+            self.batch.result = result
+            self.handler.count_down(self.call)
 
 
 class ProduceHandler:
-    """Handles the Produce requests that `RecordChecker` passes on."""
+    """Appends the requests that `ProduceAdmission` passes on."""
 
     produce_scheduled: Callable[[Partition, CheckResult, int], Produced]
     """Appends to a companion topic. The core sets it."""
@@ -178,6 +139,7 @@ class ProduceHandler:
         shell: Runtime,
         partitions: PartitionManager,
         registry: Registry,
+        site: SiteGuard,
         *,
         max_unstored_bytes: int,
         memory_bytes: int,
@@ -187,99 +149,57 @@ class ProduceHandler:
         """The partitions to which small requests have appended in this event-loop iteration."""
         self._partitions = partitions
         self._registry = registry
+        self._site = site
+        self._deadlines: dict[ProduceCall, int] = {}
+        """The requests that wait for their batches. They share one timer."""
+        self._timer: Timer | None = None
+        self._timer_ms = 0
         self._metrics = partitions.metrics
         self._max_unstored_bytes = max_unstored_bytes
         self._slack_bytes = MEMORY_SLACK_BYTES + memory_bytes // MEMORY_SLACK_DIVISOR
 
-    def handle(
-        self, request: ProduceRequest, frames: list[memoryview], reply: Reply, now_ms: int
-    ) -> None:
-        """Append the request's batches, and respond when `acks` is satisfied."""
-        response = _Request(reply, len(frames), self._metrics)
+    def append(self, call: ProduceCall) -> None:
+        """Append the request's checked batches, and respond when `acks` is satisfied."""
+        now_ms = self._runtime.now_ms()
+        call.is_site_paired = self._site.current() is not None
+        call.pending = 1  # holds back the response until all batches are dispatched
         touched: dict[Partition, None] = {}
         refused: dict[tuple[str, int], BrokerError] = {}
-        for index, target in enumerate(request.partitions):
-            assert isinstance(target, CheckedPartition)
-            key = (target.topic, target.partition)
+        in_sequence = 0
+        for index, batch in enumerate(call.batches):
+            if call.is_site_paired and (read_only := self._site.write_error(batch.topic)):
+                batch.result = ProduceResult(-1, -1, read_only.info())
+                continue
+            checked = call.checked[index]
+            key = (batch.topic, batch.partition)
             partition = None
             try:
-                if refusal := refused.get(key) or target.refusal:
+                if refusal := refused.get(key) or batch.refusal:
                     raise refusal
-                reject_internal_name(target.topic)
-                partition = self._partitions.find(target.topic, target.topic_uuid, target.partition)
-                produced = self._append(partition, target.checked, now_ms)
+                if batch.topic.startswith(INTERNAL_PREFIX):
+                    reject_internal_name(batch.topic)
+                partition = self._partitions.find(batch.topic, batch.topic_uuid, batch.partition)
+                produced = self._append_batch(partition, checked, now_ms)
             except (BrokerError, StorageError) as error:
                 failure = broker_error(error)
                 if failure.retriable:
                     refused[key] = failure
-                self._metrics.refused_batches += 1
-                result = ProduceResult(
-                    -1, -1, failure.info(), _limit(failure, partition, target.checked, now_ms)
-                )
-                if partition is not None and _repeats_first_sequence(failure, request, target):
-                    partition.await_commit(
-                        partition.log.end,
-                        _BatchWait(response, index, partition, -1, rejection=result),
-                    )
-                    continue
-                if request.acks and isinstance(failure, NotLeader | LeaderNotAvailable):
-                    self._redirect_after_transfer(response, index, target)
-                response.put(index, result)
+                limit = _limit(failure, partition, checked, now_ms)
+                self._reject(call, batch, partition, failure, limit)
                 continue
             touched[partition] = None
-            self._acknowledge(response, index, partition, produced, request.acks)
-        self._write(touched, is_small=sum(map(len, frames)) < SMALL_REQUEST_BYTES)
-        if response.pending > 1:
-            timeout_ms = min(request.timeout_ms, MAX_TIMEOUT_MS)
-            response.expire_at(self._runtime, self._runtime.monotonic_ms() + timeout_ms)
-        response.complete_one()
+            batch.data = NO_DATA
+            if produced.is_first:
+                batch.first_header = checked.header
+            else:
+                in_sequence += 1
+            self._acknowledge(call, batch, partition, produced)
+        call.checked.clear()
+        if in_sequence == len(call.batches):
+            call.on_appended()
+        self._write_and_wait(call, touched)
 
-    def _acknowledge(
-        self, response: _Request, index: int, partition: Partition, produced: Produced, acks: int
-    ) -> None:
-        place = produced.base_offset, produced.append_time_ms
-        if acks == 0:
-            # Return no offset, since an uncommitted offset may yet go to another record.
-            response.put(index, ProduceResult(-1, partition.log.log_start))
-        elif acks == ACKS_ALL:
-            durations = self._metrics.commit_durations
-            began_s = durations.clock_s() if durations else 0.0
-            wait = _BatchWait(response, index, partition, *place, durations, began_s)
-            partition.await_commit(produced.end, wait)
-        else:
-            partition.await_stored(produced.end, _BatchWait(response, index, partition, *place))
-
-    def _redirect_after_transfer(
-        self, response: _Request, index: int, target: CheckedPartition
-    ) -> None:
-        def redirect() -> None:
-            try:
-                self._partitions.find(target.topic, target.topic_uuid, target.partition)
-            except BrokerError as error:
-                response.results[index] = ProduceResult(-1, -1, error.info())
-            response.complete_one()
-
-        hosted = self._partitions.topics.get(target.topic)
-        slot = None if hosted is None else hosted.slots.get(target.partition)
-        if slot is not None and slot.partition is not None:
-            response.pending += slot.partition.group.await_successor(redirect)
-
-    def _write(self, partitions: dict[Partition, None], *, is_small: bool) -> None:
-        if not is_small:
-            for partition in partitions:
-                partition.pump()
-        elif partitions:
-            if not self._unwritten:  # due timers run at the end of the event-loop iteration
-                self._runtime.call_at(self._runtime.monotonic_ms(), self._write_small_requests)
-            self._unwritten.update(partitions)
-
-    def _write_small_requests(self) -> None:
-        unwritten, self._unwritten = self._unwritten, {}
-        self._write(unwritten, is_small=False)
-
-    def _append(self, partition: Partition, checked: CheckResult, now_ms: int) -> Produced:
-        if self._partitions.closing is not None:
-            raise self._partitions.closing
+    def _append_batch(self, partition: Partition, checked: CheckResult, now_ms: int) -> Produced:
         size_bytes = len(checked.batch)
         try:
             self._check_limits(partition, size_bytes)
@@ -299,6 +219,120 @@ class ProduceHandler:
         topic.bytes_in += size_bytes
         self._partitions.note_appended(partition, size_bytes)
         return produced
+
+    def _acknowledge(
+        self, call: ProduceCall, batch: Batch, partition: Partition, produced: Produced
+    ) -> None:
+        if call.acks == 0:
+            # Return no offset, since an uncommitted offset may yet go to another record.
+            batch.result = ProduceResult(-1, partition.log.log_start)
+            return
+        if produced.append_time_ms < 0:
+            result = ProduceResult(produced.base_offset, -1)
+        else:
+            result = StampedResult(produced.base_offset, -1, append_time_ms=produced.append_time_ms)
+        wait = _BatchWait(self, call, batch, partition, result)
+        call.pending += 1
+        if call.acks != ACKS_ALL:
+            partition.await_stored(produced.end, wait)
+            return
+        if (durations := self._metrics.commit_durations) is not None:
+            wait.durations = durations
+            wait.began_s = durations.clock_s()
+        partition.await_commit(produced.end, wait)
+
+    def _reject(
+        self,
+        call: ProduceCall,
+        batch: Batch,
+        partition: Partition | None,
+        failure: BrokerError,
+        limit: int,
+    ) -> None:
+        self._metrics.refused_batches += 1
+        result = ProduceResult(-1, -1, failure.info(), limit)
+        if partition is not None and _repeats_first_sequence(failure, call, batch):
+            call.pending += 1
+            wait = _BatchWait(self, call, batch, partition, result)
+            partition.await_commit(partition.log.end, wait)
+            return
+        batch.result = result
+        if call.acks and isinstance(failure, NotLeader | LeaderNotAvailable):
+            self._redirect_after_transfer(call, batch)
+
+    def _redirect_after_transfer(self, call: ProduceCall, batch: Batch) -> None:
+        def redirect() -> None:
+            try:
+                self._partitions.find(batch.topic, batch.topic_uuid, batch.partition)
+            except BrokerError as error:
+                batch.result = ProduceResult(-1, -1, error.info())
+            self.count_down(call)
+
+        hosted = self._partitions.topics.get(batch.topic)
+        slot = None if hosted is None else hosted.slots.get(batch.partition)
+        if slot is not None and slot.partition is not None:
+            call.pending += slot.partition.group.await_successor(redirect)
+
+    # -- From the append to the response -------------------------------------------------
+
+    def _write_and_wait(self, call: ProduceCall, partitions: dict[Partition, None]) -> None:
+        now_ms = self._runtime.monotonic_ms()
+        if call.size_bytes >= SMALL_REQUEST_BYTES:
+            for partition in partitions:
+                partition.pump()
+        elif partitions:
+            if not self._unwritten:  # due timers run at the end of the event-loop iteration
+                self._runtime.call_at(now_ms, self._write_small_requests)
+            self._unwritten |= partitions
+        if call.pending == 1:
+            self.count_down(call)
+            return
+        call.pending -= 1
+        deadline_ms = now_ms + call.timeout_ms
+        self._deadlines[call] = deadline_ms
+        if self._timer is None or deadline_ms < self._timer_ms:
+            self._set_timer(deadline_ms)
+
+    def _write_small_requests(self) -> None:
+        unwritten, self._unwritten = self._unwritten, {}
+        for partition in unwritten:
+            partition.pump()
+
+    def count_down(self, call: ProduceCall) -> None:
+        """Count one of the events that a request waits for, and respond after the last."""
+        call.pending -= 1
+        if call.pending:
+            return
+        self._deadlines.pop(call, None)
+        if call.is_site_paired:
+            for batch in call.batches:
+                if batch.result.error is None and (lapse := self._site.lease_error(batch.topic)):
+                    error = _unknown_outcome(lapse.cause, lapse.hint)
+                    batch.result = ProduceResult(-1, -1, error.info())
+        call.respond()
+
+    def _set_timer(self, due_ms: int) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = self._runtime.call_at(due_ms, self._expire)
+        self._timer_ms = due_ms
+
+    def _expire(self) -> None:
+        """Give an unknown outcome to the waiting batches of the requests that have timed out."""
+        self._timer = None
+        now_ms = self._runtime.monotonic_ms()
+        error = _unknown_outcome("timed out waiting for the acknowledgement").info()
+        for call in [call for call, due_ms in self._deadlines.items() if due_ms <= now_ms]:
+            self._deadlines.pop(call, None)
+            self._metrics.produce_timeouts += 1
+            for batch in call.batches:
+                if batch.result is NO_RESULT:
+                    batch.result = ProduceResult(-1, -1, error)
+                    self.count_down(call)
+        if self._deadlines:
+            self._set_timer(max(min(self._deadlines.values()), now_ms + EXPIRY_PAUSE_MS))
+
+    # -- Limits --------------------------------------------------------------------------
 
     def _check_feature_level(self, batch: memoryview) -> None:
         """Keep one-group copies from brokers whose compaction would remove the originals."""
@@ -325,8 +359,6 @@ class ProduceHandler:
         reserve_share: float = 0,
     ) -> None:
         """Append a batch for the mirror or a scheduler, within the limits of a produced one."""
-        if self._partitions.closing is not None:
-            raise self._partitions.closing
         try:
             self._check_limits(partition, header.size_bytes)
         except DiskFull as full:
@@ -340,13 +372,19 @@ class ProduceHandler:
         topic.bytes_in += header.size_bytes
         self._partitions.note_appended(partition, header.size_bytes)
 
-    def _check_limits(self, partition: Partition, size_bytes: int) -> None:
+    def lacks_room(self, size_bytes: int) -> bool:
+        """Return True if this many more bytes would exceed `max_unflushed_bytes`."""
         unstored = self._metrics.unstored_bytes_now
-        # A batch larger than the limit is accepted if no other bytes are unstored.
-        if unstored and unstored + size_bytes > self._max_unstored_bytes:
+        # More than the limit is accepted if no other bytes are unstored.
+        return unstored != 0 and unstored + size_bytes > self._max_unstored_bytes
+
+    def _check_limits(self, partition: Partition, size_bytes: int) -> None:
+        if self._partitions.closing is not None:
+            raise self._partitions.closing
+        if self.lacks_room(size_bytes):
             raise Busy(
-                f"{unstored} bytes are waiting to be flushed, and max_unflushed_bytes "
-                f"is {self._max_unstored_bytes}",
+                f"{self._metrics.unstored_bytes_now} bytes are waiting to be flushed, and "
+                f"max_unflushed_bytes is {self._max_unstored_bytes}",
                 hint="try again in a moment; if this persists, the disk is too slow",
             )
         if partition.commit_waits >= MAX_COMMIT_WAITS:
@@ -355,18 +393,6 @@ class ProduceHandler:
                 "to be committed",
                 hint="try again in a moment",
             )
-        self._check_space(partition, size_bytes)
-
-    def _use_reserve(
-        self, partition: Partition, size_bytes: int, share: float, full: DiskFull
-    ) -> None:
-        """Raise `full`, unless the batch fits into the share of the reserve that it may use."""
-        may_use = share > 0 and not partition.settings.in_memory
-        if not (may_use and self._partitions.space.fits_in_reserve(size_bytes, share)):
-            self._metrics.disk_full_refusals += 1
-            raise full
-
-    def _check_space(self, partition: Partition, size_bytes: int) -> None:
         if partition.settings.in_memory:
             # The free bytes do not yet account for batches that are appended but unwritten.
             free_bytes = self._partitions.files.memory_free_bytes()
@@ -391,14 +417,21 @@ class ProduceHandler:
                     "has been enough free space for a while",
                 )
 
+    def _use_reserve(
+        self, partition: Partition, size_bytes: int, share: float, full: DiskFull
+    ) -> None:
+        """Raise `full`, unless the batch fits into the share of the reserve that it may use."""
+        may_use = share > 0 and not partition.settings.in_memory
+        if not (may_use and self._partitions.space.fits_in_reserve(size_bytes, share)):
+            self._metrics.disk_full_refusals += 1
+            raise full
 
-def _repeats_first_sequence(
-    failure: BrokerError, request: ProduceRequest, target: CheckedPartition
-) -> bool:
+
+def _repeats_first_sequence(failure: BrokerError, call: ProduceCall, batch: Batch) -> bool:
     return (
         isinstance(failure, OutOfOrderSequence)
-        and request.acks == ACKS_ALL
-        and read_header(target.checked.batch).base_sequence == 0
+        and call.acks == ACKS_ALL
+        and read_header(batch.data).base_sequence == 0
     )
 
 

@@ -3,21 +3,25 @@
 To serve more APIs, add a module with a `Handlers` mapping to `served_handlers`.
 """
 
-from ringlog.broker.kafka import configs, fetch, metadata, produce, topics, transactions
+from ringlog.broker.kafka import configs, fetch, metadata, topics, transactions
 from ringlog.broker.kafka.admin import acls, reassignments, replicas, resources, users
 from ringlog.broker.kafka.calls import Call, Gateway, Handlers
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.groups import admin, classic, consumer, coordinators, offsets
-from ringlog.broker.kafka.messages.core import ApiVersion, ApiVersionsRequest, ApiVersionsResponse
+from ringlog.broker.kafka.messages.core import (
+    ApiVersion,
+    ApiVersionsRequest,
+    ApiVersionsResponse,
+    ProduceRequest,
+)
 from ringlog.broker.kafka.security import login
 
 
 def served_handlers(gateway: Gateway) -> Handlers:
-    """Return the handler of every API except ApiVersions. Called once, before the core starts."""
+    """Return the handler of every API except ApiVersions and Produce. Called once."""
     del gateway
     return {
         **login.HANDLERS,
-        **produce.HANDLERS,
         **fetch.HANDLERS,
         **metadata.HANDLERS,
         **topics.HANDLERS,
@@ -42,10 +46,9 @@ class Apis:
     def __init__(self, gateway: Gateway) -> None:
         handlers: Handlers = {**served_handlers(gateway), ApiVersionsRequest: self._api_versions}
         self.by_key = {kind.api.key: (kind, handler) for kind, handler in handlers.items()}
-        self._offered = [
-            ApiVersion(key, kind.api.min_version, kind.api.max_version)
-            for key, (kind, _) in sorted(self.by_key.items())
-        ]
+        # Produce has no coroutine. A connection passes it to `produce.begin`.
+        apis = sorted([ProduceRequest.api, *(kind.api for kind in handlers)])
+        self._offered = [ApiVersion(api.key, api.min_version, api.max_version) for api in apis]
 
     async def _api_versions(self, _request: ApiVersionsRequest, _call: Call) -> ApiVersionsResponse:
         return ApiVersionsResponse(api_keys=self._offered)

@@ -13,6 +13,8 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from functools import partial
 from typing import Any, Protocol, TypeVar, cast
 
+import msgspec
+
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.core import BrokerCore
 from ringlog.broker.handlers.topics import MAX_TIMEOUT_MS
@@ -52,6 +54,18 @@ class Disconnect(Exception):
     """Closes the connection of the request being handled. The message gives the reason."""
 
 
+class Task(msgspec.Struct):
+    """A request that has begun, and then its response."""
+
+    version: int
+    correlation_id: int
+    size_bytes: int
+    overlaps: bool = False
+    """Whether the Produce requests behind it may begin. Others always wait."""
+    coroutine: Coroutine[Any, None, schema.Message | None] | None = None
+    response: list[Buffer] | None = None
+
+
 class Client(Protocol):
     """The connection that a request arrived on."""
 
@@ -75,6 +89,15 @@ class Client(Protocol):
     @property
     def available_bytes(self) -> int:
         """The number of record bytes that a response may have now."""
+
+    def finish(self, task: Task, response: list[Buffer]) -> None:
+        """End a task with its encoded response. This never raises or begins another request."""
+
+    def resume_later(self, task: Task) -> None:
+        """Run the task's coroutine in the connection's next turn."""
+
+    def allow_overlap(self, task: Task) -> None:
+        """Let the Produce requests behind the task begin."""
 
 
 class NativeReply(Pending[M]):
@@ -160,15 +183,13 @@ class Gateway:
 class Call:
     """One Kafka request in progress."""
 
-    __slots__ = ("client", "gateway", "header", "overlaps", "user")
+    __slots__ = ("client", "gateway", "header", "user")
 
     def __init__(self, gateway: Gateway, client: Client, header: RequestHeader) -> None:
         self.user = client.user
         self.gateway = gateway
         self.client = client
         self.header = header
-        self.overlaps = False
-        """Set by a handler once the Produce requests behind it may begin. Others always wait."""
 
     def allows(self, operation: Operation, resource: Resource, name: str = "") -> bool:
         """Return True if the user has a right. Use this to filter, since nothing is audited."""
@@ -207,9 +228,7 @@ class Call:
         call.user = BROKER
         return call
 
-    def native(
-        self, request: Message, response: type[M], frames: Sequence[memoryview] = ()
-    ) -> NativeReply[M]:
+    def native(self, request: Message, response: type[M]) -> NativeReply[M]:
         """Start a native request on this broker. `response` is the type of its response."""
         del response
         gateway, key = self.gateway, API_OF[type(request)]
@@ -220,7 +239,7 @@ class Call:
             handler: NativeHandler = gateway.handlers[key]
             if gateway.authorizer is not None:
                 handler = partial(permissions.serve, gateway.authorizer, self.user, handler)
-            handler(request, list(frames), reply, gateway.context.runtime.now_ms())
+            handler(request, [], reply, gateway.context.runtime.now_ms())
         except Exception as error:
             if not is_known(error):
                 raise

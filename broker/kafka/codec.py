@@ -33,7 +33,7 @@ SEPARATE_BYTES = 4096
 _REQUEST_HEADER = struct.Struct(">hhih")
 _RESPONSE_HEADER = struct.Struct(">ii")
 _INT8, _INT16, _INT32 = (struct.Struct(f">{code}") for code in "bhi")
-_CUT_SHORT = "the message ends in the middle of a field"
+CUT_SHORT = "the message ends in the middle of a field"
 
 
 class Malformed(Exception):
@@ -66,11 +66,11 @@ def decode_header(data: Buffer) -> tuple[RequestHeader, memoryview]:
     try:
         key, version, correlation_id, size = _REQUEST_HEADER.unpack_from(data)
     except struct.error:
-        raise Malformed(_CUT_SHORT) from None
+        raise Malformed(CUT_SHORT) from None
     rest, client_id = memoryview(data)[_REQUEST_HEADER.size :], ""
     if size != -1:
         if not 0 <= size <= len(rest):
-            raise _bad_length(size, len(rest))
+            raise bad_length(size, len(rest))
         rest, client_id = rest[size:], str(rest[:size], "utf-8", "replace")
     return RequestHeader(key, version, correlation_id, client_id), rest
 
@@ -201,10 +201,10 @@ def _same(value: object) -> object:
 def _decode(kind: type[M], version: int, data: memoryview, *, has_header: bool) -> M:
     layout, items_left = _message_layout(kind, version), [MAX_ITEMS]
     try:
-        at = _skip_tags(data, 0, items_left) if has_header and layout.has_tags else 0
+        at = skip_tags(data, 0, items_left) if has_header and layout.has_tags else 0
         message: M = _read(layout, data, at, items_left)[0]
     except (struct.error, IndexError):
-        raise Malformed(_CUT_SHORT) from None
+        raise Malformed(CUT_SHORT) from None
     except UnicodeDecodeError:
         raise Malformed("a string is not UTF-8") from None
     return message
@@ -228,7 +228,7 @@ def _read(layout: _Layout, data: memoryview, at: int, items_left: list[int]) -> 
             )
         else:
             if length is None:
-                size, at = (data[at], at + 1) if data[at] < 0x80 else _read_varint(data, at)
+                size, at = (data[at], at + 1) if data[at] < 0x80 else read_varint(data, at)
                 size -= 1
             else:
                 (size,) = length.unpack_from(data, at)
@@ -241,7 +241,7 @@ def _read(layout: _Layout, data: memoryview, at: int, items_left: list[int]) -> 
                     item, at = _read(detail, data, at, items_left)
                     value.append(item)
             elif not 0 <= size <= len(data) - at:
-                raise _bad_length(size, len(data) - at)
+                raise bad_length(size, len(data) - at)
             else:
                 value = data[at : (at := at + size)]
                 if sort == _BYTES:
@@ -252,11 +252,11 @@ def _read(layout: _Layout, data: memoryview, at: int, items_left: list[int]) -> 
                     value = str(value, "utf-8")
         values.append(value)
     if has_tags:
-        at = _skip_tags(data, at, items_left) if data[at] else at + 1
+        at = skip_tags(data, at, items_left) if data[at] else at + 1
     return make(*values), at
 
 
-def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
+def read_varint(data: memoryview, at: int) -> tuple[int, int]:
     """Return an unsigned varint and the position after it. Raises IndexError if it is cut short."""
     value = 0
     for index in range(5):
@@ -269,7 +269,7 @@ def _read_varint(data: memoryview, at: int) -> tuple[int, int]:
 
 def _items(count: int, left_bytes: int, items_left: list[int]) -> range:
     if count < 0:
-        raise _bad_length(count, left_bytes)
+        raise bad_length(count, left_bytes)
     if count > left_bytes:
         raise Malformed(f"an array has {count} items, but {left_bytes} bytes are left")
     items_left[0] -= count
@@ -278,17 +278,19 @@ def _items(count: int, left_bytes: int, items_left: list[int]) -> range:
     return range(count)
 
 
-def _skip_tags(data: memoryview, at: int, items_left: list[int]) -> int:
-    count, at = _read_varint(data, at)
+def skip_tags(data: memoryview, at: int, items_left: list[int]) -> int:
+    """Return the position after the tagged fields that start at `at`."""
+    count, at = read_varint(data, at)
     for _ in _items(count, len(data) - at, items_left):
-        size, at = _read_varint(data, _read_varint(data, at)[1])
+        size, at = read_varint(data, read_varint(data, at)[1])
         if size > len(data) - at:
-            raise _bad_length(size, len(data) - at)
+            raise bad_length(size, len(data) - at)
         at += size
     return at
 
 
-def _bad_length(size: int, left_bytes: int) -> Malformed:
+def bad_length(size: int, left_bytes: int) -> Malformed:
+    """Return the error for a length that is negative or reaches past the message."""
     if size < 0:
         return Malformed(f"a field has the length {size}")
     return Malformed(f"a field has {size} bytes, but {left_bytes} are left")

@@ -17,15 +17,16 @@ import itertools
 import selectors
 import socket
 import ssl
+import struct
 from collections import deque
 from collections.abc import Callable, Coroutine
 from functools import partial
 from typing import Any
 
 from ringlog.broker.config.broker import BrokerConfig
-from ringlog.broker.kafka import codec
+from ringlog.broker.kafka import codec, produce
 from ringlog.broker.kafka.apis import Apis
-from ringlog.broker.kafka.calls import Call, Disconnect, Gateway, NativeReply
+from ringlog.broker.kafka.calls import Call, Disconnect, Gateway, NativeReply, Task
 from ringlog.broker.kafka.messages.core import ApiVersionsRequest, ProduceRequest
 from ringlog.broker.kafka.schema import Message
 from ringlog.broker.kafka.security.login import LOGIN_KEYS
@@ -46,6 +47,11 @@ PIPELINE_BYTES = 16 << 20
 REQUESTS_PER_TURN = 16
 BUFFERS_PER_WRITE = 512
 
+_PREFIX = struct.Struct(">i")
+_HEADER = struct.Struct(">hhi")
+"""The API key, the version and the correlation id."""
+_PRODUCE = ProduceRequest.api
+
 
 class Budget:
     """Counts the Kafka connections' memory in the totals that they share with native clients."""
@@ -55,38 +61,28 @@ class Budget:
         self.sessions = sessions
         self._request_bytes = 0
 
-    def admits(self, size_bytes: int) -> bool:
-        """Return True if there is room for a request and for its response.
+    def reserve(self, size_bytes: int) -> bool:
+        """Count a request and return True, if there is room for it and for its response.
 
         Room is reserved before the bytes arrive. Large requests get only half of it, so that
         clients that announce requests without sending them cannot lock out all others.
         """
         config, sessions = self.config, self.sessions
         fits_half = self._request_bytes + size_bytes <= config.max_request_bytes // 2
-        return (
+        has_room = (
             (fits_half or size_bytes <= SMALL_REQUEST_BYTES or not self._request_bytes)
             and sessions.request_bytes + size_bytes <= config.max_request_bytes
             and sessions.outbound_bytes < config.max_outbound_bytes + 2 * config.max_message_bytes
         )
+        if has_room:
+            self._request_bytes += size_bytes
+            sessions.request_bytes += size_bytes
+        return has_room
 
-    def add_request_bytes(self, size_bytes: int) -> None:
-        """Count a request, or release it if `size_bytes` is negative."""
-        self._request_bytes += size_bytes
-        self.sessions.request_bytes += size_bytes
-
-
-class _Task:
-    """A request that has begun, and then its response."""
-
-    __slots__ = ("call", "coroutine", "response", "size_bytes")
-
-    def __init__(
-        self, call: Call, coroutine: Coroutine[Any, None, Message | None], size_bytes: int
-    ) -> None:
-        self.call = call
-        self.coroutine = coroutine
-        self.size_bytes = size_bytes
-        self.response: list[Buffer] | None = None
+    def release(self, size_bytes: int) -> None:
+        """Stop counting a request."""
+        self._request_bytes -= size_bytes
+        self.sessions.request_bytes -= size_bytes
 
 
 class Connection:
@@ -131,12 +127,14 @@ class Connection:
         self._ahead = b""
         """Bytes that were read and belong to later requests, at most `SMALL_REQUEST_BYTES`."""
         self._body: memoryview | None = None
-        """The buffer of the next request. It has room for the size prefix that follows it."""
+        """The buffer of a request that takes several reads, with room for the next size prefix."""
+        self._request: memoryview | None = None
+        """The next request, once it has arrived in full."""
         self._filled = 0
         self._wants_input = True
         self._request_bytes = 0
-        self._tasks: deque[_Task] = deque()
-        self._resumable: deque[_Task] = deque()
+        self._tasks: deque[Task] = deque()
+        self._resumable: deque[Task] = deque()
         self._output: deque[Buffer] = deque()
         self.output_bytes = 0
 
@@ -169,7 +167,7 @@ class Connection:
     @property
     def is_receiving(self) -> bool:
         """True if a request has been admitted but has not arrived in full."""
-        return self._body is not None and self._filled < len(self._body) - PREFIX_BYTES
+        return self._body is not None
 
     @property
     def is_working(self) -> bool:
@@ -188,20 +186,14 @@ class Connection:
             return
         if self._tls is not None and not self.is_encrypted and not self._shake_hands(self._tls):
             return
-        self._write()
+        if self._tasks or self._output:
+            self._write()
+        if self._tls is not None and not self._output:
+            self._tls.flush()  # the end of the handshake
         if self.is_ending and not self._tasks and not self._output:
             raise EOFError
-        if self._wants_input and not readable and not self.has_input:
-            return
-        for _ in range(REQUESTS_PER_TURN):
-            if not self._receive() or not self._begin():
-                return
-            self._write()
-            self._wants_input = True
-            if self.is_ending:
-                self._wake(self)
-            if not self._ahead:
-                return  # the last read emptied the socket
+        if readable or not self._wants_input or self.has_input:
+            self._begin_requests()
 
     def close(self) -> None:
         """Close the socket, and release everything except the requests that are running."""
@@ -209,9 +201,13 @@ class Connection:
         self.link.close()
         self._gateway.context.quotas.disconnect(self.sender)
         if self._body is not None:
-            self._count_request(PREFIX_BYTES - len(self._body))
+            self._budget.release(len(self._body) - PREFIX_BYTES)
             self._body = None
-        self._count_output(-self.output_bytes)
+        if self._request is not None:
+            self._budget.release(len(self._request))
+            self._request = None
+        self._budget.sessions.outbound_bytes -= self.output_bytes
+        self.output_bytes = 0
         self._output.clear()
         self._tasks.clear()
 
@@ -239,32 +235,34 @@ class Connection:
 
     # -- Requests ------------------------------------------------------------------------
 
-    def _receive(self) -> bool:
-        """Read the next request, and return True once all of it is in `_body`."""
-        try:
-            if self._body is None and not self._allocate():
-                return False
-            assert self._body is not None
-            if not self.is_receiving:
-                return True
-            self._wants_input = True
-            count = self._stream.recv_into(self._body[self._filled :])
-            if not count:
-                raise EOFError
-            self._filled += count
-        except BlockingIOError:
-            return False
-        return not self.is_receiving
+    def _begin_requests(self) -> None:
+        tasks = self._tasks
+        for _ in range(REQUESTS_PER_TURN):
+            try:
+                if self._request is None and self._body is None:
+                    self._receive_start()
+                if self._body is not None:
+                    self._receive_rest(self._body)
+            except BlockingIOError:
+                return
+            if self._request is None or not self._begin(self._request):
+                return
+            if tasks and tasks[0].response is not None:
+                self._write()
+            if self.is_ending:
+                self._wake(self)
+            if not self._ahead and (self._tls is None or not self._tls.has_input):
+                return  # the last read emptied the socket
 
-    def _allocate(self) -> bool:
-        """Read the size prefix and allocate `_body`. Return False if that is not possible yet."""
+    def _receive_start(self) -> None:
+        """Read a size prefix. If the limits allow the request, set `_request` or else `_body`."""
         if len(self._ahead) < PREFIX_BYTES:
             if not (data := self._stream.recv(SMALL_REQUEST_BYTES - PREFIX_BYTES)):
                 raise EOFError
             self._ahead += data
             if len(self._ahead) < PREFIX_BYTES:
-                return False
-        size_bytes = int.from_bytes(self._ahead[:PREFIX_BYTES], "big", signed=True)
+                return
+        (size_bytes,) = _PREFIX.unpack_from(self._ahead)
         limit = self._budget.config.max_session_bytes
         if size_bytes > SMALL_REQUEST_BYTES and not self.is_established:
             raise LoginFailed(
@@ -278,48 +276,71 @@ class Connection:
             )
         self._wants_input = False
         if 0 < self._request_bytes > min(limit, PIPELINE_BYTES) - size_bytes:
-            return False
-        self.is_starved = not self._budget.admits(size_bytes)
+            return
+        self.is_starved = not self._budget.reserve(size_bytes)
         if self.is_starved:
-            return False
-        self._count_request(size_bytes)
-        end = PREFIX_BYTES + size_bytes
-        start, self._ahead = self._ahead[PREFIX_BYTES:end], self._ahead[end:]
-        self._body, self._filled = memoryview(bytearray(end)), len(start)
-        self._body[: self._filled] = start
+            return
+        self._request_bytes += size_bytes
         self.read_ms = self._now_ms()
+        end = PREFIX_BYTES + size_bytes
+        start = self._ahead[PREFIX_BYTES:end]
+        self._ahead = self._ahead[end:]
+        if len(start) == size_bytes:
+            self._request = memoryview(start)
+        else:
+            self._body = memoryview(bytearray(end))
+            self._filled = len(start)
+            self._body[: self._filled] = start
+
+    def _receive_rest(self, body: memoryview) -> None:
+        self._wants_input = True
+        count = self._stream.recv_into(body[self._filled :])
+        if not count:
+            raise EOFError
+        self._filled += count
+        size_bytes = len(body) - PREFIX_BYTES
+        if self._filled >= size_bytes:
+            self._request = body[:size_bytes].toreadonly()
+            self._ahead = bytes(body[size_bytes : self._filled])
+            self._body = None
+
+    def _begin(self, request: memoryview) -> bool:
+        """Begin a request, or return False if it has to wait for earlier ones."""
+        key, version, correlation_id = _HEADER.unpack_from(request)
+        is_produce = key == _PRODUCE.key and self.is_established
+        is_behind = bool(self._tasks or self._output) and not (is_produce and self._may_overlap())
+        self._wants_input = not (is_behind or self._gateway.is_abandoned or self.is_ending)
+        if not self._wants_input:
+            return False
+        task = Task(version, correlation_id, len(request))
+        self._tasks.append(task)
+        # If the request cannot be decoded, it stays in `_request`, where `close` releases it.
+        if not is_produce:
+            task.coroutine = self._handler_for(request, task)
+        elif _PRODUCE.min_version <= version <= _PRODUCE.max_version:
+            produce.begin(self._gateway, self, task, request)
+        else:
+            raise _unsupported(ProduceRequest, version)
+        self._request = None
+        if not is_produce:
+            self._step(task)
         return True
 
-    def _begin(self) -> bool:
-        """Begin the request in `_body`, or return False if it has to wait for earlier ones."""
-        assert self._body is not None
-        size_bytes = len(self._body) - PREFIX_BYTES
-        if not self._may_begin(int.from_bytes(self._body[:2], "big")):
-            self._wants_input = False
-            return False
-        header, rest = codec.decode_header(self._body[:size_bytes].toreadonly())
+    def _handler_for(self, request: memoryview, task: Task) -> Coroutine[Any, None, Message | None]:
+        header, rest = codec.decode_header(request)
         key, version = header.api_key, header.version
         if not self.is_established:
             self._check_login_request(key)
         if key not in self._apis.by_key:
             raise Disconnect(f"the Kafka API with key {key} is not supported")
         kind, handler = self._apis.by_key[key]
-        call = Call(self._gateway, self, header)
         if kind.api.min_version <= version <= kind.api.max_version:
-            coroutine = handler(codec.decode_request(kind, version, rest), call)
-        elif kind is ApiVersionsRequest:
-            call.header = header._replace(version=0)
-            coroutine = _respond(self._apis.unsupported_api_versions())
-        else:
-            raise Disconnect(
-                f"{kind.__name__} version {version} is not supported, only "
-                f"{kind.api.min_version} to {kind.api.max_version}"
-            )
-        self._ahead += self._body[size_bytes : self._filled]
-        self._body = None
-        self._tasks.append(task := _Task(call, coroutine, size_bytes))
-        self._step(task)
-        return True
+            call = Call(self._gateway, self, header)
+            return handler(codec.decode_request(kind, version, rest), call)
+        if kind is not ApiVersionsRequest:
+            raise _unsupported(kind, version)
+        task.version = 0
+        return _respond(self._apis.unsupported_api_versions())
 
     def _check_login_request(self, key: int) -> None:
         self._login_requests += 1
@@ -329,73 +350,96 @@ class Connection:
                 + ("SASL_SSL" if self.is_encrypted else "SASL_PLAINTEXT")
             )
 
-    def _may_begin(self, key: int) -> bool:
+    def _may_overlap(self) -> bool:
         tasks = self._tasks
-        if self._gateway.is_abandoned or self.is_ending:
-            return False
-        if key != ProduceRequest.api.key or not self.is_established:
-            return not tasks and not self._output
         config = self._budget.config
         return (
             len(tasks) < config.max_session_requests
             and self.output_bytes < min(config.max_session_outbound_bytes, PIPELINE_BYTES)
-            and (not tasks or tasks[-1].call.overlaps or tasks[-1].response is not None)
+            and (not tasks or tasks[-1].overlaps or tasks[-1].response is not None)
         )
 
-    def _step(self, task: _Task) -> None:
+    def allow_overlap(self, task: Task) -> None:
+        """Let the Produce requests behind the task begin."""
+        task.overlaps = True
+        if not self._wants_input:
+            self._wake(self)
+
+    def _step(self, task: Task) -> None:
         """Run a handler until it waits or returns."""
+        assert task.coroutine is not None
         try:
             pending = task.coroutine.send(None)
         except StopIteration as end:
-            self._count_request(-task.size_bytes)
-            _, version, correlation_id, _ = task.call.header
-            is_wanted = end.value is not None and self.is_open
-            task.response = (
-                codec.encode_response(end.value, version, correlation_id) if is_wanted else []
-            )
+            self._release(task)
+            task.response = []
+            if end.value is not None and self.is_open:
+                task.response = codec.encode_response(end.value, task.version, task.correlation_id)
         except Exception:
-            self._count_request(-task.size_bytes)
+            self._release(task)
             raise
         else:
-            pending.on_done = partial(self._resume_later, task)
+            pending.on_done = partial(self.resume_later, task)
 
-    def _resume_later(self, task: _Task) -> None:
+    def resume_later(self, task: Task) -> None:
+        """Run the task's coroutine in the connection's next turn."""
         self._resumable.append(task)
         self._wake(self)
 
-    def _count_request(self, size_bytes: int) -> None:
-        self._request_bytes += size_bytes
-        self._budget.add_request_bytes(size_bytes)
+    def _release(self, task: Task) -> None:
+        self._request_bytes -= task.size_bytes
+        self._budget.release(task.size_bytes)
 
     # -- Responses -----------------------------------------------------------------------
+
+    def finish(self, task: Task, response: list[Buffer]) -> None:
+        """End a task with its encoded response. This never raises or begins another request."""
+        self._release(task)
+        task.response = response
+        # A sole response needs no turn. Several wait for one, in which they share a write.
+        if len(self._tasks) == 1:
+            try:
+                self._write()
+            except OSError:
+                pass  # the turn meets the error again, and closes the connection
+            else:
+                if self._wants_input and not self._output:
+                    return
+        self._wake(self)
 
     def _write(self) -> None:
         """Queue the finished responses at the head, and write what the socket accepts."""
         tasks, output = self._tasks, self._output
+        sessions = self._budget.sessions
+        had_output = bool(output)
         while tasks and (response := tasks[0].response) is not None:
             tasks.popleft()
-            if not output:
-                self.written_ms = self._now_ms()
-            output.extend(filter(len, response))
-            self._count_output(sum(map(len, response)))
+            for buffer in response:
+                if size_bytes := len(buffer):
+                    output.append(buffer)
+                    self.output_bytes += size_bytes
+                    sessions.outbound_bytes += size_bytes
         if not output:
-            if self._tls is not None:
-                self._tls.flush()  # the end of the handshake
             return
         try:
             sent = self._stream.sendmsg(itertools.islice(output, BUFFERS_PER_WRITE))
         except BlockingIOError:
-            return
-        self.written_ms = self._now_ms()
-        self._count_output(-sent)
+            sent = 0
+        if sent or not had_output:
+            self.written_ms = self._now_ms()
+        self.output_bytes -= sent
+        sessions.outbound_bytes -= sent
         while output and sent >= len(output[0]):
             sent -= len(output.popleft())
         if sent:
             output[0] = memoryview(output[0])[sent:]
 
-    def _count_output(self, size_bytes: int) -> None:
-        self.output_bytes += size_bytes
-        self._budget.sessions.outbound_bytes += size_bytes
+
+def _unsupported(kind: type[Message], version: int) -> Disconnect:
+    return Disconnect(
+        f"{kind.__name__} version {version} is not supported, only "
+        f"{kind.api.min_version} to {kind.api.max_version}"
+    )
 
 
 async def _respond(response: Message) -> Message:

@@ -22,15 +22,13 @@ MAX_NAMED_RECORDS = 1_000
 _Result = kafka.PartitionProduceResponse
 
 
-async def with_details(
-    call: Call, result: _Result | None, batch: memoryview, error: ErrorInfo
-) -> _Result | None:
+async def with_details(call: Call, result: _Result, batch: memoryview, error: ErrorInfo) -> _Result:
     """Return the result for a batch that was refused with `error`."""
     with suppress(BrokerError, StorageError):
-        if result and error.code == ErrorCode.CORRUPT_BATCH:
+        if error.code == ErrorCode.CORRUPT_BATCH:
             if await call.on_worker(lambda: fails_crc(batch)):
                 return replace(result, error_code=Code.CORRUPT_MESSAGE)
-        elif result and error.code == ErrorCode.INVALID_RECORD:
+        elif error.code == ErrorCode.INVALID_RECORD:
             indexes = await call.on_worker(lambda: _without_keys(batch))
             rows = [kafka.BatchIndexAndErrorMessage(index, error.cause) for index in indexes]
             return replace(result, record_errors=rows)

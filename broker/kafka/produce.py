@@ -1,4 +1,8 @@
-"""Produce.
+"""Produce: what Kafka's protocol adds to the path that it shares with native requests.
+
+As in Kafka, a request waits for a quota or a slow disk, and the connection's next requests wait
+behind it. A refusal would lose the batches of acks=0, and reorder those of producers without
+idempotence.
 
 A partition accepts any sequence number from a producer that it does not know, and Kafka clients
 send several batches without waiting. If the first were refused and the second stored, the retry of
@@ -7,34 +11,37 @@ before the next one begins, and after a refusal its later batches are refused un
 back.
 """
 
-from contextlib import suppress
-from typing import Any, NamedTuple
+from typing import ClassVar, NamedTuple
 
 import msgspec
 
-from ringlog.broker.handlers.record_checks import CheckedPartition
-from ringlog.broker.kafka.calls import Call, Disconnect, Handlers, NativeReply, timeout_of
+from ringlog.broker.handlers.produce_admission import VALID_ACKS
+from ringlog.broker.handlers.produce_call import Batch, ProduceCall
+from ringlog.broker.kafka import produce_codec
+from ringlog.broker.kafka.calls import (
+    MAX_THROTTLE_MS,
+    Call,
+    Client,
+    Disconnect,
+    Gateway,
+    Task,
+    timeout_of,
+)
+from ringlog.broker.kafka.codec import RequestHeader
 from ringlog.broker.kafka.errors import PARTITION_CODES, Code, Codes, code_of, message_of
 from ringlog.broker.kafka.invalid_batches import with_details
 from ringlog.broker.kafka.messages import core as kafka
 from ringlog.broker.runtime.log_throttle import escaped
-from ringlog.broker.runtime.quotas import RECHECK_MS
-from ringlog.client.errors import BrokerError, ErrorCode, QuotaExceeded
+from ringlog.client.errors import BrokerError, ErrorCode
 from ringlog.client.protocol import messages as native
-from ringlog.registry.access import Operation, Resource
 from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import BatchHeader, read_header
-from ringlog.storage.records.validation import CheckResult, check_quickly
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH, NO_PRODUCER_ID
-
-FIRST_VERSION = 3
-"""The first version of Produce that carries record batches instead of message sets."""
 
 MAX_REFUSALS = 4096
 """Maximum number of refused first batches to remember for one connection."""
 
-FLUSH_POLL_MS = 2
-"""Delay before a request that waits for room under `max_unflushed_bytes` checks again."""
+_REFUSALS = "refused batches"
 
 _CODES: Codes = {
     **PARTITION_CODES,
@@ -61,19 +68,6 @@ _RETRIED = frozenset(
 _Result = kafka.PartitionProduceResponse
 
 
-class _Batch(msgspec.Struct):
-    """One partition's part of a request."""
-
-    topic: str
-    partition: int
-    data: memoryview
-    checked: CheckResult | None = None
-    result: _Result | None = None
-
-    def refuse(self, code: int, message: str | None) -> None:
-        self.result = _Result(self.partition, code, -1, error_message=message)
-
-
 class _Refusal(NamedTuple):
     sequence: int
     code: int
@@ -83,173 +77,167 @@ _Producer = tuple[str, int, int, int]
 """Topic, partition, producer id and producer epoch."""
 
 
-async def produce(request: kafka.ProduceRequest, call: Call) -> kafka.ProduceResponse | None:
-    """Append the batches, and respond when `acks` is satisfied. With 0, there is no response."""
-    batches = [
-        _Batch(topic.name, row.index, memoryview(row.records or b""))
-        for topic in request.topic_data
-        for row in topic.partition_data
-    ]
-    if call.header.version < FIRST_VERSION:
-        for batch in batches:
-            batch.refuse(Code.UNSUPPORTED_VERSION, None)
-    elif request.acks not in {native.ACKS_ALL, 0, 1}:
-        for batch in batches:
-            batch.refuse(Code.INVALID_REQUIRED_ACKS, f"acks is {request.acks}; use -1, 0 or 1")
+def begin(gateway: Gateway, client: Client, task: Task, data: memoryview) -> None:
+    """Decode a request and submit it. Raises Malformed, and then nothing has begun."""
+    request = produce_codec.decode(data, task.version)
+    metrics = gateway.core.metrics.requests
+    call = _KafkaProduce(
+        sender=client.sender,
+        user=client.user,
+        acks=request.acks,
+        timeout_ms=timeout_of(request.timeout_ms),
+        batches=request.batches,
+        gateway=gateway,
+        client=client,
+        task=task,
+        request=request,
+        began_s=metrics.clock_s() if metrics else 0.0,
+    )
+    if task.version < produce_codec.FIRST_VERSION:
+        call.refuse_all(Code.UNSUPPORTED_VERSION, None)
+    elif request.acks not in VALID_ACKS:
+        call.refuse_all(Code.INVALID_REQUIRED_ACKS, f"acks is {request.acks}; use -1, 0 or 1")
     else:
-        gateway, timeout_ms = call.gateway, timeout_of(request.timeout_ms)
-        frames = [batch.data for batch in batches]
-        if gateway.requires_login or not _check_at_once(batches, frames):
-            await _check_records(batches, call)
-        allowed_bytes = gateway.context.config.max_unflushed_bytes - sum(map(len, frames))
-        if gateway.core.metrics.unstored_bytes_now > allowed_bytes:
-            await _wait_for_room(max(0, allowed_bytes), timeout_ms, call)
-        await _append(batches, request.acks, timeout_ms, call)
-    if request.acks != 0:
-        return _response(request, batches, call)
-    for batch in batches:
-        if batch.result is not None and batch.result.error_code:
-            # As in Kafka, this is the only way to make the client refresh its metadata.
-            raise Disconnect(
-                f"a batch with acks=0 was refused: {escaped(batch.result.error_message)}"
+        if refusals := client.state.get(_REFUSALS):
+            call.refuse_overtaking(refusals)
+        gateway.core.admission.submit(call)
+
+
+class _KafkaProduce(ProduceCall, kw_only=True):
+    """A request of Kafka's protocol."""
+
+    holds_connection: ClassVar[bool] = True
+
+    gateway: Gateway
+    client: Client
+    task: Task
+    request: produce_codec.Request
+    began_s: float
+    refused: dict[Batch, _Result] = msgspec.field(default_factory=dict)
+    """The results of the batches that were not submitted."""
+
+    @property
+    def is_connected(self) -> bool:
+        return self.client.is_open
+
+    def on_appended(self) -> None:
+        if len(self.batches) == len(self.request.batches):
+            self.client.allow_overlap(self.task)
+
+    def respond(self) -> None:
+        error = None
+        for batch in self.request.batches:
+            error = error or batch.result.error
+        if (metrics := self.gateway.core.metrics.requests) is not None:
+            metrics.add(native.ApiKey.PRODUCE, error, None, self.began_s)
+        task = self.task
+        if error is not None or self.refused:
+            self._report_errors()
+        elif self.acks == 0:
+            self.client.finish(task, [])
+        else:
+            pause_ms = min(self.throttle.delay_ms(), MAX_THROTTLE_MS) if self.throttle else 0
+            response = produce_codec.encode_success(
+                self.request, task.version, task.correlation_id, pause_ms
             )
-    return None
+            self.client.finish(task, [response])
 
+    def fail(self, error: BrokerError) -> None:
+        for batch in self.batches:
+            batch.result = native.ProduceResult(-1, -1, error.info())
+        self.respond()
 
-def _response(
-    request: kafka.ProduceRequest, batches: list[_Batch], call: Call
-) -> kafka.ProduceResponse:
-    results = [batch.result for batch in batches if batch.result]
-    topics, start = [], 0
-    for topic in request.topic_data:
-        end = start + len(topic.partition_data)
-        topics.append(kafka.TopicProduceResponse(topic.name, results[start:end]))
-        start = end
-    return kafka.ProduceResponse(topics, call.throttle_time_ms("in") if call.user else 0)
+    # -- Errors --------------------------------------------------------------------------
 
+    def refuse_all(self, code: int, message: str | None) -> None:
+        """Respond without submitting any batch."""
+        for batch in self.batches:
+            self.refused[batch] = _failure(batch, code, message)
+        self._report_errors()
 
-def _check_at_once(batches: list[_Batch], frames: list[memoryview]) -> bool:
-    """Check the records if that is cheap, and return True if it was."""
-    results = check_quickly(frames)
-    for index, checked in enumerate(results):
-        batches[index].checked = checked
-    return len(results) == len(batches)
+    def refuse_overtaking(self, refusals: dict[_Producer, _Refusal]) -> None:
+        """Take out the batches that follow a refused first batch of their producer."""
+        for batch in self.batches:
+            if (header := _idempotent_header(batch)) is None:
+                continue
+            producer = _producer_of(batch, header)
+            refusal = refusals.pop(producer, None)
+            if refusal is None or self._knows_producer(batch, header):
+                continue
+            if header.base_sequence > refusal.sequence:
+                refusals[producer] = refusal
+                message = f"the batch with sequence {refusal.sequence} must come first"
+                self.refused[batch] = _failure(batch, refusal.code, message)
+        self.batches = [batch for batch in self.batches if batch not in self.refused]
 
+    def _report_errors(self) -> None:
+        """Leave the rest to a coroutine, which can wait for a worker and close the connection."""
+        self.task.coroutine = self._response_with_errors()
+        self.client.resume_later(self.task)
 
-async def _check_records(batches: list[_Batch], call: Call) -> None:
-    """Check the records ahead of the native handler, where the wait would outdate `_wait_for_room`.
+    async def _response_with_errors(self) -> kafka.ProduceResponse | None:
+        task = self.task
+        header = RequestHeader(kafka.ProduceRequest.api.key, task.version, task.correlation_id, "")
+        call = Call(self.gateway, self.client, header)
+        topics = []
+        for topic in self.request.topics:
+            results = []
+            for batch in topic.batches:
+                result = self.refused.get(batch) or await self._result_of(batch, call)
+                if self.acks == 0 and result.error_code:
+                    # As in Kafka, this is the only way to make the client refresh its metadata.
+                    raise Disconnect(
+                        f"a batch with acks=0 was refused: {escaped(result.error_message)}"
+                    )
+                results.append(result)
+            topics.append(kafka.TopicProduceResponse(topic.name, results))
+        return kafka.ProduceResponse(topics, call.throttle_time_ms("in")) if self.acks else None
 
-    The connection's next request does not begin meanwhile.
-    """
-    allowed = [one for one in batches if call.allows(Operation.WRITE, Resource.TOPIC, one.topic)]
-    reply: NativeReply[Any] = NativeReply(call.client)
-    call.gateway.core.checker.check(reply, [batch.data for batch in allowed], reply.complete)
-    with suppress(BrokerError):  # the native handler tries again, and reports the error
-        for batch, checked in zip(allowed, await reply, strict=True):
-            batch.checked = checked
-
-
-async def _wait_for_room(allowed_bytes: int, timeout_ms: int, call: Call) -> None:
-    """Hold the connection's requests while the disk is behind, for at most `timeout_ms`.
-
-    A refusal would lose the batches of acks=0, and reorder those of producers without idempotence.
-    """
-    gateway = call.gateway
-    now_ms, metrics = gateway.context.runtime.monotonic_ms, gateway.core.metrics
-    end_ms = now_ms() + timeout_ms
-    while metrics.unstored_bytes_now > allowed_bytes and now_ms() < end_ms and not gateway.stopping:
-        await call.sleep_until(now_ms() + FLUSH_POLL_MS)
-
-
-async def _append(batches: list[_Batch], acks: int, timeout_ms: int, call: Call) -> None:
-    """Pass the batches to the native handler, and set their results."""
-    refusals: dict[_Producer, _Refusal] = call.client.state.setdefault("refused batches", {})
-    firsts = _first_batches(batches, refusals, call)
-    batches = [batch for batch in batches if batch.result is None]
-    try:
-        results = await _within_quota(batches, acks, timeout_ms, call, may_overlap=not firsts)
-    except BrokerError as error:
-        results = [native.ProduceResult(-1, -1, error.info())] * len(batches)
-    for batch, result in zip(batches, results, strict=True):
+    async def _result_of(self, batch: Batch, call: Call) -> _Result:
+        result = batch.result
         if result.error is None:
             time_ms = result.append_time_ms if type(result) is native.StampedResult else -1
-            batch.result = _Result(
-                batch.partition, 0, result.base_offset, time_ms, result.log_start
-            )
-        else:
-            lineage = call.gateway.core.site.lineage(batch.topic)
-            codes = _CODES if lineage is None or lineage.state == "saved" else _MIRRORED_CODES
-            batch.refuse(code_of(result.error, codes), message_of(result.error))
-            batch.result = await with_details(call, batch.result, batch.data, result.error)
-    for batch, producer, sequence in firsts:
-        if batch.result is not None and batch.result.error_code in _RETRIED:
-            refusals.setdefault(producer, _Refusal(sequence, batch.result.error_code))
-    if len(refusals) > MAX_REFUSALS:
-        raise Disconnect(f"more than {MAX_REFUSALS} refused batches were not sent again")
+            return _Result(batch.partition, 0, result.base_offset, time_ms, result.log_start)
+        lineage = self.gateway.core.site.lineage(batch.topic)
+        codes = _CODES if lineage is None or lineage.state == "saved" else _MIRRORED_CODES
+        failure = _failure(batch, code_of(result.error, codes), message_of(result.error))
+        failure = await with_details(call, failure, batch.data, result.error)
+        if failure.error_code in _RETRIED and len(batch.topic) <= MAX_TOPIC_NAME_LENGTH:
+            self._remember_if_first(batch, failure.error_code)
+        return failure
 
+    def _remember_if_first(self, batch: Batch, code: int) -> None:
+        # An appended first batch has made its producer known, but it may yet be truncated.
+        header = batch.first_header
+        if header is None:
+            header = _idempotent_header(batch)
+            if header is None or self._knows_producer(batch, header):
+                return
+        refusals = self.client.state.setdefault(_REFUSALS, {})
+        refusals.setdefault(_producer_of(batch, header), _Refusal(header.base_sequence, code))
+        if len(refusals) > MAX_REFUSALS:
+            raise Disconnect(f"more than {MAX_REFUSALS} refused batches were not sent again")
 
-async def _within_quota(
-    batches: list[_Batch], acks: int, timeout_ms: int, call: Call, *, may_overlap: bool
-) -> list[native.ProduceResult]:
-    """Run the native request, and hold the connection's requests while the user is over quota.
-
-    As in Kafka, a quota never refuses a batch, for the reasons given in `_wait_for_room`.
-    """
-    context, client = call.gateway.context, call.client
-    targets: list[native.ProducePartition] = []
-    frames = []
-    for batch in batches:
-        frames.append(batch.data)
-        if batch.checked is None:
-            targets.append(native.ProducePartition(batch.topic, b"", batch.partition))
-        else:
-            targets.append(CheckedPartition(batch.topic, b"", batch.partition, batch.checked))
-    request = native.ProduceRequest(acks, timeout_ms, targets)
-    while True:
-        reply = call.native(request, native.ProduceResponse, frames)
-        throttle = context.quotas.throttle(call.user, "in") if call.user else None
-        call.overlaps = may_overlap and not (throttle and throttle.is_waiting(client.sender))
+    def _knows_producer(self, batch: Batch, header: BatchHeader) -> bool:
         try:
-            return (await reply).results
-        except QuotaExceeded:
-            call.overlaps = False
-            if not client.is_open:
-                raise
-        await call.sleep_until(context.runtime.monotonic_ms() + RECHECK_MS)
+            log = self.gateway.core.partitions.find(batch.topic, b"", batch.partition).log
+        except BrokerError:
+            return False
+        return log.knows_producers and header.producer_id in log.producers
 
 
-def _first_batches(
-    batches: list[_Batch], refusals: dict[_Producer, _Refusal], call: Call
-) -> list[tuple[_Batch, _Producer, int]]:
-    """Return the batches that may be their producer's first, and refuse those that overtook one."""
-    firsts: list[tuple[_Batch, _Producer, int]] = []
-    for batch in batches:
-        try:
-            header = (batch.checked and batch.checked.header) or read_header(batch.data)
-        except StorageError:
-            continue  # the partition reports an invalid batch
-        if header.producer_id == NO_PRODUCER_ID:
-            continue
-        producer = (batch.topic, batch.partition, header.producer_id, header.producer_epoch)
-        refusal = refusals.pop(producer, None)
-        if len(batch.topic) > MAX_TOPIC_NAME_LENGTH or _knows_producer(batch, header, call):
-            continue
-        if refusal is not None and header.base_sequence > refusal.sequence:
-            refusals[producer] = refusal
-            batch.refuse(
-                refusal.code, f"the batch with sequence {refusal.sequence} must come first"
-            )
-        else:
-            firsts.append((batch, producer, header.base_sequence))
-    return firsts
+def _failure(batch: Batch, code: int, message: str | None) -> _Result:
+    return _Result(batch.partition, code, -1, error_message=message)
 
 
-def _knows_producer(batch: _Batch, header: BatchHeader, call: Call) -> bool:
+def _idempotent_header(batch: Batch) -> BatchHeader | None:
+    """Return the header of a batch that has a producer id and has not been appended."""
     try:
-        log = call.gateway.core.partitions.find(batch.topic, b"", batch.partition).log
-    except BrokerError:
-        return False
-    return log.knows_producers and header.producer_id in log.producers
+        header = read_header(batch.data)
+    except StorageError:
+        return None
+    return None if header.producer_id == NO_PRODUCER_ID else header
 
 
-HANDLERS: Handlers = {kafka.ProduceRequest: produce}
+def _producer_of(batch: Batch, header: BatchHeader) -> _Producer:
+    return batch.topic, batch.partition, header.producer_id, header.producer_epoch

@@ -376,10 +376,10 @@ class PartitionManager:
         """Report that the partition is ready, and wake the fetches that now have enough bytes."""
         if partition.is_ready:
             self._loader.ready(partition, None)
-        self.on_ends(partition)
         if size_bytes:
             for reader in self.readers.arrived(partition, size_bytes):
                 reader.wake()
+        self.on_ends(partition)  # last, so that the consumers do not wait for it
 
     def on_log_start(self, partition: Partition, log_start: Offset, *, cause: str) -> None:
         """Wake waiting fetches and log the new log start offset, except for internal topics."""

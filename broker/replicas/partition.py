@@ -56,7 +56,7 @@ from ringlog.storage.records.batch import (
 )
 from ringlog.storage.records.codec import MAX_TIMESTAMP
 from ringlog.storage.records.validation import CheckResult
-from ringlog.storage.types import Buffer, Offset, Position, TopicPartition
+from ringlog.storage.types import NO_PRODUCER_ID, Buffer, Offset, Position, TopicPartition
 
 MAX_TIME_MS = 1 << 62
 _ANY_AMOUNT_BYTES = 1 << 62
@@ -106,6 +106,8 @@ class Produced(msgspec.Struct, frozen=True):
     is_duplicate: bool
     append_time_ms: int = -1
     """The timestamp that the records were given, or -1. It is not known for a duplicate."""
+    is_first: bool = False
+    """Whether the batch has a producer id that the partition did not know."""
 
 
 class Writer(msgspec.Struct, frozen=True):
@@ -286,10 +288,14 @@ class Partition:
                 f"{self.key.topic} --default import.source",
             )
         header = self._checked(batch, now_ms, None if checked is None else checked.header)
-        original = log.producers.check(header)
-        if original is not None:
-            end = Offset(original + header.last_offset_delta + 1)
-            return Produced(original, Position(end, 0), is_duplicate=True)
+        is_first = False
+        if header.producer_id != NO_PRODUCER_ID:
+            producers = log.producers
+            original = producers.check(header)
+            if original is not None:
+                end = Offset(original + header.last_offset_delta + 1)
+                return Produced(original, Position(end, 0), is_duplicate=True)
+            is_first = header.producer_id not in producers
         if checked is not None:
             checked.enforce(self.key, needs_keys=log.config.compaction is not None)
             if 0 <= checked.oldest_ms < now_ms - settings.max_past_ms:
@@ -306,7 +312,11 @@ class Partition:
         end = Offset(base_offset + header.last_offset_delta + 1)
         self._unreadable.append((end, header.size_bytes))
         return Produced(
-            base_offset, Position(end, 0), is_duplicate=False, append_time_ms=append_time_ms
+            base_offset,
+            Position(end, 0),
+            is_duplicate=False,
+            append_time_ms=append_time_ms,
+            is_first=is_first,
         )
 
     def append_copy(self, batch: Buffer, header: BatchHeader, now_ms: int) -> None:

@@ -178,9 +178,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     m.MetadataRequest: Permission(visible=_visible_topics),  # named topics: see `_Guard`
     m.InitProducerIdRequest: Permission(),
     # Records.
-    m.ProduceRequest: Permission(
-        per_partition=PerPartition(WRITE, m.ProduceResponse, partial(m.ProduceResult, -1, -1))
-    ),
+    m.ProduceRequest: Permission(),  # `produce_admission` requires WRITE on each batch's topic
     m.FetchRequest: Permission(
         per_partition=PerPartition(READ, m.FetchResponse, partial(m.FetchResult, -1, -1, -1)),
         waits=True,
@@ -325,7 +323,7 @@ def _serve(
         if isinstance(request, m.MetadataRequest) and request.topics:
             request = guard.allowed_metadata(request)
         elif permission.per_partition:
-            request, frames = guard.allowed_partitions(frames)
+            request = guard.allowed_partitions()
             if guard.refused and isinstance(request, m.FetchRequest) and request.session_id:
                 guard.send(m.FetchResponse([], 0))
                 return
@@ -373,17 +371,14 @@ class _Guard:
     def available_bytes(self) -> int:
         return self._reply.available_bytes
 
-    def allowed_partitions(self, frames: list[memoryview]) -> tuple[Any, list[memoryview]]:
-        """Return the request and its frames without the partitions of refused topics."""
+    def allowed_partitions(self) -> Any:  # noqa: ANN401  any request
+        """Return the request without the partitions of refused topics."""
         request, self.refused = self._request, self._refused_topics()
         if not self.refused:
-            return request, frames
-        kept = [row.topic not in self.refused for row in request.partitions]
-        if len(frames) == len(kept):  # otherwise the frames are not the partitions' batches
-            frames = [frame for frame, is_kept in zip(frames, kept, strict=True) if is_kept]
+            return request
         rows = [row for row in request.partitions if row.topic not in self.refused]
         at_once = {"max_wait_ms": 0} if isinstance(request, m.FetchRequest) else {}
-        return replace(request, partitions=rows, **at_once), frames
+        return replace(request, partitions=rows, **at_once)
 
     def allowed_metadata(self, request: m.MetadataRequest) -> m.MetadataRequest:
         """Return the request without the topics that the user may not see, or would create."""

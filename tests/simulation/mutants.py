@@ -427,7 +427,7 @@ MUTANTS = (
     Mutant(
         "duplicates are appended again",
         PARTITION,
-        "        original = log.producers.check(header)\n",
+        "        original = producers.check(header)\n",
         "        original = None\n",
     ),
     Mutant(
