@@ -96,6 +96,7 @@ class BrokerCore:
         self.cluster = cluster = Cluster(context, self.partitions, links, self._on_cluster_change)
         self._site_quorum = SiteQuorum(cluster.routing)
         self._leadership.is_full = cluster.space.is_full
+        self._leadership.is_any_full = cluster.space.is_any_full
         self._leadership.available_bytes = cluster.space.available_bytes
         self._leadership.is_full_for_groups = cluster.space.is_full_for_groups
         self._produce = ProduceHandler(

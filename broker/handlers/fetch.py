@@ -381,9 +381,11 @@ class _Fetch:
     # -- responding or waiting
 
     def _respond_or_wait(self) -> None:
-        for read in () if self._request.reads_gaps else self._reads:
-            _end_before_gaps(read)
-        total = sum(len(read.data) for read in self._reads)
+        total = 0
+        for read in self._reads:
+            if not self._request.reads_gaps:
+                _end_before_gaps(read)
+            total += len(read.data)
         is_final = (
             total >= self._min_bytes
             or (self._woken and total > 0)
@@ -417,8 +419,6 @@ class _Fetch:
         self._reply.fail(error)
 
     def _respond(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
         frames: list[bytes] = []
         results = []
         topics = self._handler.partitions.topics
@@ -436,6 +436,8 @@ class _Fetch:
             results.append(_result(read, frame, self._handler.partitions))
         named = () if self._session is None else tuple(self._targets)
         self._reply.send(FetchResponse(results, self._request.session_id, named), frames)
+        if self._timer is not None:
+            self._timer.cancel()  # last, because this sometimes rebuilds the heap of timers
 
     def _wait(self, missing_bytes: int) -> None:
         readers = self._handler.partitions.readers

@@ -20,6 +20,7 @@ from ringlog.broker.runtime.observed_reply import ObservedReply
 from ringlog.client.errors import BrokerError, Busy, MirrorConflict, ReadOnly
 from ringlog.client.protocol.messages import ApiKey, FetchRequest, Message, VersionsRequest
 from ringlog.client.protocol.mirror import Site
+from ringlog.registry.model import RegistryState
 from ringlog.storage.types import Buffer
 
 _FIRST_SWEEP = 64
@@ -34,6 +35,8 @@ class FollowingClients:
         self._is_connected = is_connected
         self._told: dict[bytes, tuple[int, bool]] = {}
         self._sweep_at = _FIRST_SWEEP
+        self._view: RegistryState | None = None
+        self._site: Site | None = None
 
     def guard(self, handlers: Mapping[ApiKey, Handler]) -> dict[ApiKey, Handler]:
         """Return `handlers`, changed so that they apply the checks."""
@@ -57,14 +60,21 @@ class FollowingClients:
                 reply = _CheckedReply(reply, partial(self._refusal, told))
         handler(request, frames, reply, now_ms)
 
+    def _current_site(self) -> Site | None:
+        view = self._context.registry.view()
+        if view is not self._view:
+            self._site = site_in(view)
+            self._view = view
+        return self._site
+
     def _remember(self, peer: bytes) -> None:
         if len(self._told) >= self._sweep_at:
             self._told = {one: told for one, told in self._told.items() if self._is_connected(one)}
             self._sweep_at = max(_FIRST_SWEEP, 2 * len(self._told))
-        self._told[peer] = _standing(site_in(self._context.registry.view()))
+        self._told[peer] = _standing(self._current_site())
 
     def _refusal(self, told: tuple[int, bool]) -> BrokerError | None:
-        site = site_in(self._context.registry.view())
+        site = self._current_site()
         if _standing(site) != told:
             return MirrorConflict("this site's role has changed", hint="connect again")
         if site is None or site.role == "primary":

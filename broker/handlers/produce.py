@@ -406,8 +406,9 @@ class ProduceHandler:
                 )
         else:
             try:
-                self._partitions.check_space(size_bytes)
-            except DiskFull:
+                self._partitions.space.check(size_bytes)
+            except DiskFull as full:
+                self._partitions.warn_rejecting(full)
                 self._partitions.space.mark_full(size_bytes)
                 raise
             if problem := partition.group.majority_space_problem():

@@ -7,7 +7,7 @@ A request takes these steps in one call. It leaves that call only if a step has 
 | ACLs         | never; a refused batch costs no quota, and its records are not read       |
 | Quota        | while the user is over their rate                                         |
 | Records      | for one of two workers, if checking them would stall the reactor          |
-| Room         | while `max_unflushed_bytes` is in use, if the request holds its connection |
+| Room         | at `max_unflushed_bytes`, if the request holds its connection             |
 | Transactions | until each partition has joined its batch's transaction                   |
 
 - A connection's requests are appended in the order of their arrival, even if it has been closed.
@@ -44,6 +44,7 @@ from ringlog.broker.security.authorizer import Authorizer, Need
 from ringlog.broker.security.permissions import TOPIC, WRITE
 from ringlog.client.errors import BrokerStopping, InvalidRequest, QuotaExceeded
 from ringlog.client.protocol.messages import ACKS_ALL, ProduceRequest, ProduceResult
+from ringlog.registry.model import RegistryState
 from ringlog.storage.records.batch import TRANSACTIONAL_FLAG
 from ringlog.storage.records.validation import CheckResult, check_quickly, check_some
 
@@ -82,6 +83,9 @@ class ProduceAdmission:
         self._workers = FairQueue(context.runtime, threads=1)
         self._queues: dict[bytes, deque[ProduceCall]] = {}
         """The requests of each connection whose first request waits."""
+        self._view: RegistryState | None = None
+        self._throttles: dict[str, Throttle | None] = {}
+        """Each user's throttle under the quotas of `_view`."""
         self._log = LimitedLog(_log)
 
     def handle(
@@ -121,7 +125,7 @@ class ProduceAdmission:
             if _refuse_forbidden(authorizer, call) and not call.batches:
                 call.respond()
                 return
-            call.throttle = self._context.quotas.throttle(call.user, "in")
+            call.throttle = self._throttle_of(call.user)
         if call.throttle is None:
             self._enter(call)
         else:
@@ -166,6 +170,15 @@ class ProduceAdmission:
         call.fail(broker_error(error))
 
     # -- The quota -----------------------------------------------------------------------
+
+    def _throttle_of(self, user: str) -> Throttle | None:
+        view = self._context.registry.view()
+        if view is not self._view:
+            self._view = view
+            self._throttles.clear()
+        if user not in self._throttles:
+            self._throttles[user] = self._context.quotas.throttle(user, "in")
+        return self._throttles[user]
 
     def _acquire_quota(self, call: ProduceCall, throttle: Throttle) -> None:
         # Waiting requests count towards max_request_bytes, and must leave room for other users.

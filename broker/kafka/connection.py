@@ -174,7 +174,7 @@ class Connection:
         """True if a handler is running."""
         return bool(self._tasks)
 
-    def advance(self, *, readable: bool) -> None:
+    def advance(self, now_ms: int, *, readable: bool) -> None:
         """Resume handlers, write responses and begin requests, as far as possible.
 
         Raises:
@@ -193,7 +193,7 @@ class Connection:
         if self.is_ending and not self._tasks and not self._output:
             raise EOFError
         if readable or not self._wants_input or self.has_input:
-            self._begin_requests()
+            self._begin_requests(now_ms)
 
     def close(self) -> None:
         """Close the socket, and release everything except the requests that are running."""
@@ -235,12 +235,12 @@ class Connection:
 
     # -- Requests ------------------------------------------------------------------------
 
-    def _begin_requests(self) -> None:
+    def _begin_requests(self, now_ms: int) -> None:
         tasks = self._tasks
         for _ in range(REQUESTS_PER_TURN):
             try:
                 if self._request is None and self._body is None:
-                    self._receive_start()
+                    self._receive_start(now_ms)
                 if self._body is not None:
                     self._receive_rest(self._body)
             except BlockingIOError:
@@ -254,7 +254,7 @@ class Connection:
             if not self._ahead and (self._tls is None or not self._tls.has_input):
                 return  # the last read emptied the socket
 
-    def _receive_start(self) -> None:
+    def _receive_start(self, now_ms: int) -> None:
         """Read a size prefix. If the limits allow the request, set `_request` or else `_body`."""
         if len(self._ahead) < PREFIX_BYTES:
             if not (data := self._stream.recv(SMALL_REQUEST_BYTES - PREFIX_BYTES)):
@@ -281,7 +281,7 @@ class Connection:
         if self.is_starved:
             return
         self._request_bytes += size_bytes
-        self.read_ms = self._now_ms()
+        self.read_ms = now_ms
         end = PREFIX_BYTES + size_bytes
         start = self._ahead[PREFIX_BYTES:end]
         self._ahead = self._ahead[end:]

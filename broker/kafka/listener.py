@@ -33,6 +33,7 @@ from ringlog.broker.kafka.security.tls import load_context
 from ringlog.broker.network.reactor import CLIENTS_MS_PER_ITERATION, Reactor
 from ringlog.broker.runtime.interface import Core
 from ringlog.broker.runtime.log_throttle import LimitedLog
+from ringlog.registry.model import RegistryState
 
 IDLE_MS = 600_000
 RECEIVE_MS = 60_000
@@ -77,6 +78,9 @@ class KafkaListener:
         self._starved: dict[Connection, None] = {}
         self._logins: dict[Connection, None] = {}
         """The connections that are not established, oldest first."""
+        self._view: RegistryState | None = None
+        self._valid_logins: set[Connection] = set()
+        """The connections whose passwords were found in `_view`."""
         self._is_scheduled = False
 
     def attach(self, context: Context, core: Core) -> None:
@@ -152,18 +156,19 @@ class KafkaListener:
         reactor, ready = self._reactor, self._ready
         began_ms = reactor.monotonic_ms()
         for connection in list(ready):
-            if reactor.monotonic_ms() - began_ms >= CLIENTS_MS_PER_ITERATION:
+            now_ms = reactor.monotonic_ms()
+            if now_ms - began_ms >= CLIENTS_MS_PER_ITERATION:
                 reactor.kafka_backlog_since_ms = reactor.kafka_backlog_since_ms or began_ms
                 self._schedule()
                 return
-            self._advance(connection, readable=ready.pop(connection))
+            self._advance(connection, now_ms, readable=ready.pop(connection))
         reactor.kafka_backlog_since_ms = None
 
-    def _advance(self, connection: Connection, *, readable: bool) -> None:
+    def _advance(self, connection: Connection, now_ms: int, *, readable: bool) -> None:
         try:
-            if connection.user and is_revoked(connection, self._gateway):
-                self._close(connection, "its user was removed or has a new password")
-            connection.advance(readable=readable)
+            if connection.user and connection.is_open:
+                self._check_login(connection)
+            connection.advance(now_ms, readable=readable)
         except (EOFError, OSError):
             self._close(connection)
         except (Disconnect, Malformed) as error:
@@ -180,6 +185,18 @@ class KafkaListener:
                 self._plan_next_turn(connection)
             return
         self._wake(connection)  # its other handlers may be ready to finish
+
+    def _check_login(self, connection: Connection) -> None:
+        view = self._gateway.context.registry.view()
+        if view is not self._view:
+            self._view = view
+            self._valid_logins.clear()
+        if connection in self._valid_logins:
+            return
+        if is_revoked(connection, self._gateway):
+            self._close(connection, "its user was removed or has a new password")
+        else:
+            self._valid_logins.add(connection)
 
     def _plan_next_turn(self, connection: Connection) -> None:
         if (events := connection.events) != self._connections[connection]:
@@ -277,6 +294,7 @@ class KafkaListener:
         self._register(connection, 0)
         del self._connections[connection]
         self._logins.pop(connection, None)
+        self._valid_logins.discard(connection)
         self._reactor.limit_connections(self._max_connections - len(self._connections))
         connection.close()
 

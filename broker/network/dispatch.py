@@ -101,7 +101,7 @@ class _ApiEntry(msgspec.Struct, frozen=True):
 class PeerReply:
     """The `broker.runtime.interface.Reply` for a request from a network client."""
 
-    __slots__ = ("_began_s", "_dispatcher", "_done", "_peer", "_request", "_size_bytes", "user")
+    __slots__ = ("_began_s", "_dispatcher", "_request", "_size_bytes", "done", "sender", "user")
 
     def __init__(
         self,
@@ -114,50 +114,42 @@ class PeerReply:
         self.user = user
         """The authenticated user, or empty if the broker does not require keys."""
         self._dispatcher = dispatcher
-        self._peer = peer
+        self.sender = peer
+        """The client's ZeroMQ routing ID."""
         self._request = request
         self._size_bytes = size_bytes
         self._began_s = dispatcher.metrics.clock_s() if dispatcher.metrics else 0.0
-        self._done = False
-
-    @property
-    def done(self) -> bool:
+        self.done = False
         """True once the response has been sent or discarded."""
-        return self._done
-
-    @property
-    def sender(self) -> bytes:
-        """The client's ZeroMQ routing ID."""
-        return self._peer
 
     @property
     def is_connected(self) -> bool:
         """False once the client's connection is known to be closed."""
-        return self._dispatcher.is_connected(self._peer)
+        return self._dispatcher.is_connected(self.sender)
 
     @property
     def available_bytes(self) -> int:
         """Payload bytes that can be sent to the client now without the response being dropped."""
-        return self._dispatcher.sessions.available_bytes(self._peer)
+        return self._dispatcher.sessions.available_bytes(self.sender)
 
     def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:
         """Send a response with payload frames."""
         self._end()
-        self._dispatcher.respond(self._peer, self._request, None, body, frames, self._began_s)
+        self._dispatcher.respond(self.sender, self._request, None, body, frames, self._began_s)
 
     def fail(self, error: BrokerError) -> None:
         """Fail the whole request with `error`."""
         self._end()
-        self._dispatcher.respond(self._peer, self._request, error.info(), None, (), self._began_s)
+        self._dispatcher.respond(self.sender, self._request, error.info(), None, (), self._began_s)
 
     def discard(self) -> None:
         """Finish the request without a response, as if the response had been lost in transit."""
         self._end()
 
     def _end(self) -> None:
-        assert not self._done, "a request must get at most one response"
-        self._done = True
-        self._dispatcher.sessions.finish(self._peer, self._size_bytes)
+        assert not self.done, "a request must get at most one response"
+        self.done = True
+        self._dispatcher.sessions.finish(self.sender, self._size_bytes)
 
 
 class Dispatcher:

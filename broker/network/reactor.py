@@ -33,7 +33,7 @@ The socket options work around some behaviours of ZeroMQ:
 import itertools
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -338,8 +338,9 @@ class Reactor:
         # an idle broker would keep refusing new connections because of it.
         if self._read_ahead.orphaned_bytes and not self._has_request():
             self._read_ahead.record_drained()
-        if self._watched:
-            self._call_watchers(ready)
+        for socket in ready:
+            if socket in self._watched:
+                self._watched[socket]()
         self._timers.run_due(self.monotonic_ms())
         if self.sessions.has_unsent_replies and self._sweep_timer is None:
             self._sweep_timer = self.call_at(self.monotonic_ms() + SWEEP_INTERVAL_MS, self._sweep)
@@ -366,12 +367,6 @@ class Reactor:
     def _has_request(self) -> bool:
         self._is_drained = not is_readable(self._socket)
         return not self._is_drained
-
-    def _call_watchers(self, ready: Mapping[object, int]) -> None:
-        for socket in ready:
-            callback = self._watched.get(socket)
-            if callback is not None:
-                callback()
 
     def _sweep(self) -> None:
         self._sweep_timer = None

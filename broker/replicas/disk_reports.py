@@ -43,6 +43,7 @@ class DiskReports:
         self._gossip = gossip
         self._space = space
         self._broker_id = broker_id
+        self._all_reports: Mapping[int, Mapping[int, ReplicaState]] = {}
 
     def publish(self) -> bool:
         """Gossip any change in this broker's disk space, and return True if the disk is full."""
@@ -66,6 +67,16 @@ class DiskReports:
         """Return True if the broker reports that it has no space for records."""
         row = self._reports().get(broker_id)
         return row is not None and row.error is not None
+
+    def is_any_full(self) -> bool:
+        """Return True if some broker reports a lack of space, for records or for group logs."""
+        if not self._all_reports:  # the view stays live for as long as it has a report
+            self._all_reports = self._gossip.states_of(NO_TOPIC)
+        for reports in self._all_reports.values():
+            for row in reports.values():
+                if row.error is not None:
+                    return True
+        return False
 
     def full(self) -> Mapping[int, ErrorInfo]:
         """Return the reported error of each full broker, ordered by broker id."""

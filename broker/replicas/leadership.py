@@ -98,6 +98,8 @@ class LeadershipManager:
         """Returns True if the given broker has no space for records. Set by `broker.core`."""
         self.is_full_for_groups: Callable[[int], bool] = lambda _broker_id: False
         """Like `is_full`, but for consumer group logs, which may use most of the reserve."""
+        self.is_any_full: Callable[[], bool] = lambda: False
+        """Whether either of those is true of some broker."""
         self.available_bytes: Callable[[int], int | None] = lambda _broker_id: None
         """Returns a broker's free bytes above its reserve, if known. Set by `broker.core`."""
         self.on_state_change: Callable[[Partition], None] = lambda _partition: None
@@ -282,6 +284,8 @@ class LeadershipManager:
         Disks are blamed only if a majority of the voters is reachable, but not without the full
         brokers. The leader's own report is ignored, because it checks its disk directly.
         """
+        if not self.is_any_full():
+            return None  # every produced batch asks, so the usual answer must be cheap
         group = partition.group
         voters = group.configuration.voters
         if len(voters) == 1:

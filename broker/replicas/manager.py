@@ -374,7 +374,7 @@ class PartitionManager:
 
     def on_readable(self, partition: Partition, size_bytes: int) -> None:
         """Report that the partition is ready, and wake the fetches that now have enough bytes."""
-        if partition.is_ready:
+        if self._loader.is_awaited(partition) and partition.is_ready:
             self._loader.ready(partition, None)
         if size_bytes:
             for reader in self.readers.arrived(partition, size_bytes):
@@ -429,8 +429,12 @@ class PartitionManager:
         try:
             self.space.check(size_bytes, inodes)
         except DiskFull as error:
-            self._warn_full(f"rejecting requests: {error.cause}")
+            self.warn_rejecting(error)
             raise
+
+    def warn_rejecting(self, full: DiskFull) -> None:
+        """Log, at a limited rate, that requests are rejected for lack of space."""
+        self._warn_full(f"rejecting requests: {full.cause}")
 
     def check_space_for(self, count: int) -> None:
         """Check that there is disk space for `count` new partitions, and claim their inodes."""
@@ -440,7 +444,7 @@ class PartitionManager:
     def group_log_error(self) -> DiskFull | None:
         """Return an error, with a rate-limited warning, if consumer group logs have no space."""
         if (full := self.space.group_log_error()) is not None:
-            self._warn_full(f"rejecting requests: {full.cause}")
+            self.warn_rejecting(full)
         return full
 
     def follower_has_space(self, *, is_internal: bool) -> bool:

@@ -103,7 +103,7 @@ class Produced(msgspec.Struct, frozen=True):
     base_offset: Offset
     end: Position
     """Position that must be committed before the batch is acknowledged."""
-    is_duplicate: bool
+    is_duplicate: bool = False
     append_time_ms: int = -1
     """The timestamp that the records were given, or -1. It is not known for a duplicate."""
     is_first: bool = False
@@ -309,14 +309,10 @@ class Partition:
             batch, append_time_ms = with_append_time(batch, header, now_ms), now_ms
             header = read_header(batch)
         base_offset = self._driver.append(batch, header, now_ms)
-        end = Offset(base_offset + header.last_offset_delta + 1)
+        end = log.end.offset
         self._unreadable.append((end, header.size_bytes))
         return Produced(
-            base_offset,
-            Position(end, 0),
-            is_duplicate=False,
-            append_time_ms=append_time_ms,
-            is_first=is_first,
+            base_offset, Position(end, 0), append_time_ms=append_time_ms, is_first=is_first
         )
 
     def append_copy(self, batch: Buffer, header: BatchHeader, now_ms: int) -> None:
@@ -428,9 +424,9 @@ class Partition:
 
     def check_leads(self) -> None:
         """Raise a BrokerError unless this replica can append now."""
-        self.check_open()
-        if self._driver.leads:
+        if self.closed_by is None and self._driver.leads:
             return
+        self.check_open()
         if self.is_leader and not self.is_transferring:
             raise NotLeader(
                 f"this broker leads partition {self.key} but cannot reach the other "
@@ -564,13 +560,15 @@ class Partition:
         """Complete the waits for a local write, and wake fetches if it was already committed."""
         if self._stored_waits.heap:
             _complete_all(self._stored_waits.release(position))
-        size_bytes = self._new_bytes()
-        if size_bytes:
+        unreadable = self._unreadable
+        is_committed = unreadable and unreadable[0][0] <= self._driver.committed.offset
+        if is_committed and (size_bytes := self._new_bytes()):
             self._listener.on_readable(self, size_bytes)
 
     def on_committed(self, position: Position) -> None:
         """Complete the waits up to the new commit position, then wake fetches."""
-        _complete_all(self._commit_waits.release(position))
+        for wait in self._commit_waits.release(position):
+            wait.on_complete(None)
         size_bytes, markers = self._new_bytes(), self.log.markers
         if markers is not None and markers.release(position.offset):
             size_bytes = _ANY_AMOUNT_BYTES  # earlier batches may have become stable

@@ -9,7 +9,7 @@ own timers for deadlines.
 """
 
 import heapq
-from collections.abc import Callable, Hashable, Iterable
+from collections.abc import Hashable, Iterable
 from itertools import count
 from typing import Generic, TypeVar
 
@@ -98,11 +98,21 @@ class ByteWaits(Generic[K, W]):
         """Count new bytes for `key`, and remove and return the waits that now have enough."""
         if key not in self._by_key:
             return []
-        return self._take(key, lambda entry: self._subtract(entry, size_bytes))
+        waits = []
+        for entry in tuple(self._by_key[key]):
+            entry.missing_bytes -= size_bytes
+            if entry.missing_bytes <= 0:
+                self.remove(entry)
+                waits.append(entry.wait)
+        return waits
 
     def gone(self, key: K) -> list[W]:
         """Remove and return all waits on `key`, even those without enough bytes."""
-        return self._take(key, lambda _: True)
+        waits = []
+        for entry in tuple(self._by_key.get(key, ())):
+            self.remove(entry)
+            waits.append(entry.wait)
+        return waits
 
     def remove(self, entry: ByteWait[K, W]) -> None:
         """Remove a wait, if it is still present."""
@@ -114,14 +124,3 @@ class ByteWaits(Generic[K, W]):
             if not waits:
                 del self._by_key[key]
         self._count -= entry.is_request
-
-    @staticmethod
-    def _subtract(entry: ByteWait[K, W], size_bytes: int) -> bool:
-        entry.missing_bytes -= size_bytes
-        return entry.missing_bytes <= 0
-
-    def _take(self, key: K, ends: Callable[[ByteWait[K, W]], bool]) -> list[W]:
-        ended = [entry for entry in self._by_key.get(key, ()) if ends(entry)]
-        for entry in ended:
-            self.remove(entry)
-        return [entry.wait for entry in ended]

@@ -170,15 +170,16 @@ def _visible_access(response: a.DescribeAccessResponse, sees: Sees, user: str) -
     return a.DescribeAccessResponse(user, users, acls, salts={})
 
 
+ANY_USER = Permission()
 ADMINISTER = Permission([cluster(ALTER)], changes=True)
 INSPECT = Permission([cluster(DESCRIBE)])
 
 PERMISSIONS: dict[type[m.Message], Permission] = {
-    m.VersionsRequest: Permission(),
+    m.VersionsRequest: ANY_USER,
     m.MetadataRequest: Permission(visible=_visible_topics),  # named topics: see `_Guard`
-    m.InitProducerIdRequest: Permission(),
+    m.InitProducerIdRequest: ANY_USER,
     # Records.
-    m.ProduceRequest: Permission(),  # `produce_admission` requires WRITE on each batch's topic
+    m.ProduceRequest: ANY_USER,  # `produce_admission` requires WRITE on each batch's topic
     m.FetchRequest: Permission(
         per_partition=PerPartition(READ, m.FetchResponse, partial(m.FetchResult, -1, -1, -1)),
         waits=True,
@@ -255,7 +256,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     mi.ReportDifferencesRequest: Permission([cluster(ALTER)]),
     # Users and ACLs.
     a.DescribeAccessRequest: Permission(visible=_visible_access),
-    a.CheckPasswordRequest: Permission(),  # it shows nothing to someone without the password
+    a.CheckPasswordRequest: ANY_USER,  # it shows nothing to someone without the password
     a.AlterUserRequest: ADMINISTER,
     a.RemoveUserRequest: ADMINISTER,
     a.AlterAclsRequest: ADMINISTER,
@@ -292,6 +293,9 @@ def serve(
     now_ms: int,
 ) -> None:
     """Call `handler` for the part of the request that the user may make, or raise."""
+    if PERMISSIONS.get(type(request)) is ANY_USER:
+        handler(request, frames, reply, now_ms)
+        return
     if (record := audit_entry(authorizer, user, request)) is not None:
         reply = AuditedReply(reply, record)
     try:

@@ -241,8 +241,9 @@ def fails_crc(batch: Buffer) -> bool:
 def _check_fields(header: BatchHeader, position: int) -> None:
     """Reject invalid or inconsistent header fields, which a valid CRC does not rule out."""
     count = header.record_count
+    codec = header.attributes & CODEC_MASK
     known = _KNOWN_ATTRIBUTES if count else _KNOWN_ATTRIBUTES | LOST_FLAG
-    if header.attributes & ~known or header.codec >= len(CODEC_NAMES):
+    if header.attributes & ~known or codec >= len(CODEC_NAMES):
         raise CorruptBatch(f"unknown attributes {header.attributes:#06x}", position=position)
     delta = header.last_offset_delta
     if count > MAX_RECORD_COUNT:
@@ -259,9 +260,9 @@ def _check_fields(header: BatchHeader, position: int) -> None:
     if header.base_offset > _MAX_OFFSET - delta - 1:
         raise CorruptBatch("the batch's offsets exceed the maximum offset", position=position)
     body_bytes = header.size_bytes - HEADER_SIZE
-    if not count and (body_bytes or header.codec != CODEC_NONE):
+    if not count and (body_bytes or codec != CODEC_NONE):
         raise CorruptBatch("record count 0 is inconsistent with the contents", position=position)
-    if header.codec == CODEC_NONE and count * MIN_RECORD_BYTES > body_bytes:
+    if codec == CODEC_NONE and count * MIN_RECORD_BYTES > body_bytes:
         raise CorruptBatch(f"{count} records do not fit in {body_bytes} bytes", position=position)
 
 
@@ -307,7 +308,10 @@ def check_for_append(
             f"{header.record_count} records with a last offset delta of "
             f"{header.last_offset_delta}: a produced batch must not have offset gaps"
         )
-    _check_producer(header)
+    if header.producer_id != NO_PRODUCER_ID:
+        _check_producer(header)
+    elif header.attributes & TRANSACTIONAL_FLAG:
+        raise CorruptBatch("a transactional batch has no producer id")
     _check_timestamps(header, now_ms + max_future_ms)
     return header
 
@@ -315,11 +319,7 @@ def check_for_append(
 def _check_producer(header: BatchHeader) -> None:
     if header.producer_id < NO_PRODUCER_ID:
         raise CorruptBatch(f"producer id {header.producer_id} is negative")
-    if header.producer_id == NO_PRODUCER_ID and header.is_transactional:
-        raise CorruptBatch("a transactional batch has no producer id")
-    if header.producer_id != NO_PRODUCER_ID and (
-        header.producer_epoch < 0 or header.base_sequence < 0
-    ):
+    if header.producer_epoch < 0 or header.base_sequence < 0:
         raise CorruptBatch(
             f"producer id {header.producer_id} has epoch {header.producer_epoch} and "
             f"sequence {header.base_sequence}; both must be 0 or more"

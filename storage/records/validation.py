@@ -14,6 +14,7 @@ import msgspec
 from ringlog import speedups
 from ringlog.storage.errors import BadTimestamp, CorruptBatch, MissingKey, TooLarge
 from ringlog.storage.records.batch import (
+    CODEC_MASK,
     HEADER_SIZE,
     BatchHeader,
     check_batch,
@@ -121,7 +122,8 @@ def survey_records(data: bytes | memoryview, header: BatchHeader) -> _Survey:
 
 def _check_one_quickly(batch: memoryview, sharers: int) -> CheckResult | None:
     header = read_header(batch)
-    codec, max_bytes = header.codec, QUICK_DECOMPRESSED_BYTES // sharers
+    codec = header.attributes & CODEC_MASK
+    max_bytes = QUICK_DECOMPRESSED_BYTES // sharers
     if (
         len(batch) > (max_bytes // 4 if codec else QUICK_BYTES // sharers)
         or header.record_count > QUICK_RECORDS // sharers
@@ -129,7 +131,7 @@ def _check_one_quickly(batch: memoryview, sharers: int) -> CheckResult | None:
     ):
         return None
     try:
-        data = _records(batch, header, max_bytes)
+        data = _records(batch, header, max_bytes) if codec else batch[HEADER_SIZE:]
     except TooLarge:
         return None
     survey = speedups.survey(data, header, 0, QUICK_HEADERS // sharers, False)  # noqa: FBT003 in C

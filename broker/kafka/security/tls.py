@@ -6,7 +6,6 @@ handshake, and the reactor can close the socket meanwhile.
 
 import ssl
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 
 from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.config.tls import reason_of, server_context
@@ -40,6 +39,8 @@ class TlsLink:
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         self._handshake_bytes = 0
+        self.has_input = False
+        """Whether bytes are left from an earlier read, which the selector cannot know."""
         self.unsent = memoryview(b"")
         """Encrypted bytes that the socket has not accepted yet."""
         self._unreported_bytes = 0
@@ -80,27 +81,33 @@ class TlsLink:
             raise LoginFailed(
                 f"the TLS handshake failed: {reason_of(error, 'no reason')}"
             ) from None
+        self._note_input()  # the first request may have arrived with the handshake's last message
         return True
 
     def flush(self) -> bool:
         """Write what has been encrypted, and return True if the socket accepted all of it."""
-        with suppress(BlockingIOError):
+        try:
             while self.unsent or self._outgoing.pending:
                 self.unsent = self.unsent or memoryview(self._outgoing.read())
                 self.unsent = self.unsent[self._send(self.unsent) :] or memoryview(b"")
-        return not self.unsent
+        except BlockingIOError:
+            return False
+        return True
 
     # -- The stream ----------------------------------------------------------------------
 
-    @property
-    def has_input(self) -> bool:
-        """True if bytes are left from an earlier read, which the selector cannot know."""
-        return bool(self._incoming.pending or self._tls.pending())
-
     def recv(self, size_bytes: int) -> bytes:
-        """Return up to `size_bytes` decrypted bytes."""
-        buffer = memoryview(bytearray(size_bytes))
-        return bytes(buffer[: self.recv_into(buffer)])
+        """Return up to `size_bytes` decrypted bytes, from one TLS record."""
+        # Ask OpenSSL only when it has input: a read that fails costs more than one that succeeds.
+        if not self.has_input and not self._fill(may_end=True):
+            raise BlockingIOError
+        try:
+            return self._tls.read(size_bytes)
+        except ssl.SSLWantReadError:
+            self._check_alerts()
+            raise BlockingIOError from None
+        finally:
+            self._note_input()
 
     def recv_into(self, buffer: memoryview) -> int:
         """Decrypt into `buffer`, and return the number of bytes, or 0 at the end of the stream."""
@@ -110,18 +117,26 @@ class TlsLink:
                 # The stubs of the standard library lack the form of `read` that takes a buffer.
                 size: int = self._tls.read(len(buffer) - count, buffer[count:])  # type: ignore[assignment]
             except ssl.SSLWantReadError:
-                if self._outgoing.pending > CHUNK_BYTES:
-                    raise Disconnect("the client does not read its TLS alerts") from None
+                self._check_alerts()
                 chunks += 1
                 if chunks <= CHUNKS_PER_TURN and self._fill(may_end=not count):
                     continue
                 if count:
                     break
+                self._note_input()
                 raise BlockingIOError from None
             if not size:
                 break
             count += size
+        self._note_input()
         return count
+
+    def _note_input(self) -> None:
+        self.has_input = bool(self._incoming.pending or self._tls.pending())
+
+    def _check_alerts(self) -> None:
+        if self._outgoing.pending > CHUNK_BYTES:
+            raise Disconnect("the client does not read its TLS alerts") from None
 
     def _fill(self, *, may_end: bool) -> bool:
         try:

@@ -286,6 +286,15 @@ def test_timeout_has_an_unknown_outcome(bench: Bench) -> None:
     assert bench.core.metrics.produce_timeouts == 1
 
 
+def test_requests_that_share_the_timer_keep_their_own_deadlines(bench: Bench) -> None:
+    bench.hold_flushes = True
+    replies = [bench.send_produce(batch(), timeout_ms=ms) for ms in (200, 100, 300)]
+    for expected in ([False, True, False], [True, True, False], [True, True, True]):
+        bench.advance(100)
+        assert [reply.done for reply in replies] == expected
+    assert bench.core.metrics.produce_timeouts == 3
+
+
 def test_deadline_after_the_response_is_not_counted_as_a_timeout(bench: Bench) -> None:
     bench.hold_flushes = True
     reply = bench.send_produce(batch(), timeout_ms=50)
