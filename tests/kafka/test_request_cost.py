@@ -42,8 +42,7 @@ def test_waiting_requests_share_reads_and_flushes_and_need_few_calls(broker):
     assert offsets == list(range(1, REQUESTS + 1))
     assert calls["recv"] + calls["recv_into"] <= 3
     assert broker.server._flusher.rounds - rounds <= 3
-    print("CALLS", calls.total() / REQUESTS)
-    assert calls.total() / REQUESTS < 330
+    assert calls.total() / REQUESTS < 240
 
 
 def calls_per_request(broker, produce):
@@ -57,23 +56,22 @@ def calls_per_request(broker, produce):
     batches = [batch(producer_id=7, producer_epoch=0, base_sequence=n) for n in range(REQUESTS + 1)]
     produce(batches[0])
     on_reactor(broker, lambda: sys.setprofile(count))
-    offsets = [produce(one).base_offset for one in batches[1:]]
+    offsets = [produce(one) for one in batches[1:]]
     on_reactor(broker, lambda: sys.setprofile(None))
     assert offsets == list(range(1, REQUESTS + 1))
     assert not calls["_step"] + calls["resume"], "no request needs a coroutine"
     assert calls["_set_timer"] <= 2, "the requests share a timer"
-    print("CALLS", calls.total() / REQUESTS)
     return calls.total() / REQUESTS
 
 
 def test_a_kafka_request_needs_few_calls(broker):
     with broker.wire() as wire:
-        assert calls_per_request(broker, wire.produce) < 991
+        assert calls_per_request(broker, lambda data: wire.produce(data).base_offset) < 60
 
 
 def test_a_native_request_needs_few_calls(broker):
     with broker.client() as client:
-        assert calls_per_request(broker, lambda data: client.produce("t", data)) < 992
+        assert calls_per_request(broker, lambda data: client.produce("t", data)) < 44
 
 
 def test_tls_a_login_and_acls_add_few_calls(tmp_path):
@@ -81,4 +79,4 @@ def test_tls_a_login_and_acls_add_few_calls(tmp_path):
         broker.create_topic("t")
         broker.add_kafka_user("ann", topic="t")
         with broker.wire_as("ann") as wire:
-            assert calls_per_request(broker, wire.produce) < 993
+            assert calls_per_request(broker, lambda data: wire.produce(data).base_offset) < 74
