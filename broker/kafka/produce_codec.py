@@ -28,7 +28,7 @@ _RESPONSE_HEADER = struct.Struct(">ii")
 _CLIENT_ID_AT = 8
 
 
-class Topic(msgspec.Struct):
+class Topic(msgspec.Struct, frozen=True):
     """One topic's part of a request."""
 
     name: str
@@ -37,7 +37,7 @@ class Topic(msgspec.Struct):
     batches: list[Batch]
 
 
-class Request(msgspec.Struct):
+class Request(msgspec.Struct, frozen=True):
     """A decoded request."""
 
     acks: int
@@ -72,7 +72,7 @@ def decode(data: memoryview, version: int) -> Request:
         for _ in range(count):
             topic, at = _read_topic(data, at, items_left, is_flexible=is_flexible)
             request.topics.append(topic)
-            request.batches += topic.batches
+            request.batches.extend(topic.batches)
         if is_flexible and data[at]:
             codec.skip_tags(data, at, items_left)
     except (struct.error, IndexError):
