@@ -371,7 +371,7 @@ class BrokerConfig:
 
     # Connections.
     max_connections: int = setting(
-        1000,
+        10_000,
         "Maximum number of client connections. Further connections are closed, except "
         "for up to 32 from group coordinators. Lowered automatically to fit the "
         "open-file limit.",

@@ -69,11 +69,6 @@ class Link:
         self._outage_began_s = -math.inf
         self._last_failure_s = -math.inf
 
-    @property
-    def cluster_id(self) -> str:
-        """The id of the site that the link uses now."""
-        return self._client.network.metadata.cluster_id
-
     def connect(self) -> None:
         """Return once a broker is connected, or raise NoBrokerReachable."""
         if not self._agent.is_connected:
@@ -131,10 +126,10 @@ class Link:
             time.sleep(0.05)
         return found[topic]
 
-    def bounds(self, topic: PlainTopic) -> tuple[int, int]:
+    def bounds(self, topic: PlainTopic, timeout_ms: int = REQUEST_TIMEOUT_MS) -> tuple[int, int]:
         """Return the start and the end offset of a topic's first partition."""
         self.connect()
-        return self._run(list_offset_bounds(topic, REQUEST_TIMEOUT_MS))[0]
+        return self._run(list_offset_bounds(topic, timeout_ms))[0]
 
     def read(self, topic: PlainTopic, start: int, end: int) -> Iterator[Record]:
         """Yield a range of a topic's first partition, and perhaps some later records."""

@@ -5,16 +5,17 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from ringlog.celery.link import Link
-from ringlog.client import OffsetOutOfRange, StaleTopic, UnknownTopic
+from ringlog.client import DeadlineExceeded, StaleTopic, UnknownTopic
 from ringlog.client.admin.dead_letter_topic import PlainTopic
 
+CHECK_TIMEOUT_MS = 250
+"""Short, because the client retries a request for a replaced topic until its timeout."""
 MAX_COPY_AGE_S = 3_600
 """An older copy is read anew, so it neither keeps expired entries nor misses expired tombstones."""
 
 
 class _Copy(NamedTuple):
     topic: PlainTopic
-    cluster_id: str
     began_s: float
     end: int
     entries: Mapping[bytes, bytes]
@@ -30,15 +31,12 @@ class Table:
         self._copy: _Copy | None = None
 
     def read(self) -> Mapping[bytes, bytes]:
-        """Return all that was written before the call: the same object, if nothing has changed."""
+        """Return all that was written before the call. A change makes it a new object."""
         copy = self._copy
-        if copy is None or time.monotonic() > copy.began_s + MAX_COPY_AGE_S:
-            copy = self._empty_copy()
-        try:
-            copy = self._updated(copy)
-        except (UnknownTopic, StaleTopic, OffsetOutOfRange):
-            copy = self._updated(self._empty_copy())
-        self._copy = copy
+        if copy is not None and time.monotonic() > copy.began_s + MAX_COPY_AGE_S:
+            copy = None
+        if copy is None or not self._is_current(copy):
+            copy = self._copy = self._updated(copy)
         return copy.entries
 
     def write(self, entries: Mapping[bytes, bytes | None]) -> None:
@@ -48,16 +46,19 @@ class Table:
         for one in [send(self._topic, value, key, partition=0) for key, value in entries.items()]:
             self._link.confirm(one)
 
-    def _empty_copy(self) -> _Copy:
-        topic = self._link.create(self._topic, 1, self._config)
-        return _Copy(topic, self._link.cluster_id, began_s=time.monotonic(), end=0, entries={})
+    def _is_current(self, copy: _Copy) -> bool:
+        try:
+            _, end = self._link.bounds(copy.topic, CHECK_TIMEOUT_MS)
+        except (UnknownTopic, StaleTopic, DeadlineExceeded):
+            return False
+        return end == copy.end
 
-    def _updated(self, copy: _Copy) -> _Copy:
-        start, end = self._link.bounds(copy.topic)
-        if end < copy.end or copy.cluster_id != self._link.cluster_id:
-            raise StaleTopic(f"a restore or a failover has replaced topic {self._topic!r}")
-        if end == copy.end:
-            return copy
+    def _updated(self, copy: _Copy | None) -> _Copy:
+        topic = self._link.create(self._topic, 1, self._config)
+        start, end = self._link.bounds(topic)
+        # The topic has another UUID after it was deleted, and at a standby site.
+        if copy is None or copy.topic != topic or end < copy.end:
+            copy = _Copy(topic, began_s=time.monotonic(), end=0, entries={})
         entries = dict(copy.entries)
         for record in self._link.read(copy.topic, max(start, copy.end), end):
             if record.value is None:

@@ -1,9 +1,12 @@
-"""The Celery application of `test_celery.py`. Each task notes its runs in a file."""
+"""The Celery application of the Celery tests. Each task notes its runs in a file."""
 
+import json
 import os
 import time
+from pathlib import Path
 
 from celery import Celery
+from celery.signals import task_received, worker_ready
 
 import ringlog.celery  # noqa: F401 registers the transport
 
@@ -23,12 +26,14 @@ def make_app(url, folder, **options):
     def mark(name):
         note(name)
 
-    @app.task(name="slow", acks_late=True, shared=False)
     def slow(name, until_file):
         note(name)
         while not os.path.exists(until_file):  # noqa: PTH110 a plain path
             time.sleep(0.05)
         return name
+
+    app.task(name="slow", acks_late=True, shared=False)(slow)
+    app.task(name="slow_once", shared=False)(slow)
 
     @app.task(name="flaky", bind=True, shared=False)
     def flaky(task):
@@ -40,4 +45,13 @@ def make_app(url, folder, **options):
 
 
 if "SHOP_URL" in os.environ:
-    app = make_app(os.environ["SHOP_URL"], os.environ["SHOP_FOLDER"])
+    home = Path(os.environ["SHOP_FOLDER"])
+    app = make_app(os.environ["SHOP_URL"], home, **json.loads(os.environ["SHOP_OPTIONS"]))
+
+    @worker_ready.connect
+    def note_ready(sender, **_):
+        (home / f"ready-{sender.hostname}").touch()
+
+    @task_received.connect
+    def note_received(request, **_):
+        (home / f"received-{request.id}").touch()

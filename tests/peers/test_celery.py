@@ -1,63 +1,35 @@
 """Real prefork Celery workers on a broker that requires keys. Run with `tools/test peers`."""
 
+import gc
 import os
 import signal
 import subprocess
 import sys
+import threading
 import time
-from contextlib import contextmanager, suppress
+import weakref
 
+import kombu
 import pytest
+from celery.exceptions import TaskRevokedError
 
-from ringlog.celery import intake
-from ringlog.client import BatchProducer
-from tests.fixtures.paths import ROOT
+from ringlog.celery import intake, mailboxes
+from ringlog.client import Admin, BatchProducer, DeliveryUnknown, InvalidArgument
+from ringlog.testing import LocalBroker
+from tests.compat.test_mixed_versions import python, release  # noqa: F401 a fixture
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.peers.celery_app import make_app
+from tests.peers.celery_shop import Shop
 
 pytestmark = [pytest.mark.peers, pytest.mark.cluster]
-
-
-class Shop:
-    def __init__(self, broker, folder):
-        self.broker, self.folder, self.url = broker, folder, f"ringlog://{broker.address}"
-        self.key = str(broker.add_user("shop", topic="celery*", group="celery*"))
-        self.app = make_app(self.url, folder, credentials=self.key)
-
-    def send(self, name, *arguments, **options):
-        return self.app.tasks[name].apply_async(arguments, **options)
-
-    def runs(self, name):
-        path = self.folder / name
-        return list(map(float, path.read_text().split())) if path.exists() else []
-
-    @contextmanager
-    def worker(self, name="one", *options):
-        variables = {"SHOP_URL": self.url, "SHOP_FOLDER": str(self.folder)}
-        variables |= {"RINGLOG_CREDENTIALS": self.key, "C_FORCE_ROOT": "1"}
-        words = ("-A", "tests.peers.celery_app", "worker", "-c2", "-n", f"{name}@test", *options)
-        process = subprocess.Popen(
-            [sys.executable, "-m", "celery", *words],
-            cwd=ROOT,
-            env=os.environ | variables,
-            start_new_session=True,
-        )
-        try:
-            until(lambda: self.app.control.ping([f"{name}@test"], timeout=1))
-            yield process
-        finally:
-            with suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-            process.wait()
 
 
 @pytest.fixture
 def shop(tmp_path):
     with SecuredBroker(tmp_path) as broker:
-        made = Shop(broker, tmp_path)
-        yield made
-        made.app.close()
+        key = str(broker.add_user("shop", topic="celery*", group="celery*"))
+        with Shop(broker, tmp_path, credentials=key) as made:
+            yield made
 
 
 def test_results_retries_queues_and_countdowns(shop):
@@ -75,7 +47,7 @@ def test_results_retries_queues_and_countdowns(shop):
             "one@test": []
         }
         assert len(admin.list_scheduled("celery.celery")) == 1
-        with BatchProducer(shop.broker.address, credentials=shop.key) as producer:
+        with BatchProducer(shop.broker.address, **shop.options) as producer:
             producer.send("celery.celery", "no task")
         shop.app.send_task("unknown")
         until(lambda: len(admin.list_dead_letters("celery.celery", "celery.celery")) == 2)
@@ -139,3 +111,113 @@ def test_a_warm_shutdown_finishes_running_tasks_and_returns_the_prefetched_ones(
     with shop.worker("two"):
         assert [one.get(WAIT_TIMEOUT_S) for one in results] == [f"job{n}" for n in range(6)]
     assert [len(shop.runs(f"job{n}")) for n in range(6)] == [1] * 6
+
+
+def test_revoking_needs_no_worker_and_cancels_a_scheduled_task(shop):
+    revoked = [shop.send("mark", "revoked"), shop.send("mark", "revoked", countdown=86_400)]
+    for _ in range(2):
+        shop.send("mark", "kept", countdown=86_400, task_id="same")
+    shop.app.control.revoke([one.id for one in revoked])
+    with shop.broker.admin() as admin:
+        until(lambda: len(admin.list_scheduled("celery.celery")) == 2)
+    with shop.worker():
+        for result in revoked:
+            with pytest.raises(TaskRevokedError, match="revoked"):
+                result.get(WAIT_TIMEOUT_S)
+    assert not shop.runs("revoked")
+
+
+def test_stored_bindings_are_followed_until_they_are_removed(shop):
+    queue = kombu.Queue("videos", kombu.Exchange("media", "topic"), "video.#")
+    with shop.app.connection() as connection:
+        queue(connection).queue_declare()
+        with BatchProducer(shop.broker.address, **shop.options) as producer:
+            producer.send("celery-bindings", "topic", key="no binding")
+            producer.send("celery-bindings", "topic", key='[1,"media","video.#","videos"]')
+        shop.send("add", 1, 2, exchange="media", routing_key="video.new")
+        assert queue(connection).get(no_ack=True).payload[0] == [1, 2]
+        queue(connection).queue_unbind()
+        with pytest.raises(kombu.exceptions.OperationalError, match="no queue is bound"):
+            shop.send("add", 1, 2, exchange="media", routing_key="video.new")
+
+
+def test_unread_messages_and_transient_queues_are_limited(shop, monkeypatch):
+    monkeypatch.setattr(mailboxes, "MAX_MAILBOXES", 3)
+    with shop.app.connection(transport_options={"max_unread_bytes": 10_000}) as connection:
+        queues = [kombu.Queue(name, auto_delete=True)(connection) for name in "abcd"]
+        for queue in queues:
+            queue.declare()
+        with pytest.raises(kombu.exceptions.ChannelError, match="NOT_FOUND"):
+            queues[0].queue_declare(passive=True)
+        for _ in range(30):
+            connection.Producer().publish("x" * 1_000, "b")
+        connection.Producer().publish("last", "d")
+        until(queues[3].get).requeue()
+        assert queues[3].get(no_ack=True).payload == "last"
+        assert 0 < queues[1].purge() < 10
+
+
+def test_the_connection_of_a_thread_that_has_ended_is_freed(shop):
+    def request():
+        assert shop.send("add", 1, 2).get(WAIT_TIMEOUT_S) == 3
+        transports.append(weakref.ref(shop.app.backend.result_consumer._connection.transport))
+
+    transports = []
+    with shop.worker():
+        for _ in range(5):
+            thread = threading.Thread(target=request)
+            thread.start()
+            thread.join()
+    gc.collect()
+    assert [one() for one in transports] == [None] * 5
+
+
+def test_a_task_that_was_in_flight_in_a_crash_is_reported_as_unknown(tmp_path):
+    with LocalBroker() as broker, Shop(broker, tmp_path, publish_timeout=3_600) as shop:
+        shop.send("add", 1, 2)
+        os.kill(broker._select(None)[0].pid, signal.SIGSTOP)
+        threading.Timer(1, broker.kill).start()
+        with pytest.raises(kombu.exceptions.OperationalError) as caught:
+            shop.send("add", 1, 2)
+        assert isinstance(caught.value, DeliveryUnknown)
+
+
+def test_workers_and_publishers_follow_a_promotion(tmp_path):
+    command = [sys.executable, "-m", "ringlog", "mirror"]
+    with (
+        LocalBroker() as east,
+        LocalBroker() as west,
+        Shop(east, tmp_path, standby_servers=west.address) as shop,
+        subprocess.Popen(
+            [*command, "run", "--source", east.address, "--target", west.address]
+        ) as mirror,
+    ):
+        try:
+            with shop.worker(), Admin(west.address) as admin:
+                assert shop.send("add", 1, 2).get(WAIT_TIMEOUT_S) == 3
+                until(lambda: "celery.celery" in admin.list_topics())
+                subprocess.run([*command, "promote", "--target", west.address], check=True)
+                assert shop.send("add", 2, 2, priority=5).get(WAIT_TIMEOUT_S) == 4
+                until(lambda: shop.app.control.ping(limit=1))
+        finally:
+            mirror.kill()
+
+
+@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
+def test_a_rolling_deployment_from_a_release(shop, release):  # noqa: F811 a fixture
+    program = python(release, "import ringlog.celery, celery.__main__; celery.__main__.main()")
+    with shop.worker("old", program=program) as old:
+        assert shop.send("add", 1, 2, priority=9).get(WAIT_TIMEOUT_S) == 3
+        with shop.worker("new"):
+            assert len(shop.app.control.ping(timeout=WAIT_TIMEOUT_S, limit=2)) == 2
+            results = [shop.send("flaky", priority=number) for number in range(10)]
+            old.terminate()
+            assert [one.get(WAIT_TIMEOUT_S) for one in results] == [2] * 10
+
+
+@pytest.mark.parametrize(
+    "name", ["session_timeout", "priority_steps", "queue_order_strategy", "max_unread_bytes"]
+)
+def test_an_invalid_option_is_named(name):
+    with pytest.raises(InvalidArgument, match=name):
+        kombu.Connection("ringlog://", transport_options={name: "soon"}).create_transport()

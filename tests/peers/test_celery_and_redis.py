@@ -1,0 +1,170 @@
+"""Restarts, stalls and routing, with the same expectations on ringlog and on Redis."""
+
+import os
+import signal
+import time
+
+import pytest
+import redis
+from celery.exceptions import TaskRevokedError
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+from kombu.exceptions import OperationalError
+
+from ringlog.client import Admin, DeliveryExpired
+from ringlog.testing import LocalBroker
+from ringlog.tools.bench.peers.brokers import redis_server
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.peers.celery_shop import Shop
+
+pytestmark = [pytest.mark.peers, pytest.mark.cluster]
+
+SESSION_S = 3
+
+
+@pytest.fixture(params=["ringlog", "redis"], ids=["on_ringlog", "on_redis"])
+def shop(request, tmp_path):
+    server = LocalBroker() if request.param == "ringlog" else redis_server(tmp_path)
+    with server, Shop(server, tmp_path, request.param, session_timeout=SESSION_S) as made:
+        yield made
+
+
+def stranger(shop, **options):
+    """Return a connection that shares nothing with the others, as its options differ."""
+    return shop.app.connection_for_write(transport_options={"publish_timeout": 31, **options})
+
+
+def receive(connection, queues, count):
+    bodies = []
+    with connection.Consumer(queues, callbacks=[lambda body, _: bodies.append(body)], no_ack=True):
+        while len(bodies) < count:
+            connection.drain_events(timeout=WAIT_TIMEOUT_S)
+    return bodies
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_stalled_worker_repeats_no_task(shop, pool):
+    names = [f"job{number}" for number in range(6)]
+    results = [shop.send("slow_once", name, str(shop.folder / "done")) for name in names]
+    with shop.worker("one", "-P", pool) as first:
+        until(lambda: all(map(shop.was_received, results)) and shop.runs("job1"))
+        time.sleep(2)  # the acks of the two running tasks are stored
+        os.killpg(first.pid, signal.SIGSTOP)
+        (shop.folder / "done").touch()
+        with shop.worker("two", "-P", "solo"):
+            time.sleep(SESSION_S)
+            until(lambda: shop.is_redis or all(map(shop.runs, names)))
+            os.killpg(first.pid, signal.SIGCONT)
+            assert [one.get(WAIT_TIMEOUT_S) for one in results] == names
+            time.sleep(1)
+        assert shop.send("add", 1, 2).get(WAIT_TIMEOUT_S) == 3
+    assert [len(shop.runs(name)) for name in names] == [1] * 6
+
+
+def test_an_outage_fails_delay_and_the_worker_outlasts_it(shop):
+    with shop.worker():
+        shop.send("mark", "before", ignore_result=True)
+        until(lambda: shop.runs("before"))
+        shop.kill_broker()
+        time.sleep(0.5)
+        for countdown in (1, None):
+            with pytest.raises(OperationalError) as caught:
+                shop.send("mark", "refused", countdown=countdown, ignore_result=True)
+            assert shop.is_redis or isinstance(caught.value, DeliveryExpired)
+        shop.start_broker()
+        assert shop.send("add", 1, 2).get(WAIT_TIMEOUT_S) == 3
+        until(lambda: shop.app.control.ping(limit=1))
+    assert not shop.runs("refused")
+
+
+def test_work_continues_after_everything_is_deleted(shop):
+    with shop.worker():
+        assert shop.send("add", 1, 2).get(WAIT_TIMEOUT_S) == 3
+        if shop.is_redis:
+            with redis.Redis.from_url(shop.url) as client:
+                client.flushall()
+        else:
+            with Admin(shop.broker.address) as admin:
+                for topic in admin.list_topics():
+                    if topic.startswith("celery"):
+                        admin.delete_topic(topic)
+        assert shop.send("add", 2, 2).get(WAIT_TIMEOUT_S) == 4
+        until(lambda: shop.app.control.ping(limit=1))
+
+
+def test_a_revocation_outlasts_a_rolling_deployment(shop):
+    result = shop.send("mark", "revoked", queue="mail")
+    with shop.worker("old", "-P", "solo"):
+        until(lambda: shop.app.control.revoke(result.id, reply=True, limit=1))
+        with shop.worker("new", "-P", "solo", "-Q", "mail"), pytest.raises(TaskRevokedError):
+            result.get(WAIT_TIMEOUT_S)
+    assert not shop.runs("revoked")
+
+
+def test_a_busy_worker_leaves_tasks_to_an_idle_one(shop):
+    options = ("-P", "solo", "-c1", "--prefetch-multiplier=1", "-Q", "video,mail")
+    never = str(shop.folder / "never")
+    with shop.worker("one", *options):
+        shop.send("slow", "video", never, queue="video")
+        until(lambda: shop.runs("video"))
+        result = shop.send("add", 1, 2, queue="mail")
+        with shop.worker("two", *options):
+            assert result.get(WAIT_TIMEOUT_S) == 3
+            assert shop.send("add", 2, 2, queue="mail", priority=7).get(WAIT_TIMEOUT_S) == 4
+
+
+@pytest.mark.parametrize(("kind", "key"), [("direct", "order.paid"), ("topic", "order.*")])
+def test_a_publisher_follows_bindings_that_it_did_not_declare(shop, kind, key):
+    exchange = Exchange("shop", kind)
+    billing, audit = (Queue(name, exchange, key) for name in ("billing", "audit"))
+    with shop.app.connection() as reader, stranger(shop) as writer:
+        publish = writer.Producer(exchange=exchange).publish
+        billing(reader).declare()
+        publish(1, "order.paid")
+        publish(2, "user.added")
+        audit(reader).declare()
+        publish(3, "order.paid")
+        assert receive(reader, [billing], 2) == [1, 3]
+        assert receive(reader, [audit], 1) == [3]
+        audit(reader).delete()
+        publish(4, "order.paid")
+        assert audit(reader).queue_declare().message_count == 0
+        assert receive(reader, [billing], 1) == [4]
+
+
+def test_a_fanout_reaches_durable_and_transient_queues(shop):
+    transient = Broadcast("news")
+    queues = [transient, Queue("archive", transient.exchange)]
+    bodies = []
+    with shop.app.connection() as one, shop.app.connection() as two, stranger(shop) as writer:
+        for reader, queue in zip((one, two), queues, strict=True):
+            reader.Consumer([queue], callbacks=[lambda body, _: bodies.append(body)]).consume()
+            with pytest.raises(TimeoutError):
+                reader.drain_events(timeout=0.1)  # Redis subscribes only now
+        writer.Producer(exchange=transient.exchange).publish(1, headers={"task": "add"})
+        one.drain_events(timeout=WAIT_TIMEOUT_S)
+        two.drain_events(timeout=WAIT_TIMEOUT_S)
+    assert bodies == [1, 1]
+
+
+@pytest.mark.parametrize(
+    ("options", "order"),
+    [
+        ({}, [2, 0, 1, 5, 3, 4, 7, 6, 9]),
+        ({"priority_steps": list(range(10))}, [0, 1, 2, 3, 4, 5, 6, 7, 9]),
+    ],
+)
+def test_priorities(shop, options, order):
+    queue = Queue("jobs")
+    with stranger(shop, **options) as connection:
+        for priority in (9, 5, 2, 7, 3, 0, 6, 4, 1):
+            connection.Producer().publish(priority, "jobs", priority=priority, declare=[queue])
+        assert queue(connection).queue_declare().message_count == 9
+        assert receive(connection, [queue], 9) == order
+
+
+def test_queues_are_read_in_sorted_order(shop):
+    with stranger(shop, queue_order_strategy="sorted") as connection:
+        for name in "bababa":
+            connection.Producer().publish(name, name, declare=[Queue(name)])
+        assert receive(connection, [Queue("b"), Queue("a")], 6) == list("aaabbb")
