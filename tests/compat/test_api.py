@@ -16,7 +16,6 @@ FIRST = RELEASES["0_1_0"]
 # A higher limit refuses nothing that a release accepted.
 RAISED_LIMITS = {
     "BrokerConfig: default of max_connections changed from 1000 to 10000",
-    "BrokerConfig: .max_connections changed from 1000 to 10000",
     "max_connections: default changed from 1000 to 10000",
 }
 
