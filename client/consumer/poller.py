@@ -232,6 +232,7 @@ class Poller:
                 )
                 if not has_more:
                     self._raise_error()
+                    self._agent.on_nothing_to_deliver()
                 elif not has_passed or self._lost:
                     continue
                 if (now_ms := monotonic_ms()) >= until_ms or is_over():
@@ -244,7 +245,7 @@ class Poller:
     def _on_progress(self, *, has_freed_space: bool) -> None:
         """Note that records were taken or skipped, and wake the I/O thread if needed."""
         self.last_record_ms = monotonic_ms()
-        if self._needs_step(has_freed_space=has_freed_space):
+        if not self._agent.handover_until_ms and self._needs_step(has_freed_space=has_freed_space):
             self._agent.wake()
 
     def _raise_error(self) -> None:

@@ -3,17 +3,22 @@
 The fetcher may be accessed only while holding the condition `changed`, and no application code runs
 while it is held.
 
+When a few records arrive for an application that waits, it gets them before the next fetch is built
+and before the group steps. Both would keep the GIL, or the event loop, for longer than the delivery
+takes. This *handover* ends when the application needs the I/O thread again, or after `HANDOVER_MS`.
+
 Partitions that are added to a subscribed topic start at their earliest offset, so that records
 written before the consumer noticed them are not skipped.
 """
 
+import contextlib
 import re
 from collections import defaultdict
 from collections.abc import Callable
 
 from msgspec import structs
 
-from ringlog.client.errors import RinglogError
+from ringlog.client.errors import ClientClosed, RinglogError
 from ringlog.client.fetch.fetcher import Fetcher
 from ringlog.client.fetch.requests import LeaderRequest
 from ringlog.client.network.engine import Host
@@ -28,6 +33,10 @@ from ringlog.client.protocol.messages import (
 )
 from ringlog.client.runtime.signal_safe import Monitor
 from ringlog.storage.types import TopicPartition
+
+HANDOVER_MS = 2
+HANDOVER_BYTES = 16 << 10
+"""After a larger response, the next fetch should be under way while the records are processed."""
 
 
 class FetchAgent:
@@ -53,6 +62,10 @@ class FetchAgent:
         """The pattern that selects the subscribed topics, if any."""
         self.new_partitions: list[TopicPartition] = []
         """New partitions of subscribed topics that have not been reported to the application."""
+        self.handover_until_ms = 0
+        """When the handover ends, or 0. While it is set, the agents are certain to run again."""
+        self._is_awaited = False
+        """True if the application has found no records since the last ones arrived."""
         self._client = client
         # Offset lookups get a short timeout and are retried sooner, because a caller is waiting.
         self._lookup_timeout_ms = client.config.request_timeout_ms // ATTEMPTS_PER_TIMEOUT
@@ -65,6 +78,8 @@ class FetchAgent:
     def tick(self, now_ms: int) -> int | None:
         """Send the requests that are due and return the next deadline."""
         session = self._client.network
+        if until_ms := self.postponed_until(now_ms):
+            return until_ms
         if session.has_completions:
             return None  # handle queued responses first, because another iteration follows
         with self.changed:
@@ -93,6 +108,19 @@ class FetchAgent:
             session.refresh(sorted(stale), now_ms)
         return min((when for when in deadlines if when is not None), default=None)
 
+    def postponed_until(self, now_ms: int) -> int:
+        """Return the time until which the consumer's agents must not work, or 0."""
+        if self.handover_until_ms <= now_ms:
+            self.handover_until_ms = 0
+        return self.handover_until_ms
+
+    def on_nothing_to_deliver(self) -> None:
+        """Note that the application is waiting, which ends a handover. Hold `changed`."""
+        self._is_awaited = True
+        if self.handover_until_ms:
+            with contextlib.suppress(ClientClosed):  # `on_client_ended` reports that
+                self.wake()
+
     def adopt(self, topic: str, count: int) -> None:
         """Start reading those of a topic's `count` partitions that are new. Hold `changed`."""
         for number in range(count):
@@ -102,7 +130,10 @@ class FetchAgent:
 
     def wake(self) -> None:
         """Wake the I/O thread. Raises `ClientClosed` or `ClientForked` if it is not available."""
-        self._client.post(_nothing)
+        self._client.post(self._end_handover)
+
+    def _end_handover(self, _now_ms: int) -> None:
+        self.handover_until_ms = 0
 
     def on_forked(self) -> None:
         """Replace the lock in a forked child, since a thread of the parent may have held it."""
@@ -121,12 +152,16 @@ class FetchAgent:
             body = structs.replace(body, max_bytes=most_bytes)
 
         def on_done(response: Response, now_ms: int) -> None:
+            size_bytes = sum(map(len, response.frames))
             if isinstance(body, FetchRequest):
-                size_bytes = sum(map(len, response.frames))
                 self._received_bytes[outgoing.broker_id] += size_bytes
                 flow.on_response(size_bytes, sent_ms, now_ms, held_ms=body.max_wait_ms)
             with self.changed:
                 fetcher.on_response(outgoing, response, now_ms)
+                if size_bytes and self._is_awaited:
+                    self._is_awaited = False
+                    if size_bytes <= HANDOVER_BYTES:
+                        self.handover_until_ms = now_ms + HANDOVER_MS
                 self.changed.notify_all()
 
         def on_transfer_check(is_arriving: bool) -> None:  # noqa: FBT001 the callback's signature is fixed
@@ -174,10 +209,6 @@ class FetchAgent:
             view = metadata.topic(topic)
             if view is not None and topic in assigned:
                 self.adopt(topic, len(view.partitions))
-
-
-def _nothing(_now_ms: int) -> None:
-    """Do nothing. Posting this function wakes the I/O thread."""
 
 
 Callback = Callable[[list[TopicPartition]], object]

@@ -37,6 +37,8 @@ class GroupAgent:
 
     def tick(self, now_ms: int) -> int | None:
         """Submit the requests that are due, and return the next deadline."""
+        if until_ms := self._agent.postponed_until(now_ms):
+            return until_ms
         if self._client.network.has_completions:
             return None  # another iteration follows at once
         with self._agent.changed:
