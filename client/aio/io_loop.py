@@ -365,10 +365,7 @@ class AsyncClient(Engine):
                 self._recover_from_interrupt()
             now_ms = monotonic_ms()
             self._warn_if_stalled(now_ms)
-            for address, connection in list(self._transports.items()):
-                self._receive(address, connection, now_ms)
-                if self._transports.get(address) is connection:
-                    self._check_disconnect(address, connection, now_ms)
+            self._read_sockets(now_ms)
             self._arm(self._run_due(now_ms), now_ms)
             # A send, or the read limit per iteration, may have consumed the descriptor's
             # edge-triggered event while messages are still waiting.
@@ -391,6 +388,17 @@ class AsyncClient(Engine):
             log.error("%s: %s", self.config.client_id, closed)
             self._end(closed)
             raise
+
+    def _read_sockets(self, now_ms: int) -> None:
+        """Read the responses with few looks at each socket, because a look costs system calls.
+
+        The look at the end of the iteration finds any other message, and schedules another one.
+        """
+        for address, connection in list(self._transports.items()):
+            if (connection.outstanding or not self._inbox) and connection.has_message():
+                self._receive(address, connection, now_ms, is_polled=True)
+            if self._transports.get(address) is connection:
+                self._check_disconnect(address, connection, now_ms)
 
     @property
     def _has_pending_work(self) -> bool:

@@ -43,7 +43,7 @@ from ringlog.client.producer.accumulator import Record, Topic
 from ringlog.client.producer.batch import NO_BATCH
 from ringlog.client.producer.buffer_pool import Ticket
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
-from ringlog.client.producer.delivery import Delivery, RecordMetadata
+from ringlog.client.producer.delivery import Delivery, RecordMetadata, outcome
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer.scheduling import Draft, Scheduling, cancellation
 from ringlog.client.producer.send_path import (
@@ -313,18 +313,37 @@ class AsyncBatchProducer(NotCopyable):
     ) -> RecordMetadata:
         """See `BatchProducer.send_and_wait`."""
         self._client.check_loop()
-        record, delivery = self._send_path.record_of(topic, value, key, headers), None
-        limit = asyncio.timeout(check_timeout(timeout))
+        send_path = self._send_path
+        record = send_path.record_of(topic, value, key, headers)
+        until_s = clock_s() + check_timeout(timeout)
+        cached = send_path.cached_topic(existing_topic(topic), record, partition)
+        delivery: Delivery | AsyncDelivery | None = None
+        if cached is not None and self._agent.is_connected:
+            record.partition = send_path.choose_partition(cached, record, partition)
+            delivery = self._accumulator.offer(cached, record.partition, record)
+        if delivery is None:
+            delivery = await self._add_within(topic, record, partition, timeout)
+        batch = delivery.batch
+        # If this call has opened the batch, the sender has yet to see it, and will find the flag.
+        batch.expedited = True
+        if not await wait_for_completion(batch, until_s - clock_s(), tell=batch.registered):
+            raise unconfirmed_error(timeout, self.health())
+        return outcome(batch, delivery.index)
+
+    async def _add_within(
+        self, topic: str, record: Record, partition: int | None, timeout: float
+    ) -> AsyncDelivery:
+        """Wait for a connection, the topic and buffer space, or raise `DeliveryExpired`."""
+        limit = asyncio.timeout(timeout)
         try:
             async with limit:
                 if not self._agent.is_connected:
                     await self._look_up(topic, record, partition)
-                delivery = await self._add(existing_topic(topic), record, partition)
-                return await delivery
+                return await self._add(topic, record, partition)
         except TimeoutError:
             if not limit.expired():
                 raise
-        raise (not_sent_error if delivery is None else unconfirmed_error)(timeout, self.health())
+        raise not_sent_error(timeout, self.health())
 
     async def schedule(
         self,

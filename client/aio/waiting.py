@@ -65,19 +65,23 @@ def call_in_loop(loop: asyncio.AbstractEventLoop, call: Callable[[], None]) -> N
             loop.call_soon_threadsafe(call)
 
 
-async def wait_for_completion(completion: Completion, timeout: float | None) -> bool:
+async def wait_for_completion(
+    completion: Completion, timeout: float | None, *, tell: bool = True
+) -> bool:
     """Wait for `completion`, and return True if it completed before the timeout.
 
     Args:
         completion: A future that is completed in this event loop.
         timeout: Seconds to wait. With None, only the delivery timeout limits the wait.
+        tell: Whether to call its `on_wait`.
     """
     if completion.done:
         return True
     waiter = LoopWaiter()
     completion.waiters[waiter] = None
     try:
-        completion.on_wait()
+        if tell:
+            completion.on_wait()
         await wait_for_release(waiter, timeout)
     finally:
         completion.waiters.pop(waiter, None)

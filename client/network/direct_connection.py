@@ -1,95 +1,231 @@
-"""A blocking connection to a broker, for one request at a time on the caller's own thread.
+"""A second connection to a broker, on which an application thread waits for its own request.
 
-A ZeroMQ socket passes each message through another thread in each direction, and cannot be used by
-two threads. This class writes the few bytes of an unencrypted DEALER itself, as ZMTP 3.1 (RFC 37)
-defines them. Pings are skipped, because a broker takes any request as a sign of life.
+Only one thread may use it at a time. After any failure or interruption it is never used again, so a
+half-written message or a late response does no harm. Connecting never blocks.
+
+ZeroMQ passes each message through its own thread in each direction. So it is used only for
+encryption, and `PlainConnection` writes the few bytes of a DEALER itself (ZMTP 3.1, RFC 37).
 """
 
+import contextlib
+import errno
+import select
 import socket
 import struct
-from collections.abc import Sequence
+
+import zmq
 
 from ringlog.client.network.engine import monotonic_ms
-from ringlog.client.protocol.framing import MalformedFrame
+from ringlog.client.network.poller import new_poller
+from ringlog.client.network.zmq_transport import (
+    NOBLOCK,
+    NOBLOCK_SNDMORE,
+    READABLE,
+    Transport,
+    is_readable,
+    send_copy,
+)
 
-TIMEOUT_MS = 100
-"""Time limit for connecting, and for a request. Its last read may take that long again."""
+CHECK_MS = 1_000
+IDLE_MS = 60_000
+"""How long an unused connection is kept."""
+PAUSE_MS = 10_000
+"""How long a connection that was refused or too slow is kept, which delays the next attempt."""
 
-MAX_FRAME_BYTES = 64 << 10
 _READ_BYTES = 4096
-
 _MORE, _LONG, _COMMAND = 1, 2, 4
 _LONG_PREFIX = struct.Struct(">BQ")
 _GREETING = (b"\xff" + bytes(8) + b"\x7f\x03\x01NULL").ljust(64, b"\0")
 _READY = b"\x05READY\x0bSocket-Type\0\0\0\x06DEALER"
+_PING = b"\x04PING"
+_PONG = b"\x04PONG"
 
 
 class DirectConnection:
-    """Connects on the first request. It must be closed after any exception."""
+    """Carries one request at a time. Subclasses move the bytes, and raise when they cannot."""
 
-    __slots__ = ("_endpoint", "_received", "_socket", "is_connected")
+    def __init__(self, version: int) -> None:
+        self.version = version
+        """The version of the Produce API."""
+        self.expires_ms = monotonic_ms() + IDLE_MS
+        """When the owner should close it."""
+        self.check_ms = 0
+        """From when the owner should `check` it, which answers the broker's pings."""
+        self._is_intact = True
+        self._has_worked = False
 
-    def __init__(self, endpoint: str) -> None:
-        """`endpoint` is `tcp://IP:PORT`."""
-        host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
-        self._endpoint = (host.strip("[]"), int(port))
-        self._received = b""
-        self._socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
-        self.is_connected = False
+    def check(self, now_ms: int) -> bool:
+        """Handle what has arrived, without waiting. Return True if a request can be sent."""
+        if not self._is_intact:
+            return False
+        if now_ms < self.check_ms:
+            return True  # a system call would let another thread take the GIL before the request
+        # In case of an interruption, after which it is replaced at once.
+        expires_ms = self.expires_ms
+        self.expires_ms = 0
+        self._is_intact = False
+        try:
+            is_ready = self._check()
+        except (OSError, zmq.ZMQError) as error:
+            self._on_error(error)
+            return False
+        self._is_intact = True
+        self.expires_ms = expires_ms
+        self.check_ms = now_ms + CHECK_MS if is_ready else 0
+        return is_ready
 
-    def __del__(self) -> None:
-        if hasattr(self, "_socket"):  # a Ctrl-C can leave the connection without an owner
-            self.close()
+    def request(self, header: bytes, payload: bytes, until_ms: int) -> bytes | None:
+        """Return the response's header, or None if it does not arrive by `until_ms`."""
+        self._is_intact = False
+        self.expires_ms = 0  # as in `check`
+        try:
+            self._send(header, payload)
+            while (left_ms := until_ms - monotonic_ms()) > 0:
+                if (response := self._receive(left_ms)) is not None:
+                    self.expires_ms = until_ms + IDLE_MS
+                    self._has_worked = True
+                    self._is_intact = True
+                    return response
+            self.give_up()
+        except (OSError, zmq.ZMQError) as error:
+            self._on_error(error)
+        return None
 
-    def request(self, frames: Sequence[bytes]) -> bytes:
-        """Send a message, and return a response that has one frame.
-
-        Raises:
-            OSError: The connection failed or timed out. Nothing was sent unless `is_connected`.
-            MalformedFrame: The peer sent something else.
-        """
-        until_ms = monotonic_ms() + TIMEOUT_MS
-        if not self.is_connected:
-            self._connect(until_ms)
-        *others, last = frames
-        parts = [_LONG_PREFIX.pack(_LONG | _MORE, len(frame)) + frame for frame in others]
-        self._socket.sendall(b"".join([*parts, _LONG_PREFIX.pack(_LONG, len(last)), last]))
-        flags, frame = self._read_frame(until_ms)
-        while flags & _COMMAND:
-            flags, frame = self._read_frame(until_ms)
-        if flags & _MORE:
-            raise MalformedFrame("the response has a payload")
-        return frame
+    def give_up(self) -> None:
+        """Stop using this connection, and delay the next one."""
+        self._is_intact = False
+        self.expires_ms = monotonic_ms() + PAUSE_MS
 
     def close(self) -> None:
-        """Close the socket. Idempotent."""
-        self._socket.close()
+        """Close the sockets."""
+        raise NotImplementedError
 
-    def _connect(self, until_ms: int) -> None:
-        self._socket.settimeout(TIMEOUT_MS / 1000)
+    def _on_error(self, error: OSError | zmq.ZMQError) -> None:
+        if error.errno is None:
+            raise error  # from a signal handler, such as the TimeoutError of an alarm
+        # A broker at `max_connections` closes each new connection, so do not open one per record.
+        self.expires_ms = 0 if self._has_worked else monotonic_ms() + PAUSE_MS
+
+    def _check(self) -> bool:
+        raise NotImplementedError
+
+    def _send(self, header: bytes, payload: bytes) -> None:
+        raise NotImplementedError
+
+    def _receive(self, timeout_ms: int) -> bytes | None:
+        """Return the response, or None, which may happen before the timeout."""
+        raise NotImplementedError
+
+
+class EncryptedConnection(DirectConnection):
+    """A ZeroMQ socket with keys. It is ready once the broker has answered `handshake`."""
+
+    def __init__(self, version: int, transport: Transport, handshake: bytes) -> None:
+        super().__init__(version)
+        self._transport = transport
+        self._is_accepted = False
+        self._poller = new_poller()
+        self._poller.register(transport.dealer, READABLE)
+        self._poller.register(transport.monitor, READABLE)
+        transport.send([handshake])
+
+    def close(self) -> None:
+        """Close the sockets."""
+        try:
+            self._transport.close(0)
+        except zmq.ContextTerminated:  # the client has stopped, and waits for these sockets
+            self._transport.monitor.close(0)
+            self._transport.dealer.close(0)
+
+    def _check(self) -> bool:
+        transport = self._transport
+        if is_readable(transport.monitor) and any(transport.disconnect_reasons()):
+            raise _closed()
+        if not self._is_accepted and transport.has_message():
+            transport.dealer.recv(NOBLOCK)  # the usual connection has checked the same response
+            self._is_accepted = True
+        return self._is_accepted
+
+    def _send(self, header: bytes, payload: bytes) -> None:
+        send_copy(self._transport.dealer, header, NOBLOCK_SNDMORE)
+        send_copy(self._transport.dealer, payload, NOBLOCK)
+
+    def _receive(self, timeout_ms: int) -> bytes | None:
+        if self._transport.dealer in dict(self._poller.poll(timeout_ms)):
+            return self._transport.dealer.recv(NOBLOCK)
+        self._check()
+        return None
+
+
+class PlainConnection(DirectConnection):
+    """A non-blocking TCP socket. It is ready once the broker has sent READY."""
+
+    def __init__(self, version: int, endpoint: str) -> None:
+        """Start connecting to `tcp://IP:PORT`. Raises OSError."""
+        super().__init__(version)
+        host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
+        self._received = b""
+        self._has_greeted = False
+        self._is_accepted = False
+        self._socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
+        self._socket.settimeout(0)
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._socket.connect(self._endpoint)
-        self._socket.sendall(b"%b%c%c%b" % (_GREETING, _COMMAND, len(_READY), _READY))
-        self._read(len(_GREETING), until_ms)
-        flags, frame = self._read_frame(until_ms)
-        if not (flags & _COMMAND and frame.startswith(b"\x05READY")):
-            raise MalformedFrame("the peer did not complete the handshake")
-        self.is_connected = True
+        self._socket.connect_ex((host.strip("[]"), int(port)))  # the first read reports a failure
+        self._poller = select.poll()
+        self._poller.register(self._socket, select.POLLIN)
 
-    def _read_frame(self, until_ms: int) -> tuple[int, bytes]:
-        flags, size = self._read(2, until_ms)
-        if flags & _LONG:
-            size = int.from_bytes(b"%c%b" % (size, self._read(7, until_ms)))
-        if size > MAX_FRAME_BYTES:
-            raise MalformedFrame(f"a frame has {size} bytes")
-        return flags, self._read(size, until_ms)
+    def close(self) -> None:
+        """Close the connection, even if a forked child has a copy of its descriptor."""
+        with self._socket, contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_RDWR)
 
-    def _read(self, size: int, until_ms: int) -> bytes:
-        while len(self._received) < size:
-            if monotonic_ms() > until_ms:
-                raise TimeoutError
-            if not (data := self._socket.recv(_READ_BYTES)):
-                raise ConnectionResetError
-            self._received += data
-        data, self._received = self._received[:size], self._received[size:]
-        return data
+    def _check(self) -> bool:
+        if not self._has_greeted:
+            with contextlib.suppress(BlockingIOError):  # it is still connecting
+                self._socket.send(_GREETING + _command(_READY))
+                self._has_greeted = True
+        if self._receive(0) is not None:
+            raise OSError(errno.EPROTO, "a response has no request")
+        return self._is_accepted
+
+    def _send(self, header: bytes, payload: bytes) -> None:
+        first = _LONG_PREFIX.pack(_LONG | _MORE, len(header))
+        last = _LONG_PREFIX.pack(_LONG, len(payload))
+        self._socket.sendall(b"".join((first, header, last, payload)))  # it fits the empty buffer
+
+    def _receive(self, timeout_ms: int) -> bytes | None:
+        if not self._poller.poll(timeout_ms):
+            return None
+        if not (data := self._socket.recv(_READ_BYTES)):
+            raise _closed()
+        self._received += data
+        response = None
+        while self._received and (frame := self._take_frame()) is not None:
+            flags, body = frame
+            if not self._is_accepted:
+                if not body.startswith(b"\x05READY"):
+                    raise _closed()
+                self._is_accepted = True
+            elif not flags & _COMMAND:
+                response = body
+            elif body.startswith(_PING):
+                self._socket.sendall(_command(_PONG))
+        return response
+
+    def _take_frame(self) -> tuple[int, bytes] | None:
+        """Remove the next frame's flags and body, if it is complete."""
+        data = self._received if self._is_accepted else self._received[len(_GREETING) :]
+        start = _LONG_PREFIX.size if data and data[0] & _LONG else 2
+        end = start + int.from_bytes(data[1:start])
+        if len(data) < end:
+            return None
+        self._received = data[end:]
+        return data[0], data[start:end]
+
+
+def _command(body: bytes) -> bytes:
+    return bytes((_COMMAND, len(body))) + body
+
+
+def _closed() -> OSError:
+    return OSError(errno.ECONNRESET, "the broker has closed the connection")

@@ -42,7 +42,7 @@ from ringlog.client.network.zmq_transport import (
     Transport,
     TransportFactory,
 )
-from ringlog.client.protocol.messages import ApiKey, Message
+from ringlog.client.protocol.messages import Message
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.client.runtime.interpreter import check_runtime
 from ringlog.storage.types import Buffer
@@ -185,13 +185,6 @@ class Engine:
         """The time of the next check for silent connections."""
         self._last_transfer_ms = 0
         """The last time at which a timeout check found a transfer in progress."""
-
-    def endpoint_of(self, broker_id: int, api: ApiKey) -> tuple[str, int] | None:
-        """Return a connected broker's `tcp://IP:PORT` and its version of `api`, or None."""
-        connection = self.network.ready_broker(broker_id)
-        if connection is None or (transport := self._transports.get(connection.address)) is None:
-            return None
-        return transport.endpoint, connection.version_of(api, __version__)
 
     # -- Implemented by subclasses ------------------------------------------------------------
 

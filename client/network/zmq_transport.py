@@ -76,7 +76,7 @@ _open_contexts: "set[zmq.Context[zmq.Socket[bytes]]]" = set()
 class Transport:
     """One open connection: a DEALER socket and the monitor socket that reports its events."""
 
-    __slots__ = ("_descriptor", "_traffic", "dealer", "endpoint", "monitor", "outstanding")
+    __slots__ = ("_descriptor", "_traffic", "dealer", "endpoint", "keys", "monitor", "outstanding")
 
     def __init__(
         self,
@@ -84,7 +84,9 @@ class Transport:
         monitor: "zmq.Socket[bytes]",
         extra_bytes: int = 0,
         endpoint: str = "",
+        keys: Sequence[tuple[int, bytes]] = (),
     ) -> None:
+        self.keys = keys
         self.endpoint = endpoint
         self.dealer = dealer
         self.monitor = monitor
@@ -237,7 +239,7 @@ class TransportFactory:
             mask |= event
         monitor = half_made.enter_context(dealer.get_monitor_socket(mask))
         dealer.connect(endpoint)
-        return Transport(dealer, monitor, extra_bytes, endpoint)
+        return Transport(dealer, monitor, extra_bytes, endpoint, keys)
 
     @property
     def is_open(self) -> bool:

@@ -164,8 +164,6 @@ class Accumulator:
         self.pool = BufferPool(config.buffer_memory, config.batch_bytes)
         self.closed_error: RinglogError | None = None
         """The error that `add` raises once the accumulator has stopped accepting records."""
-        self.is_lone = False
-        """True while `lone_sender` expects batches of one record, which need no spare slots."""
         self._filling: dict[Batch, None] = {}
         """Live batches that still accept records and are charged for their unused slots."""
         self._unencoded: dict[Batch, None] = {}
@@ -262,6 +260,11 @@ class Accumulator:
             return self._try_add(topic, partition, record, ticket)
         finally:
             self._lock.release()
+
+    def single_batch(self, topic: Topic, partition: int, record: Record) -> Batch:
+        """Return a batch with only `record`. The caller must add it to `live` and charge it."""
+        wanted = self._next_partition(topic) if partition == ANY_PARTITION else partition
+        return self._new_batch(topic, wanted, record, 0)
 
     def leave(self, ticket: Ticket) -> None:
         """Remove a ticket from the wait queue, whether or not it got space. Idempotent."""
@@ -367,6 +370,8 @@ class Accumulator:
 
     def _append(self, batch: Batch, record: Record) -> Delivery | None:
         """Append a record to an open batch. Return None if the batch is full or closed."""
+        if batch.done:
+            return None
         index = next(batch.slots, None) if record.size_bytes <= batch.slot_bytes else None
         is_counted = index is None
         if index is None:
@@ -387,11 +392,11 @@ class Accumulator:
         # each can have at least an equal share of `batch_bytes`.
         even_bytes = self._config.batch_bytes // self._config.batch_size - SLOT_OVERHEAD_BYTES
         slot_bytes = max(2 * record.size_bytes, even_bytes)
-        spare = 0 if self.is_lone else self._spare_slots(slot_bytes, record, 0, len(topic.open))
+        spare = self._spare_slots(slot_bytes, record, 0, len(topic.open))
         batch = self._new_batch(topic, partition, record, spare)
         batch.slot_bytes = slot_bytes
         before = topic.open.get(partition)
-        if before is not None:
+        if before is not None and not before.done:
             self._close(before)
         # Atomic section: a batch must be in `live` before it is charged, or its space could leak.
         # `flush` must see it before other threads can append to it, and the sender must know it

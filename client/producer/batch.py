@@ -133,6 +133,7 @@ class Batch(Completion):
         "error",
         "expedited",
         "holes",
+        "is_taken",
         "measured_bytes",
         "measured_slots",
         "object_bytes",
@@ -193,6 +194,7 @@ class Batch(Completion):
         self.holes: tuple[int, ...] = ()
         self.measured_slots = self.measured_bytes = self.slot_bytes = 0
         self.reserved_bytes = self.object_bytes = 0
+        self.is_taken = False  # for sending, by the I/O thread or a caller (see `lone_sender`)
         # Send state, changed only on the I/O thread.
         self.opened_ms, self.deadline_ms = opened_ms, 0
         self.empty_since_ms: int | None = None

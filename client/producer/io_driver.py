@@ -12,6 +12,7 @@
 """
 
 import contextlib
+import math
 import random
 from collections import Counter
 from collections.abc import Callable
@@ -44,6 +45,7 @@ from ringlog.client.producer.failures import FailureLog
 from ringlog.client.producer.health import health_after_failure, producer_health, state_of
 from ringlog.client.producer.missing_partitions import PartitionCreator
 from ringlog.client.producer.outage import Outage
+from ringlog.client.producer.partition_queue import PartitionQueue
 from ringlog.client.producer.sender import Sender
 from ringlog.client.producer.transactional_sender import SendPermit, TransactionalSender
 from ringlog.client.protocol.messages import (
@@ -119,6 +121,11 @@ class ProducerAgent:
 
     # -- Called from any thread --
 
+    @property
+    def queues(self) -> dict[tuple[str, int], PartitionQueue]:
+        """The sender's state of each partition."""
+        return self._sender.queues
+
     def metrics(self) -> ProducerMetrics:
         """Return the result of `BatchProducer.metrics`."""
         accumulator = self._accumulator()
@@ -130,35 +137,42 @@ class ProducerAgent:
 
     def on_opened(self, batch: Batch) -> None:
         """Notify the sender of a new batch."""
-        if self.lone is None or not self.lone.hold(batch):
-            self._client.post(lambda now_ms: self._reclaimed(now_ms).on_opened(batch, now_ms))
+        self._client.post(partial(self._register, batch))
 
     def send_now(self, batch: Batch, timeout: float | None) -> None:
         """Send `batch` on this thread if it can take the short path."""
         if self.lone is not None:
-            self.lone.send(batch, timeout)
+            self.lone.send_batch(batch, math.inf if timeout is None else 1000 * timeout)
 
-    def count_lone_send(self, size_bytes: int, took_ms: int) -> None:
+    def on_lone_success(
+        self, queue: PartitionQueue, size_bytes: int, sent_ms: int, now_ms: int
+    ) -> None:
         """Count a record that was delivered on the short path."""
+        self._on_success(queue, now_ms)
         counts = self._counts
         for name in ("requests", "batches_sent", "records_sent"):
             counts[name] += 1
-        counts["request_time_ms"] += took_ms
+        counts["request_time_ms"] += now_ms - sent_ms
         counts["bytes_sent"] += size_bytes
+
+    def _on_success(self, queue: PartitionQueue, now_ms: int) -> None:
+        self.last_success_ms = now_ms
+        queue.outage.end()
+        self._outage.end()
 
     def expedite(self, batch: Batch) -> None:
         """Send `batch` without lingering, because a thread is about to wait for it."""
         self._client.check_not_io_thread("waiting for a delivery")
-        if batch.sent_ms >= 0 and not self.forked:
+        if batch.sent_ms >= 0 and batch.registered and not self.forked:
             return  # do not wake the I/O thread for a batch that is already on its way
         # A closing client still completes the batch, after the callbacks of earlier batches.
         # Raising here would report a failure for a record that may be stored.
         with contextlib.suppress(ClientClosed):
-            self._client.post(lambda now_ms: self._reclaimed(now_ms).on_expedite(batch, now_ms))
+            self._client.post(partial(self._expedite, batch))
 
     def expedite_all(self) -> None:
         """Send all open batches without lingering."""
-        self._client.post(lambda now_ms: self._reclaimed(now_ms).on_expedite_all())
+        self._client.post(self._expedite_all)
 
     def on_buffer_full(self) -> None:
         """Send all open batches, because a thread is about to wait for buffer space."""
@@ -189,17 +203,24 @@ class ProducerAgent:
         """Give the sender a batch that was held for the short path."""
         self._sender.adopt(batch, now_ms)
 
-    def _reclaimed(self, now_ms: int) -> Sender:
-        """Return the sender once it has the held batch, which is older than any other."""
+    def _register(self, batch: Batch, now_ms: int) -> None:
+        if self.lone is None or self.lone.take(batch, now_ms):
+            self._sender.on_opened(batch, now_ms)
+
+    def _expedite(self, batch: Batch, now_ms: int) -> None:
+        self._register(batch, now_ms)
+        if self.lone is not None and not batch.registered:
+            self.lone.reclaim(now_ms)  # the waiter may be a signal handler on the holder's thread
+        self._sender.on_expedite(batch, now_ms)
+
+    def _expedite_all(self, now_ms: int) -> None:
         if self.lone is not None:
             self.lone.reclaim(now_ms)
-        return self._sender
+        self._sender.on_expedite_all()
 
     def tick(self, now_ms: int) -> int | None:
         """Run the sender for one event-loop iteration and return its next deadline."""
         self._now_ms = now_ms
-        if self.lone is not None:
-            self.lone.check(now_ms)
         sender, session = self._sender, self._client.network
         if (limit_bytes := session.max_message_bytes) is not None:
             self.max_message_bytes = sender.max_message_bytes = limit_bytes
@@ -208,7 +229,7 @@ class ProducerAgent:
         if has_new_metadata := session.metadata_responses != self._metadata_seen:
             self._metadata_seen = session.metadata_responses
             if self.lone is not None:
-                self.lone.reset(now_ms)
+                self.lone.reclaim(now_ms)
             for name in self.changed_topics:
                 view = session.metadata.topic(name)
                 has_lost_topics |= view is None
@@ -227,8 +248,9 @@ class ProducerAgent:
             self._execute(effect, now_ms)
         if has_new_metadata:
             sender.forget_deleted(include_idle=has_lost_topics)
-        lone_due_ms = None if self.lone is None else self.lone.due_ms(now_ms)
-        deadlines = (sender.next_deadline_ms(), log_due_ms, lone_due_ms)
+        if self.lone is not None:
+            self.lone.tick(now_ms)
+        deadlines = (sender.next_deadline_ms(), log_due_ms)
         return min([when for when in deadlines if when is not None], default=None)
 
     def _execute(self, effect: Effect, now_ms: int) -> None:
@@ -255,12 +277,8 @@ class ProducerAgent:
     def _record_result(self, batch: Batch, error: RinglogError | None, now_ms: int) -> None:
         """Record the result of a batch for health reporting."""
         queue = self._sender.queues[batch.topic, batch.partition]
-        if self.lone is not None:
-            self.lone.on_completed(batch, queue, now_ms, ok=error is None)
         if error is None:
-            self.last_success_ms = now_ms
-            queue.outage.end()
-            self._outage.end()
+            self._on_success(queue, now_ms)
         if error is None or isinstance(error, TransactionAborted):
             return
         found = self.watch.health_after_expiry(batch.opened_ms, now_ms) or health_after_failure(
@@ -274,7 +292,7 @@ class ProducerAgent:
         """Fail all pending batches, because the I/O thread is stopping."""
         self.failure = error
         if self.lone is not None:
-            self.lone.reset(self._now_ms)
+            self.lone.end(self._now_ms)
         self._sender.abandon(error)
         effects = self._sender.take_effects()
         self._count_failed(effects)

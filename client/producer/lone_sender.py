@@ -1,28 +1,31 @@
-"""The short path for a thread that sends one record at a time and waits for each.
+"""The short path: a thread that waits for the producer's only record sends that record itself.
 
-Such a record would pass through two more threads in each direction. After `STREAK` of them in quick
-succession, the next batch is *held* instead of being reported to the I/O thread, and
-`Delivery.result` sends it on a `DirectConnection`. `send` itself never touches the network.
+The thread *holds* the record's batch, and makes one attempt on a `DirectConnection`. That saves a
+hand-off to the I/O thread in each direction, and all the scheduling of the `Sender`.
+`send_and_wait` holds its batch from the start. `Delivery.result` can hold one that the I/O thread
+has not seen yet, so a record that nobody waits for is never delayed.
 
-- A batch is held only while it is the producer's only one, and only for a partition whose last
-  batch was acknowledged. The sender's state for that partition therefore does not change.
+- The attempt is made only if the partition has no other batch, and its leader acknowledged the last
+  one. The sender then leaves the partition's state alone.
 - The I/O thread can `reclaim` the batch at any moment, and never waits for the caller. It does so
-  before any other event, and after about `CHECK_MS` if nobody waits for the batch.
+  before it handles a later batch of the partition, a flush or new metadata.
 - The caller handles nothing but success. It changes shared state only in atomic sections (see the
   `batch` module) that first check that the batch is still held, so it may be interrupted anywhere.
 - A reclaimed batch that may have been sent is sent again with the same sequence number.
 """
 
 import contextlib
-from typing import NamedTuple
+import threading
 
 import msgspec
 
 from ringlog.client.errors import ClientClosed, ErrorInfo, error_from
-from ringlog.client.network.direct_connection import TIMEOUT_MS, DirectConnection
+from ringlog.client.network.connection import HANDSHAKE_ID
+from ringlog.client.network.direct_connection import DirectConnection
 from ringlog.client.network.engine import monotonic_ms, wall_ms
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import UNKNOWN_OUTCOME
+from ringlog.client.producer.accumulator import Record, Topic
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.io_driver import ProducerAgent
 from ringlog.client.producer.partition_queue import SEQUENCES, PartitionQueue
@@ -42,103 +45,139 @@ from ringlog.client.protocol.messages import (
     ProduceResponse,
 )
 from ringlog.storage.records.codec import EncodedRecords, encode_body, seal_batch
+from ringlog.storage.types import NO_PRODUCER_ID
 
-STREAK = 16
-GAP_MS = 10
-"""The longest pause between two sends of a streak."""
-CHECK_MS = 5
-IDLE_MS = 250
-"""Time after which the connections are closed, which is before a broker would find them silent."""
-PAUSE_MS = 10_000
-"""Time without the short path after an attempt that did not succeed."""
+TIMEOUT_MS = 250
+"""The longest attempt. Only the I/O thread notices that a silent leader has been replaced."""
+MIN_TIMEOUT_MS = 20
+"""A shorter wait gets no attempt, because an attempt that times out costs the connection."""
 MAX_RECORD_BYTES = 16 << 10
-MIN_WAIT_S = 5 * TIMEOUT_MS / 1000
-"""An attempt could outlast a shorter wait."""
+"""Larger records need the sender's flow control."""
+FEW_BATCHES = 16
+"""`Delivery.result` opens no second connection for a partition that has had fewer batches."""
 
 _PRODUCE = int(ApiKey.PRODUCE)
+_WRITTEN = bytes | None
 _decoder = msgspec.msgpack.Decoder(ProduceResponse)
 
 
-class _Route(NamedTuple):
-    queue: PartitionQueue
-    endpoint: str
-    version: int
-    request: ProduceRequest
-
-
 class LoneSender:
-    """Serves a producer with idempotence and `acks=all`, and without keys or a standby."""
+    """Serves a producer with idempotence and `acks=all`, and without a standby."""
 
     def __init__(self, client: Client, agent: ProducerAgent) -> None:
         assert agent.accumulator is not None
+        self.caller: int | None = None
+        """The id of the thread that is on the short path."""
         self._client = client
         self._agent = agent
         self._accumulator = agent.accumulator
-        self._routes: dict[tuple[str, int], _Route] = {}
-        self._connections: dict[str, DirectConnection] = {}
-        """The unused connections, by endpoint. A caller removes the one that it uses."""
+        self._connections: dict[int, DirectConnection] = {}
+        """By broker id."""
+        self._in_use: DirectConnection | None = None
+        """The connection that only `caller` may touch."""
+        self._wanted: set[int] = set()
+        """The brokers to which the I/O thread should open a connection."""
         self._held: Batch | None = None
-        self._streak = self._paused_until_ms = self._last_ms = self._last_id = 0
+        self._has_ended = False
+        self._last_id = HANDSHAKE_ID
 
-    # -- Called from any thread --
+    # -- Called from application threads --
 
-    def hold(self, batch: Batch) -> bool:
-        """Keep a new batch for `send`. Return False if it must go to the I/O thread."""
-        fits = len(self._accumulator.live) == 1 and (batch.topic, batch.partition) in self._routes
-        # Atomic section.
-        if self._accumulator.is_lone and fits and self._held is None and not batch.registered:
-            self._held = batch
-            return True
-        return False
+    def send_record(
+        self, topic: Topic, partition: int, record: Record, timeout_ms: float
+    ) -> Batch | None:
+        """Return the record's batch, which may not be done yet, or None if it was not accepted."""
+        if self._accumulator.live or record.size_bytes > MAX_RECORD_BYTES:
+            return None
+        batch = self._accumulator.single_batch(topic, partition, record)
+        self._hold_and_send(batch, timeout_ms, record)
+        return batch if batch.is_taken else None
 
-    def send(self, batch: Batch, timeout: float | None) -> None:
-        """Try to complete a batch on this thread. If it is not done afterwards, wait as usual."""
-        if self._held is not batch or self._agent.forked or self._client.is_io_thread:
+    def send_batch(self, batch: Batch, timeout_ms: float) -> None:
+        """Try to complete a batch of the accumulator. If it is not done then, wait as usual."""
+        is_lone = not batch.is_taken and len(self._accumulator.live) == 1 and batch.claimed() == 1
+        if is_lone and not self._client.is_io_thread:
+            self._hold_and_send(batch, timeout_ms, None)
+
+    def _hold_and_send(self, batch: Batch, timeout_ms: float, new: Record | None) -> None:
+        """`new` is the record of a batch that the accumulator does not count yet."""
+        accumulator = self._accumulator
+        thread_id = threading.get_ident()
+        # Atomic section, up to `try`. A forked child's accumulator is closed.
+        if self.caller is not None or self._held is not None or batch.is_taken:
             return
+        if self._has_ended or accumulator.closed_error is not None:
+            return
+        if new is not None:
+            if accumulator.live or accumulator.pool.granted:
+                return
+            accumulator.live[batch] = None
+            accumulator.pool.used_bytes += new.size_bytes
+            batch.reserved_bytes = new.size_bytes
+        batch.is_taken = True
+        self._held = batch
+        self.caller = thread_id
         try:
-            if timeout is None or timeout >= MIN_WAIT_S:
-                self._send(batch)
-        finally:
-            if not batch.done:
-                with contextlib.suppress(ClientClosed):
-                    self._client.post(self.reclaim)
+            try:
+                self._send(batch, timeout_ms, may_connect=new is not None)
+            finally:
+                self._in_use = None
+                self.caller = None
+            self._leave(batch)
+        except BaseException:
+            self._leave(batch)  # not `finally`: Ctrl-C may interrupt the call above
+            raise
 
-    def _send(self, batch: Batch) -> None:
-        route = self._routes.get((batch.topic, batch.partition))
-        if route is None or (body := self._begin(batch)) is None:
+    def _leave(self, batch: Batch) -> None:
+        """Release the batch's space, or give it to the I/O thread. Idempotent."""
+        if self._held is batch:
+            with contextlib.suppress(ClientClosed):  # the I/O thread reclaims it as it stops
+                self._client.post(self.reclaim)
+        elif batch.callbacks_done:
+            self._accumulator.on_completed(batch)
+        if self._has_ended:
+            self._close_connections()
+
+    def _send(self, batch: Batch, timeout_ms: float, *, may_connect: bool) -> None:
+        timeout_ms = int(min(timeout_ms, TIMEOUT_MS, self._agent.config.delivery_timeout_ms / 2))
+        if timeout_ms < MIN_TIMEOUT_MS or (queue := self._settled_queue(batch)) is None:
             return
-        queue, sent_ms = route.queue, batch.sent_ms
+        # Atomic section, which `tick` relies on.
+        if queue.sent_to not in self._connections:
+            if may_connect or queue.next_send_index >= FEW_BATCHES:
+                self._wanted.add(queue.sent_to)
+            return
+        connection = self._in_use = self._connections[queue.sent_to]
+        if not connection.check(batch.opened_ms) or (body := self._begin(batch)) is None:
+            return
         sequence = queue.next_sequence
         payload = seal_batch(
             body, producer_id=queue.producer_id, producer_epoch=queue.epoch, base_sequence=sequence
         )
         if self._held is not batch:
             return  # the sequence number may be another batch's
-        try:
-            connection = self._connections.pop(route.endpoint, None) or DirectConnection(
-                route.endpoint
-            )
-        except OSError:
-            return
-        offset = self._request(batch, route, connection, payload)
-        now_ms, following = monotonic_ms(), (sequence + 1) % SEQUENCES
+        offset = self._request(batch, queue, connection, payload, timeout_ms)
+        now_ms = monotonic_ms()
         # Atomic section. Callbacks and other waiters are left to the I/O thread.
         if offset < 0 or self._held is not batch or batch.callbacks or batch.waiters:
-            connection.close()
             return
-        queue.next_sequence = following
-        queue.last_ack_ms = self._last_ms = self._agent.last_success_ms = now_ms
+        queue.next_sequence = (sequence + 1) % SEQUENCES
+        queue.last_ack_ms = now_ms
         batch.base_offset = offset
         batch.body = batch.owner = self._held = None
         batch.done = batch.callbacks_done = batch.registered = True
-        self._connections[route.endpoint] = connection
-        try:
-            self._accumulator.on_completed(batch)
-        except BaseException:
-            self._accumulator.on_completed(batch)  # not `finally`: Ctrl-C may interrupt the call
-            raise
         batch.free_records()
-        self._agent.count_lone_send(len(payload), now_ms - sent_ms)
+        self._agent.on_lone_success(queue, len(payload), batch.sent_ms, now_ms)
+
+    def _settled_queue(self, batch: Batch) -> PartitionQueue | None:
+        """Return the partition's queue if its next batch can simply follow its last one."""
+        queue = self._agent.queues.get((batch.topic, batch.partition))
+        if queue is None or queue.last_ack_ms is None or queue.last_error is not None:
+            return None
+        if queue.needs_epoch_bump or queue.producer_id == NO_PRODUCER_ID:
+            return None
+        leader = self._client.network.metadata.leader(batch.topic, batch.partition)
+        return queue if leader == queue.sent_to else None
 
     def _begin(self, batch: Batch) -> EncodedRecords | None:
         """Encode the batch and mark it as sent, or return None if it needs the usual path."""
@@ -147,7 +186,7 @@ class LoneSender:
         values, packed, timestamps = batch.values, batch.packed, batch.timestamps
         if self._held is not batch or batch.count != 1 or batch.callbacks:
             return None
-        if not isinstance(value := values[0], bytes | None) or len(value or b"") > MAX_RECORD_BYTES:
+        if not isinstance(value := values[0], _WRITTEN) or len(value or b"") > MAX_RECORD_BYTES:
             return None
         now_ms, timestamp = monotonic_ms(), wall_ms()
         if timestamps is not None and (timestamp := timestamps[0]) < 0:
@@ -166,80 +205,87 @@ class LoneSender:
         return body
 
     def _request(
-        self, batch: Batch, route: _Route, connection: DirectConnection, payload: bytes
+        self,
+        batch: Batch,
+        queue: PartitionQueue,
+        connection: DirectConnection,
+        payload: bytes,
+        timeout_ms: int,
     ) -> int:
         """Return the offset at which the batch was stored, or -1."""
-        number = self._last_id = self._last_id + 1
-        header = encode_request(_PRODUCE, route.version, number, route.request)
+        self._last_id += 1
+        target = ProducePartition(batch.topic, queue.topic_uuid, batch.partition)
+        body = ProduceRequest(ACKS_ALL, TIMEOUT_MS, [target])
+        header = encode_request(_PRODUCE, connection.version, self._last_id, body)
+        header = add_checksum(header, [payload])
+        if (response := connection.request(header, payload, batch.sent_ms + timeout_ms)) is None:
+            return -1
         try:
-            frame = connection.request([add_checksum(header, [payload]), payload])
-            offset, error = _result_in(frame, number)
-        except (OSError, MalformedFrame):
-            is_unknown = connection.is_connected
-        else:
-            if error is None:
-                return offset
-            is_unknown = isinstance(error_from(error), UNKNOWN_OUTCOME)
+            offset, error = _result_in(response, self._last_id)
+        except MalformedFrame:
+            connection.give_up()
+            return -1
+        if error is None:
+            return offset
+        is_unknown = isinstance(error_from(error), UNKNOWN_OUTCOME)
         if self._held is batch:  # atomic section
             batch.outcome_unknown = is_unknown
         return -1
 
     # -- Called from the I/O thread --
 
+    def take(self, batch: Batch, now_ms: int) -> bool:
+        """Take a batch for the sender, or return False if a caller was first."""
+        if batch.is_taken:  # atomic section, with the assignment
+            return False
+        batch.is_taken = True
+        held = self._held
+        if held is not None and (held.topic, held.partition) == (batch.topic, batch.partition):
+            self.reclaim(now_ms)  # it is older
+        return True
+
     def reclaim(self, now_ms: int) -> None:
-        """Stop holding batches until the next success, and give a held one to the sender."""
+        """Give the held batch, if any, to the sender."""
         # Atomic section.
-        batch, self._held, self._accumulator.is_lone = self._held, None, False
+        batch = self._held
+        self._held = None
         if batch is not None:
-            if batch.body is not None:
-                self._paused_until_ms = now_ms + PAUSE_MS
             self._agent.adopt(batch, now_ms)
 
-    def reset(self, now_ms: int) -> None:
-        """Reclaim, and forget where the partitions are, because that may have changed."""
+    def tick(self, now_ms: int) -> None:
+        """Open the wanted connections, keep the others alive, and close the expired ones.
+
+        This needs no deadline, because a connected client runs at least every `HEARTBEAT_MS`.
+        """
+        connections = self._connections
+        while self._wanted:
+            broker_id = self._wanted.pop()
+            if broker_id not in connections and (new := self._client.connect_directly(broker_id)):
+                connections[broker_id] = new
+        for broker_id, connection in list(connections.items()):
+            # A record sent to a broker that is known to be gone would be in doubt for no reason.
+            is_up = self._client.network.ready_broker(broker_id) is not None
+            # Atomic section, up to `del`: no caller can start using the connection meanwhile.
+            is_kept = is_up and now_ms < connection.expires_ms
+            if self._in_use is connection or (is_kept and now_ms < connection.check_ms):
+                continue
+            del connections[broker_id]
+            if is_kept:
+                connection.check(now_ms)
+                connections[broker_id] = connection
+            else:
+                connection.close()
+
+    def end(self, now_ms: int) -> None:
+        """Stop for good. If a caller is using the connections, it closes them when it leaves."""
+        self._has_ended = True
         self.reclaim(now_ms)
-        self._streak = 0
-        self._routes.clear()
         self._close_connections()
 
-    def on_completed(self, batch: Batch, queue: PartitionQueue, now_ms: int, *, ok: bool) -> None:
-        """Note a batch's result, before its waiters are woken."""
-        is_lone = batch.count == 1 and batch.waiters and len(self._accumulator.live) == 1
-        is_quick = (
-            batch.opened_ms - self._last_ms <= GAP_MS and now_ms - batch.opened_ms < TIMEOUT_MS // 2
-        )
-        self._streak = self._streak + 1 if is_lone and is_quick and not batch.callbacks else 0
-        self._last_ms = now_ms
-        key = (batch.topic, batch.partition)
-        if not ok or queue.needs_epoch_bump:
-            self._routes.pop(key, None)
-        elif self._streak >= STREAK and now_ms >= self._paused_until_ms:
-            found = self._client.endpoint_of(queue.sent_to, ApiKey.PRODUCE)
-            if found is not None:
-                target = ProducePartition(batch.topic, queue.topic_uuid, batch.partition)
-                request = ProduceRequest(ACKS_ALL, TIMEOUT_MS, [target])
-                self._routes[key] = _Route(queue, *found, request)
-                self._accumulator.is_lone = True
-
-    def check(self, now_ms: int) -> None:
-        """Reclaim a batch that nobody is sending, and end the short path once it is unused."""
-        if (batch := self._held) is not None:
-            if now_ms - batch.opened_ms >= (1 if batch.body is None else TIMEOUT_MS):
-                self.reclaim(now_ms)
-        elif self._accumulator.is_lone and now_ms - self._last_ms > GAP_MS:
-            self.reclaim(now_ms)
-        if now_ms - self._last_ms >= IDLE_MS:
-            self._close_connections()
-
-    def due_ms(self, now_ms: int) -> int | None:
-        """Return when `check` must be called next."""
-        if self._accumulator.is_lone:
-            return now_ms + CHECK_MS
-        return self._last_ms + IDLE_MS if self._connections else None
-
     def _close_connections(self) -> None:
-        for endpoint in list(self._connections):
-            if (connection := self._connections.pop(endpoint, None)) is not None:
+        for broker_id in list(self._connections):
+            # Atomic section: no caller can start between the check and the removal.
+            if self.caller is None and (connection := self._connections.pop(broker_id, None)):
                 connection.close()
 
 

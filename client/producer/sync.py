@@ -12,7 +12,6 @@ the I/O thread sends and retries the batches.
   of all earlier records have run.
 """
 
-import contextlib
 import os
 import sys
 import threading
@@ -144,12 +143,12 @@ class BatchProducer(NotCopyable):
         # The generator is used only for jitter and sticky partitions.
         send_path = self._new_send_path(self._client, rng=new_rng())
         self._assemble(send_path)
-        is_plain = connections.credentials is None and not connections.standby_servers
+        may_resend = config.enable_idempotence and config.wire_acks == ACKS_ALL
         if config.transactional_id is not None:
             self._transactional_id = TransactionalId(self._client, self._agent)
             self._turn = signal_safe.Lock()
             refuse_plain_sends(self)
-        elif is_plain and config.enable_idempotence and config.wire_acks == ACKS_ALL:
+        elif may_resend and not connections.standby_servers:
             self._agent.lone = LoneSender(self._client, self._agent)
 
     def _assemble(self, send_path: SendPath) -> None:
@@ -316,15 +315,19 @@ class BatchProducer(NotCopyable):
         if cached is None or not self._agent.is_connected:
             cached = self._look_up_by(topic, until_ms, timeout)
         chosen = self._send_path.choose_partition(cached, record, partition)
-        try:
-            delivery = self._accumulator.offer(cached, chosen, record) or self._accumulator.wait(
-                cached, chosen, record, until_ms - monotonic_ms()
-            )
-        except BufferFull:
-            raise not_sent_error(timeout, self.health()) from None
-        with contextlib.suppress(DeadlineExceeded):
-            delivery.exception(max(0, until_ms - monotonic_ms()) / 1000)
-        if not delivery.done():
+        lone = self._agent.lone
+        if lone and (batch := lone.send_record(cached, chosen, record, until_ms - monotonic_ms())):
+            delivery = Delivery(batch, 0)
+        else:
+            accumulator = self._accumulator
+            try:
+                delivery = accumulator.offer(cached, chosen, record) or accumulator.wait(
+                    cached, chosen, record, until_ms - monotonic_ms()
+                )
+            except BufferFull:
+                raise not_sent_error(timeout, self.health()) from None
+        batch = delivery.batch
+        if not (batch.done or batch.wait(max(0, until_ms - monotonic_ms()) / 1000)):
             raise unconfirmed_error(timeout, self.health())
         return delivery.result()
 
@@ -599,6 +602,8 @@ class BatchProducer(NotCopyable):
             call = watch.call
             if not self._client.has_thread or (call and (first or call == before)):
                 return
+            if self._agent.lone and self._agent.lone.caller == threading.get_ident():
+                return  # a signal handler: the I/O thread waits for the interrupted call's socket
             before = call
 
     def _check_finished(self) -> None:

@@ -63,6 +63,7 @@ LIBRARY_HOMES = {
         "client/network/io_thread.py",
         "client/network/zmq_transport.py",
         "client/runtime/credentials.py",
+        "client/network/direct_connection.py",
         "broker/network/authenticator.py",
         "broker/network/reactor.py",
         "broker/peers/link.py",
@@ -174,7 +175,11 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/runtime/future.py": ("threading", "callers block until a result is set"),
     "client/network/io_thread.py": ("*", "the thread that polls the sockets"),
     "client/network/engine.py": ("time", "the clock of the blocking and asyncio runtimes"),
-    "client/network/direct_connection.py": ("socket", "a request on the caller's own thread"),
+    "client/network/direct_connection.py": (
+        "select socket",
+        "a request on the caller's thread",
+    ),
+    "client/producer/lone_sender.py": ("threading", "knows which thread is sending"),
     "client/network/probe.py": ("select socket time", "diagnoses failed connects, which zmq hides"),
     "client/aio/shutdown.py": (
         "asyncio threading",

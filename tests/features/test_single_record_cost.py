@@ -1,0 +1,155 @@
+"""What one record costs a client, in counts that do not depend on the machine's speed.
+
+Each limit applies to the cheapest of several records, because background work can fall into any.
+"""
+
+import asyncio
+import queue
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from ringlog.client import Admin, AsyncBatchProducer, AsyncConsumer, BatchProducer, Consumer
+from ringlog.client.consumer.shared_consumer import SharedConsumer
+from ringlog.client.fetch import io_driver
+from ringlog.client.network.shared_io import SharedIo
+from ringlog.client.producer import lone_sender
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.secured import SecuredBroker
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+
+RECORD = ("t", b"value", b"key", {"trace": "1"})
+RECORDS = 10
+
+
+class Calls:
+    """Records the client's Python and socket calls, in this thread and those started later."""
+
+    def __init__(self):
+        self.python, self.sockets, self.threads = [], [], set()
+
+    def __enter__(self):
+        threading.setprofile(self._note)
+        sys.setprofile(self._note)
+        return self
+
+    def __exit__(self, *_):
+        sys.setprofile(None)
+        threading.setprofile(None)
+
+    def _note(self, frame, event, function):
+        if not frame.f_globals.get("__name__", "").startswith("ringlog.client"):
+            return
+        if event == "call":
+            self.python.append(frame.f_code.co_qualname)
+            self.threads.add(threading.get_ident())
+        elif event == "c_call" and function.__qualname__.startswith(("socket.", "poll.")):
+            self.sockets.append(function.__name__)
+
+    def take(self):
+        taken = self.python, self.sockets, self.threads
+        self.__init__()
+        return taken
+
+
+@pytest.fixture
+def address(broker):
+    with Admin(broker.address) as admin:
+        admin.create_topic("t")
+    return broker.address
+
+
+@pytest.mark.parametrize("kind", [InProcessBroker, SecuredBroker])
+def test_a_paced_send_stays_on_its_thread(kind, tmp_path, monkeypatch):
+    monkeypatch.setattr(lone_sender, "TIMEOUT_MS", 20_000)
+    costs = []
+    with kind(tmp_path) as broker:
+        key = getattr(broker, "admin_key", None)
+        with Admin(broker.address, credentials=key) as admin:
+            admin.create_topic("t")
+        with Calls() as calls, BatchProducer(broker.address, credentials=key) as producer:
+            for _ in range(RECORDS):
+                threading.Event().wait(0.015)
+                producer.send_and_wait(*RECORD, timeout=WAIT_TIMEOUT_S)
+                costs.append(calls.take())
+    python, sockets, threads = min(costs, key=lambda cost: len(cost[0]))
+    assert len(python) <= 85
+    assert len(sockets) + python.count("is_readable") <= (0 if key else 3)
+    assert threads == {threading.get_ident()}
+
+
+def test_an_asyncio_send_takes_two_iterations(address):
+    async def costs():
+        async with AsyncBatchProducer(address) as producer:
+            with Calls() as calls:
+                return [
+                    await producer.send_and_wait(*RECORD, timeout=WAIT_TIMEOUT_S)
+                    and calls.take()[0]
+                    for _ in range(RECORDS)
+                ]
+
+    python = min(asyncio.run(costs()), key=len)
+    assert len(python) <= 330
+    assert python.count("AsyncClient._run_iteration") <= 2
+    assert python.count("is_readable") <= 5
+
+
+def consume_blocking(settings, on_record):
+    with Consumer("t", **settings) as consumer:
+        for _ in range(RECORDS):
+            on_record(consumer.poll(WAIT_TIMEOUT_S))
+
+
+def consume_shared(settings, on_record):
+    changes = queue.SimpleQueue()
+    with SharedConsumer(SharedIo(), lambda: changes.put(None), **settings) as consumer:
+        consumer.subscribe(["t"])
+        for _ in range(RECORDS):
+            while not (records := consumer.poll(0)):
+                changes.get(timeout=WAIT_TIMEOUT_S)
+            on_record(records)
+
+
+def consume_asyncio(settings, on_record):
+    async def consume():
+        async with AsyncConsumer("t", **settings) as consumer:
+            for _ in range(RECORDS):
+                on_record(await consumer.poll(WAIT_TIMEOUT_S))
+
+    asyncio.run(consume())
+
+
+@pytest.mark.parametrize("group_id", [None, "g"])
+@pytest.mark.parametrize("consume", [consume_blocking, consume_shared, consume_asyncio])
+def test_a_record_is_delivered_before_the_bookkeeping(address, consume, group_id, monkeypatch):
+    monkeypatch.setattr(io_driver, "HANDOVER_MS", 600_000)  # so only the next poll can end it
+    settings = {"bootstrap_servers": address, "group_id": group_id, "auto_offset_reset": "earliest"}
+    delivered = queue.SimpleQueue()
+    costs = []
+    with BatchProducer(address) as producer, ThreadPoolExecutor(1) as pool:
+        producer.send(*RECORD).result()
+        with Calls() as calls:
+            sys.setprofile(None)  # count only the consumer's threads
+            done = pool.submit(consume, settings, lambda got: delivered.put((got, calls.take()[0])))
+            for offset in range(RECORDS):
+                (record,), python = delivered.get(timeout=WAIT_TIMEOUT_S)
+                assert record.offset == offset
+                costs.append(python[python.index("Fetcher._on_data") :])
+                producer.send(*RECORD).result()
+            done.result()
+    python = min(costs, key=len)
+    assert not {"Fetcher.build_requests", "GroupCore.step"} & set(python)
+    assert len(python) <= 175
+
+
+def test_fetching_continues_while_the_application_is_busy(address):
+    with BatchProducer(address) as producer:
+        producer.send(*RECORD).result()
+        settings = {"bootstrap_servers": address, "auto_offset_reset": "earliest"}
+        with Calls() as calls, Consumer("t", **settings) as consumer:
+            assert consumer.poll(WAIT_TIMEOUT_S)
+            calls.take()
+            producer.send(*RECORD).result()
+            until(lambda: "Fetcher._on_data" in calls.python)
