@@ -102,6 +102,8 @@ class GroupProgress(msgspec.Struct, frozen=True):
     """
     held_back: int = 0
     """The offsets from `high_watermark` on that wait for a transaction. They count as lag."""
+    suspects: int = 0
+    """The number of unfinished records among which the group searches for a poison record."""
 
     @property
     def lag(self) -> int:
@@ -131,6 +133,7 @@ class GroupProgress(msgspec.Struct, frozen=True):
             row.rejected,
             row.rewound,
             row.held_back,
+            row.suspects,
         )
 
 

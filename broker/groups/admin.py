@@ -14,7 +14,7 @@ These functions read the group state and return a response or commands. They sen
 from collections.abc import Callable, Sequence
 
 from ringlog.broker.groups.context import CoordinatorContext
-from ringlog.broker.groups.health import Health
+from ringlog.broker.groups.health import Health, isolation_health
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import NATIVE, Command, GroupAltered
@@ -93,7 +93,7 @@ def describe(
     """Return a group's settings, members, partitions and health."""
     health = heartbeats.health()
     if health.state == "ok":
-        health = _member_health(group, heartbeats) or health
+        health = _member_health(group, heartbeats) or isolation_health(group) or health
     topics = context.topics()
     rows = [
         _partition(context, group_id, group, (topics[name].topic_uuid, number))
@@ -180,6 +180,7 @@ def _partition(
         rejected=ledger.rejected,
         rewound=ledger.rewound,
         held_back=context.ends.held_back(key),
+        suspects=sum(end - start for start, end in ledger.unsettled(0, ledger.careful_until)),
     )
 
 

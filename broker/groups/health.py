@@ -10,6 +10,8 @@ from typing import NamedTuple
 
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.isolation_limit import LIMIT_MS
+from ringlog.broker.groups.state.lease_policy import needs_final_check
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.client.errors import BrokerStopping, Busy, NotLeader, error_from
 from ringlog.client.group_info import NO_END_HINT, behind_end
@@ -56,6 +58,31 @@ def group_health(
                 return pause
             waits = pause
     return _topic_health(context, sorted(set(subscribed))) or waits
+
+
+def isolation_health(group: Group) -> Health | None:
+    """Return `waiting` if the search for a poison record holds up a member or a record."""
+    for key, ledger in group.ledgers.items():
+        for start, end, lease in ledger.leases:
+            current = next(ledger.overdue.gaps(start, end), None)
+            if not lease.is_alone or current is None:
+                continue
+            why = (
+                f"member {lease.member_id} gets no other records while it has offset {current[0]} "
+                f"of {group.name_of(key)}, which may have crashed a consumer"
+            )
+            hint = "this ends when the record is finished or dead-lettered"
+            if group.settings.group_mode == "shared" and not needs_final_check(ledger, start):
+                hint += f", or when the member asks for more after {LIMIT_MS // 1000} s"
+            return Health("waiting", why, hint)
+        for start, _, _ in ledger.retries.within(0, ledger.careful_until):
+            if needs_final_check(ledger, start):
+                why = (
+                    f"offset {start} of {group.name_of(key)} may have crashed its consumers, and "
+                    "waits for a member that has no other records"
+                )
+                return Health("waiting", why, "start another consumer to have it tried now")
+    return None
 
 
 def _topic_health(context: CoordinatorContext, names: list[str]) -> Health | None:

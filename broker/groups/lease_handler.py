@@ -15,10 +15,12 @@ An isolation batch is a small set of suspected poison records that is delivered 
 flight, so that a crash can be blamed on it (see "Poison records" in docs/guides/groups.md).
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Mapping
 from dataclasses import dataclass, field
+from functools import cache, partial
 from itertools import pairwise
-from typing import Literal
+from typing import NamedTuple
 
 import msgspec
 
@@ -27,11 +29,13 @@ from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.holds import has_unleased_hold
+from ringlog.broker.groups.state.isolation_limit import IsolationLimit
 from ringlog.broker.groups.state.lease_policy import (
     acquire,
     count_available,
     first_suspect,
     isolation_batch,
+    needs_final_check,
     unreported_leases,
 )
 from ringlog.broker.groups.state.ledger import Ledger
@@ -207,7 +211,23 @@ def _lease_priority_records(
 MAX_ACQUIRE_MS = 30_000
 MAX_ACQUIRED = 10_000
 
-_Holds = Literal["leases", "lot"]
+
+class _Holds(NamedTuple):
+    """The kinds of leases that a member has. An overdue lease counts only as `overdue`."""
+
+    ordinary: bool = False
+    batch: bool = False
+    final_check: bool = False
+    overdue: bool = False
+
+
+_NOTHING = _Holds()
+
+
+@cache
+def _holds_of(kinds: frozenset[str]) -> _Holds:
+    """Convert from field names. Cached, because each request needs this for every member."""
+    return _Holds(**dict.fromkeys(kinds, True))
 
 
 class _WaitingAcquire(msgspec.Struct):
@@ -216,6 +236,7 @@ class _WaitingAcquire(msgspec.Struct):
     request: AcquireRequest
     reply: Reply
     timer: Timer
+    until_ms: int
 
 
 class LeaseHandler:
@@ -225,6 +246,7 @@ class LeaseHandler:
         self._context = context
         self._group_id, self._group = heartbeats.group_id, heartbeats.group
         self._batch_sizer, self._scheduler = heartbeats.batch_sizer, LeaseScheduler()
+        self._limit = IsolationLimit()
         self._waiting: dict[str, _WaitingAcquire] = {}
         self._gaps: dict[tuple[str, int], RangeSet] = {}
         """Retention gaps that have not been reported yet, by topic and partition."""
@@ -237,18 +259,21 @@ class LeaseHandler:
         self._stop_waiting(request.member_id)
         self._deactivate_idle()
         member_id, runtime = request.member_id, self._context.runtime
-        ranges = self._unreported_leases(request) or self._lease(
-            request, self._holders().get(member_id)
-        )
+        now_ms = runtime.monotonic_ms()
+        holds = self._holders().get(member_id, _NOTHING)
+        if not (ranges := self._unreported_leases(request)):
+            limit_ms = self._track_hold_up(request, holds)
+            if limit_ms is not None and now_ms >= limit_ms:
+                holds = self._mark_overdue(member_id)
+            ranges = self._lease(request, holds)
         body = self._response(member_id, ranges)
         wait_ms = min(max(request.wait_ms, 0), MAX_ACQUIRE_MS)
         if body.ranges or body.gaps or wait_ms == 0:
             self._reply(member_id, reply, body)
             return
-        timer = runtime.call_at(
-            runtime.monotonic_ms() + wait_ms, lambda: self._stop_waiting(member_id)
-        )
-        self._waiting[member_id] = _WaitingAcquire(request, reply, timer)
+        timer = runtime.call_at(now_ms + wait_ms, lambda: self._stop_waiting(member_id))
+        waiter = self._waiting[member_id] = _WaitingAcquire(request, reply, timer, now_ms + wait_ms)
+        self._limit_wait(waiter, holds)
         self._await_retries()
 
     def serve_waiting(self) -> None:
@@ -261,14 +286,19 @@ class LeaseHandler:
         self._deactivate_idle()
         members, holders = self._group.membership.members, self._holders()
         unserved: set[object] = set()
+        now_ms = self._context.runtime.monotonic_ms()
+        has_suspects = self._has_suspects
         for member_id, waiter in list(self._waiting.items()):
             if member_id not in members:
                 self._stop_waiting(member_id)
                 continue
-            holds = holders.get(member_id)
-            request_key = members[member_id].topics, waiter.request.paused, holds
+            holds = holders.get(member_id, _NOTHING)
+            is_on_break = not holds.batch and self._limit.takes_break(member_id, now_ms)
+            request_key = members[member_id].topics, waiter.request.paused, holds, is_on_break
             if request_key not in unserved and not self._serve(waiter, holds):
                 unserved.add(request_key)  # skip the search for equivalent requests
+            if has_suspects and member_id in self._waiting:
+                self._limit_wait(waiter, holds)
         self._await_retries()
 
     def serve_waiting_soon(self) -> None:
@@ -288,7 +318,7 @@ class LeaseHandler:
             each.timer.cancel()
             each.reply.fail(error)
 
-    def _serve(self, waiter: _WaitingAcquire, holds: _Holds | None) -> bool:
+    def _serve(self, waiter: _WaitingAcquire, holds: _Holds) -> bool:
         """Try to answer a waiting request. Return False if it has to keep waiting."""
         member_id = waiter.request.member_id
         try:
@@ -322,21 +352,73 @@ class LeaseHandler:
                 del active[key]
 
     def _holders(self) -> dict[str, _Holds]:
-        """Map each member with leases to "lot" (suspected poison records) or "leases" (others)."""
-        found: dict[str, _Holds] = {}
+        """Return what each member with leases holds."""
+        kinds: dict[str, set[str]] = defaultdict(set)
         for ledger in self._group.active.values():
-            for _, _, lease in ledger.leases:
-                if lease.is_alone:
-                    found[lease.member_id] = "lot"
-                else:
-                    found.setdefault(lease.member_id, "leases")
-        return found
+            overdue = ledger.overdue or None
+            for start, end, lease in ledger.leases:
+                found = kinds[lease.member_id]
+                if overdue and any(overdue.parts(start, end)):
+                    found.add("overdue")
+                    if overdue.covers(start, end):
+                        continue
+                found.add("batch" if lease.is_alone else "ordinary")
+                if lease.is_alone and needs_final_check(ledger, start):
+                    found.add("final_check")
+        return {name: _holds_of(frozenset(found)) for name, found in kinds.items()}
 
-    def _lease(self, request: AcquireRequest, holds: _Holds | None) -> list[Acquired]:
-        """Lease available records to a member from the partitions that the scheduler picks."""
-        if holds == "lot":
+    @property
+    def _has_suspects(self) -> bool:
+        return any(ledger.careful_until for ledger in self._group.active.values())
+
+    def _track_hold_up(self, request: AcquireRequest, holds: _Holds) -> int | None:
+        """Return when the member's leases become overdue, if isolation is waiting for them."""
+        is_held_up = holds.batch and not holds.final_check
+        if holds.ordinary and self._has_suspects:
+            is_held_up = any(self._has_suspect(key, holds) for key in self._wanted_keys(request))
+        if not is_held_up:
+            self._limit.end_wait(request.member_id)
+            return None
+        return self._limit.start_wait(request.member_id, self._context.runtime.monotonic_ms())
+
+    def _limit_wait(self, waiter: _WaitingAcquire, holds: _Holds) -> None:
+        """Answer a request in time for the member's next one to make its leases overdue."""
+        limit_ms = self._track_hold_up(waiter.request, holds)
+        if limit_ms is not None and limit_ms < waiter.until_ms:
+            stop = partial(self._stop_waiting, waiter.request.member_id)
+            waiter.timer.cancel()
+            waiter.timer = self._context.runtime.call_at(limit_ms, stop)
+            waiter.until_ms = limit_ms
+
+    def _mark_overdue(self, member_id: str) -> _Holds:
+        """Stop waiting for all of a member's leases, and return what it then holds."""
+        for ledger in self._group.active.values():
+            for start, end, lease in ledger.leases:
+                if lease.member_id == member_id:
+                    ledger.overdue.add(start, end)
+        self._limit.end_wait(member_id)
+        return _Holds(overdue=True)
+
+    def _lease(self, request: AcquireRequest, holds: _Holds) -> list[Acquired]:
+        """Lease available records to a member. Suspects come first, except during a break."""
+        if holds.batch:
             return []
-        member_id, group, is_idle = request.member_id, self._group, holds is None
+        self._limit.prune(self._group.membership.members)
+        found = []
+        if self._limit.takes_break(request.member_id, self._context.runtime.monotonic_ms()):
+            found = self._lease_from(self._wanted_keys(request), request, holds, is_break=True)
+        return found or self._lease_from(self._eligible_partitions(request, holds), request, holds)
+
+    def _lease_from(
+        self,
+        keys: list[PartitionKey],
+        request: AcquireRequest,
+        holds: _Holds,
+        *,
+        is_break: bool = False,
+    ) -> list[Acquired]:
+        """Lease records from those of the partitions that the scheduler picks."""
+        member_id, group, is_idle = request.member_id, self._group, not holds.ordinary
         most, now_ms = min(request.max_records, MAX_ACQUIRED), self._context.runtime.monotonic_ms()
         found: list[Acquired] = []
 
@@ -353,6 +435,8 @@ class LeaseHandler:
                 settings=group.settings,
                 now_ms=self._context.log.now_ms(),
                 most_alone=min(batch_size, max(count, request.handlers)),
+                has_overdue=holds.overdue,
+                skips_suspects=is_break,
             )
             self._context.change(self._group_id, leased)
             name = group.topics.get(key[0], "")
@@ -360,14 +444,12 @@ class LeaseHandler:
             if not any(row.is_alone for row in leased):
                 return sum(row.end - row.start for row in leased)
             self._batch_sizer.note_delivered(member_id, now_ms)
+            self._limit.note_batch(member_id, now_ms)
             self.serve_waiting_soon()  # other members no longer have to wait
             return most  # an isolation batch uses the whole quota
 
-        keys, wall_ms = (
-            self._eligible_partitions(request, is_idle=is_idle),
-            self._context.log.now_ms(),
-        )
-        if is_idle and keys and self._has_suspect(keys[0]):
+        wall_ms = self._context.log.now_ms()
+        if is_idle and not is_break and keys and self._has_suspect(keys[0], holds):
             spread(keys, most, give)
             return found
         counts = (
@@ -386,27 +468,32 @@ class LeaseHandler:
         is_blocked = ledger.holds and has_unleased_hold(ledger)
         return NO_OFFSET if ends is None or is_blocked else ends.high_watermark
 
-    def _eligible_partitions(self, request: AcquireRequest, *, is_idle: bool) -> list[PartitionKey]:
+    def _wanted_keys(self, request: AcquireRequest) -> list[PartitionKey]:
+        paused = set(request.paused)
+        return [key for key in self._keys_of(request.member_id) if key not in paused]
+
+    def _eligible_partitions(self, request: AcquireRequest, holds: _Holds) -> list[PartitionKey]:
         """Return the partitions that a member may lease from.
 
         Partitions with suspected poison records take priority, so that the search for the record
         that crashed a consumer is not delayed.
         """
-        paused = set(request.paused)
-        keys = [key for key in self._keys_of(request.member_id) if key not in paused]
-        with_suspects = [key for key in keys if self._has_suspect(key)]
-        if is_idle or not with_suspects:
+        keys = self._wanted_keys(request)
+        with_suspects = [key for key in keys if self._has_suspect(key, holds)]
+        if not holds.ordinary or not with_suspects:
             return with_suspects or keys
         # Busy members get nothing until an isolation batch is in flight. Otherwise no member might
         # ever become idle and take one.
         leases = (lease for key in with_suspects for *_, lease in self._group.ledger(key).leases)
         return keys if any(lease.is_alone for lease in leases) else []
 
-    def _has_suspect(self, key: PartitionKey) -> bool:
-        """Return True if the partition has a suspected poison record ready for delivery."""
+    def _has_suspect(self, key: PartitionKey, holds: _Holds) -> bool:
+        """Return True if the partition has a suspect ready for a member with these leases."""
         ledger = self._group.ledger(key)
         now_ms = self._context.log.now_ms()
-        return ledger.has_offset and first_suspect(ledger, self._end(key), now_ms) is not None
+        if not ledger.has_offset:
+            return False
+        return first_suspect(ledger, self._end(key), now_ms, has_overdue=holds.overdue) is not None
 
     def _unreported_leases(self, request: AcquireRequest) -> list[Acquired]:
         """Return the leases that the member does not know it holds, after a lost response."""

@@ -76,6 +76,8 @@ class GroupPartition(Message):
     """Total finished records that the log lost, making the group rewind."""
     held_back: Int64 = 0
     """The offsets from `high_watermark` on that wait for an unfinished transaction."""
+    suspects: Int64 = 0
+    """Unfinished records among which the group searches for a poison record."""
 
 
 class DescribeGroupResponse(Message):

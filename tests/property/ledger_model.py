@@ -147,7 +147,7 @@ class LedgerModel:
         if handed_end is None:
             hands = sorted(lent)
             firsts = [at for at in hands if self.lease_begins_at(at)]
-            until = hands[-1] + 1 if hands else 0
+            end = hands[-1] + 1 if hands else 0
         else:
             hands = [
                 at
@@ -155,13 +155,17 @@ class LedgerModel:
                 if self.is_open(at) and not (at in self.retries and self.retries[at][1] > now_ms)
             ]
             firsts = hands[:1]
-            until = handed_end if hands else 0
-        until = until if self.crashed.intersection(firsts) else 0
+            end = handed_end if hands else 0
+        until = end if self.crashed.intersection(firsts) else 0
+        is_only = len(hands) == 1 and hands[0] + 1 == end
         firsts = [
             at
             for at in firsts
-            if at >= self.careful_until and (at not in self.crashed or self.attempt(at) == 1)
+            if at >= self.careful_until
+            and (is_only or at not in self.crashed or self.attempt(at) == 1)
         ]
+        if any(self.attempt(at) + 1 >= settings.max_attempts for at in firsts):
+            until = end
         if hands and not alone:
             self.crashed.update(hands if handed_end is None else range(hands[0], handed_end))
         if alone:

@@ -40,7 +40,16 @@ from ringlog.tools.cli.output import (
 
 _NAMED_POSITIONS = ("earliest", "latest")
 _COLUMNS = ("partition", "owner", "committed", "end", "lag")
-_OPTIONAL_COLUMNS = ("waiting", "retrying", "parking", "parked", "rejected", "lost", "rewound")
+_OPTIONAL_COLUMNS = (
+    "waiting",
+    "retrying",
+    "suspects",
+    "parking",
+    "parked",
+    "rejected",
+    "lost",
+    "rewound",
+)
 """Columns that are shown only if a value is non-zero, so that the usual table fits 80 columns."""
 
 _MEMBER_ID_CHARS = 8
@@ -95,6 +104,7 @@ def describe(
     \b
     - `waiting`: acked ranges and retries after an older unacked record.
     - `retrying`: records waiting for another attempt.
+    - `suspects`: records that may have crashed a consumer, and are tried alone.
     - `parking`: records being copied to the dead-letter topic.
     - `parked`: total records dead-lettered.
     - `rejected`: records dropped because dead-lettering is off.
@@ -313,6 +323,7 @@ def _optional_counts(row: GroupProgress) -> tuple[int, ...]:
     return (
         row.unsettled,
         row.retrying,
+        row.suspects,
         row.parking,
         row.parked,
         row.rejected,

@@ -8,7 +8,7 @@ leased in isolation batches of either several fresh records or a single retry. A
 member that holds no other records, and that member gets nothing more until it acknowledges the
 batch. While a batch is available, busy members get nothing from the partition, and
 `broker.groups.lease_handler` also withholds other partitions until one member is idle and takes it.
-A record in `Ledger.harmless` is no longer isolated.
+A record in `Ledger.harmless` is no longer isolated. `isolation_limit` bounds these waits.
 
 With `retry_order` set to `block` or `key`, no fresh records are leased while a failed record awaits
 its retry. The coordinator does not know keys, so it treats `key` like `block`; in the other group
@@ -26,8 +26,11 @@ from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.group.offset_ranges import RangeSet
 from ringlog.client.protocol.groups import DEFAULT_MAX_ATTEMPTS
 
+FINAL_CHECK_REASON = "its consumer was lost on the last attempt, but had other records too"
+"""Marks a retry that needs strict isolation. It is stored in the group log, so do not reword it."""
 
-def acquire(
+
+def acquire(  # noqa: PLR0913 most are keywords
     ledger: Ledger,
     member_id: str,
     max_records: int,
@@ -38,15 +41,18 @@ def acquire(
     now_ms: int,
     most_alone: int = 1,
     max_unsettled: int = MAX_UNSETTLED,
+    has_overdue: bool = False,
+    skips_suspects: bool = False,
 ) -> list[Leased]:
     """Choose up to `max_records` records below `high_watermark`: due retries, then fresh ones.
 
-    `is_idle` is True if the member holds no records in any partition. `now_ms` is wall-clock time.
-    For an isolation batch, `max_isolated` replaces `max_records` as the limit.
+    `is_idle` is True if the member holds no records in any partition, except overdue ones.
+    `now_ms` is wall-clock time. For an isolation batch, `most_alone` replaces `max_records`.
     """
     if not ledger.has_offset or max_records < 1:
         return []
-    suspect = first_suspect(ledger, high_watermark, now_ms)
+    first = first_suspect(ledger, high_watermark, now_ms, has_overdue=has_overdue)
+    suspect = None if skips_suspects else first
     if suspect is not None and not is_idle:
         return []
 
@@ -59,7 +65,8 @@ def acquire(
         if settings.retry_order != "continue" and any(has_failed):
             return []
         room = max_unsettled - ledger.unsettled_ranges - len(ledger.leases) - leases
-        return _lease_fresh(ledger, member_id, most, high_watermark, room)
+        start = _first_ordinary(ledger) if skips_suspects else _first_fresh(ledger)
+        return _lease_fresh(ledger, member_id, most, range(start, high_watermark), room)
 
     left = 0  # quota left over after the last retry of a sweep
     if ledger.fresh_owed and (found := fresh(min(ledger.fresh_owed, max_records), 0)):
@@ -70,7 +77,8 @@ def acquire(
         is_long_failing = ledger.attempt_of(suspect) > DEFAULT_MAX_ATTEMPTS
         found, ledger.fresh_owed = isolation_batch(suspect), max_records if is_long_failing else 0
     else:
-        found, left = _lease_due(ledger, member_id, max_records, now_ms)
+        lease_due = _lease_due_around_suspects if skips_suspects or has_overdue else _lease_due
+        found, left = lease_due(ledger, member_id, max_records, now_ms)
         ledger.fresh_owed = 0
         found += fresh(left, len(found)) if left else ()
     _update_fairness(ledger, found)
@@ -111,6 +119,22 @@ def _lease_due(ledger: Ledger, member_id: str, most: int, now_ms: int) -> tuple[
     return found, most
 
 
+def _lease_due_around_suspects(
+    ledger: Ledger, member_id: str, most: int, now_ms: int
+) -> tuple[list[Leased], int]:
+    """Like `_lease_due`, but continue after a suspect."""
+    found: list[Leased] = []
+    for start, end in ledger.due.due_by(now_ms):
+        suspects_end = min(max(start, ledger.careful_until), end)
+        for first, last in (*ledger.harmless.parts(start, suspects_end), (suspects_end, end)):
+            if (count := min(last - first, most)) > 0:
+                found.append(_lease(ledger, first, first + count, member_id))
+                most -= count
+        if not most:
+            break
+    return found, most
+
+
 def _next_suspect(ledger: Ledger, start: int, otherwise: int) -> int:
     """Return the first offset from `start` that still needs isolation, or `otherwise`."""
     first = ledger.harmless.first_gap(start)
@@ -118,12 +142,12 @@ def _next_suspect(ledger: Ledger, start: int, otherwise: int) -> int:
 
 
 def _lease_fresh(
-    ledger: Ledger, member_id: str, most: int, high_watermark: int, most_leases: int
+    ledger: Ledger, member_id: str, most: int, offsets: range, most_leases: int
 ) -> list[Leased]:
     found: list[Leased] = []
-    start = _first_fresh(ledger)
-    while most and start < high_watermark and len(found) < most_leases:
-        end = min(_fresh_end(ledger, start, high_watermark), start + most)
+    start = offsets.start
+    while most and start < offsets.stop and len(found) < most_leases:
+        end = min(_fresh_end(ledger, start, offsets.stop), start + most)
         found.append(_lease(ledger, start, end, member_id))
         most -= end - start
         start = _first_fresh(ledger, end)
@@ -206,12 +230,24 @@ def isolation_batch(ledger: Ledger, member_id: str) -> list[tuple[int, int]]:
     ]
 
 
-def first_suspect(ledger: Ledger, high_watermark: int, now_ms: int) -> int | None:
-    """Return the offset of the first suspect record that can be delivered now, or None."""
+def needs_final_check(ledger: Ledger, offset: int) -> bool:
+    """Return True if a suspect is out of attempts, and must be all that its member holds."""
+    retry = ledger.retries.get(offset)
+    return retry is not None and retry.reason == FINAL_CHECK_REASON
+
+
+def first_suspect(
+    ledger: Ledger, high_watermark: int, now_ms: int, *, has_overdue: bool = False
+) -> int | None:
+    """Return the offset of the first suspect record that can be delivered now, or None.
+
+    `has_overdue` says that it is for a member with overdue leases.
+    """
     until = min(ledger.careful_until, high_watermark)
     if until <= ledger.committed:
         return None
-    due = next((start for start, _ in ledger.due.due_by(now_ms)), until)
+    starts = (start for start, _ in ledger.due.due_by(now_ms))
+    due = next((at for at in starts if not (has_overdue and needs_final_check(ledger, at))), until)
     first = min(until if due in ledger.harmless else due, _first_fresh(ledger))
     return first if first < until else None
 
@@ -240,6 +276,11 @@ def _first_fresh(ledger: Ledger, offset: int | None = None) -> int:
     if offset is None:
         ledger.search_from = place
     return place
+
+
+def _first_ordinary(ledger: Ledger) -> int:
+    """Return the first fresh, unleased offset that is not a suspect."""
+    return _first_fresh(ledger, max(_first_fresh(ledger), ledger.careful_until))
 
 
 def _fresh_end(ledger: Ledger, start: int, limit: int) -> int:

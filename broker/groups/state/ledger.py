@@ -203,6 +203,7 @@ class Ledger:
         "log_epoch",
         "lost",
         "metadata",
+        "overdue",
         "parked",
         "parking",
         "partition",
@@ -252,6 +253,8 @@ class Ledger:
         """Suspects that failed in isolation without a crash since the last crash, and so are leased
         normally. Not persisted, so a new coordinator isolates each of them once more.
         """
+        self.overdue = RangeSet()
+        """Leased records that isolation no longer waits for. See `isolation_limit`."""
 
     # -- Reading ---------------------------------------------------------------------------
 
@@ -452,9 +455,7 @@ class Ledger:
             case Retried():
                 self._retried(command)
             case Leased():
-                lease = Lease(command.member_id, command.attempt, command.is_alone)
-                self.leases.put(command.start, command.end, lease)
-                self.due.cut(command.start, command.end)
+                self._leased(command)
             case LetGo():
                 self._release_leases(command)
             case ParkingStarted():
@@ -525,6 +526,13 @@ class Ledger:
             kept = [edge for part in RangeSet(hold.ranges).parts(0, cut) for edge in part]
             commit = hold.commit and replace(hold.commit, offset=min(hold.commit.offset, cut))
             self.holds[producer_id] = replace(hold, ranges=kept, commit=commit)
+
+    def _leased(self, command: Leased) -> None:
+        lease = Lease(command.member_id, command.attempt, command.is_alone)
+        self.leases.put(command.start, command.end, lease)
+        self.due.cut(command.start, command.end)
+        if self.overdue:
+            self.overdue.subtract(command.start, command.end)
 
     def _retried(self, command: Retried) -> None:
         waiting = RetryState(command.attempt, command.not_before_ms, command.reason)
@@ -611,6 +619,8 @@ class Ledger:
             self.settled.drop_below(self.committed)
         if self.crashed:
             self.crashed.drop_below(self.committed)
+        if self.overdue:
+            self.overdue.drop_below(self.committed)
         if self.careful_until and self.careful_until <= self.committed:
             self.careful_until = 0
 

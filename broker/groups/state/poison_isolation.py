@@ -11,17 +11,24 @@ depends on what the member had in flight, across all of its partitions:
   attempt. Most crashes have nothing to do with a record, so the records are redelivered at full
   speed, and the ledger only remembers them (`crashed`). If a member crashes again before the group
   has got past them, all that it had in flight in that partition become suspects (`careful_until`),
-  and are delivered in isolation batches.
+  and are delivered in isolation batches. So they do if the charged record has only its last
+  attempt left.
+
+In shared mode, a member may hold overdue leases beside these (see `isolation_limit`). An overdue
+batch is charged only if the member had no newer batch. A record that was not all that its member
+held is never dead-lettered. If it is out of attempts, it gets a *final check*: it waits for a
+member that holds nothing at all, and never becomes overdue.
 
 Retries that are not yet due cannot have been in flight and are not charged. Neither are suspects
 outside the current batch.
 
 A batch of several records contains only first attempts. Between explicit commits, a record is
 therefore charged at most once for a crash that another record caused. If isolation was abandoned,
-it can be charged once more.
+it can be charged once more, and at each crash if it shares its member with overdue leases.
 """
 
 from collections.abc import Sequence
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -29,7 +36,7 @@ import msgspec
 from ringlog.broker.groups.state.acks import AckContext, count_attempt
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import AnyLedgerCommand, LetGo
-from ringlog.broker.groups.state.lease_policy import isolation_batch
+from ringlog.broker.groups.state.lease_policy import FINAL_CHECK_REASON, isolation_batch
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.client.group.offset_ranges import merged
 
@@ -65,36 +72,56 @@ def handle_crash(
     Call this once per crash, with every partition that the member owned or had leases in.
     With `at_once`, the first crash already makes suspects.
     """
-    batches = [isolation_batch(each.ledger, member_id) for each in held]
-    alone = sum(end - start for batch in batches for start, end in batch)
+    ledgers = [each.ledger for each in held]
+    batches = [_current_batch(ledger, member_id) for ledger in ledgers]
+    has_current_batch = any(batches)
+    if not has_current_batch:
+        batches = [isolation_batch(ledger, member_id) for ledger in ledgers]
+    isolated = _count(batches)
+    leased = sum(
+        end - start
+        for ledger in ledgers
+        for start, end, lease in ledger.leases
+        if lease.member_id == member_id
+    )
+    ordinary = [
+        [] if has_current_batch else _in_flight(each, member_id, ack_context.now_ms)
+        for each in held
+    ]
+    is_only_record = not isolated and _count(ordinary) == 1
+    max_attempts = ack_context.settings.max_attempts
     commands: list[AnyLedgerCommand] = []
-    for each, batch in zip(held, batches, strict=True):
-        ledger = each.ledger
+    for ledger, batch, ranges in zip(ledgers, batches, ordinary, strict=True):
+        charge = partial(count_attempt, ledger, member_id=member_id, ack_context=ack_context)
+        for start, end in batch:
+            # Retention may have deleted the poison record and left one healthy record of its batch.
+            is_identified = leased == 1 and (start in ledger.retries or not ledger.lost)
+            is_final = leased > 1 and ledger.attempt_of(start) >= max_attempts
+            had_company = leased > isolated or start in ledger.overdue
+            reason = FINAL_CHECK_REASON if is_final and had_company else CRASH_REASON
+            may_dead_letter = is_identified and not ledger.holds
+            commands.append(charge(start, end, reason, may_dead_letter=may_dead_letter))
+        firsts = [at for at, _ in ranges if _may_charge(ledger, at, is_only_record=is_only_record)]
+        commands += (charge(at, at + 1, CRASH_REASON, may_dead_letter=False) for at in firsts)
         if batch:
-            charged = batch
-            let_go = LetGo(ledger.topic_uuid, ledger.partition, member_id, batch[-1][1])
-        elif alone or not (ranges := _in_flight(each, member_id, ack_context.now_ms)):
+            commands.append(LetGo(ledger.topic_uuid, ledger.partition, member_id, batch[-1][1]))
+        if ranges:
+            # Only a crash in isolation can dead-letter a record, so isolate its last attempt.
+            is_last = any(ledger.attempt_of(at) + 1 >= max_attempts for at in firsts)
+            commands.append(_remember_crash(ledger, member_id, ranges, at_once=at_once or is_last))
+        if not (batch or ranges):
             commands += ledger.release_leases(member_id)
-            continue
-        else:
-            charged = [(first, first + 1) for first, _ in ranges if _may_charge(ledger, first)]
-            let_go = _remember_crash(ledger, member_id, ranges, at_once=at_once)
-        # Retention may have deleted the poison record and left one healthy record of its batch.
-        is_identified = alone == 1 and (batch[0][0] in ledger.retries or not ledger.lost)
-        commands += (
-            count_attempt(
-                ledger,
-                start,
-                end,
-                CRASH_REASON,
-                member_id=member_id,
-                ack_context=ack_context,
-                may_dead_letter=is_identified and not ledger.holds,
-            )
-            for start, end in charged
-        )
-        commands.append(let_go)
     return commands
+
+
+def _current_batch(ledger: Ledger, member_id: str) -> list[tuple[int, int]]:
+    """Return the suspects that a member holds and that are not overdue."""
+    batch = isolation_batch(ledger, member_id)
+    return [part for start, end in batch for part in ledger.overdue.gaps(start, end)]
+
+
+def _count(partitions: list[list[tuple[int, int]]]) -> int:
+    return sum(end - start for ranges in partitions for start, end in ranges)
 
 
 def _remember_crash(
@@ -107,17 +134,21 @@ def _remember_crash(
     return LetGo(ledger.topic_uuid, ledger.partition, member_id, until, tuple(merged(heads)))
 
 
-def _may_charge(ledger: Ledger, offset: int) -> bool:
-    """Return False for a suspect, and for a record that may have been charged for a crash."""
+def _may_charge(ledger: Ledger, offset: int, *, is_only_record: bool) -> bool:
+    """Return False for a suspect, and for one of several records if a crash has charged it."""
     is_charged = offset in ledger.crashed and ledger.attempt_of(offset) > 1
-    return offset >= ledger.careful_until and not is_charged
+    return offset >= ledger.careful_until and (is_only_record or not is_charged)
 
 
 def _in_flight(each: HeldPartition, member_id: str, now_ms: int) -> list[tuple[int, int]]:
-    """Return the member's leases, or one range from an owner's first record in flight."""
+    """Return the member's ordinary leases, or one range from an owner's first record in flight."""
     ledger = each.ledger
     if each.handed_end is None:
-        return [(start, end) for start, end, one in ledger.leases if one.member_id == member_id]
+        return [
+            (start, end)
+            for start, end, one in ledger.leases
+            if one.member_id == member_id and not one.is_alone
+        ]
     for first, last in ledger.unsettled(ledger.careful_until, each.handed_end):
         at = first
         for start, end, waiting in ledger.retries.within(first, last):

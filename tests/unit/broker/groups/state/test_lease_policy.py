@@ -261,7 +261,7 @@ def test_isolating_a_long_failing_record_owes_fresh_records_a_whole_lease() -> N
 def test_long_failing_record_is_isolated_once_per_crash() -> None:
     steps = failed_often(1)
     steps.high_watermark = 1
-    for attempt in (6, 8):
+    for attempt in (7, 9):
         assert steps.acquire(9) == [(0, 1, attempt, True)]
         steps.settle([], nack(0, attempt=attempt, delay_ms=0))
         assert steps.acquire(9) == [(0, 1, attempt + 1, False)]
@@ -273,11 +273,11 @@ def test_long_failing_record_is_isolated_once_per_crash() -> None:
 def test_record_stays_isolated_if_it_is_returned_or_crashes_its_member() -> None:
     steps = failed_often(1)
     steps.high_watermark = 1
-    assert steps.acquire(9) == [(0, 1, 6, True)]
-    steps.settle([], failure(0, None, RELEASED, attempt=6))
-    assert steps.acquire(9) == [(0, 1, 6, True)]
-    steps.crash(None)
     assert steps.acquire(9) == [(0, 1, 7, True)]
+    steps.settle([], failure(0, None, RELEASED, attempt=7))
+    assert steps.acquire(9) == [(0, 1, 7, True)]
+    steps.crash(None)
+    assert steps.acquire(9) == [(0, 1, 8, True)]
 
 
 def test_harmless_records_are_not_leased_with_suspects_and_do_not_delay_them() -> None:
