@@ -75,6 +75,12 @@ def in_pool(order: Order):
     atexit.register(note, "done", "flushed")
     ThreadPoolExecutor().submit(charge, order).result()
 async def in_thread(order: Order): await asyncio.to_thread(in_pool, order)
+def dies(order: Order):
+    begin(order)
+    os._exit(1)
+def sleeps(order: Order):
+    begin(order)
+    time.sleep(order.total)
 def leave(order): sys.exit(0)
 async def leave_async(order): sys.exit(0)
 def untyped(value): return value
@@ -360,6 +366,36 @@ def test_crashed_child_is_restarted_and_stopped_with_its_parent(shop):
         assert process.wait(WAIT_TIMEOUT_S) == 0
     assert shop.lines("done") == ["1"]
     assert not runs(shop.lines("started")[1])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+def test_job_that_kills_its_process_gets_max_attempts_calls(shop, mode):
+    shop.send({"total": 1})
+    with shop.worker("dies", "--processes", "1", "--max-attempts", "2", "--mode", mode) as process:
+        until(lambda: shop.lines("started") and shop.dead_letters(), timeout_s=90)
+        process.terminate()
+        process.wait(WAIT_TIMEOUT_S)
+    assert len(shop.lines("started")) == 2
+
+
+@pytest.mark.long
+def test_long_job_that_outlasts_two_workers_does_not_hold_up_others(shop):
+    shop.send({"total": 3600})
+    options = ("sleeps", "--mode", "shared", "--concurrency", "4")
+    for starts in (1, 2):
+        with shop.worker(*options) as process:
+            until(lambda starts=starts: len(shop.lines("started")) == starts)
+            process.kill()
+    with shop.worker(*options) as process:
+        until(lambda: len(shop.lines("started")) == 3)
+        with BatchProducer(shop.address, value_serializer="json") as producer:
+            for _ in range(20):
+                producer.send(shop.name, {"total": 0})
+        until(lambda: shop.lines("totals").count("0") == 20)
+        with Admin(shop.address) as admin:
+            assert admin.describe_group(shop.name).partitions[0].suspects == 1
+        process.kill()
 
 
 @pytest.mark.long
