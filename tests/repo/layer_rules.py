@@ -61,6 +61,7 @@ LIBRARY_HOMES = {
     ),
     "zmq": (
         "client/network/io_thread.py",
+        "client/network/poller.py",
         "client/network/zmq_transport.py",
         "client/runtime/credentials.py",
         "client/network/direct_connection.py",
@@ -174,6 +175,8 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "client/consumer/worker_threads.py": ("queue threading", "the threads of `Consumer.run`"),
     "client/runtime/future.py": ("threading", "callers block until a result is set"),
     "client/network/io_thread.py": ("*", "the thread that polls the sockets"),
+    "client/network/poller.py": ("select", "waits for sockets under gevent"),
+    "client/runtime/green.py": ("threading time", "detects gevent and yields to it"),
     "client/network/engine.py": ("time", "the clock of the blocking and asyncio runtimes"),
     "client/network/direct_connection.py": (
         "select socket",
