@@ -316,6 +316,7 @@ class BrokerCore:
             self.partitions.event_logger.started()
             if error is None and not self._stopped:
                 self.partitions.has_started = True
+                self.partitions.journal.start()
                 self._schedule_space_check()
                 self._schedule_retention(list(self._open_partitions()))
                 self._scrubber.start()

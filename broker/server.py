@@ -62,6 +62,7 @@ from ringlog.broker.runtime.process_limits import (
     raise_file_limit,
 )
 from ringlog.broker.runtime.ready_file import ReadyFile
+from ringlog.broker.runtime.synced_writer import SyncedWriter
 from ringlog.broker.runtime.timers import HeapTimer
 from ringlog.broker.runtime.workers import Workers
 from ringlog.broker.security.certificates import Certificates
@@ -155,6 +156,7 @@ class Server:
         self._backup: BackupAgent | None = None
         self._reactor = Reactor(config)
         self._workers = Workers(self._reactor.post, threads=config.worker_threads)
+        self._writer = SyncedWriter(self._reactor.post)
         self.failure: Exception | None = None
         """The error that prevented startup or caused a non-zero exit code."""
         self.first_fatal: Exception | None = None
@@ -267,7 +269,7 @@ class Server:
         # Open the marks after the registry. Marks without a registry mean that the registry was
         # lost, so a new directory must not get its marks first.
         self._marks = DurableMarks.open(directory)
-        runtime = IoRuntime(self._reactor, self._workers, self.fatal)
+        runtime = IoRuntime(self._reactor, self._workers, self._writer, self.fatal)
         self._flusher = Flusher(
             self._reactor.post,
             flush_marks=self._marks.flush,
@@ -599,7 +601,7 @@ class Server:
             with contextlib.suppress(StorageError):
                 self._ready_file.remove()
         users = (self._backup, self._kafka, self._metrics)
-        for part in (*users, self._workers, self._registry, self._peers):
+        for part in (*users, self._workers, self._writer, self._registry, self._peers):
             if part is not None:
                 part.close()
         if self._flusher is not None:
@@ -607,6 +609,8 @@ class Server:
             if self._flusher.failure is not None:
                 self._record_failure(self._flusher.failure)
         self._reactor.close()
+        if isinstance(self._core, BrokerCore):
+            self._core.partitions.journal.close_file()
         if self._marks is not None:
             self._marks.close()
         if self._directory is not None:

@@ -12,7 +12,8 @@ the partition.
 
 - `committed` never advances during `append`. It advances when a job or a state save completes, or
   when a peer reports an ack or a commit.
-- At most one job is in flight. Entries appended in the meantime go into the next job.
+- At most one job is in flight. Entries appended in the meantime go into the next job. For a small
+  append, an entry in the shared journal takes the place of the job.
 - The log start offset moves only after its control entry is committed, here or on the leader. The
   owner is notified after the move is durable. The log's base never passes `committed`.
 - Nothing commits after a job fails, because the contents of the disk are then unknown.
@@ -21,7 +22,8 @@ the partition.
 - A message is sent only after all state saves requested before it are durable.
 - The replicator is not notified of stored entries while a log reset is not yet durable.
 - The driver is idle when no job or state save is in flight. After a failure it starts no more, so
-  once it is idle the partition's directory can be reused.
+  once it is idle the partition's directory can be reused. By then its journaled batches are in
+  their segment, or the journal has taken them over.
 
 This corresponds to the caller's side of the `Ready` contract in etcd's raft library. See also
 docs/internals/storage.md, "Write order".
@@ -47,6 +49,7 @@ from ringlog.replication.effects import (
 from ringlog.replication.entries import decode_log_start, encode_log_start
 from ringlog.replication.messages import Message, Payload
 from ringlog.storage.errors import DiskFull
+from ringlog.storage.journal.format import Entry
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.log.read import ReadPlan, ReadResult
 from ringlog.storage.log.write_job import LogJob
@@ -78,6 +81,18 @@ class Disk(Protocol):
 
         `is_filling` marks a low-priority read for a replica that is copying the whole log.
         """
+
+
+class Journal(Protocol):
+    """The broker's shared journal."""
+
+    max_entry_bytes: int
+
+    def offer(self, driver: "Driver") -> bool:
+        """Return True to call `take_for_journal` or `pump` later, or False to decline."""
+
+    def adopt(self, entry: Entry, batches: bytes) -> None:
+        """Take over journaled batches that the driver will not write to their segment."""
 
 
 class Group(Protocol):
@@ -142,11 +157,15 @@ class Driver:
         "_group",
         "_idle",
         "_in_flight_bytes",
+        "_is_journaling",
+        "_is_tail_adopted",
         "_job",
         "_job_needs_space",
+        "_journal",
         "_log",
         "_move_in_flight",
         "_move_queued",
+        "_on_tail_written",
         "_owner",
         "_queued_bytes",
         "_replicated_end",
@@ -171,6 +190,7 @@ class Driver:
         *,
         flushed: bool,
         group: Group,
+        journal: Journal | None = None,
     ) -> None:
         """Create the driver. Call `attach` and then `start` before using it.
 
@@ -181,7 +201,12 @@ class Driver:
             flushed: True if an entry counts as stored only after a flush (`flush.policy=majority`),
                 False if writing it to the page cache is enough.
             group: The connection to the other replicas.
+            journal: The journal for small appends, if the log is on the disk that has it.
         """
+        self._journal = journal
+        self._is_journaling = False
+        self._is_tail_adopted = False
+        self._on_tail_written: Callable[[], None] | None = None
         self._log = log
         self._replicator = replicator
         self._disk = disk
@@ -282,21 +307,76 @@ class Driver:
         if deadline_ms != self._deadline_ms:
             self._deadline_ms = deadline_ms
             self._group.on_deadline(deadline_ms)
-        if self._job is not None or self._failed:
+        if self._job is not None or self._is_journaling or self._failed:
             return
-        job = self._log.take_job(flush=self._sync_requested)
+        if self._journal is not None and self._may_journal() and self._journal.offer(self):
+            return
+        has_tail = self._log.tail is not None
+        job = self._log.take_job(
+            flush=self._sync_requested or (has_tail and bool(self._idle)), will_flush=self.flushed
+        )
         if job is None:
             self._sync_requested = False
-            self._notify_idle()
+            if self._idle:
+                self._notify_idle()
             return
         self._job = job
         self._in_flight_bytes, self._queued_bytes = self._queued_bytes, 0
         self._move_in_flight, self._move_queued = self._move_queued, False
         self._reset_in_flight, self._reset_queued = self._reset_queued, False
-        # Control entries are flushed under every flush policy.
-        self._sync_in_flight = self.flushed or self._sync_requested or job.has_control_entries
+        # Control entries and journaled batches are flushed under every flush policy.
+        self._sync_in_flight = (
+            self.flushed or self._sync_requested or has_tail or job.has_control_entries
+        )
         self._sync_requested = False
         self._disk.store(job, self._on_job_done, sync=self._sync_in_flight)
+
+    def _may_journal(self) -> bool:
+        assert self._journal is not None
+        if not self.flushed or self._sync_requested or self._idle:
+            return False
+        return self._log.may_journal(self._journal.max_entry_bytes)
+
+    def take_for_journal(self) -> tuple[Entry, bytes] | None:
+        """Return the pending batches, or None if they have come to need a job since the offer."""
+        if self._job is not None or self._failed or not self._may_journal():
+            self.pump()
+            return None
+        self._is_journaling = True
+        self._in_flight_bytes, self._queued_bytes = self._queued_bytes, 0
+        return self._log.take_for_journal()
+
+    def on_journaled(self, error: Exception | None) -> None:
+        """Handle the end of the write that has the batches from `take_for_journal`."""
+        self._is_journaling = False
+        if error is None:
+            self._log.on_journaled()
+            self._report_stored()
+        elif isinstance(error, DiskFull):
+            # The batches are in the tail, so the next job stores them.
+            self._release(self._in_flight_bytes)
+            self._sync_requested = True
+        else:
+            self._fail(error)
+        self.pump()
+        if self._failed:
+            self._notify_idle()
+
+    def write_tail(self, on_done: Callable[[], None]) -> bool:
+        """Flush the journaled batches in their segment, or else give them to `Journal.adopt`.
+
+        Return False, and never call `on_done`, if there are none.
+        """
+        if self._log.tail is None or self._is_tail_adopted:
+            return False
+        self._on_tail_written = on_done
+        self.pump(sync=True)
+        return True
+
+    def _notify_tail_written(self) -> None:
+        on_done, self._on_tail_written = self._on_tail_written, None
+        if on_done is not None:
+            on_done()
 
     def retry(self) -> None:
         """Retry the job and the state save that failed because the disk was full."""
@@ -360,11 +440,9 @@ class Driver:
         self._log.on_job_done(job)
         moved, self._move_in_flight = self._move_in_flight, False
         was_reset, self._reset_in_flight = self._reset_in_flight, False
-        self._release(self._in_flight_bytes)
-        if not self._log.is_resetting:
-            stored = self.stored
-            self._require_owner().on_stored(stored)
-            self._perform(self._replicator.on_stored(stored))
+        self._report_stored()
+        if self._log.tail is None:
+            self._notify_tail_written()
         if moved or was_reset:
             self._require_owner().on_log_start(self._log.log_start, by_reset=not moved)
         if job.damage is not None:
@@ -372,6 +450,15 @@ class Driver:
         self.pump()
         if self._failed:
             self._notify_idle()
+
+    def _report_stored(self) -> None:
+        owner = self._require_owner()
+        size_bytes, self._in_flight_bytes = self._in_flight_bytes, 0
+        owner.on_released(size_bytes)
+        if not self._log.is_resetting:
+            stored = self.stored
+            owner.on_stored(stored)
+            self._perform(self._replicator.on_stored(stored))
 
     def _fail(self, error: Exception) -> None:
         self._failed = True
@@ -512,8 +599,14 @@ class Driver:
             self._log.drop_deleted()
 
     def _notify_idle(self) -> None:
-        if self._job is not None or self._saving:
+        if self._job is not None or self._is_journaling or self._saving:
             return
+        if self._log.tail is not None and not self._is_tail_adopted:
+            assert self._failed, "only a driver that writes no more is idle with a tail"
+            assert self._journal is not None
+            self._is_tail_adopted = True
+            self._journal.adopt(*self._log.tail.as_one_entry())
+            self._notify_tail_written()
         while self._idle:
             self._idle.pop(0)()
 

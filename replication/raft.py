@@ -9,8 +9,8 @@ here does I/O: each event returns an ordered list of effects for `replication.dr
 - A leader from an earlier term is sent a rejection with the current term. Other messages from
   earlier terms change nothing.
 - A `Send` effect depends only on the `SaveState` effects that precede it.
-- After a clean shutdown, a replica that is alone in its group leads on in its old term, and begins
-  a new one with its next entry. Records of different runs thus never share a leader epoch.
+- If its log needed no recovery, a replica that is alone in its group leads on in its old term, and
+  begins a new one with its next entry. Records of different runs never share a leader epoch.
 
 See the Raft paper, section 5.1 and figure 2.
 """
@@ -71,7 +71,7 @@ class Raft:
         view: The replica's log.
     """
 
-    __slots__ = ("_has_unused_first_vote", "_last_run", "_replica", "view")
+    __slots__ = ("_has_unused_first_vote", "_last_run", "_replica", "_skipped_terms", "view")
 
     def __init__(  # noqa: PLR0913  all but four are optional
         self,
@@ -86,6 +86,7 @@ class Raft:
         has_space: Callable[[], bool] | None = None,
         liveness: Liveness | None = None,
         last_run: LastRun = LastRun.UNKNOWN,
+        earlier_crashes: int = 0,
     ) -> None:
         """Create the state machine from a recovered log and its saved Raft state.
 
@@ -102,6 +103,7 @@ class Raft:
                 default batches are always accepted.
             liveness: The broker heartbeats. Without them the replica never sleeps.
             last_run: How the replica was last closed.
+            earlier_crashes: The broker's count from `storage.state.last_run`.
         """
         self.view = RaftView(log, budget or CacheBudget())
         self._replica = Replica(me, self.view, state, rng, settings or RaftSettings(), ROLES)
@@ -110,6 +112,11 @@ class Raft:
         self._replica.liveness = liveness
         self._has_unused_first_vote = is_new
         self._last_run = last_run
+        # What looks like a crash may be a copy of a running broker, which began a term later on.
+        # Consumers would miss the loss of its records if that epoch were reused. That broker
+        # skipped at most `earlier_crashes` terms, so this one skips one more.
+        has_crashed = last_run in {LastRun.UNCLEAN, LastRun.INTACT}
+        self._skipped_terms = earlier_crashes + 1 if has_crashed else 0
 
     # -- state
 
@@ -220,17 +227,16 @@ class Raft:
             replica.has_resumed_term = True
             replica.become(RoleName.LEADER, replica.me)
             return replica.take_effects()
-        if self._last_run is LastRun.UNCLEAN:
-            # If these files are a backup of a running broker, that broker may have begun the next
-            # term later. Consumers would miss the loss of its records if the epoch were reused.
-            replica.state = msgspec.structs.replace(replica.state, term=replica.term + 1)
+        if self._skipped_terms:
+            term = replica.term + self._skipped_terms
+            replica.state = msgspec.structs.replace(replica.state, term=term)
         self._campaign()
         return replica.take_effects()
 
     def _may_resume_term(self) -> bool:
         replica, view = self._replica, self.view
         return (
-            self._last_run is LastRun.CLEAN
+            self._last_run in {LastRun.CLEAN, LastRun.INTACT}
             and not replica.history.current.learners
             and replica.state.voted_for == replica.me
             and view.last_term == replica.term
@@ -447,7 +453,7 @@ class Raft:
         replica = self._replica
         if not replica.has_resumed_term:
             return []
-        replica.enter(replica.term + 1, voted_for=replica.me)
+        replica.enter(replica.term + self._skipped_terms + 1, voted_for=replica.me)
         self.view.append_control(EntryKind.TERM_OPENING, replica.term, b"")
         replica.perform(LeaderChanged(replica.me, replica.term))
         return replica.take_effects()

@@ -31,6 +31,7 @@ from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.runtime.config_error import ConfigError as ConfigError
 from ringlog.copying.store_url import URL_HINT, parse_store_url
 from ringlog.registry.model import MAX_WEIGHT
+from ringlog.storage.journal.format import MIN_JOURNAL_BYTES
 
 
 def setting(
@@ -527,6 +528,12 @@ class BrokerConfig:
     sync_threads: int = setting(
         3, "Number of threads that flush log files to disk in parallel.", limits=(1, 64)
     )
+    journal_bytes: int = setting(
+        16 * MIB,
+        "Size of the journal in which the small writes of all partitions are flushed together. "
+        "Its records are also kept in memory. 0 turns it off; otherwise at least 65536.",
+        limits=(0, 256 * MIB),
+    )
     compaction_bytes_per_second: int = setting(
         32 * MIB,
         "Rate at which compaction reads segments, for all partitions together.",
@@ -569,6 +576,11 @@ class BrokerConfig:
         if not self.data_dir:
             raise ConfigError(
                 "data_dir is empty", hint="set it to a directory; use . for the current one"
+            )
+        if 0 < self.journal_bytes < MIN_JOURNAL_BYTES:
+            raise ConfigError(
+                f"journal_bytes = {self.journal_bytes} is too small",
+                hint=f"use at least {MIN_JOURNAL_BYTES}, or 0 to turn the journal off",
             )
         self._check_listener()
         self._check_cluster()

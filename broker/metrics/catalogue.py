@@ -52,6 +52,7 @@ METRICS = {
         is_histogram=True,
     ),
     "flush_duration_seconds": Definition("Time of one group commit to disk.", is_histogram=True),
+    "journal_writes_total": Definition("Group commits that went to the shared journal."),
     "commit_duration_seconds": Definition(
         "Time from appending a batch with acks=all to its commit.", is_histogram=True
     ),

@@ -36,6 +36,7 @@ class BrokerCollector(Collector):
         self._requests = RequestMetrics(time.perf_counter)
         dispatcher.metrics = core.metrics.requests = self._requests
         self._flushes = flusher.durations = Durations(time.perf_counter)
+        core.partitions.journal.durations = self._flushes
         self._commits = core.metrics.commit_durations = Durations(time.perf_counter)
 
     def collect(self) -> Iterator[Metric]:
@@ -61,6 +62,7 @@ class BrokerCollector(Collector):
         for api, durations in list(self._requests.durations.items()):
             yield Sample("request_duration_seconds", durations, (api,))
         yield Sample("flush_duration_seconds", self._flushes)
+        yield Sample("journal_writes_total", self._core.partitions.journal.frames)
         yield Sample("commit_duration_seconds", self._commits)
 
     def _user_samples(self) -> Iterator[Sample]:

@@ -9,6 +9,7 @@ from typing import TypeVar
 from ringlog.broker.network.reactor import Reactor
 from ringlog.broker.runtime.flusher import Flusher
 from ringlog.broker.runtime.interface import J
+from ringlog.broker.runtime.synced_writer import SyncedWriter
 from ringlog.broker.runtime.workers import Workers
 from ringlog.storage.types import TopicPartition
 
@@ -19,7 +20,11 @@ class IoRuntime:
     """A `Runtime` that delegates to the reactor, the flusher and the workers."""
 
     def __init__(
-        self, reactor: Reactor, workers: Workers, fatal: Callable[[Exception], None]
+        self,
+        reactor: Reactor,
+        workers: Workers,
+        writer: SyncedWriter,
+        fatal: Callable[[Exception], None],
     ) -> None:
         self._reactor = reactor
         self._workers = workers
@@ -29,6 +34,7 @@ class IoRuntime:
         self.now_ms = reactor.now_ms
         self.monotonic_ms = reactor.monotonic_ms
         self.call_at = reactor.call_at
+        self.write_synced = writer.write
 
     def attach(self, flusher: Flusher) -> None:
         """Set the flusher, which can only be created after the durable marks are opened."""

@@ -9,11 +9,13 @@
 - When a replica leaves its Raft group, its log is dropped but its term and vote are kept in a
   `*.left` directory, which is reused if the replica returns. Without them, the returning replica
   could help a stale leader to commit or to be elected.
+- A log is never opened before its journal entries have been replayed.
 - For a `storage=memory` partition, the data directory holds only a durable mark with the offset
   ceiling. The partition is recreated at that offset, so no offset is ever reused.
 """
 
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from uuid import UUID
 
@@ -31,6 +33,7 @@ from ringlog.storage.errors import (
 from ringlog.storage.fs.interface import MAX_NAME_BYTES, Directory, Inodes
 from ringlog.storage.fs.memory import MemoryDirectory, MemoryTree
 from ringlog.storage.integrity.quarantine import open_without_tail, quarantine_partition
+from ringlog.storage.journal.replay import JournalReplay
 from ringlog.storage.log.config import LogConfig
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.log.recovery import create_partition, open_partition_log
@@ -50,6 +53,9 @@ from ringlog.storage.types import LOG_BEGIN, Position, TopicPartition
 
 DELETED_SUFFIX = ".deleted"
 LEFT_SUFFIX = ".left"
+
+SYNC_ALL_PARTITIONS = 128
+"""Fewer logs are flushed one by one after a crash, so as not to wait for other programs' data."""
 
 
 class Opened(msgspec.Struct, frozen=True):
@@ -78,12 +84,14 @@ class PartitionDirectories:
         self._memory_root = MemoryDirectory(MemoryTree(memory_bytes))
         self._memory_root.create()
         self._memory_marks = DurableMarks.open(self._memory_root)
-        self._last_run = begin_run(root, marks)
+        self.replay = JournalReplay.load(root, marks)
         self._unopened = set(marks.keys())
+        self.run = begin_run(root, marks, sync_all=len(self._unopened) >= SYNC_ALL_PARTITIONS)
 
-    def was_closed_cleanly(self, identity: PartitionIdentity) -> bool:
-        """Return True if the last broker stopped cleanly and this one has not opened the log."""
-        return self._last_run is LastRun.CLEAN and identity.mark_key in self._unopened
+    def opens_without_flush(self, identity: PartitionIdentity) -> bool:
+        """Return True if opening the log will probably need only the CPU."""
+        key = identity.mark_key
+        return self.run.is_flushed and key in self._unopened and key not in self.replay
 
     def end_run(self) -> None:
         """Record a clean shutdown, after every log has been closed cleanly."""
@@ -169,20 +177,24 @@ class PartitionDirectories:
         """
         root, marks = self._root_and_marks(in_memory=in_memory)
         directory = root.subdirectory(str(identity.topic_partition))
-        last_run = self._last_run
-        if last_run is LastRun.CLEAN and not self.was_closed_cleanly(identity):
-            last_run = LastRun.UNCLEAN
+        is_first_open = identity.mark_key in self._unopened
         self._unopened.discard(identity.mark_key)
+        self.replay.apply(identity.mark_key)
         opened = open_partition_log(
             directory, marks, identity, config,
             now_ms=now_ms, is_new=is_new, others_have=others_have,
-            is_flushed=last_run is LastRun.CLEAN,
+            is_flushed=is_first_open and self.run.is_flushed,
             ceiling=self._ceiling(identity, in_memory=in_memory),
         )  # fmt: skip
+        report = opened.report
+        last_run = self.run.for_log(
+            is_first_open=is_first_open,
+            is_clean=report.clean,
+            # Other policies may have lost records that were read, which a new term reveals.
+            is_intact=(report.clean or report.is_intact) and config.flush_policy == "majority",
+        )
         if is_new:
             last_run = LastRun.UNKNOWN
-        elif last_run is LastRun.CLEAN and not opened.report.clean:
-            last_run = LastRun.UNCLEAN
         return Opened(opened.log, opened.raft_state, directory, opened.report, is_new, last_run)
 
     def discard_log(
@@ -208,13 +220,17 @@ class PartitionDirectories:
         reopen = partial(
             self.open, identity, config, in_memory=False, now_ms=now_ms, others_have=True
         )
-        if not isinstance(cause, LogDiscarded):
-            uncut = cause.first_offset if isinstance(cause, UntruncatableLog) else None
-            opened = open_without_tail(directory, self._marks, identity, reopen, end, uncut)
-            if opened is not None:
-                return opened
-        quarantine_partition(directory, self._marks, identity, end)
-        return reopen()
+        with self.replay.paused(identity.mark_key):
+            # Keep the journaled batches if possible. Otherwise the discard voids them.
+            with suppress(ReadFailed):
+                self.replay.apply(identity.mark_key)
+            if not isinstance(cause, LogDiscarded):
+                uncut = cause.first_offset if isinstance(cause, UntruncatableLog) else None
+                opened = open_without_tail(directory, self._marks, identity, reopen, end, uncut)
+                if opened is not None:
+                    return opened
+            quarantine_partition(directory, self._marks, identity, end)
+            return reopen()
 
     def leave(self, identity: PartitionIdentity, config: LogConfig, generation: int) -> bool:
         """Drop the log of a replica that has left its Raft group, keeping its term and vote.
@@ -231,6 +247,7 @@ class PartitionDirectories:
         directory = root.subdirectory(name)
         if not root.exists(name) or not _is_same_partition(directory, identity):
             return True
+        self.replay.apply(identity.mark_key)
         if _generation_of(directory, marks, identity, config) > generation:
             return False
         quarantine_partition(directory, marks, identity)
@@ -242,11 +259,12 @@ class PartitionDirectories:
         """Durably rename a closed partition to `*.deleted`, if it exists, and drop its mark."""
         root, marks = self._root_and_marks(in_memory=in_memory)
         name = str(identity.topic_partition)
-        if root.exists(name) and _is_same_partition(root.subdirectory(name), identity):
-            root.rename(name, deleted_name(identity.topic_partition, identity.topic_uuid))
-            root.sync()
-        for each in {marks, self._marks}:  # in-memory partitions also have a mark on disk
-            each.forget(identity.mark_key)
+        with self.replay.paused(identity.mark_key):
+            if root.exists(name) and _is_same_partition(root.subdirectory(name), identity):
+                root.rename(name, deleted_name(identity.topic_partition, identity.topic_uuid))
+                root.sync()
+            for each in {marks, self._marks}:  # in-memory partitions also have a mark on disk
+                each.forget(identity.mark_key)
 
     def remove_left(self, identities: Iterable[PartitionIdentity]) -> None:
         """Remove the `*.left` directories of a deleted topic."""

@@ -36,7 +36,7 @@ from ringlog.broker.runtime.log_throttle import LimitedLog
 from ringlog.broker.runtime.topic_tasks import SerialQueue, TopicQueues
 from ringlog.client.errors import BrokerStopping
 from ringlog.registry.model import is_internal_name
-from ringlog.replication.driver import Driver
+from ringlog.replication.driver import Driver, Journal
 from ringlog.replication.entry_cache import CacheBudget
 from ringlog.replication.raft import Raft
 from ringlog.storage.errors import (
@@ -155,6 +155,10 @@ class Host(Listener, Protocol):
     @property
     def damage_handler(self) -> DamageHandler:
         """The handler for damaged logs."""
+
+    @property
+    def journal(self) -> Journal:
+        """The shared journal."""
 
     def register(self, topic: HostedTopic, slot: ReplicaSlot, partition: Partition) -> None:
         """Register an opened partition before it starts."""
@@ -275,7 +279,7 @@ class PartitionLoader:
         if slot.is_dropped:
             return
         self._working[slot] = []
-        if self._files.was_closed_cleanly(slot.identity):
+        if self._files.opens_without_flush(slot.identity):
             self._clean_opens.run(work, done)
         else:
             self._topic_queues.run(slot.identity.topic, work, done)
@@ -418,7 +422,7 @@ class PartitionLoader:
             is_new=opened.is_new, has_space=None if topic.settings.in_memory else has_room,
             # A coordinator is bound to one term, so the term of its log must not change later.
             last_run=LastRun.UNKNOWN if is_internal else opened.last_run,
-            liveness=self._links.heartbeats,
+            earlier_crashes=self._files.run.earlier_crashes, liveness=self._links.heartbeats,
         )  # fmt: skip
         group = RaftGroup(
             slot.identity, raft, links=self._links, shell=self._runtime, elections=self._elections
@@ -433,6 +437,7 @@ class PartitionLoader:
             RuntimeDisk(self._runtime, slot.identity, opened.directory, let),
             flushed=topic.settings.log.flush_policy == "majority",
             group=group,
+            journal=None if topic.settings.in_memory else self._host.journal,
         )
         return Partition(
             slot.identity.topic_partition,

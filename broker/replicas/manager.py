@@ -22,6 +22,7 @@ from ringlog.broker.replicas.damage import DamageHandler
 from ringlog.broker.replicas.damage_history import DamageHistory
 from ringlog.broker.replicas.directories import PartitionDirectories
 from ringlog.broker.replicas.disk_space import NEW_PARTITION_BYTES, NEW_PARTITION_INODES, DiskSpace
+from ringlog.broker.replicas.journal import SharedJournal
 from ringlog.broker.replicas.leadership import LeadershipManager
 from ringlog.broker.replicas.loader import PartitionEventLogger, PartitionLoader
 from ringlog.broker.replicas.partition import Partition
@@ -113,6 +114,13 @@ class PartitionManager:
         self.damage_history = DamageHistory(shell, files.root)
         self.damage_handler = DamageHandler(
             shell, self, self._discard_log, metrics, self.damage_history
+        )
+        self.journal = SharedJournal(
+            shell,
+            files.replay,
+            rng,
+            size_bytes=config.journal_bytes,
+            reserve_bytes=config.disk_reserve_bytes,
         )
         throttle = CopyThrottle(shell, bytes_per_second=config.replica_copy_bytes_per_second)
         self._loader = PartitionLoader(
@@ -261,7 +269,7 @@ class PartitionManager:
         parts = [slot.partition for slot in self.slots() if slot.partition is not None]
         left = len(parts)
         if not parts:
-            on_done()
+            self.journal.close(lambda _is_removed: on_done())
             return
 
         is_clean = self.has_started and left == self.count()
@@ -269,9 +277,13 @@ class PartitionManager:
         def one_closed(*, cleanly: bool) -> None:
             nonlocal left, is_clean
             left, is_clean = left - 1, is_clean and cleanly
-            if left == 0 and is_clean:
+            if left == 0:
+                self.journal.close(journal_closed)
+
+        def journal_closed(is_removed: bool) -> None:  # noqa: FBT001  a callback
+            if is_clean and is_removed:
                 self.runtime.run(self.files.end_run, recorded)
-            elif left == 0:
+            else:
                 on_done()
 
         def recorded(_none: None, failure: Exception | None) -> None:

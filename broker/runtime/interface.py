@@ -15,7 +15,7 @@ from typing import Any, Protocol, TypeVar
 
 from ringlog.client.errors import BrokerError
 from ringlog.client.protocol.messages import ApiKey, Message
-from ringlog.storage.fs.interface import File
+from ringlog.storage.fs.interface import File, SyncedFile
 from ringlog.storage.types import Buffer, TopicPartition
 
 T = TypeVar("T")
@@ -108,6 +108,15 @@ class Runtime(Protocol):
         written. After an error other than a full disk or a damaged log, the state of the disk is
         unknown and the caller must call `fatal`.
         """
+
+    def write_synced(
+        self,
+        file: SyncedFile,
+        data: bytes,
+        position: int,
+        on_done: Callable[[Exception | None], None],
+    ) -> None:
+        """Write durably without waiting for other disk work, then call `on_done(error)`."""
 
     def run(
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]

@@ -147,6 +147,7 @@ class Descriptors:
         self.nowait_supported = True
         self.names_lock = threading.RLock()
         self.failed_directories: set[str] = set()
+        self.on_failed_flush: Callable[[], None] = lambda: None
         self._limit = limit
         self._table_lock = threading.Lock()
         self._handles: dict[str, Handle] = {}
@@ -225,6 +226,7 @@ class Descriptors:
                     is_lost = os.fstat(fd).st_nlink == 0 and not handle.removed
                 except OSError as error:
                     handle.failure = errno_text(error)
+                    self.on_failed_flush()
                     raise fatal_error("flushing", handle.path, error) from error
                 if is_lost:
                     handle.failure = "the file was deleted externally while in use"

@@ -24,8 +24,14 @@ from ringlog.storage.types import Buffer
 COPY_SUFFIX: Final = ".copy"
 """Suffix of the temporary file that `File.restore_name` writes. A crash can leave one behind."""
 
+FAILED_FLUSH_NAME: Final = "flush-failed"
+"""An empty file that a failed flush leaves in the data directory, until a clean shutdown."""
+
 MAX_NAME_BYTES: Final = 255
 """Maximum length of a directory entry's name, in UTF-8 bytes (Linux NAME_MAX)."""
+
+SYNCED_PAGE_BYTES: Final = 4096
+"""The positions and sizes of writes to a `SyncedFile` are multiples of this."""
 
 
 class Inodes(NamedTuple):
@@ -114,6 +120,16 @@ class File(Protocol):
         """Close the file. Idempotent."""
 
 
+class SyncedFile(Protocol):
+    """A file whose writes are durable when they return. Threads may write to different pages."""
+
+    def write(self, data: bytes, position: int) -> None:
+        """Write whole pages durably. Raises DiskFull or LogDirFailed."""
+
+    def close(self) -> None:
+        """Close the file. Idempotent."""
+
+
 class DirectoryLock(Protocol):
     """An exclusive lock on a directory, held by one process."""
 
@@ -143,6 +159,9 @@ class Directory(Protocol):
             AccessRefused: The path is not a regular file, or access is denied.
             LogDirFailed: Any other failure.
         """
+
+    def open_synced(self, name: str) -> SyncedFile:
+        """Create a file for durable writes. Its name is durable after `sync`. Raises as `open`."""
 
     def subdirectory(self, name: str) -> "Directory":
         """Return the named subdirectory, without checking that it exists."""
@@ -176,6 +195,12 @@ class Directory(Protocol):
 
     def sync(self) -> None:
         """Make this directory's entries durable. Raises LogDirFailed on failure."""
+
+    def sync_all(self) -> bool:
+        """Make everything under this data directory durable at once, or else return False.
+
+        That is impossible after a failed flush, whose data may be visible but never be written.
+        """
 
     def free_bytes(self) -> int:
         """Return the file system's free space that is available to this process."""

@@ -1,7 +1,7 @@
 """The file system interface implemented on local files.
 
-All operating system file calls are made here, in `storage.fs.descriptors` or in `storage.portable`.
-In addition to the rules in `storage.fs.interface`:
+All operating system file calls are made here, in `storage.fs.descriptors`, `storage.fs.synced` or
+`storage.portable`. In addition to the rules in `storage.fs.interface`:
 
 - `pread_cached` never opens a descriptor, and uses RWF_NOWAIT to avoid waiting for the disk.
   Without `preadv2` it always returns None. If the file system rejects the flag, it falls back to a
@@ -22,6 +22,7 @@ import shutil
 import stat
 import threading
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from ringlog.storage import portable
@@ -45,14 +46,17 @@ from ringlog.storage.fs.descriptors import (
     translate_error,
     translate_errors,
 )
-from ringlog.storage.fs.interface import Inodes, check_name
-from ringlog.storage.fs.libc import RWF_NOWAIT, find_preadv2
+from ringlog.storage.fs.interface import FAILED_FLUSH_NAME, Inodes, SyncedFile, check_name
+from ringlog.storage.fs.libc import RWF_NOWAIT, find_preadv2, function
+from ringlog.storage.fs.synced import FlushingFile, open_direct
 from ringlog.storage.types import Buffer
 
 DEFAULT_HANDLE_LIMIT: Final = 512
 LOCK_FILE_NAME: Final = "lock"
 
 _NOWAIT_UNSUPPORTED: Final = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})
+_FLUSHED_BY_SYNCFS: Final = frozenset({"ext4", "xfs", "btrfs", "tmpfs"})
+"""On some others, such as FUSE, syncfs succeeds without reaching the disk."""
 _IOV_MAX: Final = os.sysconf("SC_IOV_MAX")
 _SCRATCH_LIMIT_BYTES: Final = 4 << 20
 _DIRECTORY_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
@@ -267,6 +271,7 @@ class RealDirectory:
         self._path = str(pathlib.Path(path).resolve())
         self._root = self._path
         self._descriptors = Descriptors(handle_limit, keep_trying)
+        self._descriptors.on_failed_flush = partial(_note_failed_flush, self._root)
 
     @property
     def path(self) -> str:
@@ -293,6 +298,11 @@ class RealDirectory:
         """Open a regular file for reading and writing, optionally creating it."""
         handle = self._descriptors.acquire(self._join(name), create=create)
         return RealFile(self._descriptors, handle, self._root)
+
+    def open_synced(self, name: str) -> SyncedFile:
+        """Create a file for durable writes, with direct I/O where that works."""
+        direct = open_direct(self._join(name), self._descriptors.open_raw)
+        return direct or FlushingFile(self.open(name, create=True))
 
     def close_files(self) -> None:
         """Close all open files under this directory without flushing. They become unusable."""
@@ -375,6 +385,24 @@ class RealDirectory:
         """Flush the directory's entries with fsync."""
         self._sync_path(self._path)
 
+    def sync_all(self) -> bool:
+        """Flush the whole file system with syncfs, unless that is unavailable or not enough."""
+        syncfs = function("syncfs")
+        if syncfs is None or self.exists(FAILED_FLUSH_NAME):
+            return False
+        if portable.file_system_type(self._path) not in _FLUSHED_BY_SYNCFS:
+            return False
+        with access_errors("flushing directory", self._path):
+            fd = self._descriptors.open_raw(self._path, _DIRECTORY_FLAGS)
+        try:
+            # A partition's directory may be a link to another disk, or a mount point.
+            devices = {os.stat(self._join(name)).st_dev for name in self.names()}
+            return devices == {os.fstat(fd).st_dev} and syncfs(fd) == 0
+        except OSError:
+            return False
+        finally:
+            close_fd(fd)
+
     def free_bytes(self) -> int:
         """Return the file system's free space that is available to unprivileged users."""
         with translate_errors("checking free space in", self.path):
@@ -406,9 +434,16 @@ class RealDirectory:
             portable.flush(fd)
         except OSError as error:
             poisoned.add(path)
+            _note_failed_flush(self._root)
             raise fatal_error("flushing directory", path, error) from error
         finally:
             close_fd(fd)
+
+
+def _note_failed_flush(root: str) -> None:
+    """Tell the next process. The note need not be durable: a reboot also drops the stale pages."""
+    with contextlib.suppress(OSError):
+        os.close(os.open(f"{root}/{FAILED_FLUSH_NAME}", OPEN_FLAGS | os.O_CREAT, 0o600))
 
 
 class FlockedDirectory:

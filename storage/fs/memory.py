@@ -18,6 +18,7 @@ from ringlog.storage.errors import (
     LogDirFailed,
 )
 from ringlog.storage.fs.interface import Inodes, check_name
+from ringlog.storage.fs.synced import FlushingFile
 from ringlog.storage.types import Buffer
 
 DEFAULT_CAPACITY_BYTES: Final = 1 << 40
@@ -237,6 +238,10 @@ class MemoryDirectory:
             raise AccessRefused(f"{self.path}/{name} is not a regular file")
         return self._opened(node)
 
+    def open_synced(self, name: str) -> FlushingFile:
+        """Create a file that is flushed after each write."""
+        return FlushingFile(self.open(name, create=True))
+
     def subdirectory(self, name: str) -> "MemoryDirectory":
         """Return the named subdirectory, without checking that it exists."""
         return MemoryDirectory(self._tree, self._child_parts(name))
@@ -309,6 +314,10 @@ class MemoryDirectory:
     def sync(self) -> None:
         """Check that the directory exists. There is nothing to flush."""
         self._node()
+
+    def sync_all(self) -> bool:
+        """Return False, because nothing in memory is durable."""
+        return False
 
     def free_bytes(self) -> int:
         """Return the tree's unused capacity."""

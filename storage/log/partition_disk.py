@@ -39,6 +39,7 @@ class PartitionDisk:
 
     __slots__ = (
         "_dirty",
+        "_dirty_caches",
         "_pinned_segment",
         "_raft_dirty",
         "_raft_file",
@@ -66,6 +67,7 @@ class PartitionDisk:
         self._pinned_segment = LOG_BEGIN.offset
         self._raft_dirty = False
         self._dirty: dict[int, Segment] = {}
+        self._dirty_caches: list[File] = []
 
     # -- control entries
 
@@ -131,18 +133,24 @@ class PartitionDisk:
         """Stop tracking unflushed segments. The caller must flush or remove all of them."""
         self._dirty.clear()
 
+    def flush_with_job(self, name: str) -> None:
+        """Add a cache file to `dirty_files`. The job must be one that is flushed."""
+        self._dirty_caches.append(self.files.directory.open(name))
+
     def dirty_files(self) -> list[File]:
         """Return the files that have unflushed writes, with `raft-log` first."""
         files = [segment.file(self.files) for segment in self._dirty.values()]
         if self._raft_dirty:
             assert self._raft_file is not None
             files.insert(0, self._raft_file)
-        return files
+        return files + self._dirty_caches
 
     def note_synced(self) -> None:
         """Record that all of `dirty_files` have been flushed."""
         self._dirty.clear()
         self._raft_dirty = False
+        while self._dirty_caches:
+            self._dirty_caches.pop().close()
 
     # -- durable mark and directory entries
 
@@ -155,6 +163,8 @@ class PartitionDisk:
             mark.position_bytes,
         ):
             mark = msgspec.structs.replace(mark, segment_crc=last.written_crc)
+        elif mark.position_bytes == 0:
+            mark = msgspec.structs.replace(mark, segment_crc=self.files.seed)
         self.marks.put(self.key, mark)
         self.marked = mark.position
 

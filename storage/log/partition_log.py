@@ -7,9 +7,15 @@ written and flushed. Changes take effect in memory at once. Their disk I/O is qu
     append / append_own / truncate / move_log_start / reset -> pending steps
     take_job -> LogJob -> (worker) write, sync, mark -> on_job_done -> written, durable
 
+A small append can take a shortcut through the shared journal, and reaches its segment with the next
+job (see `storage.log.tail`):
+
+    take_for_journal -> (journal) one durable write -> on_journaled -> written, durable
+
 - base <= end, base.offset <= log_start, and durable <= written <= end. If a move of the log start
   commits before this replica has flushed, `durable` is below `base` for one job.
-- At most one job is in flight. Every unwritten change is in that job or in the pending steps.
+- At most one job or journal entry is in flight. Every change that is not in the files is in that
+  job, in the tail or in the pending steps.
 - A batch's leader epoch equals the term of the last control entry before it.
 - Only a truncation or reset lowers `written` and `durable`, and a job taken before one does not
   advance them.
@@ -23,12 +29,15 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from ringlog.storage.errors import LogDiscarded, OffsetOutOfRange
+from ringlog.storage.journal.format import Entry
 from ringlog.storage.log.committed_view import UncommittedMarkers
 from ringlog.storage.log.config import LogConfig
 from ringlog.storage.log.partition_disk import PartitionDisk, mark_at
 from ringlog.storage.log.read import ReadPlan, ReadResult
+from ringlog.storage.log.recovery_point import BATCH_COST_BYTES, SaveRecoveryPoint, is_point_due
 from ringlog.storage.log.retention import first_kept, is_due, must_roll, retention_pause
 from ringlog.storage.log.segment_times import SegmentTimes, load_segment_times
+from ringlog.storage.log.tail import Tail
 from ringlog.storage.log.time_lookup import TimeSearch
 from ringlog.storage.log.truncation import UnwrittenBatches, shorten
 from ringlog.storage.log.write_job import (
@@ -69,8 +78,9 @@ class PartitionLog:
         config: The current settings, which may be replaced at any time.
         raft_log: The retained control entries.
         end: The exclusive end position of the log.
-        written: The position up to which the log has been written to the page cache.
-        durable: The position up to which the log is flushed and covered by the durable mark.
+        written: The position up to which the log can be read, from its files or its tail.
+        durable: The position up to which the log is flushed and marked, or in the journal.
+        tail: The batches that are only in the journal and in memory, if there are any.
         log_start: The first readable offset.
         truncations: The number of truncations and resets so far.
         changes: A counter incremented whenever data is removed, used to detect stale reads.
@@ -86,6 +96,7 @@ class PartitionLog:
         "_disk",
         "_history",
         "_in_flight",
+        "_journaled_at",
         "_limit_bytes",
         "_limit_segment",
         "_pause",
@@ -107,6 +118,8 @@ class PartitionLog:
         "on_compaction_stored",
         "raft_log",
         "rewrites",
+        "scan_bytes",
+        "tail",
         "truncations",
         "written",
     )  # fmt: skip
@@ -142,10 +155,15 @@ class PartitionLog:
         self.on_compaction_stored: Callable[[], None] | None = None
         self.is_closed_on_disk = False
         """Whether the files are still as a clean shutdown left them."""
+        self.scan_bytes = 0
+        """The cost of scanning the batches since the last recovery point or roll."""
         self._replacing = 0
         self._history = ProducerHistory(producers, self.end.offset)
         self._pending: list[Step] = []
         self._in_flight: LogJob | None = None
+        self.tail: Tail | None = None
+        self._journaled_at = 0
+        """The value of `truncations` when the last journal entry was taken."""
         self._unwritten = UnwrittenBatches()
         self._times: SegmentTimes | None = None
         self._pause = (config.retention_ms, 0)
@@ -272,6 +290,7 @@ class PartitionLog:
             assign(offset, leader_epoch, header.size_bytes), payload
         )
         self._history.note(header, offset)
+        self.scan_bytes += header.size_bytes + BATCH_COST_BYTES
         self.end = Position(active.next_offset, self.end.own)
         if self.markers is not None and (header.is_control or not header.is_transactional):
             self.markers.decided_end = self.end.offset
@@ -332,6 +351,7 @@ class PartitionLog:
         old.rolled_ms = self._appended_ms(now_ms)
         new = self._new_segment(self.end.offset, now_ms)
         self._segments.append(new)
+        self.scan_bytes = 0
         self._pending.append(Roll(old, new, self.end, self._history.snapshot()))
         return new
 
@@ -351,18 +371,51 @@ class PartitionLog:
         self._pending.append(step)
         return step
 
+    # -- the journal
+
+    def may_journal(self, max_bytes: int) -> bool:
+        """Return True if only a small append is pending, and everything before it is durable."""
+        if len(self._pending) != 1 or self.durable != self.written:
+            return False
+        step = self._pending[0]
+        return type(step) is WriteBatches and step.end_position - step.position <= max_bytes
+
+    def take_for_journal(self) -> tuple[Entry, bytes]:
+        """Move the pending batches to the tail, and return them with their journal entry."""
+        step = self._pending.pop()
+        assert type(step) is WriteBatches
+        assert self._in_flight is None, "a job is still in flight"
+        if self.tail is None:
+            self.tail = Tail(self._disk, step.segment, self.written, step.position)
+            self.is_closed_on_disk = False
+        self._journaled_at = self.truncations
+        batches = b"".join(step.buffers)
+        return self.tail.add(batches, self.end), batches
+
+    def on_journaled(self) -> None:
+        """Note that the last journal entry is durable."""
+        assert self.tail is not None
+        if self._journaled_at == self.truncations:
+            self.written = self.durable = self.tail.end
+
     # -- jobs
 
-    def take_job(self, *, flush: bool = False) -> LogJob | None:
+    def take_job(self, *, flush: bool = False, will_flush: bool = False) -> LogJob | None:
         """Return the pending changes as a job, or None if there are none or a job is in flight.
 
         Args:
-            flush: Also return a job if nothing is pending but written data is still unflushed.
+            flush: Also return a job if nothing is pending but a segment lacks a write or flush.
+            will_flush: The caller will flush the job, so it may save a recovery point.
         """
         if self._in_flight is not None:
             return None
-        if not self._pending and not (flush and self.durable < self.end):
+        if not self._pending and not (flush and (self.durable < self.end or self.tail)):
             return None
+        if will_flush and self.scan_bytes and self._history.is_known:
+            active, producers = self._segments.active, self._history.table
+            if is_point_due(self.scan_bytes, active, len(producers)):
+                self.scan_bytes = 0
+                self._pending.append(SaveRecoveryPoint(active, self.end, producers.snapshot()))
         return self._take(closing=False)
 
     def close_job(self) -> LogJob:
@@ -382,6 +435,12 @@ class PartitionLog:
 
     def _take(self, *, closing: bool) -> LogJob:
         steps, self._pending = self._pending, []
+        if self.tail is not None and not self.tail.is_taken:
+            self.tail.is_taken = True
+            self.tail.marks_at_once = any(
+                isinstance(step, Truncate | ReplaceSegments) for step in steps
+            )
+            steps.insert(0, self.tail)
         mark, self.is_closed_on_disk = None, False
         if not self.is_blank:
             mark = mark_at(self.end, self._segments.active, clean=closing)
@@ -407,6 +466,8 @@ class PartitionLog:
         mark = job.end_mark
         if mark is None or job.truncations != self.truncations:
             return
+        assert job.flushed or self.tail is None, "a job with journaled batches must be flushed"
+        self.tail = None
         self.written = mark.position
         self._limit_segment, self._limit_bytes = mark.segment_base, mark.position_bytes
         self._unwritten.forget_below(mark.position.offset)
@@ -453,7 +514,7 @@ class PartitionLog:
         if segment.is_sealed:
             self._segments.note_used(segment)
         is_last, changes = segment.base_offset == self._limit_segment, self.changes
-        return ReadPlan(
+        plan = ReadPlan(
             segment,
             self._disk.files,
             offset=offset,
@@ -464,6 +525,9 @@ class PartitionLog:
             epoch_at=self.raft_log.epoch_at,
             is_stale=lambda: self.changes != changes,
         )
+        if self.tail is not None and offset >= self.tail.begin.offset:
+            plan.read_from(self.tail)
+        return plan
 
     def read(
         self,
@@ -490,6 +554,8 @@ class PartitionLog:
         segment = self._segments.containing(max(offset, self.base.offset))
         if not segment.is_sealed or segment.next_offset > self.written.offset:
             return None
+        if self.tail is not None and segment.next_offset > self.tail.begin.offset:
+            return None
         # While a replacement is pending, a segment's name may still refer to the old file.
         changes, files = -1 if self._replacing else self.changes, self._disk.files
         return ClosedSegment(
@@ -508,6 +574,7 @@ class PartitionLog:
             end=min(end, self.written.offset),
             last_base=self._limit_segment,
             last_limit_bytes=self._limit_bytes,
+            tail=() if self.tail is None else self.tail.chunks(),
             epoch_at=self.raft_log.epoch_at,
         )
 
@@ -619,7 +686,7 @@ class PartitionLog:
         self._unwritten.cut(offset)
         self.end = position
         self.written, self.durable = min(self.written, position), min(self.durable, position)
-        if self.written == position:
+        if self.written == position and (self.tail is None or position <= self.tail.begin):
             self._update_read_limit()
         # Queue this before the Truncate step, which deletes the snapshots that shorten the replay.
         self.find_producers()

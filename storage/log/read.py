@@ -26,6 +26,7 @@ import msgspec
 
 from ringlog.storage.errors import CorruptBatch, DamagedLog, FileMissing, ReadFailed
 from ringlog.storage.log.producer_replay import damaged_log
+from ringlog.storage.log.tail import Tail
 from ringlog.storage.records.batch import HEADER_SIZE, end_of_stored, peek_size, read_header
 from ringlog.storage.records.gaps import clip_gap
 from ringlog.storage.segments.index import SparseIndex
@@ -60,6 +61,7 @@ class ReadPlan:
         "_reverify",
         "_segment",
         "_skips_segment_check",
+        "_window",
     )  # fmt: skip
 
     def __init__(
@@ -98,6 +100,11 @@ class ReadPlan:
         self._limit_bytes = limit_bytes
         self._epoch_at = epoch_at
         self._is_stale = is_stale
+        self._window: tuple[bytes, int, Offset] | None = None
+
+    def read_from(self, tail: Tail) -> None:
+        """Take the batches from the log's tail, because they are not in the file yet."""
+        self._window = tail.window(self._offset, self._max_bytes)
 
     def skip_segment_check(self) -> None:
         """Skip the whole-file CRC check, for a receiver that verifies the segment itself."""
@@ -135,6 +142,8 @@ class ReadPlan:
             raise unreadable_error(self._files, self._segment, error) from error
 
     def _read(self, *, cached_only: bool) -> ReadResult | None:
+        if self._window is not None:
+            return self._result(self._window[0], *self._walk(*self._window))
         segment, files = self._segment, self._files
         if self._reverify or segment.unchecked is not None:
             if cached_only:

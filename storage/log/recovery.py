@@ -7,6 +7,7 @@
   the page cache without being on disk (Rebello et al., ATC 2020).
 - After a clean shutdown, segments are not scanned unless the files are inconsistent. If the whole
   broker stopped cleanly, nothing is written or flushed either.
+- Nor is anything written for a log that ends at its mark, if all files are known to be durable.
 - Recovery can be interrupted at any point and repeated with the same result.
 
 See "Recovery" in docs/internals/storage.md.
@@ -25,6 +26,7 @@ from ringlog.storage.log.producer_replay import ROLL_SNAPSHOT_NAME, save_produce
 from ringlog.storage.log.segment_recovery import (
     FoundSegments,
     RecoveryReport,
+    ends_at_mark,
     open_clean_segments,
     scan_segments,
     truncate_and_rewrite,
@@ -136,7 +138,7 @@ def open_partition_log(
         config: The log's settings.
         now_ms: The wall-clock time, used for segments that have no stored time.
         is_new: True if this process just created the partition, so its files are durable.
-        is_flushed: True if the last process is known to have flushed the files.
+        is_flushed: True if everything that the last process wrote is known to be durable.
         others_have: True if other replicas can restore damaged closed segments. The log then opens
             despite such damage, which is listed in the report.
         ceiling: The offset ceiling of an in-memory partition. Write jobs keep it above all assigned
@@ -171,7 +173,7 @@ def open_partition_log(
     opened = _open_clean(disk, mark, config, report, now_ms, is_flushed=is_flushed)
     if opened is None:
         report = RecoveryReport(clean=False, end=position, mark=position, others_have=others_have)
-        opened = _recover(disk, mark, config, report, now_ms)
+        opened = _recover(disk, mark, config, report, now_ms, is_flushed=is_flushed)
     opened[0].is_closed_on_disk = is_flushed and not is_new and report.clean and not report.rebuilt
     report.retention_pause_ms = 0 if is_new else opened[0].resume_retention(now_ms)
     return OpenedLog(*opened, raft_state)
@@ -265,6 +267,7 @@ def _open_clean(
     found = open_clean_segments(disk, mark, control.raft_log, report, now_ms=now_ms)
     if found is None:
         return None
+    disk.last_written = found.segments[-1]
     raft_file = disk.open_raft_log(len(control.raft_log.encode(seed=disk.files.seed)))
     if not is_flushed:
         # A truncation by a killed process may be visible but not yet durable.
@@ -274,7 +277,13 @@ def _open_clean(
 
 
 def _recover(
-    disk: PartitionDisk, mark: Mark, config: LogConfig, report: RecoveryReport, now_ms: int
+    disk: PartitionDisk,
+    mark: Mark,
+    config: LogConfig,
+    report: RecoveryReport,
+    now_ms: int,
+    *,
+    is_flushed: bool,
 ) -> RecoveredLog:
     start = disk.start
     assert start is not None
@@ -290,6 +299,12 @@ def _recover(
     report.end = Position(found.end_offset, raft_log.control_count)
     report.cut_own_entries = control_count - raft_log.control_count
     _check_mark(disk, mark, control, control_count, found, report.end)
+    disk.last_written = found.segments[-1]
+    is_exact = control.is_exact and report.end == mark.position and not report.cut_own_entries
+    if is_flushed and is_exact and not report.rebuilt and ends_at_mark(disk, mark, found):
+        report.is_intact = True
+        disk.open_raft_log(control.good_size)
+        return _build_log(disk, config, raft_log, found, report)
     truncate_and_rewrite(disk, mark, found, report)
     if found.producers_at_roll is not None:
         # Without this snapshot, recovery from another crash would have to replay every segment.
@@ -297,7 +312,6 @@ def _recover(
         save_producers(disk.files, ROLL_SNAPSHOT_NAME, found.producers_at_roll, roll)
     # This syncs the directory, which also makes any renames of state files durable.
     disk.replace_control(raft_log.encode(seed=disk.files.seed))
-    disk.last_written = found.segments[-1]
     disk.put_mark(mark_at(report.end, found.segments[-1]))
     disk.marks.flush()
     return _build_log(disk, config, raft_log, found, report)
@@ -353,4 +367,5 @@ def _build_log(
     log = PartitionLog(
         disk, config, segments=found.segments, raft_log=raft_log, producers=found.producers
     )
+    log.scan_bytes = report.scan_cost_bytes
     return log, report

@@ -5,6 +5,7 @@
   written. Damage to it, or the loss of both files, is detected when it is read or verified.
 - All other segments are scanned, and the first bad batch ends the log. A scanned segment is damaged
   if another log's seal or index matches it, or if it does not match the CRC in the durable mark.
+- The scan of the mark's segment begins at its recovery point, if it has one.
 - If other replicas exist, a damaged closed segment never prevents the log from opening. Without a
   seal or index, its offset range is inferred from its neighbours. The replica keeps its vote and
   all of its intact data.
@@ -17,12 +18,14 @@ import msgspec
 from ringlog.storage.errors import DamagedLog, FileMissing
 from ringlog.storage.fs.interface import COPY_SUFFIX
 from ringlog.storage.log.partition_disk import PartitionDisk
-from ringlog.storage.log.producer_replay import producers_at
+from ringlog.storage.log.producer_replay import ROLL_SNAPSHOT_NAME, producers_at
+from ringlog.storage.log.recovery_point import BATCH_COST_BYTES, load_recovery_point
 from ringlog.storage.segments.index import SparseIndex
 from ringlog.storage.segments.ownership import reject_foreign_segment
 from ringlog.storage.segments.scan import SCAN_READ_BYTES, BrokenChain, scan_batches
 from ringlog.storage.segments.seal import Seal
 from ringlog.storage.segments.segment import (
+    SEAL_SUFFIX,
     Segment,
     crc_mismatch_error,
     load_coverage,
@@ -55,6 +58,10 @@ class RecoveryReport(msgspec.Struct):
     """The log end after recovery."""
     mark: Position
     """The flushed position according to the durable mark."""
+    is_intact: bool = False
+    """True if the log was not shut down cleanly, but ended at its mark and needed no write."""
+    scanned_batches: int = 0
+    scanned_bytes: int = 0
     cut_bytes: int = 0
     """Number of segment bytes truncated. All of them were above the durable mark."""
     cut_own_entries: int = 0
@@ -77,6 +84,11 @@ class RecoveryReport(msgspec.Struct):
         if not self.others_have:
             raise error
         self.lost.append(error)
+
+    @property
+    def scan_cost_bytes(self) -> int:
+        """What the next recovery would have to scan again. See `storage.log.recovery_point`."""
+        return self.scanned_bytes + self.scanned_batches * BATCH_COST_BYTES
 
     @property
     def was_truncated(self) -> bool:
@@ -121,6 +133,8 @@ class FoundSegments(msgspec.Struct):
     """The error that ended the scan, or "" if all batches were valid."""
     file_sizes: dict[Offset, int] = msgspec.field(default_factory=dict)
     """Sizes of all `.log` files, by base offset."""
+    has_recovery_point: bool = False
+    """True if the scan of the active segment began at a recovery point, which is still valid."""
 
     @property
     def end_offset(self) -> Offset:
@@ -221,7 +235,7 @@ def _clean_active(
     segment = _empty_segment(disk, base, now_ms)
     if size_bytes:
         reject_foreign_segment(disk.files, segment, size_bytes)
-        _scan_into(disk, segment, size_bytes, raft_log, None, mark)
+        _scan_into(disk, segment, size_bytes, raft_log, None, mark, report=report)
         report.rebuilt.append(segment_name(base, ".index"))
     return segment
 
@@ -277,8 +291,10 @@ def _scan_into(
     raft_log: RaftLog,
     producers: ProducerTable | None,
     mark: Mark,
+    *,
+    report: RecoveryReport,
 ) -> None:
-    """Scan a segment's file and add its batches to the empty `segment` and to `producers`.
+    """Scan the rest of a segment's file and add its batches to `segment` and to `producers`.
 
     Raises:
         BrokenChain: A batch is invalid. The batches before it have been added.
@@ -288,14 +304,16 @@ def _scan_into(
     marked_bytes = mark.position_bytes if is_marked else 0
     batches = scan_batches(
         segment.file(disk.files),
-        begin=0,
+        begin=segment.size_bytes,
         end=file_size,
-        first_offset=segment.base_offset,
+        first_offset=segment.next_offset,
         epoch_at=raft_log.epoch_at,
     )
     for header, position, data in batches:
         segment.note(header, header.base_offset)
         segment.note_written([data], position)
+        report.scanned_batches += 1
+        report.scanned_bytes += header.size_bytes
         if position < marked_bytes <= segment.size_bytes and (
             (segment.size_bytes, segment.written_crc) != (marked_bytes, mark.segment_crc)
         ):
@@ -324,12 +342,19 @@ def scan_segments(
         if base != _end(segments, start.base_offset):
             found.fault = f"no segment begins at offset {_end(segments, start.base_offset)}"
             break
-        segment = _empty_segment(disk, base, now_ms)
-        reject_foreign_segment(disk.files, segment, sizes[base])
-        segments.append(segment)
         found.producers_at_roll = None if table is None else table.snapshot()
+        point = load_recovery_point(disk, mark) if base == mark.segment_base else None
+        found.has_recovery_point = point is not None
+        if point is None:
+            segment = _empty_segment(disk, base, now_ms)
+            reject_foreign_segment(disk.files, segment, sizes[base])
+        else:
+            segment, producers = point
+            if table is not None:
+                table.restore(producers)
+        segments.append(segment)
         try:
-            _scan_into(disk, segment, sizes[base], raft_log, table, mark)
+            _scan_into(disk, segment, sizes[base], raft_log, table, mark, report=report)
         except BrokenChain as error:
             found.fault = str(error)
             break
@@ -385,6 +410,29 @@ def _end(segments: list[Segment], base_offset: Offset) -> Offset:
     return segments[-1].next_offset if segments else base_offset
 
 
+def ends_at_mark(disk: PartitionDisk, mark: Mark, found: FoundSegments) -> bool:
+    """Return True if the segments are exactly as a finished write job leaves them.
+
+    A truncation, a reset and a repair begin with a mark that has no CRC, so an interrupted one
+    never passes.
+    """
+    active = found.segments[-1]
+    if found.fault or mark.segment_crc is None:
+        return False
+    if (active.base_offset, active.size_bytes) != (mark.segment_base, mark.position_bytes):
+        return False
+    if found.file_sizes != {one.base_offset: one.size_bytes for one in found.segments}:
+        return False
+    if any(one.sealed_bytes is None for one in found.segments[:-1]):
+        return False
+    names = disk.files.directory.names()
+    return not (
+        segment_name(active.base_offset, SEAL_SUFFIX) in names
+        or (len(found.segments) > 1 and ROLL_SNAPSHOT_NAME not in names)
+        or any(name.endswith(COPY_SUFFIX) for name in names)
+    )
+
+
 def truncate_and_rewrite(
     disk: PartitionDisk, mark: Mark, found: FoundSegments, report: RecoveryReport
 ) -> None:
@@ -398,12 +446,17 @@ def truncate_and_rewrite(
     report.cut_bytes = sum(
         found.file_sizes.get(base, 0) for base in surplus if base > start.base_offset
     )
-    disk.remove_producers()
+    if not found.has_recovery_point:
+        disk.remove_producers()
     for name in directory.names():
         if name.endswith(COPY_SUFFIX):
             directory.unlink(name)
     disk.remove_segments(surplus)
-    disk.remove_caches(active.base_offset)
+    if found.has_recovery_point:
+        directory.unlink(segment_name(active.base_offset, SEAL_SUFFIX))
+        directory.unlink(ROLL_SNAPSHOT_NAME)
+    else:
+        disk.remove_caches(active.base_offset)
     if active.base_offset not in found.file_sizes:
         active.create_file(disk.files)
     cut_bytes = found.file_sizes.get(active.base_offset, 0) - active.size_bytes

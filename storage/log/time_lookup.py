@@ -13,7 +13,7 @@ import msgspec
 
 from ringlog.storage.errors import TooLarge
 from ringlog.storage.log.producer_replay import damaged_log
-from ringlog.storage.records.batch import BatchHeader
+from ringlog.storage.records.batch import BatchHeader, iter_batches
 from ringlog.storage.records.codec import decode_records
 from ringlog.storage.segments.scan import BrokenChain, EpochAt, scan_batches
 from ringlog.storage.segments.segment import PartitionFiles, Segment
@@ -34,6 +34,8 @@ class TimeSearch(msgspec.Struct, frozen=True):
     last_limit_bytes: int
     """Number of bytes written to that segment."""
     epoch_at: EpochAt
+    tail: tuple[bytes, ...] = ()
+    """The journaled batches that follow those bytes."""
 
     def search(self, timestamp_ms: int) -> tuple[Offset, int] | None:
         """Return (offset, timestamp) of the first record at or after `timestamp_ms`, or None.
@@ -49,6 +51,17 @@ class TimeSearch(msgspec.Struct, frozen=True):
                 found = self._search_segment(segment, timestamp_ms)
                 if found is not None:
                     return found
+        return self._search_tail(timestamp_ms)
+
+    def _search_tail(self, timestamp_ms: int) -> tuple[Offset, int] | None:
+        for chunk in self.tail:
+            for at, header in iter_batches(chunk):
+                if header.base_offset >= self.end:
+                    return None
+                if header.max_timestamp >= timestamp_ms and header.next_offset > self.begin:
+                    batch = chunk[at : at + header.size_bytes]
+                    if (found := self._search_batch(header, batch, timestamp_ms)) is not None:
+                        return found
         return None
 
     def search_largest(self) -> tuple[Offset, int] | None:

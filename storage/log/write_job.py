@@ -74,22 +74,22 @@ class WriteControlEntries:
 class WriteBatches:
     """A step that writes consecutive batches to one segment with a single call."""
 
-    __slots__ = ("_buffers", "_position", "end_position", "segment")
+    __slots__ = ("buffers", "end_position", "position", "segment")
 
     def __init__(self, segment: Segment, position: int) -> None:
         self.segment = segment
         self.end_position = position
-        self._position = position
-        self._buffers: list[Buffer] = []
+        self.position = position
+        self.buffers: list[Buffer] = []
 
     def add(self, head: bytes, payload: Buffer) -> None:
         """Add a batch, replacing the first bytes of `payload` with `head`."""
-        self._buffers += (head, memoryview(payload)[len(head) :])
+        self.buffers += (head, memoryview(payload)[len(head) :])
         self.end_position += len(payload)
 
     def run(self, disk: PartitionDisk) -> None:
         """Write the batches to the segment without flushing them."""
-        disk.write_batches(self.segment, self._position, self._buffers)
+        disk.write_batches(self.segment, self.position, self.buffers)
 
 
 class Roll:
@@ -376,6 +376,7 @@ class SaveCaches:
 
     def run(self, disk: PartitionDisk) -> None:
         """Write the cache files without flushing. Their CRCs reveal incomplete writes."""
+        disk.sync_segment(self._active)  # the caches must not outlive the data in a power cut
         save_index(disk.files, self._active)
         if self._producers is not None:
             save_producers(disk.files, SNAPSHOT_NAME, self._producers, self._at)

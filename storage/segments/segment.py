@@ -9,8 +9,8 @@ may be using.
   `written_crc`.
 - A wrong index slows reads down but never causes a wrong result.
 - A segment written before a restart is `unchecked` until a worker has verified its whole-file CRC.
-  The expected CRC comes from the seal or, for the active segment, from the index saved at a clean
-  shutdown. After a crash, recovery scans the active segment instead.
+  The expected CRC comes from the seal or, for the active segment, from the index saved at its
+  recovery point. After a crash, recovery scans the batches that follow.
 - A closed segment's expected CRC stays in memory, so replacing the file together with its seal
   while the broker runs is detected.
 - A closed segment that has lost both seal and index is not served until

@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from ringlog.storage.errors import FileMissing, WrongDirectory
-from ringlog.storage.fs.interface import Directory, DirectoryLock
+from ringlog.storage.fs.interface import FAILED_FLUSH_NAME, Directory, DirectoryLock
 from ringlog.storage.fs.state_file import TEMPORARY_SUFFIX, LoadedState, load_state, write_state
 from ringlog.storage.types import BrokerId
 
@@ -34,7 +34,9 @@ IDENTITY_FORMAT: Final = 2
 
 _STANDALONE_FORMAT: Final = 1
 
-_IGNORED_NAMES: Final = frozenset({"lock", "lost+found", IDENTITY_NAME + TEMPORARY_SUFFIX})
+_IGNORED_NAMES: Final = frozenset(
+    {"lock", "lost+found", FAILED_FLUSH_NAME, IDENTITY_NAME + TEMPORARY_SUFFIX}
+)
 """Entries allowed in an "empty" directory, left by the file system or an interrupted start."""
 
 NAMES_OF_A_NEW_DIRECTORY: Final = _IGNORED_NAMES | {IDENTITY_NAME}

@@ -14,7 +14,8 @@ big-endian and padded with zeros (sizes in bytes)::
 writes. Flag 1 means a clean shutdown, and flag 2 means that the segment CRC is known. An all-zero
 slot is free.
 
-- The slot with the higher sequence number is current.
+- The slot with the higher sequence number is current. Journal entries name the sequence number
+  that they follow, so **writing a mark voids the partition's entries** (`storage.journal.replay`).
 - A write never overwrites a pair's only durable slot. After a crash, `get` therefore returns the
   last flushed mark or a later one.
 - Creating or lowering a mark writes and flushes both slots in turn. A pair with one corrupt and one
@@ -39,6 +40,8 @@ from ringlog.storage.types import LOG_BEGIN, Offset, Position
 
 DURABLE_MARKS_NAME = "durable-marks"
 MARK_FORMAT = 1
+JOURNAL_MARK_FORMAT = 2
+"""The format of the journal's mark while it is in use. Releases without a journal refuse it."""
 
 _PAGE_BYTES = 4096
 _SLOT_BYTES = 128
@@ -78,6 +81,9 @@ class Mark(msgspec.Struct, frozen=True, gc=False):
 
 FIRST_MARK = Mark(LOG_BEGIN, Offset(0), 0, clean=True)
 """The mark of a newly created partition."""
+
+JOURNAL_KEY = MarkKey(UUID(bytes=b"ringlog journal\0"), 0)
+"""The key of the journal's own mark. See `storage.journal.file`."""
 
 
 class _Pair(msgspec.Struct, gc=False):
@@ -122,6 +128,7 @@ class DurableMarks:
         self._unfinished: dict[MarkKey, _Pair] = {}
         self._free: list[int] = []
         self._end_number = 0
+        self._first_sequence = 0
         self._lost_pairs: list[int] = []
         # Writes are numbered, and all writes up to `_flushed` are durable.
         self._generation = 0
@@ -175,7 +182,17 @@ class DurableMarks:
     def keys(self) -> list[MarkKey]:
         """Return the keys of all partitions that have a mark."""
         with self._lock:
-            return list(self._pairs)
+            return [key for key in self._pairs if key != JOURNAL_KEY]
+
+    def sequence(self, key: MarkKey) -> int:
+        """Return the sequence number of a partition's mark, or 0 if it has none. Does not block."""
+        pair = self._pairs.get(key)
+        return 0 if pair is None else pair.sequence
+
+    def begin_sequences_after(self, sequence: int) -> None:
+        """Make the first mark of a partition void the journal entries of a predecessor."""
+        with self._lock:
+            self._first_sequence = max(self._first_sequence, sequence)
 
     def digest(self) -> bytes:
         """Return a hash that changes whenever a mark is written."""
@@ -183,10 +200,11 @@ class DurableMarks:
             slots = [_encode(key, one.sequence, one.mark, 0) for key, one in self._pairs.items()]
         return hashlib.sha256(b"".join(sorted(slots))).digest()
 
-    def put(self, key: MarkKey, mark: Mark) -> None:
+    def put(self, key: MarkKey, mark: Mark, *, after_sequence: int = 0) -> None:
         """Advance a partition's mark. The change is durable after the next `flush`.
 
-        A partition's first mark is made durable immediately, as with `lower`.
+        A partition's first mark is made durable immediately, as with `lower`. `after_sequence` is
+        the number of a mark that a power cut may have lost.
 
         Raises:
             LogDirFailed, DiskFull: The write failed.
@@ -195,6 +213,7 @@ class DurableMarks:
             pair = self._pairs.get(key)
             if pair is not None:
                 assert mark.position >= pair.mark.position, "only lower() may lower a mark"
+                pair.sequence = max(pair.sequence, after_sequence)
                 self._write(key, pair, self._slot_to_write(pair), mark)
                 return
         self.lower(key, mark)
@@ -259,6 +278,7 @@ class DurableMarks:
         with self._lock:
             del self._pairs[key]
             self._free.append(pair.number)
+        self.begin_sequences_after(pair.sequence)
 
     def close(self) -> None:
         """Close the file without flushing it."""
@@ -267,7 +287,8 @@ class DurableMarks:
     def _new_pair(self, key: MarkKey, mark: Mark) -> _Pair:
         pair = self._unfinished.get(key)
         if pair is None:
-            pair = self._unfinished[key] = _Pair(self._take_number(), 1, 0, mark, self._flushed)
+            pair = _Pair(self._take_number(), 1, self._first_sequence, mark, self._flushed)
+            self._unfinished[key] = pair
         return pair
 
     def _write_both(self, rows: Sequence[tuple[MarkKey, _Pair]], mark: Mark) -> None:
@@ -382,7 +403,7 @@ def _position(number: int, slot: int) -> int:
 def _encode(key: MarkKey, sequence: int, mark: Mark, slot_number: int) -> bytes:
     has_crc = mark.segment_crc is not None
     fields = _SLOT.pack(
-        MARK_FORMAT,
+        JOURNAL_MARK_FORMAT if not mark.clean and key == JOURNAL_KEY else MARK_FORMAT,
         (_FLAG_CLEAN if mark.clean else 0) | (_FLAG_CRC if has_crc else 0),
         key.partition,
         key.topic_uuid.bytes,
@@ -403,7 +424,8 @@ def _decode(raw: bytes, slot_number: int, path: str) -> _Slot | None:
         return None
     (mark_format, flags, partition, uuid, sequence, offset, own, base, position,
      segment_crc) = _SLOT.unpack_from(rest)  # fmt: skip
-    if mark_format != MARK_FORMAT:
+    is_journal = mark_format == JOURNAL_MARK_FORMAT and uuid == JOURNAL_KEY.topic_uuid.bytes
+    if mark_format != MARK_FORMAT and not is_journal:
         raise WrongDirectory(
             f"{path} contains a mark in format {mark_format}; this version supports "
             f"format {MARK_FORMAT}",

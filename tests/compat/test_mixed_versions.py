@@ -28,6 +28,7 @@ from tests.fixtures import clients, gaps, processes
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clusters import LONG_SESSION, status_of, wait_for_brokers
 from tests.fixtures.replicated_cluster import make_topic, wait_until_in_sync
+from tests.journal import test_real_files as journal_files
 from tests.kafka import clients as kafka
 from tests.metrics.scraping import get
 
@@ -429,3 +430,21 @@ def test_an_upgraded_broker_becomes_ready_among_older_ones(release, zookeeper, t
             asked = processes.ringlog("cluster", "can-stop", "--broker=1", "--wait", "-b", address)
             assert asked.returncode == 1
             assert b"upgrade" in asked.stdout + asked.stderr
+
+
+@pytest.mark.parametrize("replayed_by", ["broker", "repair"])
+def test_a_release_refuses_a_journal_until_it_is_replayed(release, replayed_by, tmp_path):
+    journal_files.copy_while_running(tmp_path)
+    old = BrokerProcess(tmp_path, program=python(release, RUN_CLI))
+    with pytest.raises(BrokerFailed, match="use the ringlog version that wrote"):
+        old.start()
+    if replayed_by == "broker":
+        assert journal_files.served(tmp_path) == journal_files.VALUES
+    else:
+        assert processes.ringlog("log", "verify", tmp_path / "data", "--repair").returncode == 0
+    old.start()
+    try:
+        with Consumer(bootstrap_servers=old.address) as consumer:
+            assert [record.value for record in consumer.replay("t")] == journal_files.VALUES
+    finally:
+        old.stop()

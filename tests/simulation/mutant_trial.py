@@ -16,7 +16,7 @@ from operator import attrgetter
 from pathlib import Path
 from types import CodeType
 
-from ringlog.tools.simulator.raft.world import run
+from ringlog.tools.simulator.raft.world import Options, run
 from ringlog.tools.simulator.violation import Violation
 from tests.simulation.mutants import MUTANTS, Mutant
 
@@ -59,7 +59,7 @@ def trial(mutant: Mutant) -> str:
     with applied(mutant):
         try:
             for seed in (mutant.seed, *range(MAX_SEEDS)):
-                run(seed)
+                run(seed, options=Options(journal=mutant.journal))
         except Violation as error:
             return f"seed {seed}: {str(error)!r}"
     return "survived"

@@ -14,6 +14,7 @@ class Mutant(NamedTuple):
     new: str
     seed: int = 0
     """A seed that detects the mutant. It is tried first, and saves a search while it still does."""
+    journal: bool = False
 
 
 CANDIDATE = "replication/candidate.py"
@@ -26,6 +27,9 @@ PROGRESS = "replication/progress.py"
 LOG = "storage/log/partition_log.py"
 JOB = "storage/log/write_job.py"
 RECOVERY = "storage/log/recovery.py"
+JOURNAL = "broker/replicas/journal.py"
+REPLAY = "storage/journal/replay.py"
+SCAN = "storage/journal/scan.py"
 PARTITION = "broker/replicas/partition.py"
 
 MUTANTS = (
@@ -462,5 +466,76 @@ MUTANTS = (
         "        if self._job is not None and self._job_needs_space:\n",
         "        if False:\n",
         seed=76,
+    ),
+    # -- the journal
+    Mutant(
+        "a journal frame is not flushed",
+        "storage/fs/synced.py",
+        "        self._file.sync()\n",
+        "        pass\n",
+        journal=True,
+    ),
+    Mutant(
+        "a half of the journal is reused without a checkpoint",
+        JOURNAL,
+        "                if left.pop().write_tail(start_next):\n",
+        "                if not left.pop():\n",
+        journal=True,
+    ),
+    Mutant(
+        "a truncation does not void journal entries",
+        "storage/log/tail.py",
+        "        if self.marks_at_once:\n",
+        "        if False:\n",
+        journal=True,
+    ),
+    Mutant(
+        "a journal write counts although the log was truncated meanwhile",
+        LOG,
+        "        if self._journaled_at == self.truncations:\n",
+        "        if True:\n",
+        journal=True,
+    ),
+    Mutant(
+        "replayed batches are not flushed",
+        REPLAY,
+        "    file.sync()\n",
+        "    pass\n",
+        journal=True,
+    ),
+    Mutant(
+        "void journal entries are replayed",
+        REPLAY,
+        "        sequence = marks.sequence(key) or newest.mark_sequence\n",
+        "        sequence = 0\n",
+        journal=True,
+    ),
+    Mutant(
+        "damage in the journal passes for a torn write",
+        SCAN,
+        "        elif is_confirmed:\n",
+        "        elif False:\n",
+        journal=True,
+    ),
+    Mutant(
+        "a torn journal write passes for damage",
+        SCAN,
+        "is_confirmed=number < needed[-1]",
+        "is_confirmed=True",
+        journal=True,
+    ),
+    Mutant(
+        "a journal write that found no space counts",
+        DRIVER,
+        "        if error is None:\n            self._log.on_journaled()",
+        "        if type(error) in (type(None), DiskFull):\n            self._log.on_journaled()",
+        journal=True,
+    ),
+    Mutant(
+        "the journal forgets the batches of an abandoned log",
+        JOURNAL,
+        "        self._replay.add(entry, batches)\n",
+        "        pass\n",
+        journal=True,
     ),
 )

@@ -8,6 +8,7 @@ import pytest
 from ringlog.broker.replicas.partition import Partition
 from ringlog.replication.driver import Driver
 from ringlog.replication.raft import Raft
+from ringlog.storage.log import recovery_point
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.tools.simulator.raft.options import WEIGHTS, Fault, draw
 from ringlog.tools.simulator.raft.world import Options, Report, World, run
@@ -42,6 +43,8 @@ def test_invariants_hold_under_every_kind_of_fault() -> None:
         assert counts[what], f"no {what} in seeds {SEEDS}"
     for what in ("acked", "unknown", "read", "sure", "deleted", "stopped by its disk", "asleep"):
         assert counts[what], f"no {what} in seeds {SEEDS}"
+    assert counts["journaled"]
+    assert counts["journal flip"]
     assert counts["messages"] * 3 >= counts["events"]
 
 
@@ -77,14 +80,33 @@ def test_invariants_hold_when_sole_replicas_resume_their_terms(seeds: range) -> 
     assert resumed
 
 
+@pytest.mark.parametrize(
+    "seeds",
+    [
+        pytest.param(range(12), marks=pytest.mark.full),
+        pytest.param(range(12, 300), marks=pytest.mark.long),
+    ],
+    ids=["few", "many"],
+)
+def test_invariants_hold_with_a_recovery_point_in_every_job(seeds, monkeypatch) -> None:
+    monkeypatch.setattr(recovery_point, "INTERVAL_BATCHES", -100)
+    monkeypatch.setattr(recovery_point, "MIN_POINT_BYTES", 0)
+    acked = 0
+    for seed in seeds:
+        plan = draw(random.Random(seed), ("storm", "disk")[seed % 2])
+        plan.flips = False  # the checker expects recovery to find them, and not a later read
+        acked += run_or_fail(seed, plan=plan).counts["acked"]
+    assert acked
+
+
 @pytest.mark.full
 def test_a_replica_may_crash_while_it_discards_a_damaged_tail() -> None:
-    assert run_or_fail(117_789_881, 60_000).counts["quarantine"]
+    assert run_or_fail(117_789_881, 60_000, journal=False).counts["quarantine"]
 
 
 @pytest.mark.full
 def test_a_reset_that_overlaps_another_is_acked_only_when_durable() -> None:
-    assert run_or_fail(368_629_548, 60_000).counts["reset"]
+    assert run_or_fail(368_629_548, 60_000, journal=False).counts["reset"]
 
 
 @pytest.mark.parametrize("profile", sorted(WEIGHTS))

@@ -13,6 +13,7 @@ import click
 from ringlog.storage.errors import CorruptBatch, StorageError
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.integrity.findings import Finding, PartitionReport, Severity
+from ringlog.storage.journal.format import JOURNAL_NAME
 from ringlog.tools.cli import log_check, segment_dump
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import json_option
@@ -35,17 +36,24 @@ def dump(path: Path, *, records: bool, as_json: bool) -> int:
     broker is running, the last batch may be incomplete. --json prints one object per line.
 
     Records of aborted transactions are shown too. A producer's next marker gives the outcome.
+    Batches that are still in the data directory's journal are shown with their segment.
 
     Example: ringlog log dump ringlog-data/orders-0 --records
     """
-    damaged = False
-    for file in segment_dump.segment_files(path):
+    files = segment_dump.segment_files(path)
+    journaled, journal_damage = segment_dump.read_journaled(files[0].absolute().parent.parent)
+    damaged = bool(journal_damage)
+    if journal_damage:
+        say(f"ringlog log dump: the newest batches may be missing: {journal_damage}")
+    for file in files:
         surplus = segment_dump.trailing_bytes(file)
         if surplus:
             sys.stdout.flush()
             say(f"ringlog log dump: {file}: harmless: {surplus} extra bytes after the sealed end")
         try:
-            for line in _lines_of(file, surplus, records=records, as_json=as_json):
+            entries = journaled.get((file.absolute().parent.name, file.name), [])
+            batches = segment_dump.with_journaled(segment_dump.batches_of(file, surplus), entries)
+            for line in _lines_of(file, batches, records=records, as_json=as_json):
                 sys.stdout.write(f"{line}\n")
         except StorageError as error:
             sys.stdout.flush()
@@ -55,12 +63,14 @@ def dump(path: Path, *, records: bool, as_json: bool) -> int:
     return Exit.DAMAGED if damaged else Exit.DONE
 
 
-def _lines_of(file: Path, surplus: int, *, records: bool, as_json: bool) -> Iterable[str]:
+def _lines_of(
+    file: Path, batches: Iterable[segment_dump.Batch], *, records: bool, as_json: bool
+) -> Iterable[str]:
     if not as_json:
         yield escape_text(str(file))
         if not records:
             yield segment_dump.BATCH_TITLE
-    for batch in segment_dump.batches_of(file, surplus):
+    for batch in batches:
         if not records:
             row = (
                 segment_dump.batch_json(file, batch) if as_json else segment_dump.batch_line(batch)
@@ -103,6 +113,8 @@ def verify(
     replicated partition, the command prints what to do. If no replica is intact, truncate one with
     --replicated and then run `ringlog cluster recover`. See docs/operations/damage.md.
 
+    After a crash, --repair also replays the journal, so that an older release can open the data.
+
     Exits with code 6 if damage was found and not repaired.
 
     Example: ringlog log verify ringlog-data --repair --dry-run
@@ -111,16 +123,20 @@ def verify(
         raise click.UsageError("--dry-run, --truncate and --replicated require --repair")
     with log_check.locked_data_directory(data_dir) as root:
         root.drop_page_cache()
+        plans: list[dict[str, object]] = []
+        # This comes first, because a partition's repair writes a mark, which voids its entries.
+        if repair and (lines := log_check.replay_journal(root, data_dir, dry_run=dry_run)):
+            path = f"{root.path}/{JOURNAL_NAME}"
+            plans.append(_show_plan(path, [f"{path}:", *lines], done=not dry_run, quiet=as_json))
         if repair and not dry_run:
             log_check.finish_interrupted(root, data_dir)
         reports = _verify_all(root)
         if not as_json:
             _show(reports)
-        plans: list[dict[str, object]] = []
         if repair and not dry_run and any(report.is_damaged for report in reports):
             log_check.check_owner(data_dir)
         if repair:
-            plans = _repair_all(
+            plans += _repair_all(
                 root,
                 reports,
                 dry_run=dry_run,
@@ -139,13 +155,13 @@ def _verify_all(root: Directory) -> list[PartitionReport]:
     """Return the report for the data directory itself, followed by one for each partition."""
     marks = log_check.open_marks(root)
     names, listed = log_check.partition_names(root), log_check.replicas_listed(root)
-    return [
-        log_check.verify_root(root),
-        *(
-            log_check.check_partition(root, name, marks, listed.get(name, 1))
-            for name in progress(names, "verifying")
-        ),
+    root_report = log_check.verify_root(root)
+    partitions = [
+        log_check.check_partition(root, name, marks, listed.get(name, 1))
+        for name in progress(names, "verifying")
     ]
+    log_check.check_journal(root, root_report, partitions)
+    return [root_report, *partitions]
 
 
 def _repair_all(
@@ -174,13 +190,18 @@ def _repair_all(
         if done:
             reports[place] = log_check.repair(root, name, plan)
         lines = plan.lines() + ([] if done else log_check.drop_oldest_advice(report, plan))
-        plans.append({"path": plan.path, "done": done, "plan": lines})
-        if not quiet:
-            click.echo(f"{'repaired' if done else 'not repaired'}:")
-            for line in lines:
-                click.echo(f"  {escape_text(line)}")
-    reports[0] = log_check.verify_root(root)
+        plans.append(_show_plan(plan.path, lines, done=done, quiet=quiet))
+    if not dry_run:
+        reports[0] = log_check.verify_root(root)
     return plans
+
+
+def _show_plan(path: str, lines: list[str], *, done: bool, quiet: bool) -> dict[str, object]:
+    if not quiet:
+        click.echo(f"{'repaired' if done else 'not repaired'}:")
+        for line in lines:
+            click.echo(f"  {escape_text(line)}")
+    return {"path": path, "done": done, "plan": lines}
 
 
 def _show(reports: list[PartitionReport]) -> None:

@@ -51,6 +51,11 @@ from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.fs.memory import MemoryDirectory
 from ringlog.storage.fs.state_file import load_state, write_state
 from ringlog.storage.integrity.findings import PartitionReport, Severity
+from ringlog.storage.integrity.journal_repair import (
+    plan_journal_repair,
+    repair_journal,
+    report_journal,
+)
 from ringlog.storage.integrity.offline_repair import (
     REPLICATED_REASON,
     RepairPlan,
@@ -59,6 +64,7 @@ from ringlog.storage.integrity.offline_repair import (
     refuse,
 )
 from ringlog.storage.integrity.verify import verify_partition
+from ringlog.storage.journal.scan import scan_journal
 from ringlog.storage.segments.rewrite import committed_rewrites, finish_rewrites
 from ringlog.storage.segments.segment import PartitionFiles
 from ringlog.storage.state.data_directory import (
@@ -393,6 +399,34 @@ def _raise_feature_level(root: Directory) -> None:
     if _state(root, REGISTRY_NAME, RegistryState, FEATURE_LEVEL, unread):
         state, level, _ = load_state(root, REGISTRY_NAME, RegistryState, format=FEATURE_LEVEL)
         write_state(root, REGISTRY_NAME, state, format=max(level, OFFSET_GAPS.level))
+
+
+def check_journal(
+    root: Directory, root_report: PartitionReport, partitions: Iterable[PartitionReport]
+) -> None:
+    """Add the findings and batches of the journal, if there is one, to the reports."""
+    marks = open_marks(root) or _no_marks()
+    if (scan := scan_journal(root, marks)) is not None:
+        report_journal(scan, marks, root_report, partitions)
+
+
+def replay_journal(root: Directory, path: Path, *, dry_run: bool) -> list[str]:
+    """Replay and remove the journal, and describe that. Return [] if there is none."""
+    marks = open_marks(root) or _no_marks()
+    scan = scan_journal(root, marks)
+    if scan is None:
+        return []
+    lines = plan_journal_repair(scan, marks)
+    if dry_run:
+        return lines
+    check_owner(path)
+    listed = replicas_listed(root)
+    replicated = (
+        name
+        for name in partition_names(root)
+        if (listed.get(name) or check_partition(root, name, marks).replicas) > 1
+    )
+    return lines + repair_journal(root, DurableMarks.open(root), scan, replicated)
 
 
 def finish_interrupted(root: Directory, path: Path) -> None:

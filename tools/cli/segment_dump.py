@@ -3,19 +3,28 @@
 The files are only read, and may have been copied out of their data directory.
 
 - A batch is shown only after its CRC and base offset have been checked.
-- Memory use is bounded by one batch. Its length is checked against the file size before reading.
+- Memory use is bounded by the journal and one batch, whose length is checked before reading.
 - Each batch or record is printed as one line, either escaped or as JSON.
 - Bytes after the sealed end of an intact closed segment are ignored, as they are by the broker and
   by `storage.integrity.verify_segments`.
 """
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
 from ringlog.storage.errors import CorruptBatch, FileMissing
-from ringlog.storage.records.batch import HEADER_SIZE, BatchHeader, check_batch, read_header
+from ringlog.storage.journal.format import JOURNAL_NAME
+from ringlog.storage.journal.replay import needed_entries
+from ringlog.storage.journal.scan import FoundEntry, scan_copy
+from ringlog.storage.records.batch import (
+    HEADER_SIZE,
+    BatchHeader,
+    check_batch,
+    iter_batches,
+    read_header,
+)
 from ringlog.storage.records.codec import Record, decode_records
 from ringlog.storage.records.compression import CODEC_NAMES
 from ringlog.storage.records.markers import is_commit
@@ -24,6 +33,7 @@ from ringlog.storage.segments.index import decode_index_header
 from ringlog.storage.segments.scan import SCAN_READ_BYTES
 from ringlog.storage.segments.seal import decode_seal_with_owner
 from ringlog.storage.segments.segment import INDEX_SUFFIX, SEAL_SUFFIX, segment_base, segment_name
+from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME
 from ringlog.storage.types import NO_PRODUCER_ID
 from ringlog.tools.cli.json_records import json_record
 from ringlog.tools.cli.output import escape_bytes, json_line, timestamp_text
@@ -126,6 +136,46 @@ def batches_of(path: Path, surplus: int = 0) -> Iterator[Batch]:
             expected = header.next_offset
             position += header.size_bytes
             left -= header.size_bytes
+
+
+def read_journaled(data_dir: Path) -> tuple[dict[tuple[str, str], list[FoundEntry]], str]:
+    """Return the journal's entries by directory and segment name, and any damage to the journal.
+
+    Call this before reading the segments, to which a running broker moves the entries.
+    """
+    path = data_dir / JOURNAL_NAME
+    try:
+        stored_marks = (data_dir / DURABLE_MARKS_NAME).read_bytes()
+        data = path.read_bytes()
+        scan, marks = scan_copy(data, stored_marks, str(path))
+        needed = [
+            one for entries in needed_entries(scan.entries, marks).values() for one in entries
+        ]
+        is_damaged = bool(scan.unknown_loss) or any(one.batches is None for one in needed)
+        # A journal that is being written can look damaged.
+        is_damaged = is_damaged and path.read_bytes() == data
+    except FileNotFoundError:
+        return {}, ""
+    by_segment: dict[tuple[str, str], list[FoundEntry]] = {}
+    for found in needed:
+        if marks.sequence(found.entry.key):  # otherwise its topic was deleted
+            segment = (found.entry.directory, segment_name(found.entry.segment_base))
+            by_segment.setdefault(segment, []).append(found)
+    return by_segment, f"{path} is damaged; run ringlog log verify" if is_damaged else ""
+
+
+def with_journaled(batches: Iterable[Batch], entries: list[FoundEntry]) -> Iterator[Batch]:
+    """Yield a segment's batches, and then those in the journal that continue it."""
+    end = 0
+    for batch in batches:
+        yield batch
+        end = batch.position + batch.header.size_bytes
+    for found in entries:
+        data = found.batches or b""
+        for at, header in iter_batches(data):
+            if found.entry.position + at == end:
+                yield Batch(end, header, data[at : at + header.size_bytes])
+                end += header.size_bytes
 
 
 def transaction_role(header: BatchHeader) -> str | None:

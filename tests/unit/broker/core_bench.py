@@ -110,7 +110,7 @@ class Bench:
         directory = directory or self.disk.directory()
         directory.create()
         settings |= {"broker_id": broker_id} if "zookeeper" in settings else {}
-        config = BrokerConfig(**{"disk_reserve_bytes": 0, **settings})
+        config = BrokerConfig(**{"disk_reserve_bytes": 0, "journal_bytes": 0, **settings})
         self.registry = registry or StandaloneRegistry.open(
             directory, BrokerInfo(broker_id, "127.0.0.1:5555")
         )
@@ -174,6 +174,10 @@ class Bench:
             on_done(job, error)
 
         self.flushes.append(run)
+
+    def write_synced(self, file, data, position, on_done):
+        call = (partial(file.write, data, position), lambda _none, error: on_done(error))
+        self.flushes.append(partial(run_worker_job, call))
 
     def run(
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]

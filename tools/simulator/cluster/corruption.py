@@ -1,12 +1,14 @@
 """Flips bits in the flushed data of a partition on a simulated disk.
 
-Only bytes below a flushed durable mark are changed, so recovery must treat the result as corruption
-and not as a torn tail. In `raft-state`, only the first of the two copies is changed.
+Only bytes below a flushed durable mark, or before the last frame of the journal, are changed, so
+recovery must treat the result as corruption and not as a torn tail.
+In `raft-state`, only the first of the two copies is changed.
 """
 
 import random
 
 from ringlog.storage.errors import StorageError
+from ringlog.storage.journal.format import JOURNAL_NAME
 from ringlog.storage.segments.segment import segment_base
 from ringlog.storage.state.durable_marks import DurableMarks, Mark
 from ringlog.storage.state.partition_identity import load_partition_identity
@@ -18,6 +20,7 @@ from ringlog.tools.simulator.disk.crash_images import (
     SimulatedFileNode,
 )
 from ringlog.tools.simulator.disk.files import SimulatedDisk
+from ringlog.tools.simulator.disk.journal_view import flip_journaled
 
 _FIRST_ENTRY_BYTES = 30
 
@@ -33,6 +36,8 @@ def flip(disk: SimulatedDisk, partition: str, rng: random.Random) -> str:
         partition
     ):
         return ""
+    if JOURNAL_NAME in root.durable and rng.random() < 0.5 and flip_journaled(disk, partition, rng):
+        return JOURNAL_NAME
     places = _targets(directory, mark)
     if not places:
         return ""

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ringlog.storage.journal.format import JOURNAL_NAME
 from ringlog.storage.segments.segment import segment_base, segment_name
 from ringlog.storage.state.raft_log import RAFT_LOG_NAME
 from ringlog.storage.state.raft_state import RAFT_STATE_NAME, RaftState
@@ -48,6 +49,11 @@ class DurableView:
 
     def has_batch(self, disk: SimulatedDisk, partition: str, offset: int, content: bytes) -> bool:
         """Return True if a batch with this base offset and content is durable on the disk."""
+        return self._in_segment(disk, partition, offset, content) or _in_journal(
+            disk, offset, content
+        )
+
+    def _in_segment(self, disk: SimulatedDisk, partition: str, offset: int, content: bytes) -> bool:
         directory = _directory(disk, partition)
         if directory is None:
             return False
@@ -71,6 +77,15 @@ class DurableView:
         found, size_bytes = _PREFIX.unpack_from(durable, position)
         end = position + _FRAME_BYTES + size_bytes
         return bool(found == offset and durable[position + _SKIPPED_BYTES : end] == content)
+
+
+def _in_journal(disk: SimulatedDisk, offset: int, content: bytes) -> bool:
+    """Search the journal's bytes. Whether recovery finds the batch is checked after each crash."""
+    journal = disk.durable_bytes(JOURNAL_NAME) or b""
+    at = journal.find(content)
+    while at >= 0 and _PREFIX.unpack_from(journal, at - _SKIPPED_BYTES)[0] != offset:
+        at = journal.find(content, at + 1)
+    return at >= 0
 
 
 def has_control_entry(disk: SimulatedDisk, partition: str, record: bytes) -> bool:

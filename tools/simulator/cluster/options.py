@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from ringlog.broker.runtime.flusher import MARKS_INTERVAL_S
+from ringlog.storage.journal.format import MIN_JOURNAL_BYTES
 from ringlog.tools.simulator.cluster.group_options import GroupPlan, draw_group
 
 FAULT_KINDS: Final = (
@@ -37,6 +38,8 @@ BALANCED_SEEDS: Final = range(3, 2**63, 4)
 
 DELAYED_MARKS_SEEDS: Final = range(2, 2**63, 3)
 """The seeds in which rounds share a flush of the durable marks, as they do in a busy broker."""
+
+NO_JOURNAL_SEEDS: Final = range(4, 2**63, 5)
 
 OUTAGES: Final = ("link", "one-way-link", "one-way-broker", "all-links", "hung-disks")
 OUTAGE_SEEDS: Final = range(10, 2**63, 11)
@@ -90,6 +93,7 @@ class Options(msgspec.Struct, frozen=True, kw_only=True):
     """The lasting fault that follows the recovery from the others, or empty."""
     marks_us: int = 0
     """The shortest time between two flushes of a broker's durable marks."""
+    journal_bytes: int = 2 * MIN_JOURNAL_BYTES
     max_down_us: int = 2_500_000
     """The longest time from a broker's exit to its restart."""
     settings: dict[str, Any] = msgspec.field(default_factory=lambda: dict(SETTINGS))
@@ -126,6 +130,7 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
         ends_dark=rng.random() < 0.5,
         troubles=troubles,
         group=draw_group(seed),
+        journal_bytes=0 if seed in NO_JOURNAL_SEEDS else 2 * MIN_JOURNAL_BYTES,
         outage=OUTAGES[seed % len(OUTAGES)] if seed in OUTAGE_SEEDS and brokers > 1 else "",
     )
     if options.acks == 1 and random.Random(f"acks {seed}").random() < 0.4:  # noqa: S311  must be repeatable

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple, TypeVar
 from ringlog.broker.runtime.interface import FlushJob, J
 from ringlog.broker.runtime.timers import HeapTimer, TimerHeap
 from ringlog.storage.errors import DamagedLog, DamagedState, DiskFull, ReadFailed, StorageError
+from ringlog.storage.fs.interface import SyncedFile
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.simulator.cluster.events import Kind
@@ -148,6 +149,22 @@ class VirtualRuntime:
         self._timers.run_due(self.monotonic_ms())
 
     # -- workers -----------------------------------------------------------------------------
+
+    def write_synced(
+        self,
+        file: SyncedFile,
+        data: bytes,
+        position: int,
+        on_done: Callable[[Exception | None], None],
+    ) -> None:
+        """Write durably after a disk delay, then call `on_done` in the next iteration."""
+
+        def written(_none: None, error: Exception | None) -> None:
+            self._posts.append(partial(on_done, error))
+
+        hang_us = self._speed.hangs_until_us - self._process.events.now_us
+        call = (partial(file.write, data, position), written)
+        self._process.later(max(self._speed.flush_us(), hang_us), Kind.DISK, run_worker_job, call)
 
     def run(
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]

@@ -211,7 +211,7 @@ class ClusterWorld:
             observer=self,
             rng=rng,
             speed=DiskSpeed(self.stream(f"disk {number}"), options.sync_us, options.marks_us),
-            settings=options.settings,
+            settings={"journal_bytes": options.journal_bytes, **options.settings},
         )
 
     def client(self, name: str) -> ClientProcess:

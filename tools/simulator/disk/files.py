@@ -95,6 +95,8 @@ class SimulatedDisk(MemoryTree):
         super().__init__(capacity_bytes)
         self.call_count = self.flush_count = 0
         self.cold = False
+        self.has_failed_flush = False
+        """Whether the page cache may hold data that no flush will write."""
         self._faults: list[_Fault] = []
         self._crash_number = 0
         self._crash_after = False
@@ -173,6 +175,7 @@ class SimulatedDisk(MemoryTree):
             root = after_kill(self.root, {}) if kill else after_power_cut(self.root, "", rng, mode)
             assert isinstance(root, SimulatedDirectoryNode)
             survivor.root = root
+            survivor.has_failed_flush = kill and self.has_failed_flush
             survivor.reserve(_content_bytes(root))
         return survivor
 
@@ -237,6 +240,14 @@ class SimulatedDisk(MemoryTree):
         return node
 
 
+def _flush_tree(node: Node) -> None:
+    assert isinstance(node, SimulatedFileNode | SimulatedDirectoryNode)
+    node.flush()
+    if isinstance(node, SimulatedDirectoryNode):
+        for child in node.entries.values():
+            _flush_tree(child)
+
+
 def _content_bytes(node: Node) -> int:
     if isinstance(node, FileNode):
         return len(node.content)
@@ -295,6 +306,7 @@ class SimulatedFile(MemoryFile):
             self._check_not_failed()
             if fault is not None:
                 self._file.lose_pages()
+                self._disk.has_failed_flush = True
                 raise fault.error(self.name)
             self._file.flush()
 
@@ -365,8 +377,16 @@ class SimulatedDirectory(MemoryDirectory):
                 raise LogDirFailed(f"cannot flush directory {self.path}: an earlier flush failed")
             if fault is not None:
                 node.lose_pages()
+                self._disk.has_failed_flush = True
                 raise fault.error(self.path)
             node.flush()
+
+    def sync_all(self) -> bool:
+        """Flush all files and directories, unless a flush has failed since the last power cut."""
+        if self._disk.has_failed_flush:
+            return False
+        _flush_tree(self._node())
+        return True
 
     def lock(self) -> MemoryLock:
         """Take the directory's exclusive lock."""

@@ -7,6 +7,7 @@ A majority of the logs always stays intact. In a group of two voters, only the f
 corrupted. Any loss of committed data is therefore a bug and not bad luck.
 """
 
+import errno
 import random
 from collections.abc import Callable
 from functools import partial
@@ -14,11 +15,13 @@ from typing import TYPE_CHECKING
 
 from ringlog.replication.configuration import ChangeRefused, Configuration
 from ringlog.replication.state import RoleName
+from ringlog.storage.journal.format import JOURNAL_NAME
 from ringlog.storage.segments.segment import segment_name
 from ringlog.storage.state.raft_log import RAFT_LOG_NAME
 from ringlog.storage.state.raft_state import MAY_VOTE
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call
+from ringlog.tools.simulator.disk.journal_view import flip_journaled
 from ringlog.tools.simulator.raft.node import Node
 from ringlog.tools.simulator.raft.options import Fault, Plan
 from ringlog.tools.simulator.raft.replica import Replica
@@ -141,6 +144,10 @@ class FaultInjector:
         disk = node.disk
         used_bytes = disk.capacity_bytes - disk.free_bytes()
         disk.capacity_bytes = used_bytes + self._rng.choice((0, 100, 700))
+        if node.journal_bytes and self._rng.random() < 0.3:
+            # On a copy-on-write file system, even overwriting needs space.
+            short = self._rng.choice((0, 100, 4096))
+            disk.fail(Call.WRITE, name=JOURNAL_NAME, code=errno.ENOSPC, short=short)
         node.may_fail = True
         self._world.scheduler.after_ms(
             self._rng.randint(100, 2_000), partial(self._free_disk, node)
@@ -167,6 +174,11 @@ class FaultInjector:
         node, group = replica.node, self._world.groups[replica.number]
         mark = replica.durable_mark()
         if mark is None or not self._may_lose(group, replica):
+            return
+        in_journal = node.journal_bytes and self._rng.random() < 0.5
+        if in_journal and flip_journaled(node.disk, replica.directory_name, self._rng):
+            group.checker.damaged.add(replica.name)
+            self._world.counts["journal flip"] += 1
             return
         name = segment_name(mark.segment_base)
         size_bytes = mark.position_bytes

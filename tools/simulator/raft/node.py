@@ -17,11 +17,14 @@ import msgspec
 
 from ringlog.broker.peers.heartbeats import HEARTBEAT_KEY, BrokerHeartbeats
 from ringlog.broker.peers.raft_transport import Replica as Hearer
+from ringlog.broker.replicas.journal import SharedJournal
 from ringlog.broker.runtime.error_codes import DAMAGE
 from ringlog.replication.messages import Heartbeat, Message, Payload, decode
 from ringlog.storage.errors import DiskFull, LogDirFailed, StorageError
+from ringlog.storage.fs.interface import SyncedFile
+from ringlog.storage.journal.replay import JournalReplay
 from ringlog.storage.state.durable_marks import DurableMarks
-from ringlog.storage.state.last_run import LastRun, begin_run, end_run
+from ringlog.storage.state.last_run import RunStart, begin_run, end_run
 from ringlog.storage.types import Buffer, Position
 from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.disk.crash_images import CrashMode
@@ -77,6 +80,10 @@ class Node:
         links: The transport that the replicas use to reach other nodes.
     """
 
+    run_start: RunStart
+    replay: JournalReplay
+    journal: SharedJournal
+
     def __init__(
         self, name: str, *, rng: random.Random, scheduler: Scheduler, trace: Trace, clock: Clock,
         observer: NodeObserver,
@@ -92,7 +99,8 @@ class Node:
         self.may_fail = False
         self.has_space = True
         self.sleeps = self.records_shutdown = False
-        self.last_run = LastRun.UNKNOWN
+        self.journal_bytes = 0
+        self.syncs_all = False
         self.heartbeats: BrokerHeartbeats | None = None
         self.replicas: dict[int, Replica] = {}
         self.scheduler = scheduler
@@ -119,7 +127,14 @@ class Node:
             )  # fmt: skip
         try:
             self.marks = DurableMarks.open(self.disk.directory())
-            self.last_run = begin_run(self.disk.directory(), self.marks)
+            self.replay = JournalReplay.load(self.disk.directory(), self.marks)
+            self.run_start = begin_run(self.disk.directory(), self.marks, sync_all=self.syncs_all)
+            self.journal = SharedJournal(
+                JournalRuntime(self.replicas[0]),
+                self.replay,
+                self.rng,
+                size_bytes=self.journal_bytes,
+            )
             found = [(replica, replica.open()) for replica in self.replicas.values()]
         except SimulatedCrash:
             self.crash(CrashMode.POWER_CUT)
@@ -133,6 +148,8 @@ class Node:
             self.observer.on_opened(replica, damage)
         for replica, _damage in found:
             self.run("start", replica.begin, replica=replica)
+        if self.journal_bytes:
+            self.run("journal", self.journal.start)
 
     def crash(self, mode: CrashMode, error: Exception | None = None) -> None:
         """End the process immediately, and replace the disk with its crash image."""
@@ -148,9 +165,13 @@ class Node:
         def closed(number: int) -> None:
             left.discard(number)
             if not left and self.is_stopping:
+                self.journal.close(journal_closed)
+
+        def journal_closed(is_removed: bool) -> None:  # noqa: FBT001  a callback
+            if self.is_stopping:
                 self.flusher.flush_marks()
                 is_clean = all(replica.is_closed_cleanly for replica in self.replicas.values())
-                if is_clean and self.records_shutdown:
+                if is_clean and is_removed and self.records_shutdown:
                     with suppress(DiskFull, LogDirFailed):
                         end_run(self.disk.directory(), self.marks)
                 self.crash(CrashMode.KILL)
@@ -273,6 +294,28 @@ class Node:
         """Draw the duration of a disk call."""
         slow = self.rng.random() < self.times.slow
         return self.rng.randint(20, 700) if slow else self.rng.randint(1, 12)
+
+
+class JournalRuntime(ReplicaRuntime):
+    """The runtime of a node's journal, whose writes concern all of its replicas."""
+
+    def write_synced(
+        self,
+        file: SyncedFile,
+        data: bytes,
+        position: int,
+        on_done: Callable[[Exception | None], None],
+    ) -> None:
+        """Write durably after a disk delay, then call `on_done` and check every replica."""
+        node = self._node
+
+        def written(error: Exception | None) -> None:
+            on_done(error)
+            for replica in node.replicas.values():
+                if error is None and replica.is_up:
+                    node.observer.on_event(replica)
+
+        super().write_synced(file, data, position, written)
 
 
 class NodeLinks:

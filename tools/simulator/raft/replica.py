@@ -7,6 +7,7 @@ reacts to full, failed and corrupted disks.
 
 import random
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, TypeVar
 from uuid import UUID
 
@@ -21,9 +22,10 @@ from ringlog.replication.driver import Driver
 from ringlog.replication.raft import Raft
 from ringlog.replication.state import RaftSettings
 from ringlog.storage.errors import DamagedLog, DamagedState, StorageError
+from ringlog.storage.fs.interface import SyncedFile
 from ringlog.storage.integrity.quarantine import open_without_tail, quarantine_partition
 from ringlog.storage.log.partition_log import PartitionLog
-from ringlog.storage.log.recovery import create_partition, open_partition_log
+from ringlog.storage.log.recovery import OpenedLog, create_partition, open_partition_log
 from ringlog.storage.log.write_job import LogJob
 from ringlog.storage.state.durable_marks import Mark
 from ringlog.storage.state.last_run import LastRun
@@ -131,10 +133,16 @@ class Replica:
         knows_end = damage is not None or (self.generation % 4 == 3 and not self._is_new)
         end = self.log.end if knows_end else None
         self.is_closed_cleanly = False
-        self._last_run = node.last_run if damage is None else LastRun.UNKNOWN
+        node.replay.apply(self.identity.mark_key)
         try:
             if damage is None:
-                self.log = self._open_log()
+                opened = self._recover(is_flushed=node.run_start.is_flushed)
+                self.log = opened.log
+                self._last_run = node.run_start.for_log(
+                    is_first_open=True,
+                    is_clean=opened.report.clean,
+                    is_intact=opened.report.clean or opened.report.is_intact,
+                )
         except (DamagedLog, DamagedState) as error:
             damage = error
         if damage is not None:
@@ -151,10 +159,13 @@ class Replica:
         self.raft = Raft(
             self.log, state, me=self.name, rng=node.rng, settings=self._settings, is_new=is_new,
             has_space=lambda: node.has_space, liveness=node.heartbeats, last_run=self._last_run,
+            earlier_crashes=node.run_start.earlier_crashes,
         )  # fmt: skip
         self.group = RaftGroup(self.identity, self.raft, links=node.links, shell=runtime)
         disk = RuntimeDisk(runtime, self.identity, directory)
-        self.driver = Driver(self.log, self.raft, disk, flushed=True, group=self.group)
+        self.driver = Driver(
+            self.log, self.raft, disk, flushed=True, group=self.group, journal=node.journal
+        )
         self.partition = Partition(
             self.identity.topic_partition, TOPIC_UUID.bytes, log=self.log, driver=self.driver,
             group=self.group, settings=self.topic, listener=self,
@@ -165,18 +176,22 @@ class Replica:
         return damage
 
     def _open_log(self) -> PartitionLog:
+        return self._recover(is_flushed=False).log
+
+    def _recover(self, *, is_flushed: bool) -> OpenedLog:
         node = self.node
         directory = node.disk.directory().subdirectory(self.directory_name)
         now_ms = node.clock.wall_ms()
         return open_partition_log(
             directory, node.marks, self.identity, self.topic.log,
-            now_ms=now_ms, is_flushed=self._last_run is LastRun.CLEAN,
-        ).log  # fmt: skip
+            now_ms=now_ms, is_flushed=is_flushed,
+        )  # fmt: skip
 
     def begin(self) -> None:
         """Start the partition and its elections, as `broker.cluster.topic_lifecycle` does."""
         self.partition.start()
-        self.has_resumed_term = self._last_run is LastRun.CLEAN and self.partition.is_leader
+        may_resume = self._last_run in {LastRun.CLEAN, LastRun.INTACT}
+        self.has_resumed_term = may_resume and self.partition.is_leader
         self.group.begin_elections(is_first=self._is_preferred)
 
     def stop(self, on_done: Callable[[], None]) -> None:
@@ -345,6 +360,16 @@ class ReplicaRuntime:
         """Add a job to the node's next flush round."""
         del partition
         self._node.flusher.submit(Entry(self._replica, job, on_done, sync))
+
+    def write_synced(
+        self,
+        file: SyncedFile,
+        data: bytes,
+        position: int,
+        on_done: Callable[[Exception | None], None],
+    ) -> None:
+        """Write durably after a disk delay, then call `on_done`."""
+        self.run(partial(file.write, data, position), lambda _none, error: on_done(error))
 
     def run(
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]

@@ -23,6 +23,7 @@ from ringlog.broker.peers.heartbeats import HEARTBEAT_KEY
 from ringlog.replication.messages import Heartbeat, Message, Payload
 from ringlog.replication.state import RoleName
 from ringlog.storage.errors import StorageError
+from ringlog.storage.journal.format import MIN_JOURNAL_BYTES
 from ringlog.storage.log.config import LogConfig
 from ringlog.storage.types import Buffer, Position
 from ringlog.tools.simulator.clock import Clock
@@ -53,6 +54,8 @@ class Options(msgspec.Struct, kw_only=True, frozen=True):
     """A plan to use instead of the one drawn from the seed."""
     full_disks: bool = False
     """Whether followers also run out of space for their leader's batches at random times."""
+    journal: bool | None = None
+    """Whether nodes have a journal and flush all at once after a crash. None follows the seed."""
 
 
 class Report(msgspec.Struct, kw_only=True, frozen=True):
@@ -113,6 +116,7 @@ class World:
 
     def __init__(self, seed: int, options: Options) -> None:
         self._seed = seed
+        self._has_journal = seed % 4 != 3 if options.journal is None else options.journal
         self.plan: Plan = options.plan or draw(self._stream("plan"), options.profile)
         self.counts: Counter[str] = Counter()
         self.scheduler = Scheduler(self._stream("schedule"))
@@ -152,6 +156,9 @@ class World:
         )
         node.times.slow = self.plan.slow_disk
         node.sleeps, node.records_shutdown = self.plan.sleeps, self.plan.records_shutdown
+        if self._has_journal:
+            node.journal_bytes = rng.choice((1, 1, 4)) * MIN_JOURNAL_BYTES
+            node.syncs_all = rng.random() < 0.7
         return node
 
     def _group(self, number: int, voters: list[str]) -> Group:
@@ -286,6 +293,7 @@ class World:
         """Check a replica, and target it with faults if it was just elected or rebuilt."""
         group = self.groups[replica.number]
         group.checker.on_event(replica)
+        self.counts["journaled"] += replica.log.tail is not None
         self.counts["resumed term"] += replica.has_resumed_term
         if not self.faults_ended and replica.raft.is_asleep:
             self.counts["asleep"] += 1

@@ -4,6 +4,7 @@ import threading
 from unittest import mock
 
 from ringlog.broker.network.io_runtime import IoRuntime
+from ringlog.broker.runtime.synced_writer import SyncedWriter
 from ringlog.broker.runtime.workers import Workers
 from tests.unit.broker.socket_bench import socket_bench
 
@@ -12,7 +13,7 @@ def test_job_runs_on_a_worker_and_calls_back_on_the_reactor() -> None:
     with socket_bench() as bench:
         workers = Workers(bench.reactor.post, threads=1)
         bench.stack.callback(workers.close)
-        runtime = IoRuntime(bench.reactor, workers, mock.Mock())
+        runtime = IoRuntime(bench.reactor, workers, SyncedWriter(bench.reactor.post), mock.Mock())
         posted, done = mock.Mock(), mock.Mock()
         runtime.post(posted)
         runtime.run(threading.current_thread, done)

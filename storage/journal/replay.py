@@ -1,0 +1,208 @@
+"""Writing journal entries to the segments of partitions that are not open.
+
+Replay finishes what a checkpoint would have done: it writes the batches at their byte positions,
+flushes them and advances the durable mark. It reads nothing of the log, so it also works for a
+damaged partition, and ordinary recovery follows it.
+
+- **A mark voids all earlier entries of its partition.** Whoever writes a mark has either flushed
+  those batches in their segment, or discards them on purpose, as a truncation does.
+- A power cut can leave the stored mark older than an entry. Everything between the two is flushed
+  and was never truncated, because lowering a mark flushes it.
+- The mark also advances past damaged entries. They thus become damage in a segment, which is
+  reported and repaired like any other.
+- Entries that cannot be written are kept, and their partition does not open without them.
+"""
+
+import contextlib
+import itertools
+import threading
+from collections.abc import Iterable, Iterator
+
+from ringlog.storage.errors import (
+    AccessRefused,
+    DamagedState,
+    DiskFull,
+    FileMissing,
+    ReadFailed,
+    StorageError,
+    WrongDirectory,
+)
+from ringlog.storage.fs.interface import Directory, File
+from ringlog.storage.journal.format import JOURNAL_NAME, Entry
+from ringlog.storage.journal.scan import FoundEntry, JournalScan, scan_journal
+from ringlog.storage.segments.checksum import crc_of
+from ringlog.storage.segments.segment import segment_base, segment_name
+from ringlog.storage.state.durable_marks import DurableMarks, Mark, MarkKey
+from ringlog.storage.state.partition_identity import load_partition_identity
+from ringlog.storage.types import Position
+
+_PARTITION_ERRORS = (AccessRefused, DamagedState, DiskFull, FileMissing, ReadFailed, WrongDirectory)
+"""Errors that keep one partition's entries in the journal, and do not stop the broker."""
+
+
+def needed_entries(
+    entries: Iterable[FoundEntry], marks: DurableMarks
+) -> dict[MarkKey, list[FoundEntry]]:
+    """Return the entries that no mark has voided, by partition."""
+    by_partition: dict[tuple[bytes, int], list[FoundEntry]] = {}
+    for found in entries:
+        by_partition.setdefault((found.entry.topic_uuid, found.entry.partition), []).append(found)
+    needed = {}
+    for found_entries in by_partition.values():
+        newest = found_entries[-1].entry
+        key = newest.key
+        # Without a mark, all that is known is that the newest entry's mark voided those before it.
+        sequence = marks.sequence(key) or newest.mark_sequence
+        if newest.mark_sequence >= sequence:
+            needed[key] = [one for one in found_entries if one.entry.mark_sequence >= sequence]
+    return needed
+
+
+class JournalReplay:
+    """The journal entries that no open log will write. Thread-safe.
+
+    They come from the last run's journal, or from a log that was abandoned in this run.
+    """
+
+    def __init__(self, root: Directory, marks: DurableMarks, scan: JournalScan | None) -> None:
+        self.root = root
+        self.marks = marks
+        self.found_journal = scan is not None
+        entries = [] if scan is None else scan.entries
+        self._entries = needed_entries(entries, marks)
+        self._locks = {key: threading.RLock() for key in self._entries}
+        marks.begin_sequences_after(max((one.entry.mark_sequence for one in entries), default=0))
+        self.damaged_parts = sum(one.batches is None for one in entries)
+        """The number of damaged tables and entries in the last run's journal."""
+        self.damaged_parts += 0 if scan is None else scan.recovered_tables
+
+    @classmethod
+    def load(cls, root: Directory, marks: DurableMarks) -> "JournalReplay":
+        """Read the last run's journal, if it left one.
+
+        Raises:
+            DamagedState: Any partition may have lost records, so none may be opened.
+            WrongDirectory: The journal has a newer format.
+        """
+        scan = scan_journal(root, marks)
+        if scan is not None and scan.unknown_loss:
+            raise DamagedState(
+                f"{scan.unknown_loss}, so any partition may lack its newest acknowledged records",
+                path=f"{root.path}/{JOURNAL_NAME}",
+                hint="put the file back if it was left out of a copy; otherwise run ringlog log "
+                "verify --repair --dry-run DATA_DIR",
+            )
+        return cls(root, marks, scan)
+
+    def __contains__(self, key: MarkKey) -> bool:
+        return key in self._entries
+
+    def add(self, entry: Entry, batches: bytes) -> None:
+        """Take over the journaled batches of a log that writes no more. Does not block."""
+        key = entry.key
+        assert key not in self._entries, "the log was opened without its journal entries"
+        self._locks[key] = threading.RLock()
+        self._entries[key] = [FoundEntry(entry, batches)]
+
+    @contextlib.contextmanager
+    def paused(self, key: MarkKey) -> Iterator[None]:
+        """Keep other threads from replaying into a partition while its files are removed."""
+        with self._locks.get(key) or contextlib.nullcontext():
+            yield
+
+    def apply(self, key: MarkKey) -> None:
+        """Write a partition's entries to its segments. Call this before its log is opened.
+
+        Raises:
+            StorageError: The entries are kept. After LogDirFailed, the broker must stop.
+        """
+        lock = self._locks.get(key)
+        if lock is None:
+            return
+        with lock:
+            if self._locks.get(key) is not lock:
+                return  # another thread has written them meanwhile
+            if entries := needed_entries(self._entries[key], self.marks).get(key):
+                _replay(self.root, self.marks, key, entries)
+            del self._entries[key]
+            del self._locks[key]
+
+    def apply_all(self) -> dict[str, StorageError]:
+        """Write all entries, and return why some are kept, by partition. Raises LogDirFailed."""
+        errors: dict[str, StorageError] = {}
+        for key, entries in self._entries.copy().items():
+            try:
+                self.apply(key)
+            except _PARTITION_ERRORS as error:
+                errors[entries[0].entry.directory] = error
+        return errors
+
+
+def _replay(root: Directory, marks: DurableMarks, key: MarkKey, entries: list[FoundEntry]) -> None:
+    last = entries[-1].entry
+    directory = root.subdirectory(last.directory)
+    mark = marks.get(key) if marks.sequence(key) else None
+    if mark is None:
+        _append_without_mark(directory, key, entries)
+        return
+    identity = load_partition_identity(directory)
+    if identity.mark_key != key:
+        raise WrongDirectory(
+            f"{directory.path} is not the partition for which the journal has records",
+            hint="move the original directory back",
+        )
+    end_bytes = last.position + last.size_bytes
+    # The new mark's CRC continues the old one's, so that it still vouches for the older bytes.
+    crc = mark.segment_crc if mark.segment_base == last.segment_base else None
+    if any(one.batches is None for one in entries):
+        crc = None
+    for base, in_segment in itertools.groupby(entries, lambda one: one.entry.segment_base):
+        try:
+            file = directory.open(segment_name(base))
+        except FileMissing:
+            crc = None
+            continue  # retention has deleted the segment, or else recovery reports it as missing
+        with contextlib.closing(file):
+            _write(file, list(in_segment))
+            if crc is not None:
+                crc = crc_of(file, end_bytes, crc, mark.position_bytes)
+    marks.put(key, end_mark(last, crc), after_sequence=last.mark_sequence)
+
+
+def end_mark(entry: Entry, segment_crc: int | None) -> Mark:
+    """Return the durable mark of a log that ends with this entry."""
+    end = Position(entry.end_offset, entry.control_count)
+    end_bytes = entry.position + entry.size_bytes
+    return Mark(end, entry.segment_base, end_bytes, clean=False, segment_crc=segment_crc)
+
+
+def _write(file: File, entries: list[FoundEntry]) -> None:
+    """Write and flush the intact entries of one segment."""
+    runs: dict[int, list[bytes]] = {}
+    begin = end = -1
+    for found in entries:
+        if found.batches is not None:
+            begin = begin if found.entry.position == end else found.entry.position
+            runs.setdefault(begin, []).append(found.batches)
+            end = found.entry.position + found.entry.size_bytes
+    for begin, batches in runs.items():
+        # Writing part of an unreadable page would stop the broker. This fails only the partition.
+        file.pread(1, max(begin - 1, 0))
+        file.pwrite([b"".join(batches)], begin)
+    file.sync()
+
+
+def _append_without_mark(directory: Directory, key: MarkKey, entries: list[FoundEntry]) -> None:
+    """Handle a partition that was deleted, or that has lost its mark and needs a repair.
+
+    The entries may be void, so they only extend the log and never overwrite a batch.
+    """
+    with contextlib.suppress(FileMissing):
+        if load_partition_identity(directory).mark_key != key:
+            return
+        name = segment_name(entries[-1].entry.segment_base)
+        if any(other > name and segment_base(other) for other in directory.names()):
+            return
+        with contextlib.closing(directory.open(name)) as file:
+            size_bytes = file.size_bytes()
+            _write(file, [one for one in entries if one.entry.position >= size_bytes])

@@ -1,0 +1,1 @@
+"""The shared journal, and recovery after a crash."""

@@ -1,0 +1,134 @@
+"""The journal on a real file system, and the offline tools on the journal of format 1.
+
+`python -m tests.journal.test_real_files FOLDER` wrote the archive. Never replace it.
+"""
+
+import errno
+import json
+import os
+import shutil
+import sys
+import tarfile
+import time
+from pathlib import Path
+
+import pytest
+
+from ringlog.client import Admin, BatchProducer, Consumer
+from ringlog.storage.errors import LogDirFailed
+from ringlog.storage.fs.local import RealDirectory
+from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.state.last_run import begin_run
+from ringlog.tools.cli import main
+from tests.fixtures.broker import InProcessBroker
+
+ARCHIVE = Path(__file__).parents[1] / "compat" / "data_journal.tar.xz"
+VALUES = [b"record %02d" % number for number in range(10)]
+
+
+def copy_while_running(folder):
+    """Leave a data directory in `folder` whose records are only in the journal."""
+    with (
+        InProcessBroker(folder / "running", journal_bytes=256 << 10) as broker,
+        Admin(broker.address) as admin,
+        BatchProducer(broker.address) as producer,
+    ):
+        for topic in ("warm", "t"):
+            admin.create_topic(topic, partitions=1, config={"retention.ms": "-1"})
+        while not broker.core.partitions.journal.is_open:
+            producer.send_and_wait("warm", b"", timeout=30)
+        for value in VALUES:
+            producer.send_and_wait("t", value, timeout=30)
+        time.sleep(0.05)
+        temporary = shutil.ignore_patterns("*.tmp")
+        shutil.copytree(folder / "running" / "data", folder / "data", ignore=temporary)
+    assert VALUES[-1] in (folder / "data" / "journal").read_bytes()
+    assert not (folder / "running" / "data" / "journal").exists()
+
+
+def served(folder):
+    with InProcessBroker(folder) as broker, Consumer(bootstrap_servers=broker.address) as consumer:
+        return [record.value for record in consumer.replay("t")]
+
+
+@pytest.fixture
+def data(tmp_path):
+    with tarfile.open(ARCHIVE) as archive:
+        archive.extractall(tmp_path, filter="data")
+    return tmp_path / "data"
+
+
+@pytest.mark.parametrize("direct_io", ["as available", "unknown", "refused"])
+def test_a_copy_of_a_running_broker_has_all_records(direct_io, tmp_path, monkeypatch):
+    real_open = os.open
+
+    def refusing_open(path, flags, *more, **named):
+        if flags & getattr(os, "O_DIRECT", 0):
+            raise OSError(errno.EINVAL, "Invalid argument")
+        return real_open(path, flags, *more, **named)
+
+    if direct_io == "unknown":
+        monkeypatch.delattr(os, "O_DIRECT", raising=False)
+    elif direct_io == "refused":
+        monkeypatch.setattr(os, "open", refusing_open)
+    copy_while_running(tmp_path)
+    assert served(tmp_path) == VALUES
+
+
+def test_format_1_opens(data):
+    assert served(data.parent) == VALUES
+
+
+def test_the_crash_count_of_format_1_is_read(data):
+    root = RealDirectory(data)
+    assert begin_run(root, DurableMarks.open(root), sync_all=False).earlier_crashes == 1
+    root.close_files()
+
+
+def test_dump_and_verify_include_the_journal_and_change_nothing(data, capsys):
+    before = (data / "journal").read_bytes()
+    for path in (data, data / "t-0", data / "t-0" / f"{0:020d}.log"):
+        assert main(["log", "dump", str(path), "--records"]) == 0
+        assert capsys.readouterr().out.count("record 0") == len(VALUES)
+    assert main(["log", "verify", str(data), "--repair", "--dry-run", "--json"]) == 0
+    assert json.loads(capsys.readouterr().out)["verdicts"][1]["records"] == len(VALUES)
+    assert (data / "journal").read_bytes() == before
+
+
+@pytest.mark.parametrize("lost", [0, 4, 9])
+def test_a_repair_loses_only_the_damaged_batch(data, lost, capsys):
+    journal = data / "journal"
+    journal.write_bytes(journal.read_bytes().replace(VALUES[lost], b"X" * 9))
+    assert main(["log", "dump", str(data)]) == 6
+    assert main(["log", "verify", str(data), "--repair", "--dry-run"]) == 6
+    assert f"LOSES offsets {lost} to {lost + 1} (exclusive) of t-0" in capsys.readouterr().out
+    assert main(["log", "verify", str(data), "--repair"]) == 0
+    assert served(data.parent) == VALUES[:lost] + VALUES[lost + 1 :]
+
+
+def test_a_repair_of_lost_marks_keeps_the_journaled_records(data):
+    (data / "durable-marks").unlink()
+    assert main(["log", "verify", str(data), "--repair"]) == 0
+    assert served(data.parent) == VALUES
+
+
+def test_the_next_process_learns_of_a_failed_flush(tmp_path):
+    file = RealDirectory(tmp_path).open("file", create=True)
+
+    def fail(_fd):
+        raise OSError(errno.EIO, "Input/output error")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("ringlog.storage.portable.flush_data", fail)
+        with pytest.raises(LogDirFailed):
+            file.sync()
+    file.close()
+    assert not RealDirectory(tmp_path).sync_all()
+
+
+if __name__ == "__main__":
+    copy_while_running(Path(sys.argv[1]))
+    copied = RealDirectory(Path(sys.argv[1]) / "data")
+    begin_run(copied, DurableMarks.open(copied), sync_all=True)
+    with tarfile.open(ARCHIVE, "w:xz") as new:
+        new.add(copied.path, "data", filter=lambda one: one.replace(uname="", gname="", deep=False))
