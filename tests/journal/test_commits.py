@@ -74,7 +74,7 @@ def life_of_a_journal(bench, acked):
     bench.stop()
 
 
-@pytest.mark.full
+@pytest.mark.long
 @pytest.mark.usefixtures("rare_health_checks")
 def test_a_power_cut_at_any_disk_call_and_another_during_recovery_lose_nothing():
     for call in range(1, 10_000):

@@ -1,4 +1,4 @@
-"""Runs the Raft simulator with one mutant at a time, until a seed detects it.
+"""Runs a simulator with one mutant at a time, until a seed detects it.
 
     python -m tests.simulation.mutant_trial [NUMBER...]
 
@@ -12,15 +12,22 @@ import resource
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 from operator import attrgetter
 from pathlib import Path
 from types import CodeType
 
 from ringlog.tools.simulator.raft.world import Options, run
 from ringlog.tools.simulator.violation import Violation
+from tests.simulation import journal_world
 from tests.simulation.mutants import MUTANTS, Mutant
 
 ROOT = Path(__file__).resolve().parents[2]
+SIMULATORS = {
+    "raft": partial(run, options=Options(journal=False)),
+    "raft with journal": partial(run, options=Options(journal=True)),
+    "journal": journal_world.run,
+}
 MAX_SEEDS = 400
 MEMORY_BYTES = 1 << 30
 """The memory limit. A mutant that exceeds it counts as detected."""
@@ -59,7 +66,7 @@ def trial(mutant: Mutant) -> str:
     with applied(mutant):
         try:
             for seed in (mutant.seed, *range(MAX_SEEDS)):
-                run(seed, options=Options(journal=mutant.journal))
+                SIMULATORS[mutant.simulator](seed)
         except Violation as error:
             return f"seed {seed}: {str(error)!r}"
     return "survived"

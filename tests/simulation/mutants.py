@@ -14,7 +14,8 @@ class Mutant(NamedTuple):
     new: str
     seed: int = 0
     """A seed that detects the mutant. It is tried first, and saves a search while it still does."""
-    journal: bool = False
+    simulator: str = "raft"
+    """A key of `mutant_trial.SIMULATORS`."""
 
 
 CANDIDATE = "replication/candidate.py"
@@ -473,69 +474,72 @@ MUTANTS = (
         "storage/fs/synced.py",
         "        self._file.sync()\n",
         "        pass\n",
-        journal=True,
+        simulator="raft with journal",
     ),
     Mutant(
         "a half of the journal is reused without a checkpoint",
         JOURNAL,
         "                if left.pop().write_tail(start_next):\n",
         "                if not left.pop():\n",
-        journal=True,
+        seed=3,
+        simulator="raft with journal",
     ),
     Mutant(
         "a truncation does not void journal entries",
         "storage/log/tail.py",
         "        if self.marks_at_once:\n",
         "        if False:\n",
-        journal=True,
+        simulator="journal",
     ),
     Mutant(
         "a journal write counts although the log was truncated meanwhile",
         LOG,
         "        if self._journaled_at == self.truncations:\n",
         "        if True:\n",
-        journal=True,
+        simulator="journal",
     ),
     Mutant(
         "replayed batches are not flushed",
         REPLAY,
         "    file.sync()\n",
         "    pass\n",
-        journal=True,
+        seed=8,
+        simulator="raft with journal",
     ),
     Mutant(
         "void journal entries are replayed",
         REPLAY,
         "        sequence = marks.sequence(key) or newest.mark_sequence\n",
         "        sequence = 0\n",
-        journal=True,
+        simulator="raft with journal",
     ),
     Mutant(
         "damage in the journal passes for a torn write",
         SCAN,
         "        elif is_confirmed:\n",
         "        elif False:\n",
-        journal=True,
+        seed=11,
+        simulator="raft with journal",
     ),
     Mutant(
         "a torn journal write passes for damage",
         SCAN,
         "is_confirmed=number < needed[-1]",
         "is_confirmed=True",
-        journal=True,
+        simulator="journal",
     ),
     Mutant(
         "a journal write that found no space counts",
         DRIVER,
         "        if error is None:\n            self._log.on_journaled()",
         "        if type(error) in (type(None), DiskFull):\n            self._log.on_journaled()",
-        journal=True,
+        simulator="journal",
     ),
     Mutant(
         "the journal forgets the batches of an abandoned log",
         JOURNAL,
         "        self._replay.add(entry, batches)\n",
         "        pass\n",
-        journal=True,
+        simulator="journal",
     ),
 )

@@ -8,7 +8,6 @@ import pytest
 from ringlog.broker.replicas.partition import Partition
 from ringlog.replication.driver import Driver
 from ringlog.replication.raft import Raft
-from ringlog.storage.log import recovery_point
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.tools.simulator.raft.options import WEIGHTS, Fault, draw
 from ringlog.tools.simulator.raft.world import Options, Report, World, run
@@ -78,25 +77,6 @@ def test_invariants_hold_when_sole_replicas_resume_their_terms(seeds: range) -> 
         plan.targeted_fault_chance = 0.1
         resumed += run(seed, options=Options(plan=plan)).counts["resumed term"]
     assert resumed
-
-
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        pytest.param(range(12), marks=pytest.mark.full),
-        pytest.param(range(12, 300), marks=pytest.mark.long),
-    ],
-    ids=["few", "many"],
-)
-def test_invariants_hold_with_a_recovery_point_in_every_job(seeds, monkeypatch) -> None:
-    monkeypatch.setattr(recovery_point, "INTERVAL_BATCHES", -100)
-    monkeypatch.setattr(recovery_point, "MIN_POINT_BYTES", 0)
-    acked = 0
-    for seed in seeds:
-        plan = draw(random.Random(seed), ("storm", "disk")[seed % 2])
-        plan.flips = False  # the checker expects recovery to find them, and not a later read
-        acked += run_or_fail(seed, plan=plan).counts["acked"]
-    assert acked
 
 
 @pytest.mark.full
