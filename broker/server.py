@@ -160,10 +160,7 @@ class Server:
         self.failure: Exception | None = None
         """The error that prevented startup or caused a non-zero exit code."""
         self.first_fatal: Exception | None = None
-        """The first error passed to `fatal`.
-
-        Unlike `failure`, it is set even if the reactor is stuck.
-        """
+        """The first error passed to `fatal`. Unlike `failure`, set even if the reactor is stuck."""
         self.endpoint: Endpoint | None = None
         """The address of the client listener, or None until it is bound."""
         self.external_endpoint: Endpoint | None = None

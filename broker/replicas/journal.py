@@ -306,7 +306,7 @@ class SharedJournal:
             file.release_other_half(erase=erase)
             return True
 
-        def released(is_released: bool | None, error: Exception | None) -> None:  # noqa: FBT001
+        def released(is_released: object, error: Exception | None) -> None:
             self._is_busy = False
             if error is not None:
                 self._on_error(error)

@@ -115,13 +115,7 @@ class PartitionManager:
         self.damage_handler = DamageHandler(
             shell, self, self._discard_log, metrics, self.damage_history
         )
-        self.journal = SharedJournal(
-            shell,
-            files.replay,
-            rng,
-            size_bytes=config.journal_bytes,
-            reserve_bytes=config.disk_reserve_bytes,
-        )
+        self.journal = _make_journal(shell, files, rng, config)
         throttle = CopyThrottle(shell, bytes_per_second=config.replica_copy_bytes_per_second)
         self._loader = PartitionLoader(
             shell, files, self, self.event_logger,
@@ -524,6 +518,18 @@ class PartitionManager:
         self._flush_timers.discard(partition)
         if partition.closed_by is None:
             partition.pump(sync=True)
+
+
+def _make_journal(
+    runtime: Runtime, files: PartitionDirectories, rng: random.Random, config: BrokerConfig
+) -> SharedJournal:
+    return SharedJournal(
+        runtime,
+        files.replay,
+        rng,
+        size_bytes=config.journal_bytes,
+        reserve_bytes=config.disk_reserve_bytes,
+    )
 
 
 def _default_routing_error(topic: str, topic_uuid: bytes, partition: int) -> BrokerError:

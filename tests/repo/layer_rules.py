@@ -26,7 +26,7 @@ MAY_IMPORT = {
 }
 
 PACKAGE_ORDER = {
-    "storage": ("fs", "records", "state", "segments", "log", "compaction", "integrity"),
+    "storage": ("fs", "records", "state", "segments", "journal", "log", "compaction", "integrity"),
     "registry": ("placement", "zookeeper"),
     "client": (
         *("protocol", "runtime", "network", "fetch", "group"),
@@ -101,7 +101,7 @@ LIBRARY_HOMES = {
 
 FILE_HOMES = (
     *("storage/fs/interface.py", "storage/fs/local.py", "storage/fs/descriptors.py"),
-    *("storage/fs/object_folder.py", "storage/portable.py"),
+    *("storage/fs/object_folder.py", "storage/fs/synced.py", "storage/portable.py"),
 )
 STREAM_HOME = "broker/runtime/stdio.py"
 """The module that writes to stdout and stderr. It uses file calls but opens no files."""
@@ -133,6 +133,8 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "storage/fs/local.py": ("*", "implements the file interface on the local disk"),
     "storage/fs/descriptors.py": ("*", "cache of open files, shared between threads"),
     "storage/portable.py": ("socket subprocess", "Linux-only calls and their fallbacks"),
+    "storage/fs/synced.py": ("threading", "each thread has its own aligned buffer"),
+    "storage/journal/replay.py": ("threading", "concurrent workers replay a partition only once"),
     "storage/fs/libc.py": ("ctypes", "system calls that some Python builds lack"),
     "storage/fs/memory.py": ("threading", "thread-safe in-memory file interface"),
     "storage/state/durable_marks.py": (
@@ -229,6 +231,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "broker/backup/agent.py": ("secrets threading time", "the backup's threads and writer id"),
     "broker/backup/pack_queue.py": ("threading", "stores several packs at once"),
     "broker/server.py": ("*", "composition root and life cycle"),
+    "broker/runtime/synced_writer.py": ("*", "writes the journal on a dedicated thread"),
     "broker/runtime/flusher.py": ("*", "group commit on a dedicated thread"),
     "broker/runtime/systemd.py": ("socket", "notifies the service manager"),
     "broker/runtime/workers.py": ("*", "threads for calls that may block on the disk"),

@@ -188,7 +188,7 @@ class World:
         elif draw > 0.998:
             self.disk.fail(Call.SYNC, skip=rng.randint(0, 5))
         elif draw > 0.985:
-            name, short = rng.choice(("journal", ".log")), rng.choice((0, 100))
+            name, short = rng.choice(("journal", ".log")), rng.choice((0, 100, 200, 300))
             self.disk.fail(Call.WRITE, name=name, code=errno.ENOSPC, short=short)
         elif draw > 0.97:
             self.marks.flush()
@@ -214,6 +214,8 @@ class World:
         self.calls.append(call)
 
     def write_synced(self, file, data, position, on_done):
+        if len(data.rstrip(b"\0")) > 1024 and self.rng.random() < 0.2:
+            self.disk.crash_at(self.disk.call_count + 1, after=True)  # to tear this frame
         self.run(partial(file.write, data, position), lambda _, error: on_done(error))
 
     def flush(self, _partition, job, on_done, *, sync):

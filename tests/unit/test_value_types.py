@@ -10,7 +10,7 @@ import msgspec
 from ringlog.client.protocol.struct import Message
 
 CHANGED_IN_PLACE = {
-    "AsyncDelivery", "CoreMetrics", "Delivery", "Drops", "FoundSegments", "Member",
+    "AsyncDelivery", "CoreMetrics", "Delivery", "Drops", "FoundSegments", "JournalScan", "Member",
     "PartitionReport", "RecoveryReport", "Session", "TimedCall",
     "AsyncScheduledDelivery", "ScheduledDelivery",
     "Batch", "NativeProduce", "ProduceCall", "Task",
