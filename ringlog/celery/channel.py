@@ -2,7 +2,6 @@
 
 import re
 import time
-from bisect import bisect
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
@@ -20,7 +19,7 @@ from ringlog.celery.errors import ConnectionLost, Unavailable, for_kombu
 from ringlog.celery.hub import Hub
 from ringlog.celery.intake import Intake
 from ringlog.celery.options import Options
-from ringlog.celery.payload import MALFORMED, Payload, decode, due_time
+from ringlog.celery.payload import MALFORMED, Payload, decode, due_time, priority_step
 from ringlog.celery.waker import Waker
 from ringlog.client import ClientClosed, DeadlineExceeded, NoBrokerReachable, UnknownTopic
 
@@ -178,8 +177,7 @@ class Channel(virtual.Channel):
         else:
             is_transient = not _is_durable(hub, key, message)
             queues = set() if is_transient else {key}
-        steps = self._options.priority_steps
-        priority = steps[bisect(steps, self._get_message_priority(message)) - 1]
+        priority = priority_step(message, self._options.priority_steps)
         for queue in queues:
             hub.queues.put(queue, priority, value, due_time(message))
         if is_transient:
@@ -335,7 +333,7 @@ class Channel(virtual.Channel):
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         """Have a message delivered again, or make it a dead letter."""
         if (transient := self._held_transient.pop(delivery_tag, None)) and requeue:
-            self._hub.mailboxes.put(*transient, first=True)
+            self._hub.mailboxes.put_back(*transient)
         if self._intake and (lease := self._intake.held.get(delivery_tag)):
             with suppress(ClientClosed):  # the record has gone back to its queue
                 if requeue:
@@ -366,7 +364,7 @@ class Channel(virtual.Channel):
         """Close the channel. Its unacknowledged messages go to other workers."""
         super().close()
         while self._held_transient:
-            self._hub.mailboxes.put(*self._held_transient.popitem()[1], first=True)
+            self._hub.mailboxes.put_back(*self._held_transient.popitem()[1])
         if self._intake is not None:
             self._intake.close()
 

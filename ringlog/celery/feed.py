@@ -63,12 +63,18 @@ class Feed(SharedConsumer):
         self._has_news = False
         if self._core.backlog.is_inactive:
             self._expected_s = None
-        if not (records := self.poll(0, 1)):
+        # As in iteration: a batch is decoded at once, but stays in the client's prefetch queue.
+        if self._core.has_events or not self._prefetched:
+            self._run(self._poller.fill(until_ms=0))
+            self.is_confirmed()  # notes the records' grant, if that is new
+        try:
+            record: Record = self._prefetched.pop()
+        except IndexError:
             return None
+        self._in_flight.current = record
         self._has_news = True
         self._expected_s = None
-        self.is_confirmed()  # notes the record's grant, if that is new
-        return records[0]
+        return record
 
     def take_precedence(self) -> None:
         """Prepare for calls of `expects_more`, which costs a request after each lease."""

@@ -86,8 +86,8 @@ class Link:
                 raise NoBrokerReachable(error.cause, hint=error.hint) from error
         self._last_failure_s = -math.inf
 
-    def confirm(self, delivery: Delivery) -> None:
-        """Wait until a record is stored. An outage ends the wait before `publish_timeout`."""
+    def confirm(self, delivery: Delivery) -> int:
+        """Return a record's offset once it is stored. An outage ends the wait early."""
         timeout_s = self.options.publish_timeout_s
         until_s = time.monotonic() + timeout_s
         hint = "the message may still be delivered; see ringlog cluster status"
@@ -102,7 +102,7 @@ class Link:
                     self.connect()
                 except NoBrokerReachable as error:
                     raise DeliveryUnknown(error.cause, hint=hint) from error
-        delivery.result()
+        return delivery.result().offset
 
     def find(self, topics: Iterable[str]) -> dict[str, PlainTopic]:
         """Return those of the topics that exist."""

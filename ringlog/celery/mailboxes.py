@@ -16,7 +16,7 @@ from weakref import WeakSet
 
 from ringlog.celery.bindings import Binding
 from ringlog.celery.link import Link, log
-from ringlog.celery.payload import MALFORMED, decode
+from ringlog.celery.payload import MALFORMED, decode, priority_step
 from ringlog.celery.waker import Waker
 from ringlog.client import (
     ClientClosed,
@@ -46,10 +46,18 @@ def _partition(address: str) -> int:
 
 class _Mailbox:
     def __init__(self) -> None:
-        self.values: deque[bytes] = deque()
+        self.values: dict[int, deque[bytes]] = {}
+        """By priority. None of them is empty."""
         self.bindings: set[Binding] = set()
         self.listeners: WeakSet[Waker] = WeakSet()
         """Weak, because Celery does not close the connection of a thread that ends."""
+
+    def pop(self) -> bytes:
+        priority = min(self.values)
+        value = self.values[priority].popleft()
+        if not self.values[priority]:
+            del self.values[priority]
+        return value
 
 
 class Mailboxes:
@@ -67,7 +75,7 @@ class Mailboxes:
         self._bindings_per_partition: Counter[int] = Counter()
         self._unread_bytes = 0
         self._warnings = LogThrottle()
-        self._reader_lock = threading.Lock()
+        self._reader_lock = threading.Condition()
         """Guards the reader's assignment. Taken before `_lock`, and held during requests."""
         self._reader: Consumer | None = None
         self._positions: dict[int, int] = {}
@@ -78,16 +86,23 @@ class Mailboxes:
 
     def publish(self, exchange: str, routing_key: str, value: str) -> None:
         """Send a message to the matching transient queues of all processes."""
-        link = self._link
         partition = _partition(_address(exchange, routing_key))
+        offset = self._store(partition, value)
+        if self.matching(exchange, routing_key):  # so that a process finds what it has just sent
+            with self._reader_lock:
+                self._reader_lock.wait_for(
+                    lambda: self._positions.get(partition, 0) > offset, POLL_S
+                )
+
+    def _store(self, partition: int, value: str) -> int:
+        link = self._link
         link.connect()
         if self._is_created:
             with suppress(UnknownTopic, StaleTopic):
-                link.confirm(link.producer.send(self._topic, value, partition=partition))
-                return
+                return link.confirm(link.producer.send(self._topic, value, partition=partition))
         link.create(self._topic, PARTITIONS, CONFIG)
         self._is_created = True
-        link.confirm(link.producer.send(self._topic, value, partition=partition))
+        return link.confirm(link.producer.send(self._topic, value, partition=partition))
 
     def bind(self, binding: Binding) -> None:
         """Keep the matching messages from now on. This creates the queue if necessary."""
@@ -130,30 +145,37 @@ class Mailboxes:
             self._mailboxes[queue].listeners.add(waker)
 
     def take(self, queue: str) -> bytes | None:
-        """Remove and return the oldest message, if there is one."""
+        """Remove and return the next message, if there is one."""
         with self._lock:
             mailbox = self._mailboxes.get(queue)
             if mailbox is None or not mailbox.values:
                 return None
             self._mailboxes.move_to_end(queue)
-            self._unread_bytes -= len(mailbox.values[0])
-            return mailbox.values.popleft()
+            value = mailbox.pop()
+            self._unread_bytes -= len(value)
+            return value
 
-    def put(self, queue: str, value: bytes, *, first: bool = False) -> None:
-        """Add a message to a queue of this process."""
+    def put_back(self, queue: str, value: bytes) -> None:
+        """Undo a `take`."""
+        priority = priority_step(decode(value), self._link.options.priority_steps)
+        self._put(queue, value, priority, first=True)
+
+    def _put(self, queue: str, value: bytes, priority: int, *, first: bool = False) -> None:
         with self._lock:
             if (mailbox := self._mailboxes.get(queue)) is None:
                 return
             self._drop_unread()
-            mailbox.values.insert(0 if first else len(mailbox.values), value)
+            values = mailbox.values.setdefault(priority, deque())
+            values.insert(0 if first else len(values), value)
             self._unread_bytes += len(value)
             for waker in mailbox.listeners:
                 waker.wake()
 
     def size(self, queue: str) -> int:
         """Return the number of unread messages."""
-        mailbox = self._mailboxes.get(queue)
-        return 0 if mailbox is None else len(mailbox.values)
+        with self._lock:
+            mailbox = self._mailboxes.get(queue)
+            return 0 if mailbox is None else sum(map(len, mailbox.values.values()))
 
     def purge(self, queue: str) -> int:
         """Delete the unread messages, and return their number."""
@@ -188,7 +210,7 @@ class Mailboxes:
             self._warn("they exceed max_unread_bytes")
             for mailbox in self._mailboxes.values():
                 while mailbox.values and self._unread_bytes > 0.9 * limit:  # so this loop is rare
-                    self._unread_bytes -= len(mailbox.values.popleft())
+                    self._unread_bytes -= len(mailbox.pop())
 
     def _warn(self, why: str) -> None:
         if self._warnings.count(why, int(time.monotonic() * 1000)):
@@ -246,6 +268,7 @@ class Mailboxes:
             for record in records:
                 self._positions[record.partition] = record.offset + 1
                 self._sort(record)
+            self._reader_lock.notify_all()
             wanted = {one for one in self._positions if self._bindings_per_partition[one]}
             if wanted and len(wanted) < len(self._positions):
                 self._assign(self._reader, wanted)
@@ -261,11 +284,14 @@ class Mailboxes:
 
     def _sort(self, record: Record) -> None:
         try:
-            info = decode(record.value)["properties"]["delivery_info"]
+            message = decode(record.value)
+            info = message["properties"]["delivery_info"]
             exchange = str(info["exchange"] or "")
             key = str(info["routing_key"] or "")
         except MALFORMED as error:
             log.warning("skipping a record of %s that is no kombu message: %r", self._topic, error)
             return
         for queue in self.matching(exchange, key):
-            self.put(queue, record.value)
+            self._put(
+                queue, record.value, priority_step(message, self._link.options.priority_steps)
+            )

@@ -1,6 +1,7 @@
 """Messages in the form of kombu's virtual transports. A record's value is one of them as JSON."""
 
 import time
+from bisect import bisect
 from contextlib import suppress
 from datetime import datetime
 from typing import Any
@@ -22,6 +23,15 @@ def decode(value: bytes) -> Payload:
     except msgspec.DecodeError:
         payload = loads(value)
     return payload
+
+
+def priority_step(message: Payload, steps: tuple[int, ...]) -> int:
+    """Return a message's priority from 0 to 9, rounded down to a step. The first step is 0."""
+    try:
+        priority = min(max(int(message["properties"]["priority"]), 0), 9)
+    except (*MALFORMED, OverflowError):
+        return 0
+    return steps[bisect(steps, priority) - 1]
 
 
 def due_time(message: Payload) -> datetime | None:

@@ -154,8 +154,9 @@ def test_a_fanout_reaches_durable_and_transient_queues(shop):
         ({"priority_steps": list(range(10))}, [0, 1, 2, 3, 4, 5, 6, 7, 9]),
     ],
 )
-def test_priorities(shop, options, order):
-    queue = Queue("jobs")
+@pytest.mark.parametrize("auto_delete", [False, True])
+def test_priorities(shop, options, order, auto_delete):
+    queue = Queue("jobs", auto_delete=auto_delete)
     with stranger(shop, **options) as connection:
         for priority in (9, 5, 2, 7, 3, 0, 6, 4, 1):
             connection.Producer().publish(priority, "jobs", priority=priority, declare=[queue])
