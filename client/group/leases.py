@@ -131,11 +131,6 @@ class LeaseBacklog:
         return backlog > self._count
 
     @property
-    def is_empty(self) -> bool:
-        """Whether every leased record had been started at the last `update`."""
-        return not self._count + self._arrived
-
-    @property
     def wanted(self) -> int:
         """The number of records to request. It is 0 until half are used, to save requests."""
         return 0 if 2 * self._count > self._target else self._target - self._count

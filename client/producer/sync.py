@@ -311,6 +311,16 @@ class BatchProducer(NotCopyable):
         self, topic: str, record: Record, partition: int | None, until_ms: float, timeout: float
     ) -> RecordMetadata:
         """Send a record and wait for it until `until_ms`. `timeout` is only for the errors."""
+        delivery = self._submit_by(topic, record, partition, until_ms, timeout)
+        batch = delivery.batch
+        if not (batch.done or batch.wait(max(0, until_ms - monotonic_ms()) / 1000)):
+            raise unconfirmed_error(timeout, self.health())
+        return delivery.result()
+
+    def _submit_by(
+        self, topic: str, record: Record, partition: int | None, until_ms: float, timeout: float
+    ) -> Delivery:
+        """Send a record that the caller will wait for, on the short path if possible."""
         cached = self._send_path.cached_topic(existing_topic(topic), record, partition)
         if cached is None or not self._agent.is_connected:
             cached = self._look_up_by(topic, until_ms, timeout)
@@ -326,10 +336,7 @@ class BatchProducer(NotCopyable):
                 )
             except BufferFull:
                 raise not_sent_error(timeout, self.health()) from None
-        batch = delivery.batch
-        if not (batch.done or batch.wait(max(0, until_ms - monotonic_ms()) / 1000)):
-            raise unconfirmed_error(timeout, self.health())
-        return delivery.result()
+        return delivery
 
     def schedule(
         self,

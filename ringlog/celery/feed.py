@@ -87,7 +87,8 @@ class Feed(SharedConsumer):
     def expects_more(self) -> bool:
         """After `take` has returned None, return True unless the topic is known to be drained."""
         with self._changed:
-            if self._core.leases.is_drained and self._core.backlog.is_empty:
+            is_fetching = any(one.range_reader.count for one in self._core.partitions.values())
+            if self._core.leases.is_drained and not is_fetching:
                 self._expected_s = None
                 return False
         self._expected_s = self._expected_s or time.monotonic()

@@ -21,6 +21,7 @@ from ringlog.client import (
 from ringlog.client.admin.dead_letter_topic import PlainTopic, fetch_records, list_offset_bounds
 from ringlog.client.errors import ErrorCode
 from ringlog.client.network import operations
+from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import ANY_BROKER
 from ringlog.client.network.shared_io import SharedIo
@@ -85,6 +86,15 @@ class Link:
                     raise
                 raise NoBrokerReachable(error.cause, hint=error.hint) from error
         self._last_failure_s = -math.inf
+
+    def store(self, topic: str, value: str, partition: int | None = None) -> int:
+        """Like `send_and_wait`, but wait as `confirm` does, and return the offset."""
+        self.connect()  # in an outage the record is not queued, so it certainly is not stored
+        timeout_s = min(OUTAGE_WAIT_S, self.options.publish_timeout_s)
+        until_ms = monotonic_ms() + timeout_s * 1000
+        record = self.producer._send_path.record_of(topic, value, None, None)  # noqa: SLF001 as below
+        submit = self.producer._submit_by  # noqa: SLF001 no public call has both its speed and result
+        return self.confirm(submit(topic, record, partition, until_ms, timeout_s))
 
     def confirm(self, delivery: Delivery) -> int:
         """Return a record's offset once it is stored. An outage ends the wait early."""

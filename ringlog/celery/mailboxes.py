@@ -96,13 +96,12 @@ class Mailboxes:
 
     def _store(self, partition: int, value: str) -> int:
         link = self._link
-        link.connect()
         if self._is_created:
             with suppress(UnknownTopic, StaleTopic):
-                return link.confirm(link.producer.send(self._topic, value, partition=partition))
+                return link.store(self._topic, value, partition)
         link.create(self._topic, PARTITIONS, CONFIG)
         self._is_created = True
-        return link.confirm(link.producer.send(self._topic, value, partition=partition))
+        return link.store(self._topic, value, partition)
 
     def bind(self, binding: Binding) -> None:
         """Keep the matching messages from now on. This creates the queue if necessary."""

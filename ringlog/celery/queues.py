@@ -78,10 +78,10 @@ class Queues:
 
     def _store(self, topic: str, value: str, due: datetime | None) -> None:
         link = self._link
-        link.connect()  # in an outage the record is not queued, so it certainly is not stored
         if due is None:
-            link.confirm(link.producer.send(topic, value))
+            link.store(topic, value)
         else:
+            link.connect()
             link.confirm(link.producer.schedule(topic, value, deliver_at=due))
 
     def size(self, queue: str) -> int:
