@@ -47,7 +47,7 @@ class _BorrowingAdmin(Admin):
         super().__init__(client.config.bootstrap, credentials=client.config.credentials)
         self._client = client
 
-    def __del__(self, *_: object) -> None:  # type: ignore[override]  # only Python calls it
+    def __del__(self, *_: object) -> None:
         """Leave the connections to their owner."""
 
 
