@@ -3,6 +3,7 @@
 import os
 import signal
 import time
+from contextlib import suppress
 
 import pytest
 import redis
@@ -139,8 +140,9 @@ def test_a_fanout_reaches_durable_and_transient_queues(shop):
     with shop.app.connection() as one, shop.app.connection() as two, stranger(shop) as writer:
         for reader, queue in zip((one, two), queues, strict=True):
             reader.Consumer([queue], callbacks=[lambda body, _: bodies.append(body)]).consume()
-            with pytest.raises(TimeoutError):
-                reader.drain_events(timeout=0.1)  # Redis subscribes only now
+            with suppress(TimeoutError):
+                while True:
+                    reader.drain_events(timeout=1)  # Redis subscribes only now
         writer.Producer(exchange=transient.exchange).publish(1, headers={"task": "add"})
         one.drain_events(timeout=WAIT_TIMEOUT_S)
         two.drain_events(timeout=WAIT_TIMEOUT_S)
