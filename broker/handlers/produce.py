@@ -295,8 +295,7 @@ class ProduceHandler:
 
     def _write_small_requests(self) -> None:
         unwritten, self._unwritten = self._unwritten, {}
-        for partition in unwritten:
-            partition.pump()
+        self._partitions.journal.pump_together(unwritten)
 
     def count_down(self, call: ProduceCall) -> None:
         """Count one of the events that a request waits for, and respond after the last."""

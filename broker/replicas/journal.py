@@ -21,10 +21,11 @@ See docs/internals/write-path.md.
 
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
+from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.metrics import Durations
 from ringlog.replication.driver import Driver
@@ -147,6 +148,15 @@ class SharedJournal:
         if not self._is_scheduled and self._in_flight is None:
             self._schedule()
         return True
+
+    def pump_together(self, partitions: Iterable[Partition]) -> None:
+        """Start storing the partitions' appends, without another turn of the reactor."""
+        self._is_scheduled = True
+        for partition in partitions:
+            partition.pump()
+        self._is_scheduled = False
+        if self._waiting:
+            self._advance()
 
     def adopt(self, entry: Entry, batches: bytes) -> None:
         """Take over the batches of an abandoned log, until a checkpoint or until it is reopened."""

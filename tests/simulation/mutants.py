@@ -489,6 +489,7 @@ MUTANTS = (
         "storage/log/tail.py",
         "        if self.marks_at_once:\n",
         "        if False:\n",
+        seed=10,
         simulator="journal",
     ),
     Mutant(
@@ -496,6 +497,7 @@ MUTANTS = (
         LOG,
         "        if self._journaled_at == self.truncations:\n",
         "        if True:\n",
+        seed=5,
         simulator="journal",
     ),
     Mutant(
@@ -526,6 +528,7 @@ MUTANTS = (
         SCAN,
         "is_confirmed=number < needed[-1]",
         "is_confirmed=True",
+        seed=12,
         simulator="journal",
     ),
     Mutant(
@@ -533,6 +536,7 @@ MUTANTS = (
         DRIVER,
         "        if error is None:\n            self._log.on_journaled()",
         "        if type(error) in (type(None), DiskFull):\n            self._log.on_journaled()",
+        seed=8,
         simulator="journal",
     ),
     Mutant(
