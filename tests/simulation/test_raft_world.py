@@ -12,9 +12,9 @@ from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.tools.simulator.raft.options import WEIGHTS, Fault, draw
 from ringlog.tools.simulator.raft.world import Options, Report, World, run
 from ringlog.tools.simulator.violation import Violation
+from tests.simulation import fresh_seeds
 
 SEEDS = range(20, 130)
-LONG_SEEDS = 3_000
 
 
 def run_or_fail(seed: int, ms: int = 10_000, **options: str | bool) -> Report:
@@ -107,7 +107,17 @@ def test_simulator_runs_the_production_classes() -> None:
 
 
 @pytest.mark.long
+def test_fresh_seeds_resume_until_a_failure_or_a_change(tmp_path) -> None:
+    path = tmp_path / "results"
+    path.write_text("older-code 1 passed\n")
+    assert fresh_seeds.run_fresh_seeds(path, 2, 100) == 2
+    assert fresh_seeds.run_fresh_seeds(path, 3, 100) == 1
+    path.write_text(path.read_text() + "older-code 7 failed\n")
+    assert fresh_seeds.run_fresh_seeds(path, 1, 100) == 2
+    assert " 7 passed" in path.read_text()
+
+
+@pytest.mark.long
+@pytest.mark.timeout(0)
 def test_invariants_hold_in_long_runs() -> None:
-    first = random.randrange(10**9)
-    for seed in range(first, first + LONG_SEEDS):
-        run_or_fail(seed, 60_000)
+    fresh_seeds.run_fresh_seeds(fresh_seeds.results_file())
