@@ -26,6 +26,7 @@ from ringlog.client.network.connection import ACCEPTS, KEY_REFUSED, NO_THREAD
 from ringlog.client.network.traffic import Traffic, TransferState
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.runtime.credentials import CURVE_BYTES
+from ringlog.client.runtime.green import call_blocking
 from ringlog.storage.portable import HAS_TCP_INFO, tcp_counters
 from ringlog.storage.types import Buffer
 
@@ -249,7 +250,8 @@ class TransportFactory:
     def close(self) -> None:
         """Terminate the context, waiting for lingering messages. Close all transports first."""
         if self._context is not None:
-            self._context.term()
+            # This also waits for a direct connection, which another greenlet may have to close.
+            call_blocking(self._context.term)
             _open_contexts.discard(self._context)
             self._context = None
 

@@ -11,8 +11,10 @@ The synchronous clients therefore follow these rules:
   I/O thread runs only while all other greenlets wait.
 """
 
+import sys
 import threading
 import time
+from collections.abc import Callable
 
 
 def is_green() -> bool:
@@ -24,3 +26,16 @@ def let_others_run() -> None:
     """Yield to the other greenlets. Does nothing with real threads."""
     if is_green():
         time.sleep(0)  # noqa: TID251 this only yields
+
+
+def call_blocking(function: Callable[[], object]) -> None:
+    """Call a function that waits in C code. Under gevent, it runs on a real thread."""
+    if not is_green():
+        function()
+        return
+    try:
+        result = sys.modules["gevent"].get_hub().threadpool.spawn(function)
+    except RuntimeError:  # no thread can be started, as at exit
+        function()
+    else:
+        result.get()

@@ -13,11 +13,19 @@ ADDRESS, WHEN, SCENARIO = sys.argv[1:]
 if WHEN == "early":
     monkey.patch_all()
 
+import contextlib
 import logging
 import os
 import time
 
-from ringlog.client import Admin, AsyncAdmin, BatchProducer, Consumer, UnsupportedRuntime
+from ringlog.client import (
+    Admin,
+    AsyncAdmin,
+    BatchProducer,
+    Consumer,
+    RinglogError,
+    UnsupportedRuntime,
+)
 from ringlog.pubsub import get_pubsub, topic
 
 TOPIC = f"{SCENARIO}-{WHEN}"
@@ -65,6 +73,21 @@ def one_at_a_time():
     reader = gevent.spawn(lambda: [one.value for _, one in zip(range(300), consumer, strict=False)])
     assert [send(number) for number in range(300)] == list(range(300))
     assert reader.get() == list(range(300))
+
+
+def close_during_a_send():
+    def keep_sending(sender):
+        with contextlib.suppress(RinglogError):
+            while True:
+                sender.send_and_wait(TOPIC, b"0", timeout=20)
+
+    for _ in range(10):
+        sender = BatchProducer(ADDRESS)
+        job = gevent.spawn(keep_sending, sender)
+        time.sleep(0.2)
+        with contextlib.suppress(RinglogError):
+            sender.close(0)
+        job.get(timeout=10)
 
 
 def full_buffer():

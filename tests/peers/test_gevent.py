@@ -9,10 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.client import Consumer
+from ringlog.client import Admin, Consumer
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import make_topic
 from tests.fixtures.processes import run_program
+from tests.fixtures.secured import SecuredBroker
 
 pytestmark = pytest.mark.peers
 
@@ -53,6 +54,13 @@ def test_scenario(address, when, scenario):
     run_scenario(address, when, scenario)
 
 
+@pytest.mark.parametrize("scenario", ["one_at_a_time", "close_during_a_send"])
+def test_scenario_with_keys(tmp_path, monkeypatch, scenario):
+    with SecuredBroker(tmp_path) as broker:
+        monkeypatch.setenv("RINGLOG_CREDENTIALS", str(broker.admin_key))
+        run_scenario(broker.address, "late", scenario)
+
+
 @early_and_late
 def test_buffered_records_are_sent_at_exit(address, when):
     run_scenario(address, when, "exit_without_close")
@@ -64,13 +72,17 @@ def test_buffered_records_are_sent_at_exit(address, when):
 
 SITE = """
 {first_line}
+import celery, ringlog.celery
 from ringlog.client import Admin, BatchProducer
 
 admin, producer = Admin({address!r}), BatchProducer({address!r})
 producer.send_and_wait({topic!r}, b"loaded", timeout=20)
+tasks = celery.Celery(broker="ringlog://{address}")
+tasks.send_task("loaded")
 
 def application(environ, start_response):
     admin.list_topics()
+    tasks.send_task("visited", queue={topic!r})
     producer.send_and_wait({topic!r}, environ["PATH_INFO"].encode(), timeout=20)
     start_response("200 OK", [])
     return []
@@ -112,6 +124,8 @@ def test_gunicorn_worker(address, tmp_path, options, first_line):
             server.terminate()
             log = server.communicate()[1]
     assert "Traceback" not in log, log
+    with Admin(address) as admin:
+        assert admin.describe_topic(f"celery.{topic}").partitions[0].log_end == len(paths)
     stored = []
     with Consumer(topic, bootstrap_servers=address, auto_offset_reset="earliest") as consumer:
         while records := consumer.poll(10 if len(stored) < len(paths) else 0.2):
