@@ -65,7 +65,7 @@ def creation_hint(companion: str) -> str:
     """Return how a missing companion is created."""
     return (
         "the first schedule or cancel creates it; for Kafka producers, run ringlog scheduled "
-        f"cancel {companion.removesuffix(SUFFIX)} any-id"
+        f"prepare {companion.removesuffix(SUFFIX)}"
     )
 
 

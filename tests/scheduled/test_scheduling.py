@@ -83,9 +83,9 @@ def test_no_ordinary_topic_takes_the_place_of_a_companion(tmp_path):
         BatchProducer(broker.address) as producer,
     ):
         admin.create_topic("t", 8)
-        with pytest.raises(InvalidTopicName, match="ringlog scheduled cancel t "):
+        with pytest.raises(InvalidTopicName, match="ringlog scheduled prepare t"):
             admin.create_topic(COMPANION)
-        with pytest.raises(UnknownTopic, match="ringlog scheduled cancel t "):
+        with pytest.raises(UnknownTopic, match="ringlog scheduled prepare t"):
             producer.send(COMPANION, b"lost", b"id", {DELIVER_AT: b"1"})
         producer.schedule("t", b"deleted", delay_ms=HOUR_MS).result()
         admin.delete_topic("t")
@@ -221,6 +221,8 @@ def test_the_commands_the_console_and_the_metrics_show_what_is_pending(tmp_path,
     run = Site(tmp_path, capfd).run
     with InProcessBroker(tmp_path, metrics_listen="127.0.0.1:0") as broker:
         make_topic(broker.address, "t")
+        assert run("scheduled", "prepare", "t", "-b", broker.address)[0] == 0
+        assert run("topic", "describe", "t.ringlog-scheduled", "-b", broker.address)[0] == 0
         for name, at in (("<b>", "+2h"), ("first", "+1h"), ("gone", "+1m")):
             words = ("add", "t", f"for {name}", "--at", at, "--id", name, "-b", broker.address)
             assert run("scheduled", *words) == (0, f"{name}\n")

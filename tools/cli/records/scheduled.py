@@ -1,10 +1,12 @@
 """`ringlog scheduled`: add, list and cancel records that are delivered later."""
 
 import os
+import uuid
 
 import click
 
 from ringlog.client import BatchProducer
+from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
     bootstrap_option,
@@ -103,3 +105,14 @@ def cancel(topic: str, ids: tuple[str, ...], bootstrap_servers: str | None) -> N
         for delivery in [producer.cancel_scheduled(topic, one) for one in ids]:
             delivery.result()
     say("cancelled, unless already due")
+
+
+@command.command()
+@click.argument("topic")
+@bootstrap_option
+def prepare(topic: str, bootstrap_servers: str | None) -> None:
+    """Create the companion topic, through which Kafka producers schedule records."""
+    with _producer(bootstrap_servers) as producer:
+        # Cancelling an unused id creates the companion, and waits until it accepts writes.
+        producer.cancel_scheduled(topic, uuid.uuid4().hex).result()
+    click.echo(escape_text(topic + SUFFIX))
