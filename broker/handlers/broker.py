@@ -71,7 +71,7 @@ def versions_handler(context: Context, served: AbstractSet[ApiKey]) -> Handler:
     ]
 
     def handle(
-        request: VersionsRequest,  # noqa: ARG001  the response is the same for every client
+        request: VersionsRequest,  # noqa: ARG001  the response does not depend on it
         frames: list[memoryview],  # noqa: ARG001  the request has no payload
         reply: Reply,
         now_ms: int,
@@ -87,6 +87,7 @@ def versions_handler(context: Context, served: AbstractSet[ApiKey]) -> Handler:
                 max_payload_frames=MAX_PAYLOAD_FRAMES,
                 now_ms=now_ms,
                 site=None if site is None else SiteRole(site.pair, site.epoch, site.role),
+                may_limit_connections=context.quotas.quota_of(reply.user).connections > 0,
             )
         )
 

@@ -124,6 +124,7 @@ class Connection:
         "last_response_id",
         "max_message_bytes",
         "max_payload_frames",
+        "may_limit_connections",
         "queue",
         "reason",
         "retry_at_ms",
@@ -158,6 +159,7 @@ class Connection:
         self.cluster_id = ""
         self.max_message_bytes = 0
         self.max_payload_frames = MAX_PAYLOAD_FRAMES
+        self.may_limit_connections = True
         self.versions: dict[int, tuple[int, int]] = {}
 
     @property
@@ -183,6 +185,7 @@ class Connection:
         self.cluster_id = body.cluster_id
         self.max_message_bytes = body.max_message_bytes
         self.max_payload_frames = body.max_payload_frames
+        self.may_limit_connections = body.may_limit_connections
 
     def version_of(self, api: ApiKey, client_version: str) -> int:
         """Return the newest version of `api` that both sides support. Raises UnsupportedVersion."""

@@ -276,6 +276,8 @@ class Client(Engine):
         usual = self.network.ready_broker(broker_id)
         if usual is None or (transport := self._transports.get(usual.address)) is None:
             return None
+        if transport.keys and usual.may_limit_connections:
+            return None  # it could lock out another client of the same user
         version = usual.version_of(ApiKey.PRODUCE, __version__)
         try:
             if not transport.keys:

@@ -162,6 +162,8 @@ class VersionsResponse(Message):
     """The broker's clock, as Unix time in milliseconds."""
     site: SiteRole | None = None
     """Set if the cluster is part of a mirrored pair."""
+    may_limit_connections: bool = True
+    """False if the client's user has no connection quota. Older brokers do not say."""
 
 
 # -- Metadata -----------------------------------------------------------------------------

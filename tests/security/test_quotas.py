@@ -134,6 +134,15 @@ def test_connections_over_the_quota_are_refused_until_one_closes(broker):
         until(can_connect)
 
 
+def test_a_producer_that_waits_for_each_record_takes_one_connection_of_the_quota(broker):
+    limit(broker, connections=2)
+    with BatchProducer(broker.address, credentials=broker.ann) as producer:
+        for _ in range(50):
+            producer.send_and_wait("t", b"record", timeout=30)
+        with broker.client_as(broker.ann) as wire:
+            assert wire.list_offset("t", m.LATEST) == 50
+
+
 def test_kafka_producer_waits_for_what_a_native_one_used_even_past_its_timeout(broker):
     limit(broker, bytes_in_per_second=RATE)
     began_s = time.monotonic()

@@ -24,6 +24,7 @@ class Answer:
     """A fake reply that records the response body."""
 
     def __init__(self) -> None:
+        self.user = ""
         self.body: object = None
 
     def send(self, body: object, frames: Sequence[bytes] = ()) -> None:
