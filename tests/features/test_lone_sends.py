@@ -170,6 +170,21 @@ def test_a_refusal_is_not_an_unknown_outcome(service):
     service.check()
 
 
+@plain_only
+def test_a_record_sent_during_the_request_gets_the_next_sequence_number(service, monkeypatch):
+    request = direct_connection.DirectConnection.request
+
+    def request_and_send(connection, *arguments):
+        response = request(connection, *arguments)
+        service.send().result(WAIT_TIMEOUT_S)
+        return response
+
+    with monkeypatch.context() as patch:
+        patch.setattr(direct_connection.DirectConnection, "request", request_and_send)
+        service.warm_up()
+    service.check()
+
+
 def test_another_thread_can_send_while_one_waits(service):
     def other():
         for _ in range(20):

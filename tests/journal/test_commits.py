@@ -9,8 +9,10 @@ import pytest
 from ringlog.broker.replicas.journal import CHECKPOINT_INTERVAL_MS, RETRY_MS
 from ringlog.client.errors import DiskFull
 from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.storage.errors import LogDirFailed
 from ringlog.storage.journal.format import MIN_JOURNAL_BYTES
+from ringlog.storage.segments.rewrite import RewrittenSegment
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call, SimulatedCrash
 from tests.journal.benches import SEGMENT, journaling, power_cut, values_of, write
@@ -130,6 +132,33 @@ def test_a_recreated_topic_does_not_get_the_old_records():
     after = bench.crashed()
     assert values_of(after) == [b"new"]
     assert not after.disk.directory().exists("journal")
+
+
+def test_a_power_cut_while_a_compacted_segment_is_installed_keeps_journaled_records(monkeypatch):
+    bench = journaling(cleanup_policy="compact")
+    bench.produce(batch(b"old", b"new", keys=[b"k", b"k"]))
+    acked, cuts, install = [], [], RewrittenSegment.install
+
+    def cut_and_install(segment):
+        assert bench.partition().log.tail is not None
+        cuts.append((bench.disk.image(random.Random(0), CrashMode.LOSE_ALL), set(acked)))
+        install(segment)
+
+    monkeypatch.setattr(RewrittenSegment, "install", cut_and_install)
+    bench.hold_calls = True  # a record is journaled between any two steps of the compaction
+    bench.send(m.ApiKey.COMPACT, CompactRequest("t", b"", 0, -1, 0))
+    for number in range(200):
+        value = b"%d" % number
+        bench.produce(batch(value, keys=[value]))
+        acked.append(value)
+        if bench.calls:
+            bench.calls.popleft()()
+        bench.advance(50)
+        if cuts:
+            break
+    monkeypatch.undo()
+    ((disk, expected),) = cuts
+    assert expected <= set(values_of(bench.restart_on(disk), offset=2))
 
 
 def test_a_weaker_flush_policy_keeps_what_was_acknowledged_before():

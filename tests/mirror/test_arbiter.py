@@ -3,6 +3,7 @@
 import json
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from types import SimpleNamespace
 
@@ -15,6 +16,7 @@ from ringlog.registry.zookeeper.arbiter import Arbiter, Primary
 from ringlog.registry.zookeeper.kazoo_handler import ZooKeeperSettings
 from ringlog.services.mirror.promotion import Promoter
 from ringlog.services.mirror.topics import change
+from ringlog.storage.log.write_job import WriteBatches
 from ringlog.storage.records.codec import encode_batch
 from tests.fixtures.clients import make_topic
 from tests.fixtures.clusters import cluster_of, create_topic, end_session_of
@@ -191,6 +193,26 @@ def test_a_forced_promotion_waits_for_the_leases_of_a_running_primary(pair, arme
     Promoter(None, pair.second.client, force=True).promote()
     assert not pair.first.client.survey().brokers[0].has_lease
     assert (accepts_writes(pair.first), accepts_writes(pair.second)) == (False, True)
+
+
+def test_a_write_that_outlasts_the_lease_is_not_acknowledged(pair, armed, monkeypatch):
+    is_writing, is_promoted, write = threading.Event(), threading.Event(), WriteBatches.run
+
+    def write_slowly(step, disk):
+        if b"outlasts" in b"".join(step.buffers):
+            is_writing.set()
+            is_promoted.wait(WAIT_TIMEOUT_S)
+        write(step, disk)
+
+    monkeypatch.setattr(WriteBatches, "run", write_slowly)
+    armed.stop_mirror()
+    with pair.first.broker.client() as client, ThreadPoolExecutor() as pool:
+        sent = pool.submit(client.produce, "orders", encode_batch([b"outlasts"]))
+        assert is_writing.wait(WAIT_TIMEOUT_S)
+        Promoter(None, pair.second.client, force=True).promote()
+        is_promoted.set()
+        with pytest.raises(errors.RequestTimedOut, match="the outcome is unknown"):
+            sent.result()
 
 
 def test_a_planned_switch_and_turning_the_arbiter_off(pair, armed):
