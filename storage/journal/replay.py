@@ -185,6 +185,10 @@ def _write(file: File, entries: list[FoundEntry]) -> None:
             begin = begin if found.entry.position == end else found.entry.position
             runs.setdefault(begin, []).append(found.batches)
             end = found.entry.position + found.entry.size_bytes
+        elif found.entry.position == end:
+            # A damaged range takes every second frame. A repair keeps a single batch between two
+            # lost ones only if the next base offset confirms its own, so write that field.
+            runs[begin].append(found.entry.first_offset.to_bytes(8))
     for begin, batches in runs.items():
         # Writing part of an unreadable page would stop the broker. This fails only the partition.
         file.pread(1, max(begin - 1, 0))

@@ -106,6 +106,15 @@ def test_a_repair_loses_only_the_damaged_batch(data, lost, capsys):
     assert served(data.parent) == VALUES[:lost] + VALUES[lost + 1 :]
 
 
+@pytest.mark.parametrize("first_lost", [0, 1])
+def test_a_repair_keeps_the_batches_between_damaged_ones(data, first_lost):
+    journal = data / "journal"
+    for value in VALUES[first_lost::2]:  # these frames are neighbours on the disk
+        journal.write_bytes(journal.read_bytes().replace(value, b"X" * 9))
+    assert main(["log", "verify", str(data), "--repair"]) == 0
+    assert served(data.parent) == VALUES[1 - first_lost :: 2]
+
+
 def test_a_repair_of_lost_marks_keeps_the_journaled_records(data):
     (data / "durable-marks").unlink()
     assert main(["log", "verify", str(data), "--repair"]) == 0
