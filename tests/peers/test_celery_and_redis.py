@@ -43,12 +43,12 @@ def receive(connection, queues, count):
     return bodies
 
 
-@pytest.mark.parametrize("pool", ["prefork", "threads"])
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent"])
 def test_a_stalled_worker_repeats_no_task(shop, pool):
     names = [f"job{number}" for number in range(6)]
     results = [shop.send("slow_once", name, str(shop.folder / "done")) for name in names]
     with shop.worker("one", "-P", pool) as first:
-        until(lambda: all(map(shop.was_received, results)) and shop.runs("job1"))
+        until(lambda: shop.was_received(results[2]) and shop.runs("job1"))
         time.sleep(2)  # the acks of the two running tasks are stored
         os.killpg(first.pid, signal.SIGSTOP)
         (shop.folder / "done").touch()
