@@ -655,8 +655,17 @@ class HeartbeatHandler:
 
     def note_delivered(self, member_id: str, key: PartitionKey, end: int) -> None:
         """Record how far a member may have delivered a partition's records to the application."""
-        if key in self.group.membership.members[member_id].owned:
-            self.delivered_ends[member_id, key] = end
+        if key not in self.group.membership.members[member_id].owned:
+            return
+        if (member_id, key) not in self.delivered_ends:
+            # A new owner reports its start, and then its first fetch. It does not wait for that
+            # second report to arrive, so a quick crash can lose it every time. Keep the estimate
+            # in `_delivered_end` until then, or no record would ever become a suspect.
+            ledger = self.group.ledger(key)
+            ends = self._context.ends_for(ledger)
+            if ends is not None and end <= ledger.committed < ends.high_watermark:
+                return
+        self.delivered_ends[member_id, key] = end
 
     def _watch(self) -> None:
         """Track the end offsets of every topic that members subscribe to, own or lease from."""

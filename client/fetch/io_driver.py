@@ -160,7 +160,8 @@ class FetchAgent:
                 fetcher.on_response(outgoing, response, now_ms)
                 if size_bytes and self._is_awaited:
                     self._is_awaited = False
-                    if size_bytes <= HANDOVER_BYTES:
+                    # Records that the group must first report are not ready to be handed over.
+                    if size_bytes <= HANDOVER_BYTES and fetcher.has_records:
                         self.handover_until_ms = now_ms + HANDOVER_MS
                 self.changed.notify_all()
 

@@ -241,6 +241,21 @@ def test_in_flight_estimate_is_limited_to_the_high_watermark(handed_end: int) ->
     assert grant.ledger.careful_until == 10
 
 
+def test_a_crash_counts_although_it_lost_the_report_of_the_first_fetch() -> None:
+    bench, _, topic_uuid = group_broker(1)
+    fill(bench, 10)
+    first, second = ScriptedMember(bench, "a"), ScriptedMember(bench, "b")
+    first.join(session_timeout_ms=1_000)
+    first.begin()
+    first.settle(topic_uuid, [], handed_end=0)
+    bench.advance(500)
+    second.join()
+    bench.advance(600)
+    second.heartbeat()
+    (grant,) = second.held.values()
+    assert [(one.start, one.attempt) for one in grant.ledger.retries] == [(0, 2)]
+
+
 def sharing(user: ScriptedMember, *topics: str) -> ScriptedMember:
     """Return a shared-mode member that has set initial offsets and confirmed its assignment."""
     user.join(*topics, group_mode="shared")
