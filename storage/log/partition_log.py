@@ -525,8 +525,8 @@ class PartitionLog:
             epoch_at=self.raft_log.epoch_at,
             is_stale=lambda: self.changes != changes,
         )
-        if self.tail is not None and offset >= self.tail.begin.offset:
-            plan.read_from(self.tail)
+        if self.tail is not None and self.tail.segment.base_offset == segment.base_offset:
+            plan.tail = self.tail
         return plan
 
     def read(

@@ -61,7 +61,7 @@ class ReadPlan:
         "_reverify",
         "_segment",
         "_skips_segment_check",
-        "_window",
+        "tail",
     )  # fmt: skip
 
     def __init__(
@@ -100,11 +100,8 @@ class ReadPlan:
         self._limit_bytes = limit_bytes
         self._epoch_at = epoch_at
         self._is_stale = is_stale
-        self._window: tuple[bytes, int, Offset] | None = None
-
-    def read_from(self, tail: Tail) -> None:
-        """Take the batches from the log's tail, because they are not in the file yet."""
-        self._window = tail.window(self._offset, self._max_bytes)
+        self.tail: Tail | None = None
+        """The journaled batches that follow the segment's file, if there are any."""
 
     def skip_segment_check(self) -> None:
         """Skip the whole-file CRC check, for a receiver that verifies the segment itself."""
@@ -142,8 +139,19 @@ class ReadPlan:
             raise unreadable_error(self._files, self._segment, error) from error
 
     def _read(self, *, cached_only: bool) -> ReadResult | None:
-        if self._window is not None:
-            return self._result(self._window[0], *self._walk(*self._window))
+        tail = self.tail
+        if tail is not None and self._offset >= tail.begin.offset:
+            data, position, offset = tail.window(self._offset, self._max_bytes)
+            return self._result(data, *self._walk(data, position, offset, self._max_bytes))
+        found = self._read_file(cached_only=cached_only)
+        if tail is None or found is None or not found.next_offset == tail.begin.offset < self._end:
+            return found
+        left_bytes = self._max_bytes - len(found.data)
+        data, position, offset = tail.window(found.next_offset, left_bytes)
+        _begin, end, next_offset = self._walk(data, position, offset, left_bytes)
+        return found if end > left_bytes else ReadResult(found.data + data[:end], next_offset)
+
+    def _read_file(self, *, cached_only: bool) -> ReadResult | None:
         segment, files = self._segment, self._files
         if self._reverify or segment.unchecked is not None:
             if cached_only:
@@ -161,7 +169,7 @@ class ReadPlan:
             data = read(stop - position, position)
             if data is None:
                 return None
-            begin, end, offset = self._walk(data, position, offset)
+            begin, end, offset = self._walk(data, position, offset, self._max_bytes)
             if begin >= 0:
                 return self._result(data, begin, end, offset)
             # The wanted batch is not complete in this window. Read again from the next batch.
@@ -227,19 +235,16 @@ class ReadPlan:
         check_fits(size_bytes, left, position=position, offset=offset)
         return position + max(size_bytes, min(left, self._max_bytes))
 
-    def _walk(self, data: bytes, position: int, offset: Offset) -> tuple[int, int, Offset]:
+    def _walk(
+        self, data: bytes, position: int, offset: Offset, max_bytes: int
+    ) -> tuple[int, int, Offset]:
         """Validate the batches in `data`, which was read from byte `position` of the segment.
 
         Returns:
             The start and end in `data` of the batches to return, and their end offset. The start is
                 -1 if `data` does not contain all of the wanted batch.
         """
-        view, epoch_at, end, max_bytes = (
-            memoryview(data),
-            self._epoch_at,
-            self._end,
-            self._max_bytes,
-        )
+        view, epoch_at, end = memoryview(data), self._epoch_at, self._end
         at, begin = 0, -1
         while at < len(data):
             found = end_of_stored(view, at, offset, epoch_at(offset))

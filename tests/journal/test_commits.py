@@ -50,6 +50,7 @@ def test_reads_and_time_searches_span_the_segment_and_the_journal():
     for number, value in enumerate(values):
         bench.produce(batch(value, at_ms=NOW_MS + number))
     assert bench.partition().log.tail.begin.offset == 5, "a large batch takes the others with it"
+    assert bench.fetch() == list(range(10)), "one fetch has both"
     for number in range(10):
         assert bench.offset_at(NOW_MS + number) == number
         for max_bytes in (1, 150, 10_000):
