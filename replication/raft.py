@@ -116,7 +116,7 @@ class Raft:
         # Consumers would miss the loss of its records if that epoch were reused. That broker
         # skipped at most `earlier_crashes` terms, so this one skips one more.
         has_crashed = last_run in {LastRun.UNCLEAN, LastRun.INTACT}
-        self._skipped_terms = earlier_crashes + 1 if has_crashed else 0
+        self._skipped_terms = earlier_crashes + 1 if has_crashed else earlier_crashes
 
     # -- state
 

@@ -4,8 +4,9 @@ A clean shutdown writes a digest of the durable marks to the file, and a start e
 digest reveals a run by an older version or an offline tool in between, since those write marks but
 do not know this file.
 
-`crash-count` holds the number of crashes since the last clean shutdown after which sole replicas
-could resume their terms. See "Restarting a sole replica" in docs/internals/replication.md.
+`crash-count` holds the number of crashes after which sole replicas could resume their terms. It
+outlasts a clean shutdown, because an idle replica has not skipped its terms yet.
+See "Restarting a sole replica" in docs/internals/replication.md.
 """
 
 import contextlib
@@ -87,8 +88,6 @@ def begin_run(directory: Directory, marks: DurableMarks, *, sync_all: bool) -> R
         LogDirFailed: A write or flush failed.
     """
     last_run = _take_last_run(directory, marks)
-    if last_run is LastRun.CLEAN:
-        return RunStart(last_run, is_flushed=True, earlier_crashes=0)
     try:
         crashes = read_state(
             directory, CRASH_COUNT_NAME, _CrashCount, format=CRASH_COUNT_FORMAT
@@ -97,6 +96,8 @@ def begin_run(directory: Directory, marks: DurableMarks, *, sync_all: bool) -> R
         crashes = 0
     except (DamagedState, ReadFailed):
         crashes = MAX_CRASH_COUNT
+    if last_run is LastRun.CLEAN:
+        return RunStart(last_run, is_flushed=True, earlier_crashes=crashes)
     if sync_all and crashes < MAX_CRASH_COUNT and directory.sync_all():
         with contextlib.suppress(DiskFull):
             counted = _CrashCount(crashes + 1)
@@ -114,9 +115,8 @@ def end_run(directory: Directory, marks: DurableMarks) -> None:
         LogDirFailed: A write or flush failed.
     """
     marks.flush()
-    for name in (CRASH_COUNT_NAME, FAILED_FLUSH_NAME):
-        if directory.exists(name):
-            directory.unlink(name)
+    if directory.exists(FAILED_FLUSH_NAME):
+        directory.unlink(FAILED_FLUSH_NAME)
     file = directory.open(LAST_RUN_NAME, create=True)
     try:
         # The file's name must be durable before its contents allow a term to be resumed.

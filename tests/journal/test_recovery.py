@@ -64,6 +64,8 @@ def test_a_copy_of_a_running_broker_does_not_reuse_its_epoch(crashes, copy_syncs
     copy.has_failed_flush = not copy_syncs_all
     write(bench, b"lost")
     restored = bench.restart_on(copy)
+    if crashes > 1:
+        restored = restored.restarted()
     write(restored, b"other")
     assert restored.partition().leader_epoch > bench.partition().leader_epoch > epoch
 
