@@ -2,10 +2,11 @@
 
 Run this file as a program with the arguments `FILE broker --id 1 ...`. FILE holds a `BrokerFaults`
 value as JSON and is polled while the broker runs. If it is missing, no faults are injected. The
-broker code is unmodified: `time.time_ns`, `os.fsync` and `os.fdatasync` are patched before it
-starts.
+broker code is unmodified: `time.time_ns`, `os.fsync`, `os.fdatasync` and `os.pwrite` are patched
+before it starts.
 """
 
+import fcntl
 import json
 import os
 import sys
@@ -52,6 +53,7 @@ def _patch_system_calls(path: Path) -> None:
     pause = threading.Event()
     threading.Thread(target=follow, daemon=True).start()
     true_time_ns, true_fdatasync, true_fsync = time.time_ns, os.fdatasync, os.fsync
+    true_pwrite = os.pwrite
 
     def time_ns() -> int:
         return true_time_ns() + now.clock_ms * 1_000_000
@@ -66,6 +68,14 @@ def _patch_system_calls(path: Path) -> None:
         if not now.skip_flush:
             true_fsync(fd)
 
+    def pwrite(fd, data, position):
+        if now.flush_ms and fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_DSYNC:  # the journal's flush
+            pause.wait(now.flush_ms / 1000)
+        return true_pwrite(fd, data, position)
+
+    if now.skip_flush:
+        del os.O_DIRECT  # the journal then calls fdatasync too
+    os.pwrite = pwrite
     time.time_ns = time_ns
     os.fdatasync = fdatasync  # type: ignore[assignment]  # the wrapper takes only descriptors
     os.fsync = fsync  # type: ignore[assignment]  # as above

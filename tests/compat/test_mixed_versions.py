@@ -435,8 +435,8 @@ def test_an_upgraded_broker_becomes_ready_among_older_ones(release, zookeeper, t
 @pytest.mark.parametrize("replayed_by", ["broker", "repair"])
 def test_a_release_refuses_a_journal_until_it_is_replayed(release, replayed_by, tmp_path):
     journal_files.copy_while_running(tmp_path)
-    old = BrokerProcess(tmp_path, program=python(release, RUN_CLI))
-    with pytest.raises(BrokerFailed, match="use the ringlog version that wrote"):
+    old = BrokerProcess(tmp_path, name="data", program=python(release, RUN_CLI))
+    with pytest.raises(BrokerFailed, match=r"a mark .. format 2"):
         old.start()
     if replayed_by == "broker":
         assert journal_files.served(tmp_path) == journal_files.VALUES
