@@ -1,0 +1,54 @@
+"""Stored bindings, revocations and priorities of the Celery transport keep their meaning.
+
+`python -m tests.peers.test_celery_format FOLDER` wrote the archive. Never replace it.
+"""
+
+import sys
+import tarfile
+from pathlib import Path
+
+import pytest
+from kombu import Exchange, Queue
+
+from tests.fixtures.paths import ROOT
+from tests.fixtures.secured import SecuredBroker
+from tests.fixtures.waiting import until
+from tests.peers.celery_shop import Shop
+
+pytestmark = [pytest.mark.peers, pytest.mark.cluster]
+
+ARCHIVE = ROOT / "tests/compat/data_celery.tar.xz"
+
+
+def write(folder):
+    origin = {"origin": "gen1@test"}
+    with (
+        SecuredBroker(folder) as broker,
+        Shop(broker, folder, credentials=str(broker.admin_key)) as shop,
+        shop.app.connection() as connection,
+    ):
+        Queue("Videos", Exchange("media", "topic"), "video.#")(connection).declare()
+        shop.send("mark", "last", queue="Videos", headers=origin, priority=9)
+        shop.send("mark", "second", queue="Videos", headers=origin, priority=3)
+        shop.app.control.revoke(shop.send("mark", "revoked", queue="Videos", headers=origin).id)
+    with tarfile.open(ARCHIVE, "w:xz") as archive:
+        archive.add(
+            folder / "data", "data", filter=lambda one: one.replace(uname="", gname="", deep=False)
+        )
+
+
+def test_the_topics_are_read(tmp_path):
+    with tarfile.open(ARCHIVE) as archive:
+        archive.extractall(tmp_path, filter="data")
+    with SecuredBroker(tmp_path) as broker:
+        key = str(broker.add_user("shop", topic="celery*", group="celery*"))
+        with Shop(broker, tmp_path, credentials=key) as shop:
+            shop.send("mark", "first", exchange="media", routing_key="video.new")
+            with shop.worker("one", "-P", "solo", "-Q", "Videos"):
+                until(lambda: all(map(shop.runs, ["first", "second", "last"])))
+    assert shop.runs("first") < shop.runs("second") < shop.runs("last")
+    assert not shop.runs("revoked")
+
+
+if __name__ == "__main__":
+    write(Path(sys.argv[1]))
