@@ -27,6 +27,9 @@ GET_WAIT_S = 1.0
 
 _is_reply_queue = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-[35][0-9a-f-]{21}").fullmatch
 """Celery names the queue of a thread's `rpc://` results with a name-based UUID."""
+_is_private_name = re.compile(r"[0-9a-f]{8}(-?[0-9a-f]{4}){4}|\.pidbox$|^celeryev\.").search
+"""Names with a UUID, and Celery's for control commands and events, are made for one process.
+A topic for each would never be deleted."""
 _tags = count(1)
 
 
@@ -59,6 +62,10 @@ class Channel(virtual.Channel):
         """The queues that are consumed without acks."""
         self._early_acks: set[str] = set()
         """The delivery tags of the starting tasks that must not run twice."""
+        self._auto_delete: set[str] = set()
+        """The stored queues that were declared with `auto_delete`."""
+        self._old_mailboxes: dict[str, str] = {}
+        """For each of those that is consumed, the transient queue for what 0.3.0 sends to it."""
         self._is_full = False
 
     @property
@@ -72,13 +79,14 @@ class Channel(virtual.Channel):
 
     @for_kombu
     def queue_declare(self, queue: str | None = None, passive: bool = False, **flags: Any) -> Any:
-        """Create a queue. One that is exclusive or deleted automatically is transient."""
+        """Create a queue. One that only this process can be meant to read is transient."""
         name = queue or f"amq.gen-{uuid()}"
         hub = self._hub
+        is_private = name in hub.mailboxes or _is_private_name(name)
         if passive:
-            if name not in hub.mailboxes and not hub.queues.topics(name):
+            if name not in hub.mailboxes and not _is_stored(hub, name):
                 raise ChannelError(f"NOT_FOUND - no queue {name!r}", (50, 10), "", "404")
-        elif flags.get("auto_delete") or flags.get("exclusive"):
+        elif flags.get("exclusive") or (flags.get("auto_delete") and is_private):
             try:
                 hub.mailboxes.bind(Binding(exchange="", key=name, queue=name))
             except (NoBrokerReachable, DeadlineExceeded) as error:
@@ -86,7 +94,10 @@ class Channel(virtual.Channel):
                     raise OperationalError(str(error)) from error
                 raise
         else:
-            hub.queues.create(name)
+            if flags.get("auto_delete"):
+                self._auto_delete.add(name)  # no topic yet, as `queue_bind` may make it transient
+            else:
+                hub.queues.create(name)
             hub.bindings.add(Binding(exchange="", key=name, queue=name))
         return queue_declare_ok_t(name, self._size(name), 0)
 
@@ -100,6 +111,12 @@ class Channel(virtual.Channel):
     ) -> None:
         """Route an exchange's matching messages to a queue, whichever process publishes them."""
         binding = self._binding(queue, exchange, routing_key)
+        if queue in self._auto_delete and binding.exchange_type == "fanout":
+            # As on Redis, each process gets a copy of a broadcast, even under the same name.
+            by_name = Binding(exchange="", key=queue, queue=queue)
+            self._hub.bindings.remove(lambda one: one == by_name)
+            self._hub.mailboxes.bind(by_name)
+            self._auto_delete.remove(queue)
         if queue in self._hub.mailboxes:
             self._hub.mailboxes.bind(binding)
             if binding.exchange_type == "fanout":
@@ -151,6 +168,9 @@ class Channel(virtual.Channel):
             return
         if self._intake is not None:
             self._intake.leave(queue)
+        self._auto_delete.discard(queue)
+        if mailbox := self._old_mailboxes.pop(queue, None):
+            self._hub.mailboxes.delete(mailbox)
         self._hub.bindings.remove(lambda one: one.queue == queue)
         self._hub.queues.delete(queue)
 
@@ -228,6 +248,10 @@ class Channel(virtual.Channel):
 
     @for_kombu
     def _start_intake(self, queue: str) -> None:
+        if queue in self._auto_delete:
+            mailbox = self._old_mailboxes[queue] = f"{queue} from 0.3.0"
+            self._hub.mailboxes.bind(Binding(exchange="", key=queue, queue=mailbox))
+            self._hub.mailboxes.listen(mailbox, self.waker)
         self._intake = self._intake or Intake(self._hub, self.waker.wake)
         try:
             self._intake.start(queue)
@@ -285,10 +309,11 @@ class Channel(virtual.Channel):
         """Take a message that has arrived, and return it with its queue."""
         hub = self._hub
         for queue in queues:
-            if (value := hub.mailboxes.take(queue)) is not None:
+            mailbox = self._old_mailboxes.get(queue, queue)
+            if (value := hub.mailboxes.take(mailbox)) is not None:
                 payload = decode(value)
                 tag = payload["properties"]["delivery_tag"] = self._next_delivery_tag()
-                self._held_transient[tag] = (queue, value)
+                self._held_transient[tag] = (mailbox, value)
                 return queue, payload
         while self._intake is not None and (lease := self._intake.take(queues)) is not None:
             record = lease.record
@@ -314,6 +339,17 @@ class Channel(virtual.Channel):
         if not acks_late:
             self._early_acks.add(delivery_tag)
         return self._intake.holds(lease)
+
+    def store_ack(self, delivery_tag: str) -> bool:
+        """Finish the message of a task that is about to run, and wait until that is stored.
+
+        Return False if it has gone back to its queue. `basic_ack` must follow. Thread-safe.
+        """
+        if self._intake is None or (lease := self._intake.held.get(delivery_tag)) is None:
+            return True
+        is_acked = lease.feed.ack_and_wait(lease.record)
+        self._intake.held.pop(delivery_tag, None)
+        return is_acked
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         """Finish a message."""
@@ -377,6 +413,10 @@ def _is_durable(hub: Hub, queue: str, message: Payload) -> bool:
         return True
     if _is_reply_queue(queue) and "correlation_id" in message["properties"]:
         return False  # saves two requests for each result
+    return _is_stored(hub, queue)
+
+
+def _is_stored(hub: Hub, queue: str) -> bool:
     if any(one.queue == queue for one in hub.bindings.of("")):
         return True
     return bool(hub.queues.topics(queue))  # 0.3.0 stored no binding

@@ -2,12 +2,14 @@
 
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 from ringlog.celery.errors import ConnectionLost
 from ringlog.celery.link import Link
-from ringlog.client import Record, TopicPartition
+from ringlog.client import Record, RinglogError, TopicPartition
 from ringlog.client.consumer.shared_consumer import SharedConsumer
 from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.network.operations import Operation
 
 DAY_MS = 86_400_000
 MAX_ATTEMPTS = 20
@@ -122,6 +124,28 @@ class Feed(SharedConsumer):
 
     def _lost_error(self, why: str) -> ConnectionLost:
         return ConnectionLost(f"cannot receive from topic {self.topic!r}: {why}")
+
+    def ack_and_wait(self, record: Record) -> bool:
+        """Ack a record, and wait until that is stored. Return False if the record was lost before.
+
+        An ack that is not confirmed may still have been stored. The result is then True, because
+        its task might otherwise never run.
+        """
+        is_acked = False
+        with suppress(RinglogError):
+            is_acked = self.ack(record)
+            self._run(self._flush_acks())
+        return is_acked
+
+    def _flush_acks(self) -> Operation[None]:
+        """Unlike `commit`, leave the other delivered records open."""
+        self._membership.apply_deferred_acks()
+        now_ms = monotonic_ms()
+        with self._changed:
+            if wanted := self._core.flush(now_ms):
+                yield from self._membership.driver.wait_until(
+                    lambda: self._core.is_flushed(wanted), now_ms + MAX_DOUBT_S * 1000
+                )
 
     def send_acks(self) -> None:
         """Send the acks now, instead of collecting more."""

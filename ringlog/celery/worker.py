@@ -52,6 +52,12 @@ def _may_start(request: Any) -> bool:
     return bool(message.channel.may_start(message.delivery_tag, acks_late=request.task.acks_late))
 
 
+def _store_early_ack(request: Any) -> bool:
+    """A task in this process can block Celery's event loop, and with it the ack, until it ends."""
+    message = request.message
+    return bool(request.task.acks_late or message.channel.store_ack(message.delivery_tag))
+
+
 def _apply_in_child(apply: Callable[..., Any], *args: Any, **options: Any) -> Any:
     """The prefork pool is given a task when a child is free."""
     request = _request_of(options)
@@ -70,7 +76,7 @@ def _apply_in_process(apply: Callable[..., Any], *args: Any, **options: Any) -> 
     wake = request.message.channel.waker.wake
 
     def on_accepted(*details: Any) -> None:
-        if not _may_start(request):
+        if not _may_start(request) or not _store_early_ack(request):
             raise TaskRevokedError(f"task {request.id} has gone back to its queue")
         options["accept_callback"](*details)
         wake()

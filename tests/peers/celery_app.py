@@ -26,6 +26,11 @@ def make_app(url, folder, **options):
     def mark(name):
         note(name)
 
+    @app.task(name="crash", shared=False)
+    def crash(name):
+        note(name)
+        os._exit(1)
+
     def slow(name, until_file):
         note(name)
         while not os.path.exists(until_file):  # noqa: PTH110 a plain path

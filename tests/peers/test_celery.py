@@ -99,6 +99,25 @@ def test_a_long_task_runs_once_unless_its_worker_is_killed(shop):
             assert result.get(WAIT_TIMEOUT_S) == "job"
 
 
+@pytest.mark.parametrize("pool", ["solo", "threads", "gevent"])
+def test_an_early_ack_is_stored_before_its_task_runs(shop, pool):
+    with shop.worker("one", "-P", pool, "--without-mingle") as worker:
+        shop.send("crash", "job")
+        worker.wait(WAIT_TIMEOUT_S)
+    assert len(shop.runs("job")) == 1
+    with shop.broker.admin() as admin:
+        assert admin.describe_group("celery.celery").partitions[0].committed == 1
+
+
+def test_the_queues_of_one_process_leave_no_topics(shop):
+    with shop.app.connection() as connection, shop.broker.admin() as admin:
+        for name in (f"reply.{kombu.uuid()}", "one@test.celery.pidbox", "celeryev.monitor"):
+            queue = kombu.Queue(name, auto_delete=True)(connection)
+            connection.Producer().publish(name, name, declare=[queue])
+            assert until(queue.get).payload == name
+        assert not [one for one in admin.list_topics() if one.startswith("celery.")]
+
+
 def test_a_warm_shutdown_finishes_running_tasks_and_returns_the_prefetched_ones(shop):
     done = str(shop.folder / "done")
     results = [shop.send("slow", f"job{n}", done) for n in range(6)]
@@ -144,7 +163,7 @@ def test_stored_bindings_are_followed_until_they_are_removed(shop):
 def test_unread_messages_and_transient_queues_are_limited(shop, monkeypatch):
     monkeypatch.setattr(mailboxes, "MAX_MAILBOXES", 3)
     with shop.app.connection(transport_options={"max_unread_bytes": 10_000}) as connection:
-        queues = [kombu.Queue(name, auto_delete=True)(connection) for name in "abcd"]
+        queues = [kombu.Queue(name, exclusive=True)(connection) for name in "abcd"]
         for queue in queues:
             queue.declare()
         with pytest.raises(kombu.exceptions.ChannelError, match="NOT_FOUND"):
@@ -213,6 +232,21 @@ def test_a_rolling_deployment_from_a_release(shop, release):  # noqa: F811 a fix
             results = [shop.send("flaky", priority=number) for number in range(10)]
             old.terminate()
             assert [one.get(WAIT_TIMEOUT_S) for one in results] == [2] * 10
+
+
+@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
+def test_an_old_publisher_reaches_an_auto_delete_queue(shop, release):  # noqa: F811 a fixture
+    program = (
+        "import celery, kombu, ringlog.celery; "
+        f"app = celery.Celery(broker={shop.url!r}, broker_transport_options={shop.options!r}); "
+        "app.conf.task_queues = [kombu.Queue('jobs', auto_delete=True)]; "
+        "app.send_task('add', (1, 2), queue='jobs')"
+    )
+    queue = kombu.Queue("jobs", auto_delete=True)
+    with shop.app.connection() as connection, connection.SimpleQueue(queue) as reader:
+        reader.consumer.consume()
+        subprocess.run(python(release, program), check=True)
+        assert reader.get(timeout=WAIT_TIMEOUT_S).payload[0] == [1, 2]
 
 
 @pytest.mark.parametrize(

@@ -133,6 +133,32 @@ def test_a_publisher_follows_bindings_that_it_did_not_declare(shop, kind, key):
         assert receive(reader, [billing], 1) == [4]
 
 
+@pytest.mark.parametrize("exchange", ["", "shop"])
+def test_an_auto_delete_queue_is_shared(shop, exchange):
+    queue = Queue("jobs", Exchange(exchange), "jobs", auto_delete=True)
+    with stranger(shop) as writer:
+        for number in (1, 2):
+            writer.Producer().publish(number, "jobs", exchange=exchange, declare=[queue])
+    for number in (1, 2):
+        with stranger(shop, publish_timeout=40 + number) as reader:
+            assert receive(reader, [queue], 1) == [number]
+
+
+def test_each_reader_of_a_named_broadcast_gets_a_copy(shop):
+    queue = Broadcast("news", queue="headlines")
+    bodies = []
+    with shop.app.connection() as one, stranger(shop) as two:
+        for reader in (one, two):
+            reader.Consumer([queue], callbacks=[lambda body, _: bodies.append(body)]).consume()
+            with suppress(TimeoutError):
+                while True:
+                    reader.drain_events(timeout=1)  # Redis subscribes only now
+        one.Producer(exchange=queue.exchange).publish(1)
+        one.drain_events(timeout=WAIT_TIMEOUT_S)
+        two.drain_events(timeout=WAIT_TIMEOUT_S)
+    assert bodies == [1, 1]
+
+
 def test_a_fanout_reaches_durable_and_transient_queues(shop):
     transient = Broadcast("news")
     queues = [transient, Queue("archive", transient.exchange)]
@@ -156,9 +182,9 @@ def test_a_fanout_reaches_durable_and_transient_queues(shop):
         ({"priority_steps": list(range(10))}, [0, 1, 2, 3, 4, 5, 6, 7, 9]),
     ],
 )
-@pytest.mark.parametrize("auto_delete", [False, True])
-def test_priorities(shop, options, order, auto_delete):
-    queue = Queue("jobs", auto_delete=auto_delete)
+@pytest.mark.parametrize("exclusive", [False, True])
+def test_priorities(shop, options, order, exclusive):
+    queue = Queue("jobs", exclusive=exclusive)
     with stranger(shop, **options) as connection:
         for priority in (9, 5, 2, 7, 3, 0, 6, 4, 1):
             connection.Producer().publish(priority, "jobs", priority=priority, declare=[queue])
