@@ -19,7 +19,6 @@ from ringlog.client import (
     TopicExists,
 )
 from ringlog.client.admin.dead_letter_topic import PlainTopic, fetch_records, list_offset_bounds
-from ringlog.client.errors import ErrorCode
 from ringlog.client.network import operations
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.io_thread import Client
@@ -115,13 +114,16 @@ class Link:
         return delivery.result().offset
 
     def find(self, topics: Iterable[str]) -> dict[str, PlainTopic]:
-        """Return those of the topics that exist."""
+        """Return those of the topics that are ready for use.
+
+        One that is being created has no partitions, and may yet be removed. Without ZooKeeper, a
+        broker still serves the topics that it knows, but has a retriable error for any other name.
+        """
         self.connect()
-        absent = {ErrorCode.UNKNOWN_TOPIC, ErrorCode.NOT_AUTHORIZED}
         return {
             one.name: PlainTopic(one.name, one.topic_uuid, len(one.partitions))
             for one in self._metadata(list(topics), REQUEST_TIMEOUT_MS).topics
-            if one.error is None or one.error.code not in absent
+            if one.error is None
         }
 
     def create(self, topic: str, partitions: int, config: dict[str, str]) -> PlainTopic:
