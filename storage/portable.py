@@ -10,6 +10,7 @@ import contextlib
 import errno
 import fcntl
 import os
+import re
 import socket
 import struct
 import sys
@@ -61,6 +62,16 @@ def file_system_type(path: str | Path) -> str:
         if place.split(" ")[2:3] == [f"{os.major(device)}:{os.minor(device)}"]:
             return source.split(" ")[0]
     return ""
+
+
+def is_syncfs_reliable(path: str) -> bool:
+    """Return True if a successful syncfs proves that the files under `path` are durable.
+
+    It reports failed writes only since Linux 5.8. On FUSE and some others, it never reaches a disk.
+    """
+    release = re.match(r"(\d+)\.(\d+)", os.uname().release)
+    reports_errors = release is not None and (int(release[1]), int(release[2])) >= (5, 8)
+    return reports_errors and file_system_type(path) in {"ext4", "xfs", "btrfs", "tmpfs"}
 
 
 def file_system_warning(path: str, kind: str) -> str:

@@ -87,11 +87,12 @@ class PartitionDirectories:
         self.replay = JournalReplay.load(root, marks)
         self._unopened = set(marks.keys())
         self.run = begin_run(root, marks, sync_all=len(self._unopened) >= SYNC_ALL_PARTITIONS)
+        if self.run.is_flushed:
+            self.replay.apply_together()
 
     def opens_without_flush(self, identity: PartitionIdentity) -> bool:
         """Return True if opening the log will probably need only the CPU."""
-        key = identity.mark_key
-        return self.run.is_flushed and key in self._unopened and key not in self.replay
+        return self.run.is_flushed and identity.mark_key in self._unopened
 
     def end_run(self) -> None:
         """Record a clean shutdown, after every log has been closed cleanly."""

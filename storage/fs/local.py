@@ -55,8 +55,6 @@ DEFAULT_HANDLE_LIMIT: Final = 512
 LOCK_FILE_NAME: Final = "lock"
 
 _NOWAIT_UNSUPPORTED: Final = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.ENOSYS})
-_FLUSHED_BY_SYNCFS: Final = frozenset({"ext4", "xfs", "btrfs", "tmpfs"})
-"""On some others, such as FUSE, syncfs succeeds without reaching the disk."""
 _IOV_MAX: Final = os.sysconf("SC_IOV_MAX")
 _SCRATCH_LIMIT_BYTES: Final = 4 << 20
 _DIRECTORY_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
@@ -390,7 +388,7 @@ class RealDirectory:
         syncfs = function("syncfs")
         if syncfs is None or self.exists(FAILED_FLUSH_NAME):
             return False
-        if portable.file_system_type(self._path) not in _FLUSHED_BY_SYNCFS:
+        if not portable.is_syncfs_reliable(self._path):
             return False
         with access_errors("flushing directory", self._path):
             fd = self._descriptors.open_raw(self._path, _DIRECTORY_FLAGS)

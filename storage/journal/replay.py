@@ -94,9 +94,6 @@ class JournalReplay:
             )
         return cls(root, marks, scan)
 
-    def __contains__(self, key: MarkKey) -> bool:
-        return key in self._entries
-
     def add(self, entry: Entry, batches: bytes) -> None:
         """Take over the journaled batches of a log that writes no more. Does not block."""
         key = entry.key
@@ -127,6 +124,24 @@ class JournalReplay:
             del self._entries[key]
             del self._locks[key]
 
+    def apply_together(self) -> None:
+        """Write the entries of all partitions with one flush, and leave any failure to `apply`.
+
+        No other thread may be using the data directory yet.
+        """
+        written: dict[MarkKey, Mark] = {}
+        for key, entries in self._entries.items():
+            with contextlib.suppress(*_PARTITION_ERRORS):
+                if (mark := self.marks.get(key)) is not None:
+                    written[key] = _extend(self.root, key, mark, entries, flush=False)
+        if not written or not self.root.sync_all():
+            return
+        for key, mark in written.items():
+            with contextlib.suppress(DiskFull):
+                self.marks.put(key, mark, after_sequence=self._entries[key][-1].entry.mark_sequence)
+                del self._entries[key]
+                del self._locks[key]
+
     def apply_all(self) -> dict[str, StorageError]:
         """Write all entries, and return why some are kept, by partition. Raises LogDirFailed."""
         errors: dict[str, StorageError] = {}
@@ -140,11 +155,20 @@ class JournalReplay:
 
 def _replay(root: Directory, marks: DurableMarks, key: MarkKey, entries: list[FoundEntry]) -> None:
     last = entries[-1].entry
-    directory = root.subdirectory(last.directory)
     mark = marks.get(key) if marks.sequence(key) else None
     if mark is None:
-        _append_without_mark(directory, key, entries)
+        _append_without_mark(root.subdirectory(last.directory), key, entries)
         return
+    new_mark = _extend(root, key, mark, entries, flush=True)
+    marks.put(key, new_mark, after_sequence=last.mark_sequence)
+
+
+def _extend(
+    root: Directory, key: MarkKey, mark: Mark, entries: list[FoundEntry], *, flush: bool
+) -> Mark:
+    """Write a partition's entries, and return the mark that holds once they are flushed."""
+    last = entries[-1].entry
+    directory = root.subdirectory(last.directory)
     identity = load_partition_identity(directory)
     if identity.mark_key != key:
         raise WrongDirectory(
@@ -164,9 +188,11 @@ def _replay(root: Directory, marks: DurableMarks, key: MarkKey, entries: list[Fo
             continue  # retention has deleted the segment, or else recovery reports it as missing
         with contextlib.closing(file):
             _write(file, list(in_segment))
+            if flush:
+                file.sync()
             if crc is not None:
                 crc = crc_of(file, end_bytes, crc, mark.position_bytes)
-    marks.put(key, end_mark(last, crc), after_sequence=last.mark_sequence)
+    return end_mark(last, crc)
 
 
 def end_mark(entry: Entry, segment_crc: int | None) -> Mark:
@@ -177,7 +203,7 @@ def end_mark(entry: Entry, segment_crc: int | None) -> Mark:
 
 
 def _write(file: File, entries: list[FoundEntry]) -> None:
-    """Write and flush the intact entries of one segment."""
+    """Write the intact entries of one segment."""
     runs: dict[int, list[bytes]] = {}
     begin = end = -1
     for found in entries:
@@ -193,7 +219,6 @@ def _write(file: File, entries: list[FoundEntry]) -> None:
         # Writing part of an unreadable page would stop the broker. This fails only the partition.
         file.pread(1, max(begin - 1, 0))
         file.pwrite([b"".join(batches)], begin)
-    file.sync()
 
 
 def _append_without_mark(directory: Directory, key: MarkKey, entries: list[FoundEntry]) -> None:
@@ -210,3 +235,4 @@ def _append_without_mark(directory: Directory, key: MarkKey, entries: list[Found
         with contextlib.closing(directory.open(name)) as file:
             size_bytes = file.size_bytes()
             _write(file, [one for one in entries if one.entry.position >= size_bytes])
+            file.sync()

@@ -10,7 +10,7 @@ from ringlog.client.errors import PartitionDamaged
 from ringlog.storage.log import recovery_point
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call
-from tests.journal.benches import SEGMENT, power_cut, values_of, write
+from tests.journal.benches import SEGMENT, journaling, power_cut, values_of, write
 from tests.unit.broker.core_bench import Bench, batch
 
 
@@ -26,14 +26,13 @@ def reports(monkeypatch):
     return found
 
 
-def test_idle_partitions_need_no_flush():
+def test_neither_idle_nor_journaled_partitions_need_a_flush_each():
     count = directories.SYNC_ALL_PARTITIONS
-    bench = Bench()
-    bench.create("t", count)
+    bench = journaling(count, journal_bytes=1 << 20)
     for partition in range(0, count, 2):
         write(bench, b"a", partition=partition)
     after = bench.crashed(CrashMode.KILL)
-    assert after.disk.flush_count < 10
+    assert after.disk.flush_count < 15
     write(after, b"b")
     assert values_of(after.crashed()) == [b"a", b"b"]
 

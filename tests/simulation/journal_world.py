@@ -171,6 +171,8 @@ class World:
         self.marks = DurableMarks.open(root)
         self.replay = JournalReplay.load(root, self.marks)
         start = begin_run(root, self.marks, sync_all=rng.random() < 0.5)
+        if start.is_flushed:
+            self.replay.apply_together()
         size_bytes = rng.choice((1, 4)) * MIN_JOURNAL_BYTES
         self.journal = SharedJournal(self, self.replay, rng, size_bytes=size_bytes)
         for log in self.logs:

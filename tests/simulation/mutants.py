@@ -503,10 +503,9 @@ MUTANTS = (
     Mutant(
         "replayed batches are not flushed",
         REPLAY,
-        "    file.sync()\n",
-        "    pass\n",
-        seed=8,
-        simulator="raft with journal",
+        "            if flush:\n",
+        "            if False:\n",
+        simulator="journal",
     ),
     Mutant(
         "void journal entries are replayed",
