@@ -26,7 +26,7 @@ from functools import partial
 from typing import Final
 
 from ringlog.broker.replicas.partition import Partition
-from ringlog.broker.runtime.interface import Runtime
+from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.broker.runtime.metrics import Durations
 from ringlog.replication.driver import Driver
 from ringlog.storage.errors import DiskFull, FileMissing, StorageError
@@ -101,7 +101,7 @@ class SharedJournal:
         self._is_scheduled = False
         self._confirm_at_ms: int | None = None
         self._has_confirm_timer = False
-        self._has_checkpoint_timer = False
+        self._checkpoint_timer: Timer | None = None
         self._is_checkpoint_due = False
         self._is_busy = False
         """Whether the creation, a checkpoint or the removal is running."""
@@ -125,6 +125,8 @@ class SharedJournal:
     def close(self, on_done: Callable[[bool], None]) -> None:
         """Retire the journal for good. `on_done` gets False if the next start must replay it."""
         self._is_closing = True
+        if self._checkpoint_timer is not None:
+            self._checkpoint_timer.cancel()
         if self._file is None and not self._is_busy and not self._is_retired:
             on_done(True)  # noqa: FBT003  the callback's only argument
             return
@@ -261,13 +263,12 @@ class SharedJournal:
     # -- checkpoints
 
     def _set_checkpoint_timer(self) -> None:
-        if not self._has_checkpoint_timer:
-            self._has_checkpoint_timer = True
+        if self._checkpoint_timer is None and not self._is_closing:
             due_ms = self._runtime.monotonic_ms() + CHECKPOINT_INTERVAL_MS
-            self._runtime.call_at(due_ms, self._on_checkpoint_timer)
+            self._checkpoint_timer = self._runtime.call_at(due_ms, self._on_checkpoint_timer)
 
     def _on_checkpoint_timer(self) -> None:
-        self._has_checkpoint_timer = False
+        self._checkpoint_timer = None
         is_erased = self._current.used_since_ms is None and self._other.used_since_ms is None
         if not is_erased and not self._is_retired:
             self._is_checkpoint_due = True
