@@ -357,6 +357,7 @@ class BrokerCore:
     def _stop_periodic_work(self) -> None:
         self._stopped = True
         self.admission.is_stopping = True
+        self._produce.cancel_idle_timer()
         self.site.stop()
         self._leadership.stop()
         self._scrubber.stop()

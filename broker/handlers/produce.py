@@ -310,6 +310,12 @@ class ProduceHandler:
                     batch.result = ProduceResult(-1, -1, error.info())
         call.respond()
 
+    def cancel_idle_timer(self) -> None:
+        """Cancel the timer if no request waits. It otherwise stays set for the next request."""
+        if self._timer is not None and not self._deadlines:
+            self._timer.cancel()
+            self._timer = None
+
     def _set_timer(self, due_ms: int) -> None:
         if self._timer is not None:
             self._timer.cancel()
