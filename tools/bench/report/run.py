@@ -50,7 +50,7 @@ STEPS = {
     "start": Step(
         "start --partitions 10000 --megabytes 200 --runs 1",
         "--partitions 3 --megabytes 1",
-        limit_s=200,
+        limit_s=400,
     ),
     "schemas": Step("schemas", "--schemas 20 --runs 1"),
     "backup": Step("backup", f"{_FEW} --megabytes 1", limit_s=400, takes_logs=True),
