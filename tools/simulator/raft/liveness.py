@@ -61,9 +61,11 @@ class LivenessChecker:
             group.clients.send()
         self._await_quiescence()
         for group in world.groups:
+            self._allow_drift_election()
             self._compare(group)
             self._confirm(group)
         for group in world.groups:
+            self._allow_drift_election()
             self._isolate_leader_of_two(group)
         if world.plan.flips:
             self._damage_in_turn()
@@ -87,6 +89,11 @@ class LivenessChecker:
             if self._world.scheduler.now_ms >= end_ms:
                 raise Violation("CA1", f"not quiescent: {self._summary()}")
             self._advance(100)
+
+    def _allow_drift_election(self) -> None:
+        """Let an election finish: a fast clock can time out between a slow leader's heartbeats."""
+        if not self._world.plan.has_equal_clocks:
+            self._await_quiescence()
 
     def _await_sleep(self, group: "Group") -> None:
         """Wait until all members of a quiescent group sleep, if they can (CA10)."""
