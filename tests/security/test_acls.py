@@ -51,7 +51,12 @@ def dead_letter(broker, key, topic, group):
     produce(broker, topic)
     with consumer(broker, key, topic, group_id=group) as reader, broker.admin() as admin:
         reader.reject(read(reader, 1)[0])
-        until(lambda: reader.poll(0.05) or admin.list_dead_letters(topic, group))
+
+        def is_stored():
+            reader.poll(0.05)  # may return further records
+            return admin.list_dead_letters(topic, group)
+
+        until(is_stored)
 
 
 def batch(value):

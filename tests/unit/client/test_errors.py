@@ -65,7 +65,8 @@ def test_errors_subclass_the_matching_builtin_exceptions() -> None:
 def test_every_error_has_a_docstring_and_is_defined_in_one_module() -> None:
     for one in [*subclasses(BrokerError), *subclasses(ClientError)]:
         assert one.__doc__, one
-        if not one.__module__.startswith("ringlog.schemas."):  # an extra has its own
+        # An extra has its own module.
+        if not one.__module__.startswith(("ringlog.schemas.", "ringlog.celery.")):
             assert one.__module__ == errors.__name__, "all errors belong in one module"
 
 
