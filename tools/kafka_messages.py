@@ -51,6 +51,15 @@ TIERS: dict[str, dict[str, tuple[int, int]]] = {
         "ConsumerProtocolSubscription": (0, 3),
         "ConsumerProtocolAssignment": (0, 3),
     },
+    "share": {
+        "ShareGroupHeartbeat": (1, 1),
+        "ShareGroupDescribe": (1, 1),
+        "ShareFetch": (1, 1),
+        "ShareAcknowledge": (1, 1),
+        "DescribeShareGroupOffsets": (0, 0),
+        "AlterShareGroupOffsets": (0, 0),
+        "DeleteShareGroupOffsets": (0, 0),
+    },
     "transactions": {
         # Later versions belong to KIP-890, in which every transaction has a new epoch.
         "AddPartitionsToTxn": (0, 3),

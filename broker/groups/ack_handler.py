@@ -20,6 +20,7 @@ import msgspec
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.lease_handler import LeaseHandler, isolating_ledgers
+from ringlog.broker.groups.share_locks import ShareLocks, with_attempts
 from ringlog.broker.groups.state.acks import AckContext, acknowledged_end, first_unleased, settle
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import Command, ParkingStarted
@@ -39,6 +40,7 @@ from ringlog.client.protocol.groups import (
     END_ISOLATION_BATCH,
     NO_OFFSET,
     AcquireRequest,
+    Failure,
     Retry,
     SettlePartition,
     SettleRequest,
@@ -85,7 +87,8 @@ class AckHandler:
         self.group = heartbeats.group
         self._pending: list[_PendingAck] = []
         self._batch_sizer = heartbeats.batch_sizer
-        self._leases = LeaseHandler(context, heartbeats)
+        self._locks = ShareLocks(context.runtime, self.group, self._expire)
+        self._leases = LeaseHandler(context, heartbeats, self._locks)
         self.on_topics_changed()
 
     # -- acknowledgements ------------------------------------------------------------------
@@ -100,6 +103,7 @@ class AckHandler:
         runtime, request = self._context.runtime, pending.request
         if (
             any(map(self._is_beyond_known_end, request.partitions))
+            and not self.group.membership.is_share_consumer(request.member_id)
             and runtime.monotonic_ms() < pending.due_ms
         ):
             self._pending.append(pending)
@@ -140,6 +144,8 @@ class AckHandler:
         key = (row.topic_uuid, row.partition)
         ledger = self.group.ledger(key)
         try:
+            if self.group.membership.is_share_consumer(request.member_id):
+                row = with_attempts(ledger, request.member_id, row)
             self._check_holder(request.member_id, request.member_epoch, ledger, row)
             if ledger.holds:
                 check_failures(ledger, row.failed)
@@ -297,6 +303,20 @@ class AckHandler:
             raise InvalidRequest("max_records must be at least 1")
         self._leases.acquire(request, reply)
 
+    def _expire(self, ledger: Ledger, member_id: str, failure: Failure) -> None:
+        self._context.check_writable(self.group_id, self.group)
+        end = self._context.known_end_offset(ledger)
+        result = settle(
+            ledger,
+            [],
+            [failure],
+            member_id=member_id,
+            high_watermark=end,
+            ack_context=self._ack_context(),
+        )
+        self._change(result.commands)
+        self._leases.serve_waiting_soon()
+
     # -- events ----------------------------------------------------------------------------
 
     def on_ends(self, key: PartitionKey) -> None:
@@ -341,6 +361,7 @@ class AckHandler:
     def drop(self, error: BrokerError) -> None:
         """Fail all waiting requests with `error` and cancel all timers."""
         self._leases.drop(error)
+        self._locks.drop()
         pending, self._pending = self._pending, []
         for each in pending:
             if each.timer is not None:

@@ -13,6 +13,8 @@ These functions read the group state and return a response or commands. They sen
 
 from collections.abc import Callable, Sequence
 
+from msgspec.structs import replace
+
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.health import Health, isolation_health
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
@@ -116,6 +118,7 @@ def describe(
         health.state,
         health.why,
         for_group(health.hint, group_id),
+        share_from_start=group.settings.share_from_start,
     )
 
 
@@ -228,6 +231,8 @@ def alter(context: CoordinatorContext, request: AlterGroupRequest, group: Group)
         GroupNotEmpty: The mode would change while the group has members.
     """
     settings = altered(group.settings, request.settings)
+    if request.share_from_start is not None:
+        settings = replace(settings, share_from_start=request.share_from_start)
     if settings.dead_letter_topic != group.settings.dead_letter_topic:
         context.check_dead_letter_topics(
             request.group_id, settings.dead_letter_topic, group.topic_names()

@@ -154,7 +154,7 @@ class GroupCoordinator:
         if not is_leaving:
             self.context.check_writable(request.group_id, group, request.topics or ())
         if request.topics:
-            self._check_dead_letter_topics(request, group)
+            self.check_dead_letter_topics(request, group)
         if request.member_epoch == JOINING:
             if group is None:
                 self._create_group(request)
@@ -293,9 +293,7 @@ class GroupCoordinator:
         settings = altered(Settings(), request.settings)
         self.context.change(request.group_id, [GroupMade(settings)])
 
-    def _check_dead_letter_topics(
-        self, request: GroupHeartbeatRequest, group: Group | None
-    ) -> None:
+    def check_dead_letter_topics(self, request: GroupHeartbeatRequest, group: Group | None) -> None:
         """Reject a new subscription if its dead-letter topics could not be created.
 
         Topics that the group already reads are always accepted. Conflicts that have appeared since

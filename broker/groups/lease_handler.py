@@ -4,7 +4,7 @@
 `broker.groups.state.lease_policy` chooses the records within a partition.
 
 - A waiting request is answered when records become available, at its deadline, or when its member
-  is removed. Each member has at most one waiting request.
+  is removed. Each member has at most one waiting request, and a share consumer one per broker.
 - No member fetches its way into a gap left by retention, so each gap is reported explicitly, at
   most once, to the next member that asks for records of that topic.
 - When one waiting request finds no records, the search is skipped for equivalent requests. Most
@@ -26,6 +26,7 @@ import msgspec
 
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
+from ringlog.broker.groups.share_locks import ShareLocks
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.holds import has_unleased_hold
@@ -239,15 +240,22 @@ class _WaitingAcquire(msgspec.Struct):
     until_ms: int
 
 
+def _asker(request: AcquireRequest) -> tuple[str, int]:
+    return request.member_id, request.broker_id
+
+
 class LeaseHandler:
     """Serves the Acquire requests of one shared-mode group."""
 
-    def __init__(self, context: CoordinatorContext, heartbeats: HeartbeatHandler) -> None:
+    def __init__(
+        self, context: CoordinatorContext, heartbeats: HeartbeatHandler, locks: ShareLocks
+    ) -> None:
+        self._locks = locks
         self._context = context
         self._group_id, self._group = heartbeats.group_id, heartbeats.group
         self._batch_sizer, self._scheduler = heartbeats.batch_sizer, LeaseScheduler()
         self._limit = IsolationLimit()
-        self._waiting: dict[str, _WaitingAcquire] = {}
+        self._waiting: dict[tuple[str, int], _WaitingAcquire] = {}
         self._gaps: dict[tuple[str, int], RangeSet] = {}
         """Retention gaps that have not been reported yet, by topic and partition."""
         self._timer: Timer | None = None
@@ -256,7 +264,7 @@ class LeaseHandler:
 
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
         """Lease records to a member, waiting if none are available."""
-        self._stop_waiting(request.member_id)
+        self._stop_waiting(request)
         self._deactivate_idle()
         member_id, runtime = request.member_id, self._context.runtime
         now_ms = runtime.monotonic_ms()
@@ -271,8 +279,10 @@ class LeaseHandler:
         if body.ranges or body.gaps or wait_ms == 0:
             self._reply(member_id, reply, body)
             return
-        timer = runtime.call_at(now_ms + wait_ms, lambda: self._stop_waiting(member_id))
-        waiter = self._waiting[member_id] = _WaitingAcquire(request, reply, timer, now_ms + wait_ms)
+        timer = runtime.call_at(now_ms + wait_ms, lambda: self._stop_waiting(request))
+        waiter = self._waiting[_asker(request)] = _WaitingAcquire(
+            request, reply, timer, now_ms + wait_ms
+        )
         self._limit_wait(waiter, holds)
         self._await_retries()
 
@@ -288,17 +298,26 @@ class LeaseHandler:
         unserved: set[object] = set()
         now_ms = self._context.runtime.monotonic_ms()
         has_suspects = self._has_suspects
-        for member_id, waiter in list(self._waiting.items()):
+        for asker, waiter in list(self._waiting.items()):
+            member_id = waiter.request.member_id
             if member_id not in members:
-                self._stop_waiting(member_id)
+                self._stop_waiting(waiter.request)
                 continue
             holds = holders.get(member_id, _NOTHING)
             is_on_break = not holds.batch and self._limit.takes_break(member_id, now_ms)
-            request_key = members[member_id].topics, waiter.request.paused, holds, is_on_break
+            request_key = (
+                members[member_id].topics,
+                waiter.request.paused,
+                waiter.request.only,
+                holds,
+                is_on_break,
+            )
             if request_key not in unserved and not self._serve(waiter, holds):
                 unserved.add(request_key)  # skip the search for equivalent requests
-            if has_suspects and member_id in self._waiting:
+            if has_suspects and asker in self._waiting:
                 self._limit_wait(waiter, holds)
+            elif has_suspects and waiter.request.only:
+                holders = self._holders()  # the member may also wait at another broker
         self._await_retries()
 
     def serve_waiting_soon(self) -> None:
@@ -324,12 +343,12 @@ class LeaseHandler:
         try:
             body = self._response(member_id, self._lease(waiter.request, holds))
         except BrokerError as error:
-            self._waiting.pop(member_id).timer.cancel()
+            self._waiting.pop(_asker(waiter.request)).timer.cancel()
             waiter.reply.fail(error)
             return True
         if not (body.ranges or body.gaps):
             return False
-        self._waiting.pop(member_id).timer.cancel()
+        self._waiting.pop(_asker(waiter.request)).timer.cancel()
         self._reply(member_id, waiter.reply, body)
         return True
 
@@ -341,6 +360,8 @@ class LeaseHandler:
         return AcquireResponse(ranges, gaps)
 
     def _reply(self, member_id: str, reply: Reply, body: AcquireResponse) -> None:
+        if self._group.membership.is_share_consumer(member_id):
+            body.lock_ms = self._group.settings.ack_timeout_ms
         body.is_isolating = bool(isolating_ledgers(self._group, member_id))
         self._context.reply_after_commit(reply, body)
 
@@ -385,7 +406,7 @@ class LeaseHandler:
         """Answer a request in time for the member's next one to make its leases overdue."""
         limit_ms = self._track_hold_up(waiter.request, holds)
         if limit_ms is not None and limit_ms < waiter.until_ms:
-            stop = partial(self._stop_waiting, waiter.request.member_id)
+            stop = partial(self._stop_waiting, waiter.request)
             waiter.timer.cancel()
             waiter.timer = self._context.runtime.call_at(limit_ms, stop)
             waiter.until_ms = limit_ms
@@ -439,6 +460,9 @@ class LeaseHandler:
                 skips_suspects=is_break,
             )
             self._context.change(self._group_id, leased)
+            if group.membership.is_share_consumer(member_id):
+                for row in leased:
+                    self._locks.restart(key, row.start, row.end)
             name = group.topics.get(key[0], "")
             found.extend(Acquired(name, *key, row.start, row.end, row.attempt) for row in leased)
             if not any(row.is_alone for row in leased):
@@ -470,7 +494,9 @@ class LeaseHandler:
 
     def _wanted_keys(self, request: AcquireRequest) -> list[PartitionKey]:
         paused = set(request.paused)
-        return [key for key in self._keys_of(request.member_id) if key not in paused]
+        only = set(request.only)
+        keys = self._keys_of(request.member_id)
+        return [key for key in keys if key not in paused and (not only or key in only)]
 
     def _eligible_partitions(self, request: AcquireRequest, holds: _Holds) -> list[PartitionKey]:
         """Return the partitions that a member may lease from.
@@ -519,11 +545,11 @@ class LeaseHandler:
         turn = self._context.rng.randrange(len(keys)) if keys else 0
         return keys[turn:] + keys[:turn]
 
-    def _stop_waiting(self, member_id: str) -> None:
-        waiter = self._waiting.pop(member_id, None)
+    def _stop_waiting(self, request: AcquireRequest) -> None:
+        waiter = self._waiting.pop(_asker(request), None)
         if waiter is not None:
             waiter.timer.cancel()
-            self._reply(member_id, waiter.reply, AcquireResponse([]))
+            self._reply(request.member_id, waiter.reply, AcquireResponse([]))
 
     def _await_retries(self) -> None:
         """Schedule `serve_waiting` for the time of the next retry."""

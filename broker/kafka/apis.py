@@ -15,6 +15,9 @@ from ringlog.broker.kafka.messages.core import (
     ProduceRequest,
 )
 from ringlog.broker.kafka.security import login
+from ringlog.broker.kafka.share import admin as share_admin
+from ringlog.broker.kafka.share import fetch as share_fetch
+from ringlog.broker.kafka.share import members as share_members
 
 
 def served_handlers(gateway: Gateway) -> Handlers:
@@ -31,6 +34,9 @@ def served_handlers(gateway: Gateway) -> Handlers:
         **classic.HANDLERS,
         **consumer.HANDLERS,
         **admin.HANDLERS,
+        **share_members.HANDLERS,
+        **share_fetch.handlers(),
+        **share_admin.HANDLERS,
         **transactions.HANDLERS,
         **acls.HANDLERS,
         **users.HANDLERS,

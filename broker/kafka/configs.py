@@ -17,8 +17,8 @@ from ringlog.broker.kafka.admin.resources import (
     DELETE,
     DOUBLE,
     GROUP,
+    GROUP_DEFAULTS,
     LONG,
-    SESSION_TIMEOUT,
     SET,
     SET_ON_TOPIC,
     STRING,
@@ -158,7 +158,7 @@ async def alter_configs(
     """Replace the settings of resources. Those that are not named return to their defaults."""
     changeable = {
         TOPIC: [name for name in _SHOWN if name not in FIXED_AT_CREATION],
-        GROUP: [SESSION_TIMEOUT],
+        GROUP: list(GROUP_DEFAULTS),
     }
     responses = []
     for resource in request.resources:

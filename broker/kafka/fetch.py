@@ -29,7 +29,7 @@ from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.gaps import with_end_marker, without_lost_flags
 from ringlog.storage.types import Buffer, LeaderEpoch
 
-_FETCH_CODES: Codes = {
+FETCH_CODES: Codes = {
     **PARTITION_CODES,
     # The Java consumer throws on a timeout code in a fetch response.
     ErrorCode.REQUEST_TIMED_OUT: Code.NOT_LEADER_OR_FOLLOWER,
@@ -37,7 +37,7 @@ _FETCH_CODES: Codes = {
 }
 
 _NOT_READY_CODES: Codes = {
-    **_FETCH_CODES,
+    **FETCH_CODES,
     ErrorCode.OFFSET_NOT_AVAILABLE: Code.OFFSET_NOT_AVAILABLE,
 }
 """The codes of ListOffsets from version 5 on (KIP-207)."""
@@ -60,7 +60,7 @@ def _check(call: Call, refused: set[str], topic: str, partition: int, epoch: int
     try:
         current = call.gateway.core.partitions.find(topic, b"", partition).leader_epoch
     except BrokerError as error:
-        return code_of(error, _FETCH_CODES)
+        return code_of(error, FETCH_CODES)
     if epoch == current:
         return Code.NONE
     return Code.FENCED_LEADER_EPOCH if epoch < current else Code.UNKNOWN_LEADER_EPOCH
@@ -258,7 +258,7 @@ def _fetched(
 ) -> kafka.PartitionData:
     partition = target.partition
     if result.error is not None:
-        return _no_records(partition, code_of(result.error, _FETCH_CODES))
+        return _no_records(partition, code_of(result.error, FETCH_CODES))
     end, records = result.high_watermark, frames[result.frame] if result.frame >= 0 else b""
     if records and call.gateway.core.site.is_handing_over(target.topic):
         return _no_records(partition, Code.NOT_LEADER_OR_FOLLOWER)
@@ -296,7 +296,7 @@ async def list_offsets(request: kafka.ListOffsetsRequest, call: Call) -> kafka.L
         results = iter((await reply).results)
     except BrokerError as error:
         results = iter([native.ListOffsetsResult(-1, -1, error.info())] * len(targets))
-    table = _NOT_READY_CODES if call.header.version >= 5 else _FETCH_CODES
+    table = _NOT_READY_CODES if call.header.version >= 5 else FETCH_CODES
     epoch_codes = iter(codes)
 
     def answer(partition: int) -> kafka.ListOffsetsPartitionResponse:
@@ -346,7 +346,7 @@ def _end_of_epoch(
     try:
         partition = call.gateway.core.partitions.find(topic, b"", row.partition)
     except BrokerError as error:
-        return kafka.EpochEndOffset(code_of(error, _FETCH_CODES), row.partition)
+        return kafka.EpochEndOffset(code_of(error, FETCH_CODES), row.partition)
     if not partition.is_ready:
         return kafka.EpochEndOffset(Code.NOT_LEADER_OR_FOLLOWER, row.partition)
     log, asked = partition.log, LeaderEpoch(row.leader_epoch)

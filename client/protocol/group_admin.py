@@ -93,6 +93,8 @@ class DescribeGroupResponse(Message):
     health: str
     why: str
     hint: str
+    share_from_start: bool = False
+    """As in `AlterGroupRequest`."""
 
 
 class AlterGroupRequest(Message):
@@ -102,6 +104,8 @@ class AlterGroupRequest(Message):
     settings: GroupSettings
     create: bool = False
     """Create the group if it does not exist. Brokers before 0.3.0 ignore this."""
+    share_from_start: bool | None = None
+    """Whether Kafka's share consumers start at the earliest offset. None leaves it unchanged."""
 
 
 class ResetPartition(Message):

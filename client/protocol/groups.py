@@ -334,6 +334,10 @@ class AcquireRequest(Message):
     """(topic UUID, partition) pairs to skip."""
     handlers: Int64 = 1
     """As in `SettleRequest`. An isolation batch may have this size despite `max_records`."""
+    only: tuple[tuple[bytes, Int64], ...] = ()
+    """If not empty, the only (topic UUID, partition) pairs to lease from."""
+    broker_id: Int64 = -1
+    """The broker that asks for a Kafka share consumer. Each may have one request waiting."""
 
 
 class Acquired(Message):
@@ -364,6 +368,8 @@ class AcquireResponse(Message):
     """Each gap is reported to one member only."""
     is_isolating: bool = False
     """Poison isolation may withhold records until the member has acknowledged all it holds."""
+    lock_ms: Int64 = 0
+    """For a Kafka share consumer, the time after which the leases expire."""
 
 
 # -- Offsets -------------------------------------------------------------------------------

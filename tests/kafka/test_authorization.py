@@ -9,7 +9,7 @@ import pytest
 
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.groups.consumer_protocol import encode_assignment, encode_subscription
-from ringlog.broker.kafka.messages import access, admin, core, groups, replicas, transactions
+from ringlog.broker.kafka.messages import access, admin, core, groups, replicas, share, transactions
 from ringlog.broker.kafka.schema import Row
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import until
@@ -43,7 +43,13 @@ def commit(name):
 
 def cases(name):
     """The topic and the group exist, and the group has an offset but no members."""
-    return topic_cases(name) + group_cases(name) + transaction_cases(name) + admin_cases(name)
+    return (
+        topic_cases(name)
+        + group_cases(name)
+        + transaction_cases(name)
+        + admin_cases(name)
+        + share_cases(name)
+    )
 
 
 def topic_cases(name):
@@ -124,6 +130,26 @@ def group_cases(name):
             groups.ConsumerGroupDescribeRequest([name]), "describe:group", Code.GROUP_ID_NOT_FOUND
         ),
         Case(groups.DeleteGroupsRequest([name]), "delete:group"),
+    ]
+
+
+def share_cases(name):
+    other = Code.GROUP_ID_NOT_FOUND  # it is not a share group
+    offsets = [share.DescribeShareGroupOffsetsRequestGroup(name)]
+    return [
+        Case(
+            share.ShareGroupHeartbeatRequest(name, "m", 0, None, [name]),
+            "read:group read:topic",
+            other,
+        ),
+        Case(share.ShareGroupDescribeRequest([name]), "describe:group", other),
+        Case(share.ShareFetchRequest(name, "m"), "read:group"),
+        Case(
+            share.ShareAcknowledgeRequest(name, "m", 1), "read:group", Code.SHARE_SESSION_NOT_FOUND
+        ),
+        Case(share.DescribeShareGroupOffsetsRequest(offsets), "describe:group"),
+        Case(share.AlterShareGroupOffsetsRequest(name), "read:group", other),
+        Case(share.DeleteShareGroupOffsetsRequest(name), "delete:group", other),
     ]
 
 

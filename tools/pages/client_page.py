@@ -429,6 +429,8 @@ def _group_settings() -> list[str]:
     ]
     for field, meaning in _fields(_node(Settings)):
         name = ast.unparse(field.target)
+        if name == "share_from_start":  # only Kafka clients have it
+            continue
         low, high = LIMITS.get(name, (0, 0))
         values = f"{low:,} to {high:,}" if high else _choice(CHOICES.get(name, ()))
         default = _shown(getattr(Settings(), name))

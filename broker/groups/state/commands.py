@@ -42,7 +42,7 @@ class Partitions(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """Partition numbers in ascending order."""
 
 
-NATIVE, CLASSIC, CONSUMER = "native", "classic", "consumer"
+NATIVE, CLASSIC, CONSUMER, SHARE = "native", "classic", "consumer", "share"
 """The protocols that members speak: ringlog's own, and Kafka's two (`consumer` is KIP-848)."""
 
 

@@ -21,6 +21,7 @@ from ringlog.broker.groups.state.commands import (
     CLASSIC,
     LEFT,
     NATIVE,
+    SHARE,
     KafkaMember,
     MemberJoined,
     MemberLeft,
@@ -76,9 +77,19 @@ class Membership:
 
     @property
     def protocol(self) -> str:
-        """The protocol that the members speak. `NATIVE` if there are none."""
+        """The protocol that the members speak. `NATIVE` if there are none.
+
+        Share consumers count as native: they hold the same leases, and can mix with native members.
+        """
         first = next(iter((self._classic or self._members).values()), None)
-        return NATIVE if first is None or first.kafka is None else first.kafka.protocol
+        if first is None or first.kafka is None or first.kafka.protocol == SHARE:
+            return NATIVE
+        return first.kafka.protocol
+
+    def is_share_consumer(self, member_id: str) -> bool:
+        """Return True if this is a member that uses Kafka's share protocol."""
+        member = self._members.get(member_id)
+        return member is not None and member.kafka is not None and member.kafka.protocol == SHARE
 
     @property
     def is_one_generation(self) -> bool:

@@ -75,6 +75,8 @@ class Settings(msgspec.Struct, frozen=True, array_like=True):
     `auto` means `<topic>.<group>.dlq`. An empty string (`None` for `Consumer`) disables dead
     letters.
     """
+    share_from_start: bool = False
+    """Whether Kafka's `share.auto.offset.reset` is `earliest`. Native members choose their own."""
 
     def __post_init__(self) -> None:
         """Raise InvalidGroup if any value is invalid."""
@@ -96,7 +98,7 @@ class Settings(msgspec.Struct, frozen=True, array_like=True):
 
     def wire(self) -> GroupSettings:
         """Return the settings as a wire message with every field set."""
-        return GroupSettings(*(getattr(self, name) for name in self.__struct_fields__))
+        return GroupSettings(*(getattr(self, name) for name in GroupSettings.__struct_fields__))
 
 
 def requested_settings(requested: GroupSettings | None) -> dict[str, object]:

@@ -1,6 +1,6 @@
 """The settings of brokers and groups under Kafka's names, and ListConfigResources.
 
-Only a group's session timeout can be changed. Any other setting may be deleted, or set to the value
+Only those in `GROUP_DEFAULTS` can be changed. Any other setting may be deleted, or set to the value
 that it has, since neither changes anything. Kafka's reassignment tool deletes some in that way.
 """
 
@@ -18,6 +18,7 @@ from ringlog.broker.kafka.groups import consumer
 from ringlog.broker.kafka.groups.coordinators import create_groups_topic, partition_of
 from ringlog.broker.kafka.messages import admin as kafka
 from ringlog.broker.kafka.metadata import nodes_of, visible_topics
+from ringlog.broker.kafka.share.members import require_share_groups
 from ringlog.broker.runtime.coroutines import Pending
 from ringlog.client.errors import ErrorCode, InvalidConfig, InvalidRequest, UnknownGroup
 from ringlog.client.network.requests import AtLeader
@@ -52,6 +53,13 @@ APPEND = 2
 SUBTRACT = 3
 
 SESSION_TIMEOUT = "consumer.session.timeout.ms"
+LOCK_DURATION = "share.record.lock.duration.ms"
+OFFSET_RESET = "share.auto.offset.reset"
+GROUP_DEFAULTS = {
+    SESSION_TIMEOUT: str(consumer.SESSION_TIMEOUT_MS),
+    LOCK_DURATION: str(Settings().ack_timeout_ms),
+    OFFSET_RESET: "latest",
+}
 
 _TOPIC_DEFAULTS = ("cleanup.policy", "retention.bytes", "retention.ms", "segment.bytes")
 """The topic settings whose default a Kafka broker has under the prefix `log.`."""
@@ -134,9 +142,9 @@ def _has_groups(call: Call) -> bool:
     return GROUPS_TOPIC in call.gateway.context.registry.view().topics
 
 
-async def _session_timeout_ms(call: Call, group_id: str) -> int:
-    """Return the session timeout of a group's KIP-848 members, which need not exist."""
-    number, stored_ms = partition_of(group_id), 0
+async def _group_values(call: Call, group_id: str) -> dict[str, str]:
+    """Return the changeable settings of a group, which need not exist."""
+    number = partition_of(group_id)
     if _has_groups(call):
         with suppress(UnknownGroup):
             request = native.DescribeGroupRequest(group_id)
@@ -144,7 +152,12 @@ async def _session_timeout_ms(call: Call, group_id: str) -> int:
                 call.as_broker(), number, request, native.DescribeGroupResponse
             )
             stored_ms = group.settings.session_timeout_ms or 0
-    return max(stored_ms, consumer.SESSION_TIMEOUT_MS)
+            return {
+                SESSION_TIMEOUT: str(max(stored_ms, consumer.SESSION_TIMEOUT_MS)),
+                LOCK_DURATION: str(group.settings.ack_timeout_ms),
+                OFFSET_RESET: "earliest" if group.share_from_start else "latest",
+            }
+    return GROUP_DEFAULTS
 
 
 async def describe_resource(call: Call, kind: int, name: str) -> list[_Entry]:
@@ -153,10 +166,12 @@ async def describe_resource(call: Call, kind: int, name: str) -> list[_Entry]:
     fixed = _fixed_values(call.gateway, kind, name)
     if kind == BROKER:
         return read_only(fixed, SET_ON_BROKER)
-    timeout_ms = await _session_timeout_ms(call, name)
-    source = DEFAULT if timeout_ms == consumer.SESSION_TIMEOUT_MS else SET_ON_GROUP
-    session = _Entry(SESSION_TIMEOUT, str(timeout_ms), config_source=source, config_type=INT)
-    return [*read_only(fixed, DEFAULT), session]
+    entries = read_only(fixed, DEFAULT)
+    for setting, value in (await _group_values(call, name)).items():
+        source = DEFAULT if value == GROUP_DEFAULTS[setting] else SET_ON_GROUP
+        value_type = STRING if setting == OFFSET_RESET else INT
+        entries.append(_Entry(setting, value, config_source=source, config_type=value_type))
+    return entries
 
 
 async def alter_resource(
@@ -169,34 +184,63 @@ async def alter_resource(
 ) -> None:
     """Apply (setting, operation, value) changes. Raises BrokerError or Refused."""
     _require(call, Operation.ALTER, kind, name)
-    fixed, timeout_ms = _fixed_values(call.gateway, kind, name), None
+    fixed = _fixed_values(call.gateway, kind, name)
+    wanted: dict[str, str | None] = {}
     for setting, operation, value in changes:
-        if (kind, setting) == (GROUP, SESSION_TIMEOUT) and operation in {SET, DELETE}:
-            timeout_ms = _parse_timeout(value) if operation == SET else 0
+        if kind == GROUP and setting in GROUP_DEFAULTS and operation in {SET, DELETE}:
+            wanted[setting] = (value or "") if operation == SET else None
         elif operation != DELETE and (operation, value) != (SET, str(fixed.get(setting))):
             raise InvalidConfig(
                 f"{setting[:200]} cannot be changed through Kafka's protocol",
-                hint=f"only {SESSION_TIMEOUT} can"
+                hint=f"only {', '.join(GROUP_DEFAULTS)} can"
                 if kind == GROUP
                 else "to change a broker, edit its configuration and restart it",
             )
-    if timeout_ms is None:
-        return
-    # A shorter timeout is that of native members, which a deletion leaves alone.
-    is_default = await _session_timeout_ms(call, name) == consumer.SESSION_TIMEOUT_MS
-    if not dry_run and (timeout_ms or not is_default):
+    if wanted:
+        await _alter_group(call, name, wanted, dry_run=dry_run)
+
+
+async def _alter_group(
+    call: Call, name: str, wanted: Mapping[str, str | None], *, dry_run: bool
+) -> None:
+    """Set each setting, or restore its default if its value is None."""
+    current = await _group_values(call, name)
+    # A shorter session timeout is that of native members, which a deletion leaves alone.
+    changes = {
+        key: value
+        for key, value in wanted.items()
+        if value is not None or current[key] != GROUP_DEFAULTS[key]
+    }
+    request = native.AlterGroupRequest(name, GroupSettings(), create=True)
+    for setting, value in changes.items():
+        if setting == SESSION_TIMEOUT:
+            limits = consumer.SESSION_TIMEOUT_MS, LIMITS["session_timeout_ms"][1]
+            request.settings.session_timeout_ms = (
+                Settings().session_timeout_ms
+                if value is None
+                else _parse_timeout(setting, value, *limits)
+            )
+        elif setting == LOCK_DURATION:
+            text = GROUP_DEFAULTS[setting] if value is None else value
+            request.settings.ack_timeout_ms = _parse_timeout(
+                setting, text, *LIMITS["ack_timeout_ms"]
+            )
+        elif value in {None, "earliest", "latest"}:
+            request.share_from_start = value == "earliest"
+        else:
+            raise InvalidConfig(f"{OFFSET_RESET} must be earliest or latest")
+    if changes and not dry_run:
+        if request.share_from_start:
+            await require_share_groups(call)
         await create_groups_topic(call)
-        settings = GroupSettings(session_timeout_ms=timeout_ms or Settings().session_timeout_ms)
-        request = native.AlterGroupRequest(name, settings, create=True)
         await _at_coordinator(call, partition_of(name), request, Done)
 
 
-def _parse_timeout(value: str | None) -> int:
-    shortest_ms, longest_ms = consumer.SESSION_TIMEOUT_MS, LIMITS["session_timeout_ms"][1]
+def _parse_timeout(setting: str, value: str, shortest_ms: int, longest_ms: int) -> int:
     with suppress(ValueError):
-        if shortest_ms <= (timeout_ms := int(value or "")) <= longest_ms:
+        if shortest_ms <= (timeout_ms := int(value)) <= longest_ms:
             return timeout_ms
-    raise InvalidConfig(f"{SESSION_TIMEOUT} must be from {shortest_ms} to {longest_ms}")
+    raise InvalidConfig(f"{setting} must be from {shortest_ms} to {longest_ms}")
 
 
 async def list_config_resources(

@@ -11,7 +11,7 @@ from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
-from ringlog.broker.groups.state.commands import CLASSIC, CONSUMER, KafkaMember
+from ringlog.broker.groups.state.commands import CLASSIC, CONSUMER, SHARE, KafkaMember
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.membership import by_topic
 from ringlog.broker.kafka.calls import Call, Handlers
@@ -47,6 +47,12 @@ def _classic_state(context: CoordinatorContext, heartbeats: HeartbeatHandler) ->
 
 def _types_of(group: Group) -> tuple[str, str]:
     """Return Kafka's group type and protocol type. The latter is empty if it never had a member."""
+    members = group.membership
+    was_share = not members and group.last_protocol in {None, (SHARE, "")}
+    if group.settings.group_mode == "shared" and (
+        was_share or any(map(members.is_share_consumer, members.members))
+    ):
+        return SHARE, SHARE
     if group.membership:
         first = next(iter(group.membership.members.values())).kafka or _NO_DETAILS
         protocol, kind = group.membership.protocol, first.protocol_type
@@ -91,6 +97,8 @@ def _listed(coordinator: GroupCoordinator, group_id: str) -> kafka.ListedGroup:
     if not group.membership:
         return kafka.ListedGroup(group_id, kind, Phase.EMPTY, group_type)
     heartbeats = coordinator.for_kafka(group_id).heartbeats
+    if group_type == SHARE:
+        return kafka.ListedGroup(group_id, kind, Phase.STABLE, SHARE)
     if group_type == CONSUMER:
         return kafka.ListedGroup(group_id, kind, heartbeats.reconciler.state.title(), CONSUMER)
     state = _classic_state(coordinator.context, heartbeats)

@@ -298,7 +298,9 @@ def _coordinator(
 ) -> kafka.Coordinator:
     failed = partial(kafka.Coordinator, key, -1, "", -1)
     if key_type not in _RESOURCES:
-        return failed(Code.INVALID_REQUEST, "ringlog has no share groups")
+        return failed(
+            Code.INVALID_REQUEST, "share groups keep their state at the group coordinator"
+        )
     try:
         call.require(Operation.DESCRIBE, _RESOURCES[key_type], key)
     except NotAuthorized as error:

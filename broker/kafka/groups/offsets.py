@@ -273,11 +273,11 @@ async def offset_fetch(request: kafka.OffsetFetchRequest, call: Call) -> kafka.O
         # A repeated group is answered once, or a small request could need gigabytes.
         asked = {row.group_id: row.topics for row in request.groups}
         groups = [
-            await _fetch(call, group_id, topics, stable=stable)
+            await committed_in(call, group_id, topics, stable=stable)
             for group_id, topics in asked.items()
         ]
         return kafka.OffsetFetchResponse(groups=groups)
-    found = await _fetch(call, request.group_id, request.topics, stable=stable)
+    found = await committed_in(call, request.group_id, request.topics, stable=stable)
     topics = [
         kafka.OffsetFetchResponseTopic(
             topic.name,
@@ -288,13 +288,14 @@ async def offset_fetch(request: kafka.OffsetFetchRequest, call: Call) -> kafka.O
     return kafka.OffsetFetchResponse(topics=topics, error_code=found.error_code)
 
 
-async def _fetch(
+async def committed_in(
     call: Call,
     group_id: str,
     asked: Sequence[kafka.OffsetFetchRequestTopic | kafka.OffsetFetchRequestTopics] | None,
     *,
     stable: bool,
 ) -> kafka.OffsetFetchResponseGroup:
+    """Return one group's offsets in the topics `asked`, or in all if that is None."""
     found: dict[str, dict[int, tuple[int, int, str]]] = {}
     code: int = Code.NONE
     unstable: set[tuple[str, int]] = set()

@@ -1,0 +1,105 @@
+"""Does for Kafka's share consumers what a native client does for its own leases.
+
+A native client times out its records and names the attempt that failed. A share consumer does
+neither. Deadlines are not stored, so a new coordinator gives every lease a full `ack_timeout_ms`.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from ringlog.broker.groups.state.acks import GROUP_BACKOFF
+from ringlog.broker.groups.state.assignors import PartitionKey
+from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.groups.state.spans import Spans
+from ringlog.broker.runtime.interface import Runtime, Timer
+from ringlog.client.errors import BrokerError, FencedMember
+from ringlog.client.group.offset_ranges import pairs
+from ringlog.client.protocol.groups import ACK_TIMEOUT, RELEASED, Failure, SettlePartition
+
+CHECK_INTERVAL_MS = 100
+EXPIRED = "its lock expired before it was acknowledged"
+
+
+class ShareLocks:
+    """Expires the leases of one group's share consumers."""
+
+    def __init__(
+        self, runtime: Runtime, group: Group, fail: Callable[[Ledger, str, Failure], None]
+    ) -> None:
+        """`fail` applies a failure in the name of a member."""
+        self._runtime = runtime
+        self._group = group
+        self._fail = fail
+        self._deadlines: dict[PartitionKey, Spans[int]] = {}
+        self._timer: Timer | None = None
+        if any(map(group.membership.is_share_consumer, group.membership.members)):
+            self._check_later()
+
+    def restart(self, key: PartitionKey, start: int, end: int) -> None:
+        """Note a new lease, which gets its deadline at the next check."""
+        if key in self._deadlines:
+            self._deadlines[key].cut(start, end)
+        self._check_later()
+
+    def drop(self) -> None:
+        """Cancel the timer."""
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def _check_later(self) -> None:
+        if self._timer is None:
+            due_ms = self._runtime.monotonic_ms() + CHECK_INTERVAL_MS
+            self._timer = self._runtime.call_at(due_ms, self._check)
+
+    def _check(self) -> None:
+        self._timer = None
+        now_ms = self._runtime.monotonic_ms()
+        before = self._deadlines
+        self._deadlines = {}
+        expired = []
+        for key, ledger in self._group.active.items():
+            for start, end, lease in ledger.leases:
+                if not self._group.membership.is_share_consumer(lease.member_id):
+                    continue
+                deadlines = self._deadlines.setdefault(key, Spans())
+                deadlines.put(start, end, now_ms + self._group.settings.ack_timeout_ms)
+                for first, last, due_ms in before[key].within(start, end) if key in before else ():
+                    deadlines.put(first, last, due_ms)
+                    if due_ms <= now_ms:
+                        failure = Failure(
+                            first, last, ACK_TIMEOUT, GROUP_BACKOFF, EXPIRED, lease.attempt
+                        )
+                        expired.append((ledger, lease.member_id, failure))
+        if self._deadlines:
+            self._check_later()
+        with suppress(BrokerError):  # if the append fails, the next check tries again
+            for ledger, member_id, failure in expired:
+                self._fail(ledger, member_id, failure)
+
+
+def with_attempts(ledger: Ledger, member_id: str, row: SettlePartition) -> SettlePartition:
+    """Return a share consumer's row with the attempt numbers of its leases.
+
+    Raises FencedMember unless it holds every record, except those returned unprocessed.
+    """
+
+    def held(start: int, end: int) -> list[tuple[int, int, int]]:
+        leases = ledger.leases.within(start, end)
+        return [(low, high, one.attempt) for low, high, one in leases if one.member_id == member_id]
+
+    processed = [(one.start, one.end) for one in row.failed if one.kind != RELEASED]
+    for start, end in (*pairs(row.acked), *processed):
+        if sum(last - first for first, last, _ in held(start, end)) != end - start:
+            raise FencedMember(
+                f"member {member_id} does not hold the lock on offsets {start} to {end - 1}",
+                hint="acknowledge each record once, before its lock expires",
+            )
+    failed = [
+        replace(one, start=first, end=last, attempt=attempt)
+        for one in row.failed
+        for first, last, attempt in held(one.start, one.end)
+    ]
+    return replace(row, failed=failed)
