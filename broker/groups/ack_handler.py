@@ -20,7 +20,12 @@ import msgspec
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.lease_handler import LeaseHandler, isolating_ledgers
-from ringlog.broker.groups.share_locks import ShareLocks, with_attempts
+from ringlog.broker.groups.share_locks import (
+    ShareLocks,
+    expire,
+    has_finished_leaving,
+    with_attempts,
+)
 from ringlog.broker.groups.state.acks import AckContext, acknowledged_end, first_unleased, settle
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import Command, ParkingStarted
@@ -119,6 +124,8 @@ class AckHandler:
             self._heartbeats.check(request.member_id, request.member_epoch)
             rows = request.partitions if pending.timer is None else self._overtaken_rows(request)
             results = [self._settle_one(request, row) for row in rows]
+            if has_finished_leaving(self.group, request.member_id):
+                self._heartbeats.remove_member(request.member_id)
             self._context.reply_after_commit(pending.reply, SettleResponse(results))
         except BrokerError as error:
             pending.reply.fail(error)
@@ -305,16 +312,9 @@ class AckHandler:
 
     def _expire(self, ledger: Ledger, member_id: str, failure: Failure) -> None:
         self._context.check_writable(self.group_id, self.group)
-        end = self._context.known_end_offset(ledger)
-        result = settle(
-            ledger,
-            [],
-            [failure],
-            member_id=member_id,
-            high_watermark=end,
-            ack_context=self._ack_context(),
-        )
-        self._change(result.commands)
+        self._change(expire(ledger, member_id, failure, self._ack_context()))
+        if has_finished_leaving(self.group, member_id):
+            self._heartbeats.remove_member(member_id)
         self._leases.serve_waiting_soon()
 
     # -- events ----------------------------------------------------------------------------

@@ -6,6 +6,9 @@ and starts counting their attempts anew.
 """
 
 from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+
+from msgspec.structs import replace
 
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.coordinator import GroupCoordinator
@@ -45,7 +48,13 @@ def export_groups(
         names = {*group.first_seen, *group.topic_names()} & topics.keys()
         if group.is_mirrored:
             imported[group_id] = all(map(is_mirrored, names))
-        settings, count = group.settings.wire(), len(rows)
+        count = len(rows)
+        progress = partial(
+            GroupProgress,
+            group_id,
+            group.settings.wire(),
+            share_from_start=group.settings.share_from_start,
+        )
         for name in filter(is_mirrored, names):
             for number in range(topics[name].partitions):
                 key = (topics[name].topic_uuid, number)
@@ -55,13 +64,11 @@ def export_groups(
                 # An explicit commit can pass records whose dead letters are not stored yet.
                 offset = min([max(0, ledger.committed), *ledger.parking.flat()[:1]])
                 settled = ledger.settled.flat()[: 2 * MAX_RANGES]
-                rows.append(
-                    GroupProgress(group_id, settings, name, *key, offset, ledger.metadata, settled)
-                )
+                rows.append(progress(name, key[0], number, offset, ledger.metadata, settled))
         # Without topics, a group may be one that each site runs by itself, such as Kafka Connect's.
         is_shared = group.is_mirrored or not (group.membership or group.settings == Settings())
         if len(rows) == count and (any(map(is_mirrored, names)) if names else is_shared):
-            rows.append(GroupProgress(group_id, settings, "", b"", 0, 0, "", []))
+            rows.append(progress("", b"", 0, 0, "", []))
         if group.has_transactions and len(rows) > count:
             transactional[group_id] = bool(group.held)
     recorded = context.groups.deletions
@@ -130,10 +137,7 @@ def load_group(
                 f"group {row.group_id!r} has members that already read these topics here",
                 hint="stop them if the group should get the source's offsets",
             )
-        if (
-            not group.membership
-            and (new := altered(group.settings, row.settings)) != group.settings
-        ):
+        if not group.membership and (new := _settings_of(row, group.settings)) != group.settings:
             context.change(row.group_id, [GroupAltered(new)])
         if group.empty_since_ms is not None and now_ms - group.empty_since_ms > KEEP_ALIVE_MS:
             context.change(row.group_id, [GroupEmptied(now_ms)])
@@ -170,9 +174,16 @@ def _store_progress(
         heartbeats.change_ledgers(commands, [key])
 
 
+def _settings_of(row: GroupProgress, defaults: Settings) -> Settings:
+    settings = altered(defaults, row.settings)
+    if row.share_from_start is None:
+        return settings
+    return replace(settings, share_from_start=row.share_from_start)
+
+
 def _group_changes(group: Group, row: GroupProgress, now_ms: int) -> list[Command]:
     # The mode cannot change under Kafka members, which stay until their next heartbeat.
-    settings = group.settings if group.membership else altered(Settings(), row.settings)
+    settings = group.settings if group.membership else _settings_of(row, Settings())
     commands: list[Command] = []
     if settings != group.settings or not group.is_mirrored:
         commands.append(GroupMade(settings, is_mirrored=True))

@@ -9,9 +9,11 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from ringlog.broker.groups.state.acks import GROUP_BACKOFF
+from ringlog.broker.groups.state.acks import GROUP_BACKOFF, AckContext, count_attempt, settle
 from ringlog.broker.groups.state.assignors import PartitionKey
+from ringlog.broker.groups.state.commands import AnyLedgerCommand, LetGo
 from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.lease_policy import FINAL_CHECK_REASON, needs_final_check
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.state.spans import Spans
 from ringlog.broker.runtime.interface import Runtime, Timer
@@ -78,6 +80,51 @@ class ShareLocks:
         with suppress(BrokerError):  # if the append fails, the next check tries again
             for ledger, member_id, failure in expired:
                 self._fail(ledger, member_id, failure)
+
+
+def expire(
+    ledger: Ledger, member_id: str, failure: Failure, ack_context: AckContext
+) -> list[AnyLedgerCommand]:
+    """Return the commands for an expired lock.
+
+    As in Kafka, each of its records is charged an attempt. But one record that crashes or hangs its
+    consumer expires the locks of hundreds. So their last attempt is a final check (see
+    `poison_isolation`), and only a lock that expires in that check can dead-letter a record.
+    """
+    start = failure.start
+    end = failure.end
+    lease = ledger.leases.get(start)
+    is_identified = lease is not None and lease.is_alone and needs_final_check(ledger, start)
+    if is_identified or failure.attempt + 1 < ack_context.settings.max_attempts:
+        return settle(
+            ledger, [], [failure], member_id=member_id, high_watermark=end, ack_context=ack_context
+        ).commands
+    retry = count_attempt(
+        ledger,
+        start,
+        end,
+        FINAL_CHECK_REASON,
+        member_id=member_id,
+        ack_context=ack_context,
+        may_dead_letter=False,
+    )
+    # This makes the records suspects. It names no member, whose other locks are still valid.
+    return [retry, LetGo(ledger.topic_uuid, ledger.partition, "", end)]
+
+
+def holds_locks(group: Group, member_id: str) -> bool:
+    """Return True if a member has any lease."""
+    leases = (lease for ledger in group.active.values() for _, _, lease in ledger.leases)
+    return any(lease.member_id == member_id for lease in leases)
+
+
+def has_finished_leaving(group: Group, member_id: str) -> bool:
+    """Return True for a share consumer that only stayed for its locks, and has none left."""
+    return (
+        group.membership.is_share_consumer(member_id)
+        and not group.membership.members[member_id].topics
+        and not holds_locks(group, member_id)
+    )
 
 
 def with_attempts(ledger: Ledger, member_id: str, row: SettlePartition) -> SettlePartition:

@@ -614,7 +614,7 @@ class Admin(NotCopyable):
             dry_run: Only count the dead letters that would be redriven.
             on_progress: Called with (dead letters examined, total dead letters).
             only_this_group: Make other groups skip the records. Consumers without a group still
-                receive them, as do Kafka clients.
+                receive them, as do Kafka clients outside share groups.
 
         Raises:
             GroupTaken: Another redrive is running, or was killed less than 30 s ago.

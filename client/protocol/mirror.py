@@ -308,6 +308,8 @@ class GroupProgress(Message):
     metadata: str
     settled: list[Int64]
     """The first flat finished ranges above `offset`."""
+    share_from_start: bool | None = None
+    """As in `AlterGroupRequest`."""
 
 
 class ExportGroupsRequest(Message):

@@ -244,7 +244,7 @@ def group_differences(
 
 def _progress(rows: Sequence[GroupProgress]) -> set[object]:
     offsets = ((r.topic, r.partition, r.offset, r.metadata, *r.settled) for r in rows if r.topic)
-    return {*offsets, *(astuple(row.settings) for row in rows)}
+    return {*offsets, *((*astuple(row.settings), bool(row.share_from_start)) for row in rows)}
 
 
 def _export(

@@ -193,7 +193,7 @@ def _print_dead_letters(letters: list[DeadLetter]) -> None:
     "--only-this-group",
     is_flag=True,
     help="Make other groups skip the records. Consumers without a group still receive them, as do "
-    "Kafka clients.",
+    "Kafka clients outside share groups.",
 )
 @bootstrap_option
 def redrive(

@@ -1,7 +1,8 @@
 """ShareFetch: apply the acks, lease records at the coordinator, and read them here.
 
 Leases count records, but a response is limited in bytes. What is leased and not sent goes back
-without counting an attempt. Batches without records, such as aborted ones, are finished here.
+without counting an attempt. Batches without records, such as aborted ones, are finished here,
+and so are those that were redriven for another group.
 """
 
 from collections import defaultdict, deque
@@ -33,7 +34,10 @@ from ringlog.client.errors import BrokerError, error_from
 from ringlog.client.group.offset_ranges import merged
 from ringlog.client.protocol import groups as native
 from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
+from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.records.codec import decode_records
+from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, only_group
 from ringlog.storage.types import Buffer
 
 MAX_WAIT_MS = 5_000
@@ -144,7 +148,8 @@ async def _deliver(
             while left and room_bytes > 0 and call.client.is_open and not session.is_closed:
                 if not (data := await _read(call, left[0], min(room_bytes, READ_BYTES))):
                     break
-                room_bytes -= _take(data, left, row, rest)
+                skipped = await _for_other_groups(call, data, session.group_id, left[-1].end)
+                room_bytes -= _take(data, skipped, left, row, rest)
         # Clients ignore the records of a row with an error. The coordinator skips deleted records.
         if not row.acquired and outcome.code != Code.OFFSET_OUT_OF_RANGE:
             row.outcome = outcome
@@ -166,8 +171,29 @@ async def _read(call: Call, lease: native.Acquired, most_bytes: int) -> Buffer:
     return reply.frames[result.frame] if result.frame >= 0 else b""
 
 
+async def _for_other_groups(call: Call, data: Buffer, group_id: str, end: int) -> set[int]:
+    """Return the base offsets, below `end`, of the batches that are for another group only."""
+    found = set()
+    for position, header in iter_batches(data):
+        if header.base_offset >= end:
+            break
+        if header.producer_epoch == ONE_GROUP_EPOCH:
+            with suppress(StorageError):  # the client reports a batch that cannot be decoded
+                records = await call.on_worker(partial(decode_records, data, position))
+                if records and only_group(header, records[0].headers) not in {
+                    None,
+                    group_id.encode(),
+                }:
+                    found.add(header.base_offset)
+    return found
+
+
 def _take(
-    data: Buffer, left: deque[native.Acquired], row: _Partition, rest: native.SettlePartition
+    data: Buffer,
+    skipped: set[int],
+    left: deque[native.Acquired],
+    row: _Partition,
+    rest: native.SettlePartition,
 ) -> int:
     """Move the leases that `data` covers to `row`, or gaps to `rest`. Return the bytes added."""
     added_bytes = 0
@@ -178,7 +204,7 @@ def _take(
             end = min(lease.end, header.next_offset)
             if end < lease.end:
                 left.appendleft(replace(lease, start=end))
-            if header.is_empty:
+            if header.is_empty or header.base_offset in skipped:
                 rest.acked += (start, end)
                 if header.is_lost:
                     rest.lost += ((start, end),)

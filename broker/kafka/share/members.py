@@ -6,6 +6,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from ringlog.broker.groups.coordinator import GroupCoordinator
+from ringlog.broker.groups.share_locks import holds_locks
 from ringlog.broker.groups.state.commands import SHARE, GroupAltered, KafkaMember, MemberJoined
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.membership import FIRST_EPOCH
@@ -33,7 +34,7 @@ from ringlog.registry.features import SHARE_GROUPS
 from ringlog.storage.errors import StorageError
 
 WAIT_MS = 500
-"""How long a join waits for the offsets of leaders, and a leave for the last acks."""
+"""How long a join waits for the offsets of leaders."""
 POLL_MS = 20
 
 Request = kafka.ShareGroupHeartbeatRequest
@@ -89,8 +90,14 @@ async def _heartbeat(request: Request, call: Call) -> Response:
         heartbeats = handlers_for_member(coordinator, group_id).heartbeats
         member, _ = find_member(heartbeats.group, SHARE, member_id, None)
         if request.member_epoch == native.LEAVING:
-            await _leave(call, group_id, member_id)
-            return Response(member_id=member_id, member_epoch=native.LEAVING)
+            if holds_locks(heartbeats.group, member_id):
+                # Its last acks travel through the leaders, and may arrive later. It stays without
+                # a subscription, and `AckHandler` removes it when its last lock ends.
+                _put_member(coordinator, call, request, topics=())
+            else:
+                heartbeats.remove_member(member_id)
+            left = Response(member_id=member_id, member_epoch=native.LEAVING)
+            return await after_commit(coordinator.context, left)
         heartbeats.check(member_id, request.member_epoch)
         if request.subscribed_topic_names is None:
             topics = member.topics
@@ -117,22 +124,6 @@ async def _heartbeat(request: Request, call: Call) -> Response:
         assignment=kafka.ShareGroupHeartbeatResponseAssignment(rows),
     )
     return await after_commit(coordinator.context, response)
-
-
-async def _leave(call: Call, group_id: str, member_id: str) -> None:
-    """Remove a member, after a short wait for the last acks, which travel through the leaders."""
-    clock = call.gateway.context.runtime.monotonic_ms
-    until_ms = clock() + WAIT_MS
-    while True:
-        coordinator = coordinator_of(call, group_id)
-        heartbeats = handlers_for_member(coordinator, group_id).heartbeats
-        leases = (lease for one in heartbeats.group.active.values() for *_, lease in one.leases)
-        if clock() >= until_ms or all(lease.member_id != member_id for lease in leases):
-            break
-        await call.sleep_until(clock() + POLL_MS)
-    if member_id in heartbeats.group.membership:
-        heartbeats.remove_member(member_id)
-    await after_commit(coordinator.context, None)
 
 
 def _put_member(
