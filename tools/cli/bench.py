@@ -625,6 +625,40 @@ def _transactions(data_dir: Path | None, logs: Path | None, records: int, **size
     return Outcome(figures, tables, rates.notes)
 
 
+@scenario(
+    "share-groups",
+    _records(200_000),
+    _count("--consumers", 4, "Share consumers, each in a thread.", 64),
+    _count("--poll-records", 500, "The consumers' max.poll.records.", 10_000),
+    _logs,
+    _warm_up,
+    _runs,
+)
+def _share_groups(data_dir: Path | None, logs: Path | None, records: int, **sizes: int) -> Outcome:
+    """Measure Kafka's share consumers, beside a Kafka that flushes.
+
+    They accept a backlog of log lines in 6 partitions. Kafka is skipped unless `bench peers
+    --install` has downloaded it.
+    """
+    require_extra("this benchmark", "bench", "confluent_kafka")
+    from ringlog.tools.bench.peers import share_groups
+
+    brokers, _ = _present(peer_brokers.SHARING)
+    consumers = sizes.pop("consumers")
+    poll_records = sizes.pop("poll_records")
+    with entrant.entered(data_dir, brokers, samples.real(records, logs), **sizes) as (_, entrants):
+        rates = of_comparisons(
+            share_groups.measure(entrants, consumers, poll_records, sizes["runs"])
+        )
+    peaks = {one.broker.name: one.figures.peak_rss_bytes for one in entrants}
+    memory = Table(
+        "Resident memory", ("", "MiB at peak"), [(name, _mib(peaks[name])) for name in peaks]
+    )
+    warm_ups = [warm_up for one in entrants for warm_up in one.warm_ups]
+    figures = {"rates": rates.figures, "peak_rss_bytes": peaks, "warm_ups": warm_ups}
+    return Outcome(figures, [*rates.tables, memory], [*rates.notes, *map(str, warm_ups)])
+
+
 @scenario("delivery", _count("--records", 150, "Records for each case."), _partitions(500, 10_000))
 def _delivery(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure what it takes to deliver single records to a group.

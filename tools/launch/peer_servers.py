@@ -226,6 +226,7 @@ def kafka(
     java: Sequence[str] = FULL_SPEED_JAVA,
     node: int = 1,
     controller_port: int | None = None,
+    share_groups: bool = False,
 ) -> Server:
     """Format `folder` for a Kafka node, and return the server without starting it.
 
@@ -252,11 +253,15 @@ def kafka(
         "transaction.state.log.num.partitions": 1,
         "transaction.state.log.replication.factor": 1,
         "transaction.state.log.min.isr": 1,
+        "share.coordinator.state.topic.num.partitions": 1,
+        "share.coordinator.state.topic.replication.factor": 1,
+        "share.coordinator.state.topic.min.isr": 1,
     }
     file = write_settings(folder.absolute() / "server.properties", {**defaults, **(settings or {})})
     jars = ("-cp", kafka_class_path())
     formatting = ("kafka.tools.StorageTool", "format", "-t", "ringlogTestClusterId0A", "-c", file)
-    run(*QUICK_JAVA, *jars, *formatting)
+    features = ["--feature", "share.version=1"] if share_groups else []
+    run(*QUICK_JAVA, *jars, *formatting, *features)
     return Server(folder, [*java, *jars, "kafka.Kafka", file], port)
 
 
