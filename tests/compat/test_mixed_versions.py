@@ -30,6 +30,8 @@ from tests.fixtures.clusters import LONG_SESSION, status_of, wait_for_brokers
 from tests.fixtures.replicated_cluster import make_topic, wait_until_in_sync
 from tests.journal import test_real_files as journal_files
 from tests.kafka import clients as kafka
+from tests.kafka import share
+from tests.kafka.wire import KafkaBroker
 from tests.metrics.scraping import get
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(400)]
@@ -448,3 +450,27 @@ def test_a_release_refuses_a_journal_until_it_is_replayed(release, replayed_by, 
             assert [record.value for record in consumer.replay("t")] == journal_files.VALUES
     finally:
         old.stop()
+
+
+@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
+def test_a_release_reads_groups_until_a_share_consumer_joins(release, tmp_path):
+    with KafkaBroker(tmp_path) as new, new.wire() as wire, Admin(new.address) as admin:
+        new.create_topic("t")
+        share.fill(wire, 3)
+        share.configure(wire, start="latest", lock_ms=7_000)
+        admin.alter_group("g", group_mode="shared")
+        with Consumer("t", bootstrap_servers=new.address, group_id="g") as consumer:
+            consumer.run(id, until_end=True)
+        settings = admin.describe_group("g").settings
+    old = BrokerProcess(tmp_path, name="data", program=python(release, RUN_CLI))
+    old.start()
+    try:
+        with Admin(old.address) as admin:
+            group = admin.describe_group("g")
+        assert (group.settings, group.partitions[0].committed) == (settings, 3)
+    finally:
+        old.stop()
+    with KafkaBroker(tmp_path) as new, new.wire() as wire:
+        share.ShareMember(wire)
+    with pytest.raises(BrokerFailed, match="written by a newer ringlog"):
+        old.start()

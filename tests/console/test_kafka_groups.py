@@ -1,6 +1,9 @@
 """The console's pages for a group of Kafka clients, whose id may be any text."""
 
+import pytest
+
 from tests.fixtures.console import console_for
+from tests.kafka import share
 from tests.kafka.members import await_coordinator, commit, offsets
 from tests.kafka.wire import KafkaBroker, batch
 
@@ -20,3 +23,13 @@ def test_a_kafka_group_can_be_shown_reset_and_deleted(tmp_path, browser_for):
             assert offsets(wire, GROUP) == {0: 3}
             assert "Deleted group" in page.follow("Delete").submit(confirm=GROUP).text
             assert offsets(wire, GROUP) == {}
+
+
+@pytest.mark.full
+def test_a_share_group_shows_its_member_and_mode(tmp_path, browser_for):
+    with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
+        broker.create_topic("t")
+        member = share.leave_one_unfinished(wire)
+        with console_for(broker.address) as url, browser_for(url) as browser:
+            page = browser.wait_for("/groups/g", member.member_id[:8])
+            assert "shared" in page.text

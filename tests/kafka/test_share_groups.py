@@ -1,112 +1,229 @@
-"""Kafka's share consumers on a group in shared mode."""
+"""Share groups together with ringlog's other features. See also `test_share_behaviour`."""
 
-import confluent_kafka as ck
+import json
+
 import pytest
 
 from ringlog.broker.kafka.errors import Code
-from ringlog.broker.kafka.messages import admin, share
+from ringlog.broker.kafka.messages import share
+from ringlog.broker.kafka.share import sessions
+from ringlog.client import Admin, Consumer
+from ringlog.storage.types import Quota
+from ringlog.tools.bench.peers import brokers
+from ringlog.tools.cli import main
+from tests.fixtures import gaps
+from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import until
-from tests.kafka.clients import consume, produce
+from tests.kafka.secured import SecuredKafkaBroker
+from tests.kafka.share import (
+    REJECT,
+    ShareMember,
+    configure,
+    drain,
+    fill,
+    leave_one_unfinished,
+    offset_reset,
+    start_offset,
+)
 from tests.kafka.test_authorization import ask, codes_in
-from tests.kafka.wire import KafkaBroker
+from tests.kafka.wire import KafkaBroker, batch
+from tests.metrics.scraping import scrape_when
 
 pytestmark = pytest.mark.full
 
 
-def prepare(broker, lock_ms):
-    produce(broker.kafka, [{"value": b"%d" % n, "partition": 0} for n in range(3)])
-    values = {"share.auto.offset.reset": "earliest", "share.record.lock.duration.ms": str(lock_ms)}
-    rows = [admin.IncrementalAlterConfigsRequestAlterableConfig(k, 0, v) for k, v in values.items()]
-    group = admin.IncrementalAlterConfigsRequestAlterConfigsResource(32, "g", rows)
-    with broker.wire() as wire:
-        assert not codes_in(ask(wire, admin.IncrementalAlterConfigsRequest([group])))
+@pytest.fixture
+def wire(broker):
+    """A connection to a broker with three records, which the group `g` is to read."""
+    with broker.wire() as connection:
+        fill(connection, 3)
+        configure(connection)
+        yield connection
 
 
-def start_offset(wire):
-    request = share.DescribeShareGroupOffsetsRequest(
-        [share.DescribeShareGroupOffsetsRequestGroup("g")]
-    )
-    topics = ask(wire, request).groups[0].topics
-    return topics[0].partitions[0].start_offset if topics else None
+@pytest.fixture
+def admin(broker):
+    with Admin(broker.address) as client:
+        yield client
 
 
-def test_accept_release_reject_and_reset(broker):
-    prepare(broker, 30_000)
-    settings = {
-        "bootstrap.servers": broker.kafka,
-        "group.id": "g",
-        "share.acknowledgement.mode": "explicit",
-    }
-    failures = {(1, 1): ck.AcknowledgeType.RELEASE, (2, 1): ck.AcknowledgeType.REJECT}
-    seen = []
-    with broker.wire() as wire:
-        with ck.ShareConsumer(settings) as consumer:
-            consumer.subscribe(["t"])
-
-            def work():
-                for record in consumer.poll(0.2):
-                    seen.append((record.offset(), record.delivery_count()))
-                    consumer.acknowledge(record, failures.get(seen[-1], ck.AcknowledgeType.ACCEPT))
-                assert not any(consumer.commit_sync().values())
-                return start_offset(wire) == 3
-
-            until(work)
-            assert len(ask(wire, share.ShareGroupDescribeRequest(["g"])).groups[0].members) == 1
-        assert seen == [(0, 1), (1, 1), (2, 1), (1, 2)]
-        assert [one.value() for one in consume(broker.kafka, 1, "t.g.dlq")] == [b"2"]
-        topic = share.AlterShareGroupOffsetsRequestTopic(
-            "t", [share.AlterShareGroupOffsetsRequestPartition(0, 1)]
-        )
-        until(lambda: not codes_in(ask(wire, share.AlterShareGroupOffsetsRequest("g", [topic]))))
-        assert start_offset(wire) == 1
-        ask(
-            wire,
-            share.DeleteShareGroupOffsetsRequest(
-                "g", [share.DeleteShareGroupOffsetsRequestTopic("t")]
-            ),
-        )
-        assert start_offset(wire) is None
-
-
-def test_locks_expire_after_a_restart_and_bad_acks_lose_nothing(tmp_path):
-    def fetch():
-        ask(wire, join)
-        topics = [share.FetchTopic(uuid, [share.FetchPartition(0)])]
-        response = ask(
-            wire, share.ShareFetchRequest("g", "m", 0, 200, max_records=9, topics=topics)
-        )
-        got.extend(
-            one.delivery_count
-            for one in response.responses[0].partitions[0].acquired_records
-            if one.first_offset == 0
-        )
-        return got
-
-    def accept(epoch, last):
-        row = share.AcknowledgePartition(
-            0, [share.ShareAcknowledgeRequestAcknowledgementBatch(0, last, [1])]
-        )
-        return codes_in(
-            ask(
-                wire,
-                share.ShareAcknowledgeRequest(
-                    "g", "m", epoch, [share.AcknowledgeTopic(uuid, [row])]
-                ),
-            )
-        )
-
-    got = []
-    join = share.ShareGroupHeartbeatRequest("g", "m", 0, None, ["t"])
+def test_locks_and_delivery_counts_survive_a_restart(tmp_path):
     with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
         broker.create_topic("t")
-        prepare(broker, 2_000)
-        uuid = ask(wire, join).assignment.topic_partitions[0].topic_id
-        until(fetch)
-        assert accept(7, 0) == {Code.INVALID_SHARE_SESSION_EPOCH}
-        assert accept(1, 3) == {Code.INVALID_RECORD_STATE}
+        fill(wire, 1)
+        configure(wire, lock_ms=2_000)
+        member = ShareMember(wire)
+        assert member.take(1) == [(0, 1)]
+    with KafkaBroker(tmp_path) as broker, broker.wire() as member.wire:
+        assert member.ack(0) == {Code.SHARE_SESSION_NOT_FOUND}
+        assert ShareMember(member.wire).take(1) == [(0, 2)]
+
+
+def test_offsets_are_reset_and_deleted_once_the_group_is_empty(wire):
+    row = share.AlterShareGroupOffsetsRequestPartition(0, 1)
+    reset = share.AlterShareGroupOffsetsRequest(
+        "g", [share.AlterShareGroupOffsetsRequestTopic("t", [row])]
+    )
+    delete = share.DeleteShareGroupOffsetsRequest(
+        "g", [share.DeleteShareGroupOffsetsRequestTopic("t")]
+    )
+    member = ShareMember(wire)
+    assert codes_in(ask(wire, reset)) == codes_in(ask(wire, delete)) == {Code.NON_EMPTY_GROUP}
+    member.leave()
+    assert not codes_in(ask(wire, reset))
+    assert start_offset(wire) == 1
+    assert not codes_in(ask(wire, delete))
+    assert start_offset(wire) is None
+
+
+@pytest.mark.parametrize("max_attempts", [1, 3])
+def test_expired_locks_dead_letter_only_the_poison_record(wire, admin, max_attempts):
+    admin.alter_group("g", max_attempts=max_attempts, retry_backoff_ms=0, ack_timeout_ms=1_000)
+    member = ShareMember(wire)
+
+    def work():
+        offsets = [offset for offset, _ in member.fetch()]
+        if 1 not in offsets:
+            for offset in offsets:
+                member.ack(offset)
+        return start_offset(wire) == 3
+
+    until(work)
+    assert [one.offset for one in admin.list_dead_letters("t", "g")] == [1]
+
+
+def test_a_member_that_has_left_is_removed_when_its_locks_expire(wire, admin):
+    configure(wire, lock_ms=500)
+    member = ShareMember(wire)
+    member.take(3)
+    member.leave()
+    until(lambda: not admin.describe_group("g").members, timeout_s=20)
+    assert ShareMember(wire).take(3) == [(0, 2), (1, 2), (2, 2)]
+
+
+def test_compacted_offsets_are_finished(tmp_path):
     with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
-        assert accept(2, 0) == {Code.SHARE_SESSION_NOT_FOUND}
-        until(lambda: fetch() == [1, 2])
-        assert not accept(1, 0)
-        assert accept(2, 0) == {Code.INVALID_RECORD_STATE}
-        assert start_offset(wire) == 1
+        gaps.create(broker.address)
+        gaps.compact(broker.address)
+        configure(wire)
+        assert drain(broker.kafka, wire, gaps.END) == [(at, 1) for at in gaps.KEPT]
+
+
+def test_damaged_offsets_are_counted_as_lost(tmp_path):
+    with gaps.repaired(tmp_path, KafkaBroker) as broker, broker.wire() as wire:
+        configure(wire)
+        assert drain(broker.kafka, wire, gaps.END) == [(at, 1) for at in gaps.UNDAMAGED]
+        assert gaps.finished(broker.address).lost == gaps.END - len(gaps.UNDAMAGED)
+
+
+def test_a_native_member_shares_the_records(broker, wire, admin):
+    member = ShareMember(wire)
+    assert until(lambda: member.fetch(max_records=1)) == [(0, 1)]
+    with Consumer("t", bootstrap_servers=broker.address, group_id="g") as native:
+        records = until(lambda: native.poll(1))
+        assert [one.offset for one in records] == [1, 2]
+        assert member.ack(1) == {Code.INVALID_RECORD_STATE}
+        late = ShareMember(wire)
+        assert late.fetch() == []
+        assert len(admin.describe_group("g").members) == 3
+        native.ack(records[0])
+        native.nack(records[1], delay_ms=2_000)
+    assert late.take(1) == [(2, 2)]
+    assert not late.ack(2) | member.ack(0)
+    assert start_offset(wire) == 3
+
+
+@pytest.mark.parametrize("only_this_group", [False, True])
+def test_a_rejected_record_is_redriven(broker, wire, admin, only_this_group):
+    drain(broker.kafka, wire, 3, failures={(1, 1): REJECT})
+    assert admin.redrive("t", "g", only_this_group=only_this_group).redriven == 1
+    assert drain(broker.kafka, wire, 4) == [(3, 1)]
+    configure(wire, "other")
+    assert len(drain(broker.kafka, wire, 4, "other")) == (3 if only_this_group else 4)
+
+
+@pytest.mark.parametrize("limit", ["MAX_SESSIONS", "MAX_PARTITIONS"])
+def test_an_evicted_session_keeps_its_locks(wire, monkeypatch, limit):
+    monkeypatch.setattr(sessions, limit, 2)
+    busy, idle, new = (ShareMember(wire) for _ in range(3))
+    busy.fetch(max_records=0)
+    idle.take(3)
+    assert busy.fetch() == new.fetch() == busy.fetch() == []
+    assert idle.ack(0, 2) == {Code.SHARE_SESSION_NOT_FOUND}
+    idle.epoch = 0
+    assert idle.fetch() == []
+    assert not idle.ack(0, 2)
+    assert start_offset(wire) == 3
+
+
+def test_a_recreated_topic_is_read_anew_and_a_deleted_group_loses_its_setting(broker, wire, admin):
+    old = ShareMember(wire)
+    old.take(3)
+    admin.delete_topic("t")
+    broker.create_topic("t")
+    fill(wire, 1)
+    assert old.ack(0) == {Code.UNKNOWN_TOPIC_ID}
+    old.leave()
+    old.close_session()
+    assert drain(broker.kafka, wire, 1) == [(0, 1)]
+    until(lambda: not admin.describe_group("g").members, timeout_s=20)
+    admin.delete_group("g")
+    assert offset_reset(wire) == "latest"
+
+
+def test_metrics_show_members_and_lag(tmp_path):
+    with KafkaBroker(tmp_path, metrics_listen="127.0.0.1:0") as broker, broker.wire() as wire:
+        broker.create_topic("t")
+        fill(wire, 3)
+        configure(wire)
+        member = ShareMember(wire)
+        member.take(3)
+        assert not member.ack(1)
+        labels = {"group": "g", "topic": "t"}
+        scrape = scrape_when(broker.server.metrics_endpoint, "group_unacked_records", 2, **labels)
+        assert scrape("group_lag_records", **labels) == 3
+        assert scrape("group_members", group="g") == 1
+
+
+def test_a_user_over_the_quota_gets_no_records_and_locks_none(tmp_path):
+    with SecuredKafkaBroker(tmp_path, **kafka_tls(tmp_path)) as broker, broker.admin() as admin:
+        broker.create_topic("t")
+        for user in ("slow", "fast"):
+            broker.add_kafka_user(user, topic="*", group="*")
+        admin.alter_user("slow", quota=Quota(bytes_out_per_second=10_000))
+        with broker.wire_as("slow") as slow, broker.wire_as("fast") as fast:
+            for _ in range(2):
+                assert not fast.produce(batch(bytes(900_000))).error_code
+            configure(fast)
+            member = ShareMember(slow)
+            assert until(lambda: member.fetch(max_records=1)) == [(0, 1)]
+            assert member.response.throttle_time_ms > 0
+            assert member.fetch() == []
+            assert ShareMember(fast).take(1) == [(1, 1)]
+
+
+def test_fetches_and_acks_need_the_right_to_read_the_topic(tmp_path):
+    with SecuredKafkaBroker(tmp_path, **kafka_tls(tmp_path)) as broker:
+        broker.create_topic("t")
+        broker.add_kafka_user("ann", topic="*", group="*")
+        broker.add_kafka_user("bob", topic="other", group="*")
+        with broker.wire_as("ann") as ann, broker.wire_as("bob") as bob:
+            member = leave_one_unfinished(ann)
+            fill(ann, 1)
+            member.wire = bob
+            assert member.ack(1) == {Code.SHARE_SESSION_NOT_FOUND}
+            member.epoch = 0
+            assert member.fetch() == []
+            assert codes_in(member.response) == member.ack(1) == {Code.TOPIC_AUTHORIZATION_FAILED}
+            assert start_offset(bob) is None
+            assert start_offset(ann) == 1
+
+
+def test_the_benchmark_reports_rate_and_memory(tmp_path, monkeypatch, capfd):
+    monkeypatch.setattr(brokers, "SHARING", [brokers.BROKERS["kafka-listener"]])
+    options = ["--records", "1000", "--runs", "1", "--json", "--data-dir", str(tmp_path)]
+    assert main(["bench", "share-groups", *options]) == 0
+    report = json.loads(capfd.readouterr().out)
+    (side,) = report["rates"]["sides"]
+    assert min(side["rates"]) > 0
+    assert report["peak_rss_bytes"][side["name"]] > 0

@@ -1,13 +1,17 @@
 """Kafka clients, which do not follow a switch, wait at the site that has become the standby."""
 
+from contextlib import closing
+
 import pytest
 from confluent_kafka import Producer, TopicPartition
 
 from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.mirror import Pair
-from tests.fixtures.waiting import WAIT_TIMEOUT_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.kafka import share
 from tests.kafka.clients import consume, consumer_of
 from tests.kafka.members import CLASSIC, KIP_848, Member, poll_until
+from tests.kafka.wire import Wire
 
 
 @pytest.fixture
@@ -61,3 +65,24 @@ def test_a_demoted_site_withholds_records_until_members_have_heard_of_it(pair, m
         assert consumer.poll(1) is None
         monkeypatch.setattr("ringlog.broker.cluster.site.HANDOVER_MS", 0)
         assert consumer.poll(WAIT_TIMEOUT_S).value() == b"0"
+
+
+@pytest.mark.full
+def test_a_share_group_follows_a_switch_and_the_switch_back(pair):
+    with (
+        closing(Wire(address_of(pair.first))) as first,
+        closing(Wire(address_of(pair.second))) as second,
+    ):
+        share.leave_one_unfinished(first, existing=1)
+        with pair.mirror():
+            until(lambda: pair.second.committed("g") == {("t", 0): 1})
+        pair.promote(pair.second)
+        assert share.offset_reset(second) == "earliest"
+        assert share.drain(address_of(pair.second), second, 3) == [(1, 1)]
+        with pair.mirror():
+            until(lambda: pair.first.committed("g") == {("t", 0): 3})
+            share.configure(second, start="latest")
+            until(lambda: share.offset_reset(first) == "latest")
+        pair.promote(pair.first)
+        share.fill(first, 1)
+        assert share.ShareMember(first).take(1) == [(3, 1)]

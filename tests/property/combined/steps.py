@@ -12,6 +12,7 @@ from random import Random
 from tests.fixtures.waiting import until
 from tests.property.combined import checks
 from tests.property.combined.model import GROUPS, Content, Letter, Model
+from tests.property.combined.share_consumer import SHARE_GROUP, read_shared
 from tests.property.combined.system import CODECS, COMPANION, TOPIC, System
 
 STEPS = {}
@@ -229,6 +230,20 @@ def consume(run, group=None, share=None):
         assert failed & log.entries.keys() <= set(new) <= failed, f"{new} for the rejects {failed}"
         known += [Letter(at, before[number].entries[at]) for at in new]
     checks.check_letters(model, group, letters)
+
+
+@step(weight=2)
+def share_consume(run):
+    """Run a Kafka share consumer to the end. It may release records, and hold some in a restart."""
+    releases = run.rng.random() < 0.5
+    restarts = run.rng.random() < 0.3
+    run.note(f"releases: {releases}, restarts: {restarts}")
+    for number, log in enumerate(run.model.logs):
+        before = copy(log)
+        accepted = read_shared(run.system, number, log.end, releases, restarts and number == 0)
+        checks.check_logs(run.system, run.model)
+        checks.check_deliveries(log, before, SHARE_GROUP, accepted)
+        log.positions[SHARE_GROUP] = log.end
 
 
 @step(weight=3)

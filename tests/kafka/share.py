@@ -1,0 +1,171 @@
+"""Share consumers for tests. They work on ringlog and on Kafka."""
+
+import secrets
+import time
+
+import confluent_kafka as ck
+
+from ringlog.broker.kafka.messages import admin, share
+from ringlog.storage.records.codec import encode_batch
+from tests.fixtures.waiting import until
+from tests.kafka.members import await_coordinator
+from tests.kafka.test_authorization import ask, codes_in
+
+ACCEPT = ck.AcknowledgeType.ACCEPT
+RELEASE = ck.AcknowledgeType.RELEASE
+REJECT = ck.AcknowledgeType.REJECT
+GROUP_RESOURCE = 32
+OFFSET_RESET = "share.auto.offset.reset"
+
+
+def fill(wire, count, topic="t"):
+    """Append one batch to partition 0."""
+    data = encode_batch([b"%d" % n for n in range(count)], timestamps=int(time.time() * 1000))
+    until(lambda: not wire.produce(data, topic=topic).error_code)
+
+
+def alter(wire, group, values):
+    """Change a group's settings, and return the error codes."""
+    rows = [admin.IncrementalAlterConfigsRequestAlterableConfig(k, 0, v) for k, v in values.items()]
+    resource = admin.IncrementalAlterConfigsRequestAlterConfigsResource(GROUP_RESOURCE, group, rows)
+    return codes_in(ask(wire, admin.IncrementalAlterConfigsRequest([resource])))
+
+
+def configure(wire, group="g", start="earliest", lock_ms=60_000):
+    values = {OFFSET_RESET: start, "share.record.lock.duration.ms": str(lock_ms)}
+    assert not alter(wire, group, values)
+    until(lambda: offset_reset(wire, group) == start)
+
+
+def offset_reset(wire, group="g"):
+    resource = admin.DescribeConfigsResource(GROUP_RESOURCE, group, [OFFSET_RESET])
+    (result,) = ask(wire, admin.DescribeConfigsRequest([resource])).results
+    return result.configs[0].value
+
+
+def start_offset(wire, group="g", partition=0):
+    """Return the first unfinished offset of a partition of the group's only topic, or None."""
+    asked = share.DescribeShareGroupOffsetsRequestGroup(group, None)
+    topics = ask(wire, share.DescribeShareGroupOffsetsRequest([asked])).groups[0].topics
+    rows = (row for topic in topics for row in topic.partitions)
+    return next((row.start_offset for row in rows if row.partition_index == partition), None)
+
+
+def subscribed(settings, topic):
+    consumer = ck.ShareConsumer(settings)
+    consumer.subscribe([topic])
+    return consumer
+
+
+def read(address, is_done, group="g", topic="t", failures=None, connect=subscribed):
+    """Return the (offset, delivery count) pairs that librdkafka reads until `is_done(pairs)`.
+
+    It accepts each delivery, unless `failures` has another type for its pair.
+    """
+    settings = {
+        "bootstrap.servers": address,
+        "group.id": group,
+        "share.acknowledgement.mode": "explicit",
+        "fetch.wait.max.ms": 50,
+    }
+    seen = []
+
+    def work():
+        for record in consumer.poll(0.1):
+            assert not record.error()
+            seen.append((record.offset(), record.delivery_count()))
+            consumer.acknowledge(record, (failures or {}).get(seen[-1], ACCEPT))
+        assert not any(consumer.commit_sync().values())
+        return is_done(seen)
+
+    with connect(settings, topic) as consumer:
+        until(work, lambda: seen)
+    return seen
+
+
+def drain(address, wire, end, group="g", **options):
+    """Like `read`, until the group has finished the offsets below `end`."""
+    return read(address, lambda _: start_offset(wire, group) == end, group, **options)
+
+
+class ShareMember:
+    """A member that sends single requests for one partition. `epoch` is that of its session."""
+
+    def __init__(self, wire, group="g", topic="t", partition=0):
+        self.wire = wire
+        self.group = group
+        self.topic = topic
+        self.partition = partition
+        self.member_id = secrets.token_hex(11)[:21] + "A"  # Kafka needs a UUID in base64
+        self.member_epoch = 0
+        self.epoch = 0
+        self.response = None
+        await_coordinator(wire, group)
+        self.topic_id = until(self.heartbeat)[0].topic_id
+
+    def heartbeat(self):
+        """Join or stay in the group, and return the assignment if one is sent."""
+        request = share.ShareGroupHeartbeatRequest(
+            self.group, self.member_id, self.member_epoch, None, [self.topic]
+        )
+        response = ask(self.wire, request)
+        self.member_epoch = response.member_epoch
+        return response.assignment and response.assignment.topic_partitions
+
+    def fetch(self, max_records=500):
+        """Return the (offset, delivery count) pairs that one request acquires."""
+        topics = [share.FetchTopic(self.topic_id, [share.FetchPartition(self.partition)])]
+        request = share.ShareFetchRequest(
+            self.group,
+            self.member_id,
+            self.epoch,
+            50,
+            max_records=max_records,
+            batch_size=500,
+            topics=topics,
+        )
+        self.response = ask(self.wire, request)
+        assert not self.response.error_code, self.response
+        self.epoch += 1
+        return [
+            (offset, one.delivery_count)
+            for topic in self.response.responses
+            for row in topic.partitions
+            for one in row.acquired_records
+            for offset in range(one.first_offset, one.last_offset + 1)
+        ]
+
+    def take(self, count):
+        """Fetch until at least `count` records are acquired."""
+        found = []
+        until(lambda: found.extend(self.fetch()) or len(found) >= count, lambda: self.response)
+        return sorted(found)
+
+    def ack(self, first, last=None, kind=ACCEPT):
+        """Acknowledge a record or a range, and return the error codes."""
+        batch = share.ShareAcknowledgeRequestAcknowledgementBatch(first, last or first, [int(kind)])
+        row = share.AcknowledgePartition(self.partition, [batch])
+        topics = [share.AcknowledgeTopic(self.topic_id, [row])]
+        request = share.ShareAcknowledgeRequest(self.group, self.member_id, self.epoch, topics)
+        response = ask(self.wire, request)
+        if not response.error_code:
+            self.epoch += 1
+        return codes_in(response)
+
+    def close_session(self):
+        request = share.ShareAcknowledgeRequest(self.group, self.member_id, -1, [])
+        assert not codes_in(ask(self.wire, request))
+
+    def leave(self):
+        request = share.ShareGroupHeartbeatRequest(self.group, self.member_id, -1, None, None)
+        assert not codes_in(ask(self.wire, request))
+
+
+def leave_one_unfinished(wire, existing=0):
+    """Fill `t` to three records. Return a member of `g` that holds offset 1, the last one open."""
+    fill(wire, 3 - existing)
+    configure(wire)
+    member = ShareMember(wire)
+    member.take(3)
+    assert not member.ack(0) | member.ack(2)
+    return member

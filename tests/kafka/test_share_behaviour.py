@@ -1,0 +1,199 @@
+"""Share groups behave as on Kafka. Each use of `is_kafka` is a difference that the guide lists."""
+
+import secrets
+import time
+from contextlib import closing
+from typing import NamedTuple
+
+import confluent_kafka as ck
+import pytest
+
+from ringlog.broker.kafka.errors import Code
+from ringlog.broker.kafka.messages.share import ShareGroupDescribeRequest
+from ringlog.tools.bench.peers.kafka_driver import KafkaDriver
+from ringlog.tools.bench.peers.share_consumer import joined_consumer
+from ringlog.tools.launch import peer_servers
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.kafka import share
+from tests.kafka.clients import consume
+from tests.kafka.members import await_coordinator
+from tests.kafka.share import REJECT, RELEASE, ShareMember
+from tests.kafka.test_authorization import ask
+from tests.kafka.wire import KafkaBroker, Wire
+
+pytestmark = pytest.mark.timeout(300)
+
+QUICK_KAFKA = {
+    "group.share.min.record.lock.duration.ms": 1_000,
+    "group.share.min.heartbeat.interval.ms": 200,
+    "group.share.heartbeat.interval.ms": 200,
+}
+
+
+class Server(NamedTuple):
+    address: str
+    is_kafka: bool
+
+
+@pytest.fixture(
+    scope="module",
+    params=[
+        pytest.param("ringlog", marks=pytest.mark.full),
+        pytest.param("apache", marks=pytest.mark.peers),
+    ],
+)
+def server(request, tmp_path_factory):
+    folder = tmp_path_factory.mktemp("share")
+    if request.param == "ringlog":
+        with KafkaBroker(folder) as broker:
+            yield Server(broker.kafka, is_kafka=False)
+    else:
+        java = peer_servers.QUICK_JAVA
+        with peer_servers.kafka(folder, QUICK_KAFKA, java=java, share_groups=True) as kafka:
+            yield Server(kafka.address, is_kafka=True)
+
+
+@pytest.fixture
+def wire(server):
+    with closing(Wire(server.address)) as connection:
+        yield connection
+
+
+@pytest.fixture
+def name(server, wire):
+    """The name of a topic with three records, and of a group that starts at the first."""
+    name = secrets.token_hex(4)
+    with closing(KafkaDriver(server.address)) as driver:
+        driver.create_topic(name, 1)
+    share.fill(wire, 3, name)
+    await_coordinator(wire, name)
+    share.configure(wire, name)
+    return name
+
+
+@pytest.fixture
+def member(wire, name):
+    """A member that holds the three records."""
+    member = ShareMember(wire, name, name)
+    assert member.take(3) == [(0, 1), (1, 1), (2, 1)]
+    return member
+
+
+def test_accept_release_and_reject(server, wire, name):
+    failures = {(1, 1): RELEASE, (2, 1): REJECT}
+    seen = share.read(
+        server.address, lambda seen: len(seen) >= 4, name, name, failures, joined_consumer
+    )
+    assert seen == [(0, 1), (1, 1), (2, 1), (1, 2)]
+    share.fill(wire, 1, name)
+    assert ShareMember(wire, name, name).take(1) == [(3, 1)]
+    dead_letters = f"{name}.{name}.dlq"
+    if server.is_kafka:
+        assert wire.fetch(topic=dead_letters).error_code == Code.UNKNOWN_TOPIC_OR_PARTITION
+    else:
+        until(lambda: share.start_offset(wire, name) == 3)
+        assert [one.value() for one in consume(server.address, 1, dead_letters)] == [b"2"]
+
+
+def test_a_group_starts_at_the_end_by_default(wire, name):
+    member = ShareMember(wire, f"new-{name}", name)
+
+    def fetch_a_new_record():
+        share.fill(wire, 1, name)
+        return member.fetch()
+
+    assert until(fetch_a_new_record)[0][0] >= 3
+
+
+def test_a_released_record_waits_for_the_backoff(server, member):
+    began_s = time.monotonic()
+    assert not member.ack(0, kind=RELEASE)
+    if server.is_kafka:
+        assert member.fetch() == [(0, 2)]
+    else:
+        assert member.take(1) == [(0, 2)]
+        assert time.monotonic() - began_s > 0.35
+
+
+def test_an_expired_lock_counts_a_delivery_and_its_ack_is_refused(wire, name):
+    share.configure(wire, name, start="latest")  # so that the next change can be awaited
+    share.configure(wire, name, lock_ms=1_000)
+    slow = ShareMember(wire, name, name)
+    slow.take(3)
+    assert ShareMember(wire, name, name).take(3) == [(0, 2), (1, 2), (2, 2)]
+    assert slow.ack(0) == {Code.INVALID_RECORD_STATE}
+
+
+def test_bad_sessions_and_acks_lose_nothing(wire, name, member):
+    other = ShareMember(wire, name, name)
+    assert other.ack(0) == {Code.INVALID_SHARE_SESSION_EPOCH}
+    other.epoch = 1
+    assert other.ack(0) == {Code.SHARE_SESSION_NOT_FOUND}
+    member.epoch += 5
+    assert member.ack(0) == {Code.INVALID_SHARE_SESSION_EPOCH}
+    member.epoch -= 5
+    assert member.ack(0, kind=9) == {Code.INVALID_REQUEST}
+    assert not member.ack(1)
+    assert member.ack(1) == {Code.INVALID_RECORD_STATE}
+    assert not member.ack(0, kind=RELEASE)
+    assert member.take(1) == [(0, 2)]
+
+
+def test_acks_outside_the_unfinished_records(server, member):
+    beyond = Code.INVALID_REQUEST if server.is_kafka else Code.INVALID_RECORD_STATE
+    assert member.ack(0, 3) == {beyond}
+    assert not member.ack(0)
+    assert member.ack(0) == (set() if server.is_kafka else {Code.INVALID_RECORD_STATE})
+
+
+def test_closing_a_session_returns_its_records(wire, name, member):
+    member.close_session()
+    assert ShareMember(wire, name, name).take(3) == [(0, 1), (1, 1), (2, 1)]
+
+
+def test_acks_count_after_the_member_has_left(server, wire, name, member):
+    def members():
+        return len(ask(wire, ShareGroupDescribeRequest([name])).groups[0].members)
+
+    member.leave()
+    assert members() == (0 if server.is_kafka else 1)
+    assert not member.ack(0, 2)
+    assert members() == 0
+    share.fill(wire, 1, name)
+    assert ShareMember(wire, name, name).take(1) == [(3, 1)]
+
+
+def test_max_records_can_split_a_batch(server, wire, name):
+    member = ShareMember(wire, name, name)
+    assert len(until(lambda: member.fetch(max_records=1))) == (3 if server.is_kafka else 1)
+
+
+@pytest.mark.parametrize("commits", [False, True])
+def test_an_open_transaction(server, wire, name, member, commits):
+    assert not member.ack(0, 2)
+    producer = ck.Producer({"bootstrap.servers": server.address, "transactional.id": name})
+    producer.init_transactions(WAIT_TIMEOUT_S)
+    producer.list_topics(name, WAIT_TIMEOUT_S)
+    producer.begin_transaction()
+    producer.produce(name, b"inside")
+    assert producer.flush(WAIT_TIMEOUT_S) == 0
+    share.fill(wire, 1, name)
+    if server.is_kafka:
+        assert member.take(2) == [(3, 1), (4, 1)]
+        return
+    assert member.fetch() == member.fetch() == []
+    (producer.commit_transaction if commits else producer.abort_transaction)(WAIT_TIMEOUT_S)
+    seen = share.drain(server.address, wire, 6, name, topic=name)
+    assert seen == ([(3, 1), (4, 1)] if commits else [(4, 1)])
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        {share.OFFSET_RESET: "by_duration:PT1H"},
+        {"share.isolation.level": "read_uncommitted"},
+        {"share.session.timeout.ms": "50000"},
+    ],
+)
+def test_settings_that_only_kafka_has(server, wire, values):
+    assert share.alter(wire, "g", values) == (set() if server.is_kafka else {Code.INVALID_CONFIG})
