@@ -7,6 +7,7 @@ import confluent_kafka as ck
 
 from ringlog.broker.kafka.messages import admin, share
 from ringlog.storage.records.codec import encode_batch
+from ringlog.tools.bench.peers.share_consumer import subscribed
 from tests.fixtures.waiting import until
 from tests.kafka.members import await_coordinator
 from tests.kafka.test_authorization import ask, codes_in
@@ -49,12 +50,6 @@ def start_offset(wire, group="g", partition=0):
     topics = ask(wire, share.DescribeShareGroupOffsetsRequest([asked])).groups[0].topics
     rows = (row for topic in topics for row in topic.partitions)
     return next((row.start_offset for row in rows if row.partition_index == partition), None)
-
-
-def subscribed(settings, topic):
-    consumer = ck.ShareConsumer(settings)
-    consumer.subscribe([topic])
-    return consumer
 
 
 def read(address, is_done, group="g", topic="t", failures=None, connect=subscribed):

@@ -11,7 +11,7 @@ import pytest
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages.share import ShareGroupDescribeRequest
 from ringlog.tools.bench.peers.kafka_driver import KafkaDriver
-from ringlog.tools.bench.peers.share_consumer import joined_consumer
+from ringlog.tools.bench.peers.share_consumer import joined_consumer, subscribed
 from ringlog.tools.launch import peer_servers
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.kafka import share
@@ -81,9 +81,8 @@ def member(wire, name):
 
 def test_accept_release_and_reject(server, wire, name):
     failures = {(1, 1): RELEASE, (2, 1): REJECT}
-    seen = share.read(
-        server.address, lambda seen: len(seen) >= 4, name, name, failures, joined_consumer
-    )
+    connect = joined_consumer if server.is_kafka else subscribed
+    seen = share.read(server.address, lambda seen: len(seen) >= 4, name, name, failures, connect)
     assert seen == [(0, 1), (1, 1), (2, 1), (1, 2)]
     share.fill(wire, 1, name)
     assert ShareMember(wire, name, name).take(1) == [(3, 1)]

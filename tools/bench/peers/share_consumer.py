@@ -20,6 +20,15 @@ from ringlog.tools.bench.peers.driver import TIMEOUT_S, invalid
 
 _VERSION = 1
 _RESPONSE_HEADER_BYTES = 5
+_SETTLE_S = 2
+"""The wait before a new consumer is closed. `close` can hang while its assignment arrives."""
+
+
+def subscribed(settings: Mapping[str, Any], topic: str) -> ShareConsumer:
+    """Return a consumer with any member id, which is enough for ringlog."""
+    consumer = ShareConsumer(dict(settings))
+    consumer.subscribe([topic])
+    return consumer
 
 
 def joined_consumer(settings: Mapping[str, Any], topic: str) -> ShareConsumer:
@@ -27,12 +36,12 @@ def joined_consumer(settings: Mapping[str, Any], topic: str) -> ShareConsumer:
     while True:
         client_id = secrets.token_hex(8)
         with ExitStack() as stack:
-            consumer = ShareConsumer({**settings, "client.id": client_id})
+            consumer = subscribed({**settings, "client.id": client_id}, topic)
             stack.callback(consumer.close)
-            consumer.subscribe([topic])
             if _member_id(settings["bootstrap.servers"], settings["group.id"], client_id).isalnum():
                 stack.pop_all()
                 return consumer
+            time.sleep(_SETTLE_S)
 
 
 def _member_id(address: str, group_id: str, client_id: str) -> str:

@@ -15,7 +15,7 @@ from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.peers.driver import TIMEOUT_S, Meter, invalid
 from ringlog.tools.bench.peers.entrant import Entrant
 from ringlog.tools.bench.peers.records import total_value_bytes
-from ringlog.tools.bench.peers.share_consumer import joined_consumer
+from ringlog.tools.bench.peers.share_consumer import joined_consumer, subscribed
 from ringlog.tools.bench.process_usage import peak_rss_bytes
 
 TOPIC = "bench"
@@ -66,8 +66,9 @@ class _Group:
             "fetch.wait.max.ms": WAIT_MS,
             "max.poll.records": poll_records,
         }
+        connect = joined_consumer if entrant.broker.is_jvm else subscribed
         self._consumers: list[Any] = [
-            stack.enter_context(closing(joined_consumer(settings, TOPIC))) for _ in range(consumers)
+            stack.enter_context(closing(connect(settings, TOPIC))) for _ in range(consumers)
         ]
 
     def rate(self) -> float:
