@@ -41,11 +41,9 @@ def output_of(*command, **options):
     return done.stdout
 
 
-def tool(broker, name, arguments, **options):
+def tool(broker, name, arguments, version=peer_servers.KAFKA_VERSION, **options):
     """Run one of the classes behind Kafka's shell scripts."""
-    class_path = peer_servers.class_path(
-        "org.apache.kafka", "kafka-tools", peer_servers.KAFKA_VERSION
-    )
+    class_path = peer_servers.class_path("org.apache.kafka", "kafka-tools", version)
     java = [*peer_servers.QUICK_JAVA, "-cp", class_path, f"org.apache.kafka.tools.{name}"]
     address = ("--bootstrap-server", broker.kafka_address)
     return output_of(*java, *address, *arguments.split(), **options)
@@ -178,16 +176,16 @@ def test_java_consumer_reads_past_gaps(broker):
     assert printed[::2] == [f"Offset:{offset}" for offset in [*gaps.KEPT, end - 1]]
 
 
-def franz_go(_monkeypatch):
+def franz_go(_monkeypatch, program="franz"):
     def download(folder):
         folder.mkdir()
         peer_servers.run("go", "mod", "init", "franz", cwd=folder)
         peer_servers.run("go", "get", f"github.com/twmb/franz-go/pkg/kgo@{FRANZ_GO}", cwd=folder)
 
     folder = peer_servers.cached(f"franz-go-{FRANZ_GO}", download)
-    shutil.copy(PROGRAMS / "franz.go", folder)
-    peer_servers.run("go", "build", cwd=folder)
-    return [folder / "franz"]
+    shutil.copy(PROGRAMS / f"{program}.go", folder / "franz.go")
+    peer_servers.run("go", "build", "-o", program, cwd=folder)
+    return [folder / program]
 
 
 def kafkajs(monkeypatch):
