@@ -36,7 +36,7 @@ def test_a_newer_api_versions_request_gets_the_offered_versions(broker):
         assert response.error_code == Code.UNSUPPORTED_VERSION
         assert core.ApiVersion(0, 0, 9) in response.api_keys
         share_groups = {76, 78, 79}
-        assert not share_groups & {row.api_key for row in response.api_keys}
+        assert share_groups <= {row.api_key for row in response.api_keys}
         assert is_served(wire)
 
 

@@ -1,6 +1,6 @@
 """Share sessions. They hold no delivery state, so losing one loses no record."""
 
-from dataclasses import dataclass, field
+import msgspec
 
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.kafka.calls import Call
@@ -17,8 +17,7 @@ MAX_PARTITIONS = 100_000
 """The limit for all sessions of a broker together."""
 
 
-@dataclass
-class Session:
+class Session(msgspec.Struct):
     """The partitions that a member reads from this broker."""
 
     user: str
@@ -26,7 +25,7 @@ class Session:
     member_id: str
     next_epoch: int = OPEN
     is_closed: bool = False
-    partitions: set[PartitionKey] = field(default_factory=set)
+    partitions: set[PartitionKey] = msgspec.field(default_factory=set)
     lock_ms: int = 0
 
 
