@@ -131,13 +131,18 @@ def full_disk(world: ChaosWorld) -> None:
     world.wait(2, 6)
 
 
+def _filled_segments(folder):
+    return [one for one in folder.glob("*.log") if one.stat().st_size]
+
+
 def bad_sectors(world: ChaosWorld) -> None:
     """Corrupt a partition on all brokers but one, then read each replica until it is repaired."""
     partition = world.rng.randrange(PARTITIONS)
     world.wait(1, 2)  # let some records accumulate
     for broker_id in world.others(world.rng.choice(world.brokers)):
         folder = world.cluster.folder / f"broker-{broker_id}" / f"{TOPIC}-{partition}"
-        path = world.rng.choice([one for one in folder.glob("*.log") if one.stat().st_size])
+        until(partial(_filled_segments, folder))  # small batches reach them at a checkpoint
+        path = world.rng.choice(_filled_segments(folder))
         with path.open("r+b") as file:
             file.seek(world.rng.randrange(path.stat().st_size * 9 // 10))
             file.write(world.rng.randbytes(world.rng.choice((1, 512, 4096)))[: path.stat().st_size])
