@@ -173,7 +173,7 @@ async def _read(call: Call, lease: native.Acquired, most_bytes: int) -> Buffer:
 
 async def _for_other_groups(call: Call, data: Buffer, group_id: str, end: int) -> set[int]:
     """Return the base offsets, below `end`, of the batches that are for another group only."""
-    found = set()
+    found: set[int] = set()
     for position, header in iter_batches(data):
         if header.base_offset >= end:
             break

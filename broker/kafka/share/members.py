@@ -71,8 +71,10 @@ def share_group(coordinator: GroupCoordinator, group_id: str, *, create: bool = 
 async def share_group_heartbeat(request: Request, call: Call) -> Response:
     """Join, stay in or leave a share group."""
     with attempt(GROUP_CODES) as outcome:
-        return await _heartbeat(request, call)
-    return Response(error_code=outcome.code, error_message=outcome.message)
+        response = await _heartbeat(request, call)
+    if outcome.code:
+        return Response(error_code=outcome.code, error_message=outcome.message)
+    return response
 
 
 async def _heartbeat(request: Request, call: Call) -> Response:
