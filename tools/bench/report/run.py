@@ -55,7 +55,7 @@ STEPS = {
     "schemas": Step("schemas", "--schemas 20 --runs 1"),
     "backup": Step("backup", f"{_FEW} --megabytes 1", limit_s=400, takes_logs=True),
     "scheduled": Step("scheduled", "--pending 9 --rate 9 --seconds 1", 200, takes_logs=True),
-    "celery": Step("celery --records 2000 --runs 3", _FEW, takes_logs=True),
+    "celery": Step("celery --records 2000 --runs 3", _FEW, limit_s=300, takes_logs=True),
     "import": Step(
         "import --records 2000000 --single-records 2000000 --runs 3",
         f"{_FEW} --single-records 200 --warm-up 0",
