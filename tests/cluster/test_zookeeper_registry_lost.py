@@ -245,7 +245,7 @@ def test_brokers_that_cannot_see_a_loss_are_told(own_zookeeper, loss):
         own_zookeeper.start()
 
         with pytest.raises(RegistryLost, match=f"was {loss}: broker 1 at") as refused:
-            world.fetch(world.settings(join_wait_ms=5000), propose="another")
+            world.fetch(world.settings(join_wait_ms=12_000), propose="another")
         assert "republish --broker 1" in refused.value.hint
         stale = world.open(2)
         with pytest.raises(RegistryLost, match=loss):

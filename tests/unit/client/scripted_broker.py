@@ -65,6 +65,7 @@ class ScriptedBroker:
         self.bodies: list[Message] = []
         self.logs: dict[tuple[str, int], list[Record]] = {}
         self.log_starts: dict[tuple[str, int], int] = {}
+        self._offsets_by_sequence = {}
         self.version = "0.1.0"
         self.apis = {int(key): (api.min_version, api.max_version) for key, api in APIS.items()}
         self._context = zmq.Context()
@@ -218,8 +219,15 @@ class ScriptedBroker:
     def _produce(self, body: ProduceRequest, frames: list[bytes]) -> ProduceResponse:
         results = []
         for row, frame in zip(body.partitions, frames, strict=True):
-            check_batch(frame, max_bytes=10 << 20)
+            header = check_batch(frame, max_bytes=10 << 20)
             log = self.logs.setdefault((row.topic, row.partition), [])
+            # A producer may resend a batch without any fault, when it leaves its short path.
+            key = (row.topic, row.partition, frame)  # the frame has the producer and the sequence
+            if key in self._offsets_by_sequence:
+                results.append(ProduceResult(self._offsets_by_sequence[key], 0))
+                continue
+            if header.producer_id >= 0:
+                self._offsets_by_sequence[key] = len(log)
             results.append(ProduceResult(len(log) if body.acks else -1, 0))
             log.extend(decode_records(frame))
         return ProduceResponse(results)
