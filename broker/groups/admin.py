@@ -43,6 +43,7 @@ from ringlog.client.protocol.groups import (
     FetchCommittedResponse,
     PartitionSet,
 )
+from ringlog.client.protocol.leader_epochs import NO_EPOCH
 
 HeartbeatsOf = Callable[[str], HeartbeatHandler | None]
 
@@ -61,12 +62,28 @@ def committed_offsets(
             continue
         if ledger.has_offset and (request.topics is None or name in request.topics):
             settled = tuple(ledger.settled.flat()) if request.with_settled else ()
+            epoch = _committed_epoch(context, ledger)
             found.append(
-                CommittedPartition(
-                    name, *key, ledger.committed, ledger.leader_epoch, ledger.metadata, settled
-                )
+                CommittedPartition(name, *key, ledger.committed, epoch, ledger.metadata, settled)
             )
     return FetchCommittedResponse(found)
+
+
+def _committed_epoch(context: CoordinatorContext, ledger: Ledger) -> int:
+    """Return the leader epoch of the last commit, or NO_EPOCH if it would mislead a consumer.
+
+    A Kafka consumer rewinds if the epoch ends before the offset, and Java's ignores any leader of
+    an earlier epoch. But native acks move the offset without the epoch, and a restore, import or
+    mirror keeps offsets in a log with new epochs, to which a client can bring an old one.
+    """
+    key = (ledger.topic_uuid, ledger.partition)
+    epoch = ledger.leader_epoch
+    if epoch == ledger.log_epoch or context.ends.epoch_reaches(key, epoch, ledger.committed):
+        return epoch
+    # A log that never had a record has no position to protect: the offset is out of range anyway.
+    ends = context.ends.known(key)
+    is_unwritten = ends is not None and not ends.high_watermark and not context.ends.held_back(key)
+    return epoch if is_unwritten and ledger.committed > 0 else NO_EPOCH
 
 
 def list_groups(groups: Groups, heartbeats_of: HeartbeatsOf) -> ListGroupsResponse:

@@ -205,6 +205,16 @@ class LogEndTracker:
         row = self._watched.get(key)
         return None if row is None else end_of(row.starts, epoch)
 
+    def epoch_reaches(self, key: Key, epoch: int, offset: int) -> bool:
+        """Return True if `epoch` is known to have ended, and not before `offset`."""
+        row = self._watched.get(key)
+        if row is None or not row.starts:
+            return False
+        if epoch < row.starts[0][0]:
+            return offset == 0  # its end is unknown, since a leader reports only its latest epochs
+        end = end_of(row.starts, epoch)
+        return end is not None and offset <= end
+
     def has_lost(self, key: Key, read: EpochOffsets) -> bool:
         """Return True if the leader's log has lost any of the records described by `read`.
 

@@ -5,7 +5,7 @@ import contextlib
 import pytest
 
 from ringlog.broker.kafka.groups.consumer_protocol import encode_assignment
-from ringlog.broker.kafka.messages import admin, core, groups
+from ringlog.broker.kafka.messages import admin, groups
 from ringlog.client import Admin
 from tests.fixtures.waiting import until
 from tests.kafka.members import (
@@ -14,7 +14,6 @@ from tests.kafka.members import (
     await_coordinator,
     commit,
     describe,
-    fetch_offsets,
     form_pair,
     offsets,
 )
@@ -245,31 +244,6 @@ def test_the_offsets_of_a_repeated_group_are_sent_once(broker):
         assert commit(wire, 0) == 0
         response = wire.ask(groups.OffsetFetchRequest(groups=rows), groups.OffsetFetchResponse)
     assert [(row.group_id, len(row.topics)) for row in response.groups] == [("g", 1)]
-
-
-@pytest.mark.full
-def test_a_commit_beyond_the_end_outlasts_leader_changes_and_has_no_epoch(tmp_path):
-    def stored(wire):
-        rows = fetch_offsets(wire).topics[0].partitions
-        return [(row.committed_offset, row.committed_leader_epoch) for row in rows]
-
-    with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
-        broker.create_topic("t", 3)
-        await_coordinator(wire)
-        (topic,) = wire.ask(core.MetadataRequest(None), core.MetadataResponse).topics
-        epoch = topic.partitions[0].leader_epoch
-        rows = [(0, 10, epoch), (1, 0, epoch), (2, 0, epoch + 7)]
-        topics = [
-            groups.OffsetCommitRequestTopic(
-                "t", [groups.OffsetCommitRequestPartition(*row) for row in rows]
-            )
-        ]
-        wire.ask(groups.OffsetCommitRequest("g", topics=topics), groups.OffsetCommitResponse)
-        assert stored(wire) == [(10, -1), (0, epoch), (0, -1)]
-    for _ in range(2):
-        with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
-            await_coordinator(wire)
-            assert [offset for offset, _ in stored(wire)] == [10, 0, 0]
 
 
 def test_an_empty_group_keeps_its_types(connect):

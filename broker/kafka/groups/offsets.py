@@ -4,9 +4,8 @@
   one that assigns itself partitions, may commit only while the group is empty.
 - An offset may be beyond the end of its partition. A negative offset deletes the committed one.
 - A transaction's offsets are held until its marker. Its client need not name a member (KIP-447).
-- A committed leader epoch is returned only while it is the one that the coordinator has checked the
-  offset against. Any other may come from another cluster, or predate native acks, and a Kafka
-  client would take it for truncation. The coordinator itself rewinds after real truncation.
+- A committed leader epoch is returned unless a client would take it for truncation (see
+  `broker.groups.admin`). The coordinator itself rewinds after real truncation.
 """
 
 from collections.abc import Sequence
@@ -305,10 +304,9 @@ async def committed_in(
         unstable = _held_in(context, group_id) if stable else unstable
         request = native.FetchCommittedRequest(group_id)
         for row in (await call.native(request, native.FetchCommittedResponse)).partitions:
-            if row.topic in context.topics() and (group := context.groups.get(group_id)):
-                checked = group.ledger((row.topic_uuid, row.partition)).log_epoch
-                epoch = checked if checked == row.leader_epoch else NO_EPOCH
-                found.setdefault(row.topic, {})[row.partition] = (row.offset, epoch, row.metadata)
+            if row.topic in context.topics():
+                committed = (row.offset, row.leader_epoch, row.metadata)
+                found.setdefault(row.topic, {})[row.partition] = committed
         unstable |= _held_in(context, group_id) if stable else set()
     except (BrokerError, Refused) as error:
         code = group_code(error)
