@@ -290,7 +290,8 @@ class Driver:
 
     def perform(self, effects: list[Effect]) -> None:
         """Execute the replicator's effects in order, then call `pump`."""
-        self._perform(effects)
+        if effects:
+            self._perform(effects)
         self.pump()
 
     def pump(self, *, sync: bool = False) -> None:
@@ -302,13 +303,18 @@ class Driver:
         end = self._log.end
         if end is not self._replicated_end and not self._failed:
             self._replicated_end = end
-            self._perform(self._replicator.replicate())
+            if effects := self._replicator.replicate():
+                self._perform(effects)
         deadline_ms = self._replicator.next_deadline_ms()
         if deadline_ms != self._deadline_ms:
             self._deadline_ms = deadline_ms
             self._group.on_deadline(deadline_ms)
         if self._job is not None or self._is_journaling or self._failed:
             return
+        if self._log.has_pending() or self._sync_requested or self._idle:
+            self._start_write()
+
+    def _start_write(self) -> None:
         if self._journal is not None and self._may_journal() and self._journal.offer(self):
             return
         has_tail = self._log.tail is not None

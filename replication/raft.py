@@ -33,7 +33,6 @@ from ringlog.replication.log_view import RaftView
 from ringlog.replication.messages import (
     Append,
     Heartbeat,
-    HeartbeatAnswer,
     Message,
     Payload,
     Refused,
@@ -258,8 +257,8 @@ class Raft:
         replica.now_ms = now_ms
         self.view.wall_ms = wall_ms
         kind = type(message)
-        if (kind is Heartbeat or kind is HeartbeatAnswer) and message.term == replica.state.term:
-            # Fast path for the only messages that idle groups exchange.
+        if kind is not Vote and kind is not VoteAnswer and message.term == replica.state.term:
+            # Fast path for everything that a group with a leader exchanges.
             replica.role.on_message(sender, message, payload)
             return replica.take_effects()
         match message:

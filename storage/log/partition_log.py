@@ -400,6 +400,10 @@ class PartitionLog:
 
     # -- jobs
 
+    def has_pending(self) -> bool:
+        """Return True if there are changes that no job or journal entry has taken."""
+        return bool(self._pending)
+
     def take_job(self, *, flush: bool = False, will_flush: bool = False) -> LogJob | None:
         """Return the pending changes as a job, or None if there are none or a job is in flight.
 
