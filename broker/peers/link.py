@@ -26,7 +26,7 @@ from ringlog.broker.peers.messages import MAX_MESSAGE_BYTES
 from ringlog.broker.runtime.timers import HeapTimer
 from ringlog.broker.security.keys import KeyRing
 from ringlog.client.network.probe import ip_of
-from ringlog.client.network.zmq_transport import NOBLOCK, NOBLOCK_SNDMORE
+from ringlog.client.network.zmq_transport import NOBLOCK, NOBLOCK_SNDMORE, send_copy
 from ringlog.storage.types import Buffer
 
 MISSED_HEARTBEATS = 2
@@ -133,7 +133,10 @@ class PeerLink:
             for place, frame in enumerate(frames):
                 # Only the first frame can be refused, so a message is never partly sent.
                 flags = NOBLOCK if place == last else NOBLOCK_SNDMORE
-                self._dealer.send(frame, flags, copy=len(frame) < ZERO_COPY_BYTES)
+                if len(frame) < ZERO_COPY_BYTES:
+                    send_copy(self._dealer, frame, flags)
+                else:
+                    self._dealer.send(frame, flags, copy=False)
         except zmq.Again:
             return False
         return True

@@ -121,10 +121,6 @@ class BulkQueue:
         return encode_rows(rows, payloads)
 
 
-def _is_probe(message: Message) -> bool:
-    return type(message) is Append and message.previous == message.end
-
-
 def _joined(payload: Sequence[Buffer]) -> Payload:
     """Join adjacent small frames. Each resulting frame still contains only whole batches."""
     found: list[Buffer] = []
@@ -262,7 +258,8 @@ class RaftTransport:
         # A probe asks whether the earlier appends have arrived, so it must not overtake them. On a
         # slow link the follower would reject each one, and the leader would send its whole window
         # again, until the link carried little but duplicates.
-        if not payload and not (peer.bulk_up and _is_probe(message)):
+        is_probe = type(message) is Append and message.previous == message.end
+        if not payload and not (peer.bulk_up and is_probe):
             peer.rows.append((topic_uuid, partition, 0, message))
         elif not peer.bulk.put((topic_uuid, partition, 0, message), payload):
             self.dropped[DropReason.BULK_FULL] += 1

@@ -231,13 +231,14 @@ class PeerTransport:
         more = True
         while more and len(frames) < MAX_FRAMES and size_bytes <= LARGEST_MESSAGE_BYTES:
             frame = self._router.recv(copy=False)
-            more, descriptor = frame.more, descriptor_of(frame)
-            if authenticator is not None and not frames:
-                key = key_of(frame)
-            size_bytes += len(frame.buffer)
+            more = frame.more
+            if not frames:
+                descriptor = descriptor_of(frame)
+                key = "" if authenticator is None else key_of(frame)
+            frame_bytes = len(frame)
+            size_bytes += frame_bytes
             # Copy a small frame, so that keeping it does not pin ZeroMQ's receive buffer.
-            is_large = len(frame.buffer) >= ZERO_COPY_BYTES
-            frames.append(frame.buffer if is_large else bytes(frame.buffer))
+            frames.append(frame.buffer if frame_bytes >= ZERO_COPY_BYTES else frame.bytes)
         self._skipping = more
         if more or size_bytes > LARGEST_MESSAGE_BYTES:
             frames.clear()
