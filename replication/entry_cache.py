@@ -112,7 +112,8 @@ class EntryCache:
         `written` is the offset up to which the log has been written to its files.
         """
         self._written = written
-        self._drop_oldest(keep_from, cap_bytes)
+        if self._ends and (self._ends[0] <= keep_from or self.size_bytes > cap_bytes):
+            self._drop_oldest(keep_from, cap_bytes)
 
     def evict(self, size_bytes: int) -> None:
         """Evict at least `size_bytes` of written batches, oldest first, or all there are."""

@@ -236,10 +236,11 @@ class Leader(Role):
         """Send entries to one follower until it has all of them or its pipeline is full."""
         replica = self._replica
         view, settings = replica.view, replica.settings
+        end = view.end
         while (
-            progress.sending is Sending.PIPELINE
+            progress.next < end
+            and progress.sending is Sending.PIPELINE
             and progress.reading is None
-            and progress.next < view.end
             and progress.in_flight_bytes < settings.in_flight_bytes
         ):
             if progress.next < view.base:
@@ -511,7 +512,8 @@ class Leader(Role):
         if self._replica.role is not self:
             return
         self.replicate(peer, progress)
-        self.continue_transfer()
+        if self.transfer is not None:
+            self.continue_transfer()
 
     def _on_refused(self, peer: str, progress: Progress, refusal: Refused) -> None:
         if progress.is_stale(refusal.previous, is_blank=refusal.is_blank):

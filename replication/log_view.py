@@ -227,6 +227,8 @@ class RaftView:
     def _join(
         self, begin: Position, own: Sequence[ControlEntry], end: Offset, batches: list[Buffer]
     ) -> Slice:
+        if not own:
+            return Slice(own, batches, Position(end, begin.own), sum(map(len, batches)))
         kept = [entry for entry in own if entry.offset <= end]
         size_bytes = sum(map(len, batches)) + sum(len(entry.body) for entry in kept)
         return Slice(kept, batches, Position(end, begin.own + len(kept)), size_bytes)

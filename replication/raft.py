@@ -127,7 +127,7 @@ class Raft:
     @property
     def term(self) -> LeaderEpoch:
         """The current Raft term."""
-        return self._replica.term
+        return self._replica.state.term
 
     @property
     def role(self) -> RoleName:
