@@ -424,7 +424,7 @@ class ZooKeeperLink:
             self._on_signal(_STATES[state])
 
         client.add_listener(on_state)
-        self._capture_session_timeout(client)
+        self._wrap_handshake(client, self._handler)
         return client
 
     def _end_client(self) -> None:
@@ -436,13 +436,14 @@ class ZooKeeperLink:
         except KazooException as error:  # blocked in a DNS lookup; it will exit afterwards
             _log.warning("a ZooKeeper client thread has not stopped yet: %s", error)
 
-    def _capture_session_timeout(self, client: KazooClient) -> None:
-        """Capture the negotiated session timeout, which kazoo does not expose."""
+    def _wrap_handshake(self, client: KazooClient, handler: Handler) -> None:
+        """Limit its time, and capture the negotiated session timeout, which kazoo hides."""
         connection = client._connection  # noqa: SLF001  no public API; covered by a test
         connect = connection._connect  # noqa: SLF001  no public API
 
         def connect_and_report(host: str, hostip: str, port: int) -> tuple[float, float]:
-            read_timeout_ms, connect_timeout_ms = connect(host, hostip, port)
+            with handler.handshake():
+                read_timeout_ms, connect_timeout_ms = connect(host, hostip, port)
             self.session_timeout_ms = round(read_timeout_ms * 3 / 2)
             return read_timeout_ms, connect_timeout_ms
 

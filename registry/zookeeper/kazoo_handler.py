@@ -13,7 +13,7 @@ import socket
 import ssl
 import threading
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from typing import Final
 
 import msgspec
@@ -22,6 +22,7 @@ from kazoo.handlers.threading import SequentialThreadingHandler
 from ringlog.storage.portable import Wakeup
 
 CONNECT_TIMEOUT_S: Final = 3.0
+MIN_HANDSHAKE_TIMEOUT_MS: Final = 2000
 _UNRESPONSIVE: Final = "accepts connections but does not respond"
 
 _log = logging.getLogger(__name__)
@@ -61,6 +62,7 @@ class Handler(SequentialThreadingHandler):
         """The latest connection, with its server's IP address and name."""
         self._avoided: tuple[str, int] | None = None
         """An address that the next connection attempt must skip."""
+        self._longest_wait_s: float | None = None
         with contextlib.ExitStack() as stack:
             self._aborted = Wakeup()
             stack.callback(self._aborted.close)
@@ -72,6 +74,20 @@ class Handler(SequentialThreadingHandler):
     def abort(self) -> None:
         """Make all current and future network waits fail."""
         self._aborted.set()
+
+    @contextlib.contextmanager
+    def handshake(self) -> Iterator[None]:
+        """Limit kazoo's wait for a session to a third of the session timeout, as for a request.
+
+        A starting server can accept a connection, and then neither answer nor close it
+        (ZOOKEEPER-5051). If that is the only server, kazoo would wait for a whole session timeout.
+        """
+        timeout_ms = max(MIN_HANDSHAKE_TIMEOUT_MS, self._settings.session_timeout_ms // 3)
+        self._longest_wait_s = timeout_ms / 1000
+        try:
+            yield
+        finally:
+            self._longest_wait_s = None
 
     def leave_server(self) -> None:
         """Break the connection, so that kazoo resumes the session on another server.
@@ -109,6 +125,8 @@ class Handler(SequentialThreadingHandler):
 
         A socket must not appear in more than one list.
         """
+        if timeout is not None and self._longest_wait_s is not None:
+            timeout = min(timeout, self._longest_wait_s)
         with selectors.PollSelector() as selector:  # unlike epoll, poll needs no descriptor
             selector.register(self._aborted, selectors.EVENT_READ)
             for sockets, event in ((rlist, selectors.EVENT_READ), (wlist, selectors.EVENT_WRITE)):

@@ -62,6 +62,7 @@ from ringlog.storage.fs.interface import Directory
 
 POLL_INTERVAL_MS: Final = 50
 """Interval at which startup checks for a shutdown request."""
+JOIN_PAUSE_MS: Final = 100
 ATTEMPTS: Final = 8
 
 
@@ -84,11 +85,13 @@ def fetch_cluster_id(
     """
     signals: queue.SimpleQueue[Signal] = queue.SimpleQueue()
     link = once_it_can(lambda: ZooKeeperLink(settings, signals.put), settings, stopping)
-    deadline_ms = monotonic_ms() + settings.start_timeout_ms
+    connect_by_ms = monotonic_ms() + settings.start_timeout_ms
+    deadline_ms = connect_by_ms
     link.start()
     try:
         while monotonic_ms() < deadline_ms and not stopping():
             if link.is_connected:
+                deadline_ms = connect_by_ms + settings.join_wait_ms  # a broken wait starts again
                 try:
                     _await_objections(link, settings.join_wait_ms, signals, stopping)
                     cluster_id = make_root(link, propose)
@@ -427,14 +430,18 @@ def _await_objections(
 ) -> None:
     """Raise RegistryLost if a broker objects to the registry within `wait_ms`.
 
-    If ZooKeeper has just started, the running brokers may not have reconnected to it yet.
+    If ZooKeeper has just started, the running brokers may not have reconnected to it yet. They can
+    object only while it responds, so only the pauses between answered requests count. A slow server
+    thus lengthens the wait by more round trips than an objection takes. May raise LinkLost.
     """
     link.log_join_wait()
-    until_ms = monotonic_ms() + wait_ms
-    while monotonic_ms() < until_ms:
-        if stopping():
-            raise RegistryUnreachable("startup was interrupted")
-        _take_signal(signals)
+    for _ in range(0, wait_ms, JOIN_PAUSE_MS):
+        link.sync("/")
+        until_ms = monotonic_ms() + JOIN_PAUSE_MS
+        while monotonic_ms() < until_ms:
+            if stopping():
+                raise RegistryUnreachable("startup was interrupted")
+            _take_signal(signals)
     cluster_id, journal = read_head(link)
     if objection := newest_objection(link, cluster_id, journal):
         raise lost_error(objection.as_comparison(cluster_id))

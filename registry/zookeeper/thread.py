@@ -202,7 +202,9 @@ class RegistryThread:
             self._unregistered()
         if self.link.is_connected:
             self._probe.stop()
-        if now_ms >= self._renew_ms or self._probe.finds_loss(self.watcher.known, now_ms):
+        if now_ms >= self._renew_ms or self._probe.finds_loss(
+            self.watcher.known, now_ms, self._patience_ms(now_ms)
+        ):
             self._probe.stop()
             self.link.renew()  # does nothing while connected
             self._plan_renewal()
@@ -270,11 +272,15 @@ class RegistryThread:
         self.member.forget_watches()
         self.member.on_unregistered()
 
-    def _try_to_work(self, now_ms: int) -> None:
-        beat_ms = max(50, self.link.session_timeout_ms // 6)
+    def _patience_ms(self, now_ms: int) -> int:
+        """Return the timeout for a request. It ends before the registration may have expired."""
         longest_ms = max(50, self.link.session_timeout_ms // 3)
         left_ms = self.member.registration.next_deadline_ms() - now_ms
-        self.link.patience_ms = min(longest_ms, max(20, left_ms))
+        return min(longest_ms, max(20, left_ms))
+
+    def _try_to_work(self, now_ms: int) -> None:
+        beat_ms = max(50, self.link.session_timeout_ms // 6)
+        self.link.patience_ms = self._patience_ms(now_ms)
         try:
             if self._must_resync:
                 self._resync()

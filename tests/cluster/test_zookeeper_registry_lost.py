@@ -1,12 +1,17 @@
 """The registry ignores a wiped or restored ZooKeeper until `republish` rewrites it."""
 
+import socket
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 
 import pytest
 
 from ringlog.registry.errors import RegistryLost, RegistryRefused
 from ringlog.registry.zookeeper.registry import ZooKeeperRegistry
 from ringlog.registry.zookeeper.znodes import MAX_RECENT, encode_cluster_id
+from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.registries import (
     CLUSTER,
     QUICK_RENEWAL_SESSION_MS,
@@ -245,7 +250,7 @@ def test_brokers_that_cannot_see_a_loss_are_told(own_zookeeper, loss):
         own_zookeeper.start()
 
         with pytest.raises(RegistryLost, match=f"was {loss}: broker 1 at") as refused:
-            world.fetch(world.settings(join_wait_ms=12_000), propose="another")
+            world.fetch(world.settings(join_wait_ms=5000), propose="another")
         assert "republish --broker 1" in refused.value.hint
         stale = world.open(2)
         with pytest.raises(RegistryLost, match=loss):
@@ -257,6 +262,68 @@ def test_brokers_that_cannot_see_a_loss_are_told(own_zookeeper, loss):
         assert world.fetch(propose="another") == CLUSTER
         await_healthy(stale)
         assert set(world.open(3).view().topics) == set(stale.view().topics) == {"a", "b"}
+
+
+@pytest.mark.full
+def test_loss_is_reported_although_the_starting_server_ignored_connections(own_zookeeper):
+    with Registries(own_zookeeper.address, 20_000) as world, ExitStack() as ignored:
+        world.fetch()
+        world.open(1)
+        own_zookeeper.kill()
+        own_zookeeper.wipe()
+        with socket.create_server((own_zookeeper.host, own_zookeeper.port)) as starting:
+            starting.settimeout(30)
+            for _ in ("the session", "the probe"):
+                ignored.enter_context(starting.accept()[0])
+        own_zookeeper.start()
+
+        with pytest.raises(RegistryLost, match="was wiped: broker 1 at"):
+            world.fetch(world.settings(join_wait_ms=5000), propose="another")
+
+
+@pytest.mark.full
+def test_loss_in_a_slow_server_is_found_before_the_session_expires(own_zookeeper):
+    with CuttingProxy(own_zookeeper.address) as proxy, Registries(proxy.address, 20_000) as world:
+        world.fetch()
+        old = world.open(1)
+        for number in range(1, 8):  # so that the server keeps refusing the old session
+            create(topic(f"t{number}", number), old)
+        own_zookeeper.kill()
+        own_zookeeper.wipe()
+        proxy.reply_delay_s = 0.6
+        proxy.captured = bytearray()
+        own_zookeeper.start()
+
+        until(lambda: b"/ringlog/objections" in proxy.captured, timeout_s=20)
+        proxy.reply_delay_s = 0
+        await_lost(old)
+
+
+@pytest.mark.full
+def test_new_broker_does_not_count_the_time_in_which_the_server_stalls(own_zookeeper):
+    with (
+        CuttingProxy(own_zookeeper.address) as of_old,
+        CuttingProxy(own_zookeeper.address) as of_new,
+        Registries(of_old.address, 20_000) as world,
+        ThreadPoolExecutor() as pool,
+    ):
+        world.fetch()
+        world.open(1)
+        of_old.refuse()
+        own_zookeeper.kill()
+        own_zookeeper.wipe()
+        own_zookeeper.start()
+        settings = world.settings(of_new.address, join_wait_ms=5000)
+        joining = pool.submit(world.fetch, settings, propose="another")
+        until(lambda: "sid=" in own_zookeeper.four_letter("cons"))
+        time.sleep(0.3)
+        of_new.pause()
+        time.sleep(5)
+        of_new.restore()
+        of_old.restore()
+
+        with pytest.raises(RegistryLost, match="was wiped: broker 1 at"):
+            joining.result()
 
 
 @pytest.mark.full
