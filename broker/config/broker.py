@@ -406,7 +406,8 @@ class BrokerConfig:
     # Flow control, per connection and in total.
     max_session_requests: int = setting(
         256,
-        "Maximum number of requests in progress on one connection. Further requests get BUSY.",
+        "Maximum number of requests in progress on one connection. Further requests get BUSY. "
+        "Another broker may have `max_waiting_fetches` more.",
         limits=(16, 100_000),
         too_low="a group member keeps heartbeats and fetches pending, and must still be able "
         "to send other requests",

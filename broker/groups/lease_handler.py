@@ -298,7 +298,10 @@ class LeaseHandler:
         unserved: set[object] = set()
         now_ms = self._context.runtime.monotonic_ms()
         has_suspects = self._has_suspects
-        for asker, waiter in list(self._waiting.items()):
+        waiters = list(self._waiting.items())
+        if has_suspects:
+            waiters.sort(key=lambda one: self._excludes_suspects(one[1].request))
+        for asker, waiter in waiters:
             member_id = waiter.request.member_id
             if member_id not in members:
                 self._stop_waiting(waiter.request)
@@ -392,11 +395,20 @@ class LeaseHandler:
     def _has_suspects(self) -> bool:
         return any(ledger.careful_until for ledger in self._group.active.values())
 
+    def _excludes_suspects(self, request: AcquireRequest) -> bool:
+        """Return True for a share consumer's request at a leader that has no suspects.
+
+        It is served last, since it would make the member too busy for those of another leader.
+        """
+        ledgers = map(self._group.ledger, request.only)
+        return bool(request.only) and not any(ledger.careful_until for ledger in ledgers)
+
     def _track_hold_up(self, request: AcquireRequest, holds: _Holds) -> int | None:
         """Return when the member's leases become overdue, if isolation is waiting for them."""
         is_held_up = holds.batch and not holds.final_check
         if holds.ordinary and self._has_suspects:
-            is_held_up = any(self._has_suspect(key, holds) for key in self._wanted_keys(request))
+            keys = self._keys_of(request.member_id) if request.only else self._wanted_keys(request)
+            is_held_up = any(self._has_suspect(key, holds) for key in keys)
         if not is_held_up:
             self._limit.end_wait(request.member_id)
             return None
@@ -505,7 +517,10 @@ class LeaseHandler:
         that crashed a consumer is not delayed.
         """
         keys = self._wanted_keys(request)
-        with_suspects = [key for key in keys if self._has_suspect(key, holds)]
+        # A share consumer asks each leader separately. If the other leaders kept it busy, it would
+        # never be idle for a suspect, so they withhold their records too.
+        watched = self._keys_of(request.member_id) if request.only and holds.ordinary else keys
+        with_suspects = [key for key in watched if self._has_suspect(key, holds)]
         if not holds.ordinary or not with_suspects:
             return with_suspects or keys
         # Busy members get nothing until an isolation batch is in flight. Otherwise no member might

@@ -5,7 +5,8 @@ bytes. A session holds the counters and the response queue of one client. It exi
 client has requests or responses pending.
 
 - A session has at most `max_session_requests` requests in progress, of `max_session_bytes` in
-  total. All sessions together have at most `max_request_bytes`.
+  total. All sessions together have at most `max_request_bytes`. Another broker may have
+  `max_waiting_fetches` more, since its one connection carries the long polls of share consumers.
 - A session with `max_session_outbound_bytes` of unsent responses gets no records, and its new
   requests are rejected. Another 2 * `max_message_bytes` are buffered, for the last batch that was
   allowed and the responses after it. A single larger response is also accepted. Anything more is
@@ -19,7 +20,7 @@ client has requests or responses pending.
 """
 
 import collections
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import Protocol
 
 import msgspec
@@ -85,7 +86,11 @@ class Session(msgspec.Struct):
 class Sessions:
     """The sessions of all clients with pending requests or responses. Reactor thread only."""
 
-    def __init__(self, config: BrokerConfig, transmit: Transmit) -> None:
+    def __init__(
+        self, config: BrokerConfig, transmit: Transmit, brokers: Container[bytes] = ()
+    ) -> None:
+        """`brokers` holds the peers that are the internal clients of other brokers."""
+        self._brokers = brokers
         self._config = config
         self._transmit = transmit
         self._drop_limit_bytes = config.max_session_outbound_bytes + 2 * config.max_message_bytes
@@ -126,7 +131,7 @@ class Sessions:
             session = self._sessions[peer] = Session()
         elif session.in_transit:
             self._release(peer, session)  # a fast reader can use up its limit between two sweeps
-        refusal = self._refusal(session, size_bytes)
+        refusal = self._refusal(peer, session, size_bytes)
         if refusal is not None:
             self.refused += 1
             self._forget_if_idle(peer, session)
@@ -202,14 +207,17 @@ class Sessions:
         for peer in list(self._draining):
             self._advance(peer)
 
-    def _refusal(self, session: Session, size_bytes: int) -> BrokerError | None:
+    def _refusal(self, peer: bytes, session: Session, size_bytes: int) -> BrokerError | None:
         config = self._config
         if size_bytes > config.max_session_bytes:
             return InvalidRequest(
                 f"the request has {size_bytes} bytes; the limit is {config.max_session_bytes}",
                 hint="send fewer batches at once, or raise max_session_bytes on the broker",
             )
-        if session.requests >= config.max_session_requests:
+        if session.requests >= config.max_session_requests and (
+            peer not in self._brokers
+            or session.requests >= config.max_session_requests + config.max_waiting_fetches
+        ):
             return _busy("pending requests on this connection", "max_session_requests", config)
         if session.request_bytes + size_bytes > config.max_session_bytes:
             return _busy(

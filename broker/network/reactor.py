@@ -148,7 +148,7 @@ class Reactor:
         self.on_broken: Callable[[Exception], None] = _raise
         self.brokers: dict[bytes, Callable[[Sequence[Buffer]], Transit | None]] = {}
         """The internal clients on the peer listener, each with the function that responds to it."""
-        self.sessions = Sessions(config, self._transmit)
+        self.sessions = Sessions(config, self._transmit, self.brokers)
         self.connections = Connections(
             most=config.max_connections,
             silent_ms=(MISSED_HEARTBEATS + 1) * config.heartbeat_interval_ms,

@@ -1,5 +1,6 @@
 """Share consumers for tests. They work on ringlog and on Kafka."""
 
+import copy
 import secrets
 import time
 
@@ -19,10 +20,10 @@ GROUP_RESOURCE = 32
 OFFSET_RESET = "share.auto.offset.reset"
 
 
-def fill(wire, count, topic="t"):
-    """Append one batch to partition 0."""
+def fill(wire, count, topic="t", partition=0):
+    """Append one batch."""
     data = encode_batch([b"%d" % n for n in range(count)], timestamps=int(time.time() * 1000))
-    until(lambda: not wire.produce(data, topic=topic).error_code)
+    until(lambda: not wire.produce(data, topic=topic, partition=partition).error_code)
 
 
 def alter(wire, group, values):
@@ -98,6 +99,14 @@ class ShareMember:
         await_coordinator(wire, group)
         self.topic_id = until(self.heartbeat)[0].topic_id
 
+    def at(self, wire, partition=0):
+        """Return this member with a new session, for the leader of a partition."""
+        other = copy.copy(self)
+        other.wire = wire
+        other.partition = partition
+        other.epoch = 0
+        return other
+
     def heartbeat(self):
         """Join or stay in the group, and return the assignment if one is sent."""
         request = share.ShareGroupHeartbeatRequest(
@@ -109,17 +118,24 @@ class ShareMember:
 
     def fetch(self, max_records=500):
         """Return the (offset, delivery count) pairs that one request acquires."""
+        self.start_fetch(max_records)
+        return self.finish_fetch()
+
+    def start_fetch(self, max_records=500, wait_ms=50):
         topics = [share.FetchTopic(self.topic_id, [share.FetchPartition(self.partition)])]
         request = share.ShareFetchRequest(
             self.group,
             self.member_id,
             self.epoch,
-            50,
+            wait_ms,
             max_records=max_records,
             batch_size=500,
             topics=topics,
         )
-        self.response = ask(self.wire, request)
+        self.wire.send(request, 1)
+
+    def finish_fetch(self):
+        _, self.response = self.wire.receive(share.ShareFetchResponse, 1)
         assert not self.response.error_code, self.response
         self.epoch += 1
         return [

@@ -19,7 +19,7 @@ from ringlog.broker.kafka.share.sessions import Session, Sessions
 from ringlog.broker.runtime.coroutines import Pending
 from ringlog.client.errors import BrokerError, ErrorCode, error_from
 from ringlog.client.group.offset_ranges import merged
-from ringlog.client.network.requests import AtLeader
+from ringlog.client.network.requests import ATTEMPTS_PER_TIMEOUT, AtLeader
 from ringlog.client.protocol import groups as native
 from ringlog.client.protocol.messages import Message
 from ringlog.registry.access import Operation
@@ -51,9 +51,10 @@ def at_coordinator(
     try:
         coordinator_at(call.gateway, number)
     except BrokerError:
-        return call.forward(
-            AtLeader(native.GROUPS_TOPIC, number), request, response, FORWARD_TIMEOUT_MS
-        )
+        # Each attempt must outlast the wait, or it could get leases after it was given up.
+        wait_ms = max(request.wait_ms, 0) if isinstance(request, native.AcquireRequest) else 0
+        timeout_ms = FORWARD_TIMEOUT_MS + ATTEMPTS_PER_TIMEOUT * wait_ms
+        return call.forward(AtLeader(native.GROUPS_TOPIC, number), request, response, timeout_ms)
     return call.native(request, response)
 
 
