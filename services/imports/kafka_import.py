@@ -244,7 +244,9 @@ class KafkaImport:
         return any(ours.get(at) != record for at, record in theirs.items())
 
     def _left_out_groups(self) -> Iterator[str]:
-        denied = dict.fromkeys(self._source.denied_groups, "the source's user may not describe it")
+        denied = dict.fromkeys(
+            self._source.denied_groups, "the source's user may not describe it or its settings"
+        )
         for group_id, why in sorted((denied | self._refused).items()):
             yield (
                 f"the offsets of group {group_id[:255]!r} are left out: {why}; correct that, or "

@@ -10,6 +10,8 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeVar
 
+from ringlog.broker.groups.internal_topics import check_group_id
+from ringlog.client.errors import InvalidGroup
 from ringlog.client.protocol.ancestors import Ancestor, ancestors_of
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.protocol.mirror import GroupProgress
@@ -18,6 +20,7 @@ from ringlog.registry.model import is_internal_name
 from ringlog.services.imports.kafka_batches import committed_chunk
 from ringlog.services.imports.kafka_connection import KafkaConnection, check
 from ringlog.services.imports.kafka_settings import SourceSetting
+from ringlog.services.imports.kafka_share_offsets import ShareOffsetsRequest
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore", DeprecationWarning)  # about how it loads its schemas
@@ -33,6 +36,9 @@ EARLIEST, LATEST = -2, -1
 READ_UNCOMMITTED, READ_COMMITTED = 0, 1
 
 _TOPIC = 2
+_GROUP = 32
+_OFFSET_RESET = "share.auto.offset.reset"
+_LOCK_DURATION = "share.record.lock.duration.ms"
 _OUT_OF_RANGE, _LEADER_NOT_AVAILABLE, _GROUP_REFUSED, _NO_SUCH_GROUP = 1, 5, 30, 69
 
 
@@ -214,7 +220,11 @@ class KafkaSource:
             for node, response in zip(nodes, listed, strict=True):
                 check(response.error_code, "the list of groups")
                 for group in response.groups:
-                    if re.fullmatch(pattern, group.group_id, re.DOTALL):
+                    if not re.fullmatch(pattern, group.group_id, re.DOTALL):
+                        continue
+                    if group.protocol_type == "share":
+                        rows += self._share_offsets_of(node, group.group_id)
+                    else:
                         rows += self._offsets_of(node, group.group_id)
             return rows
 
@@ -225,7 +235,7 @@ class KafkaSource:
         (response,) = self.connection.send([(node, request)])
         if response.error_code == _GROUP_REFUSED:
             self.denied_groups.add(group_id)
-        elif response.error_code != _NO_SUCH_GROUP:  # which share groups give
+        elif response.error_code != _NO_SUCH_GROUP:  # deleted since it was listed
             check(response.error_code, f"group {group_id!r}")
         for topic, row in ((one, row) for one in response.topics for row in one.partitions):
             check(row.error_code, f"group {group_id!r}")
@@ -233,6 +243,66 @@ class KafkaSource:
                 yield GroupProgress(
                     *(group_id, GroupSettings(), topic.name, b"", row.partition_index),
                     *(row.committed_offset, row.metadata or "", []),
+                )
+
+    def _share_offsets_of(self, node: int, group_id: str) -> Iterable[GroupProgress]:
+        """Yield a share group's start offsets. Kafka does not show what is finished above them."""
+        names = [_OFFSET_RESET, _LOCK_DURATION]
+        describe = DescribeConfigsRequest(resources=[(_GROUP, group_id, names)], min_version=1)
+        requests = [(node, ShareOffsetsRequest(group_id)), (node, describe)]
+        offsets, configs = self.connection.send(requests)
+        (group,) = offsets.groups
+        (config,) = configs.results
+        if _GROUP_REFUSED in {group.error_code, config.error_code}:
+            self.denied_groups.add(group_id)
+            return
+        if group.error_code != _NO_SUCH_GROUP:
+            check(group.error_code or config.error_code, f"group {group_id!r}")
+        starts = {}
+        for topic in group.topics:
+            for row in topic.partitions if self._pattern.fullmatch(topic.topic_name) else ():
+                check(row.error_code, f"group {group_id!r}")
+                starts[topic.topic_name, row.partition_index] = row.start_offset
+        if not starts:
+            return
+        values = {one.name: one.value for one in config.configs}
+        yield from self._share_progress(group_id, starts, values)
+
+    def _share_progress(
+        self, group_id: str, starts: dict[Key, int], values: Mapping[str, str]
+    ) -> Iterable[GroupProgress]:
+        """Convert a share group's start offsets and settings, and warn of what changes."""
+        try:
+            check_group_id(group_id)
+        except InvalidGroup as error:
+            self._warn(f"share consumers will need another group id: {error}")
+        reset = values[_OFFSET_RESET]
+        from_start = reset != "latest"
+        if from_start and reset != "earliest":
+            self._warn(f"group {group_id!r}: {_OFFSET_RESET}={reset} becomes earliest")
+        # Kafka stores a partition's start offset only with the first ack.
+        unset = [key for key, offset in starts.items() if offset < 0]
+        if from_start:
+            starts |= self.offsets(unset, EARLIEST)
+        else:
+            for name in sorted({name for name, _ in unset}):
+                self._warn(
+                    f"share group {group_id!r} has no offset yet in some partitions of {name!r}, "
+                    "and will start at their end; start its consumers before the producers"
+                )
+        settings = GroupSettings(group_mode="shared", ack_timeout_ms=int(values[_LOCK_DURATION]))
+        for (name, number), offset in starts.items():
+            if offset >= 0:
+                yield GroupProgress(
+                    group_id=group_id,
+                    settings=settings,
+                    topic=name,
+                    topic_uuid=b"",
+                    partition=number,
+                    offset=offset,
+                    metadata="",
+                    settled=[],
+                    share_from_start=from_start,
                 )
 
 

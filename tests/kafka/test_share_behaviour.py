@@ -10,8 +10,10 @@ import pytest
 
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages.share import ShareGroupDescribeRequest
+from ringlog.client import Admin
 from ringlog.tools.bench.peers.kafka_driver import KafkaDriver
 from ringlog.tools.bench.peers.share_consumer import joined_consumer, subscribed
+from ringlog.tools.cli import main
 from ringlog.tools.launch import peer_servers
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.kafka import share
@@ -160,6 +162,31 @@ def test_acks_count_after_the_member_has_left(server, wire, name, member):
     assert members() == 0
     share.fill(wire, 1, name)
     assert ShareMember(wire, name, name).take(1) == [(3, 1)]
+
+
+def test_a_lost_connection(server, wire, name):
+    with closing(Wire(server.address)) as lost:
+        ShareMember(lost, name, name).take(3)
+    other = ShareMember(wire, name, name)
+    if server.is_kafka:
+        assert len(until(other.fetch, timeout_s=20)) == 3
+    else:
+        assert other.fetch() == []
+
+
+@pytest.mark.parametrize("has_acked", [False, True])
+def test_an_imported_group_continues(server, wire, name, member, tmp_path, has_acked):
+    if has_acked:
+        # Kafka stores a new start offset only with the next ack.
+        assert not member.ack(0) | member.ack(1, kind=RELEASE)
+    with KafkaBroker(tmp_path) as target, target.wire() as moved, Admin(target.address) as admin:
+        sites = ["--source", server.address, "--target", target.address]
+        assert main(["import", "kafka", *sites, "--topics", name, "--groups", name]) == 0
+        settings = admin.describe_group(name).settings
+        assert (settings["group_mode"], settings["ack_timeout_ms"]) == ("shared", 60_000)
+        assert share.offset_reset(moved, name) == "earliest"
+        assert admin.cluster_status().feature_level == 4
+        assert ShareMember(moved, name, name).take(2) == [(0, 1), (1, 1), (2, 1)][has_acked:]
 
 
 def test_max_records_can_split_a_batch(server, wire, name):
