@@ -161,6 +161,8 @@ class GroupInfo(msgspec.Struct, frozen=True):
     """The reason if `health` is not `ok`."""
     hint: str
     """What to do about `why`."""
+    share_auto_offset_reset: str = ""
+    """Where Kafka's share consumers start: `earliest` or `latest`. Empty if it does not apply."""
 
     @property
     def lag(self) -> int:
@@ -174,6 +176,7 @@ class GroupInfo(msgspec.Struct, frozen=True):
     def of(cls, found: DescribeGroupResponse) -> Self:
         """Convert from the wire message."""
         settings = found.settings
+        default_reset = "latest" if settings.group_mode == "shared" else ""
         return cls(
             found.group_id,
             found.state,
@@ -197,6 +200,7 @@ class GroupInfo(msgspec.Struct, frozen=True):
             found.health,
             found.why,
             found.hint,
+            share_auto_offset_reset="earliest" if found.share_from_start else default_reset,
         )
 
 

@@ -152,7 +152,8 @@ class AckHandler:
         ledger = self.group.ledger(key)
         try:
             if self.group.membership.is_share_consumer(request.member_id):
-                row = with_attempts(ledger, request.member_id, row)
+                ends = self._context.ends_for(ledger)
+                row = with_attempts(ledger, request.member_id, row, ends.log_start if ends else 0)
             self._check_holder(request.member_id, request.member_epoch, ledger, row)
             if ledger.holds:
                 check_failures(ledger, row.failed)

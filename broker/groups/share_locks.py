@@ -127,10 +127,13 @@ def has_finished_leaving(group: Group, member_id: str) -> bool:
     )
 
 
-def with_attempts(ledger: Ledger, member_id: str, row: SettlePartition) -> SettlePartition:
+def with_attempts(
+    ledger: Ledger, member_id: str, row: SettlePartition, log_start: int
+) -> SettlePartition:
     """Return a share consumer's row with the attempt numbers of its leases.
 
-    Raises FencedMember unless it holds every record, except those returned unprocessed.
+    Raises FencedMember unless it holds every record, except those returned unprocessed and those
+    below `log_start`, whose leases ended when they were deleted.
     """
 
     def held(start: int, end: int) -> list[tuple[int, int, int]]:
@@ -138,8 +141,9 @@ def with_attempts(ledger: Ledger, member_id: str, row: SettlePartition) -> Settl
         return [(low, high, one.attempt) for low, high, one in leases if one.member_id == member_id]
 
     processed = [(one.start, one.end) for one in row.failed if one.kind != RELEASED]
-    for start, end in (*pairs(row.acked), *processed):
-        if sum(last - first for first, last, _ in held(start, end)) != end - start:
+    for lowest, end in (*pairs(row.acked), *processed):
+        start = max(lowest, log_start)
+        if start < end and sum(last - first for first, last, _ in held(start, end)) != end - start:
             raise FencedMember(
                 f"member {member_id} does not hold the lock on offsets {start} to {end - 1}",
                 hint="acknowledge each record once, before its lock expires",

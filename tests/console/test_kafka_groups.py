@@ -33,3 +33,4 @@ def test_a_share_group_shows_its_member_and_mode(tmp_path, browser_for):
         with console_for(broker.address) as url, browser_for(url) as browser:
             page = browser.wait_for("/groups/g", member.member_id[:8])
             assert "shared" in page.text
+            assert "earliest" in page.text.partition("share.auto.offset.reset")[2]

@@ -14,8 +14,10 @@ from ringlog.tools.cli import main
 from tests.fixtures import gaps
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import until
+from tests.kafka.members import await_coordinator
 from tests.kafka.secured import SecuredKafkaBroker
 from tests.kafka.share import (
+    ACCEPT,
     REJECT,
     ShareMember,
     configure,
@@ -99,6 +101,49 @@ def test_a_member_that_has_left_is_removed_when_its_locks_expire(wire, admin):
     member.leave()
     until(lambda: not admin.describe_group("g").members, timeout_s=20)
     assert ShareMember(wire).take(3) == [(0, 2), (1, 2), (2, 2)]
+
+
+@pytest.mark.parametrize("kind", [ACCEPT, REJECT])
+def test_an_ack_counts_although_some_of_its_records_were_deleted(wire, admin, kind):
+    member = ShareMember(wire)
+    member.take(3)
+    admin.delete_records("t", 0, 1)
+    until(lambda: start_offset(wire) == 1)
+    assert not member.ack(0, 2, kind)
+    until(lambda: start_offset(wire) == 3)
+
+
+def test_an_added_partition_is_read_from_its_start(wire, admin):
+    configure(wire, start="latest")
+    member = ShareMember(wire, partition=2)
+    until(lambda: member.heartbeat() and start_offset(wire) == 3)
+    admin.add_partitions("t", 3)
+    fill(wire, 1, partition=2)
+    assert until(lambda: member.heartbeat() and member.fetch()) == [(0, 1)]
+
+
+def test_a_group_id_that_cannot_name_a_dead_letter_topic_is_refused(wire, admin):
+    row = share.AlterShareGroupOffsetsRequestPartition(0, 1)
+    topics = [share.AlterShareGroupOffsetsRequestTopic("t", [row])]
+    await_coordinator(wire, "a:b")
+    for request in (
+        share.AlterShareGroupOffsetsRequest("a:b", topics),
+        share.ShareGroupHeartbeatRequest("a:b", "m", 0, None, ["t"]),
+    ):
+        assert codes_in(ask(wire, request)) == {Code.INVALID_GROUP_ID}
+    assert [one.group_id for one in admin.list_groups()] == ["g"]
+
+
+def test_group_describe_shows_where_share_consumers_start(broker, wire, capfd):
+    def described():
+        assert main(["group", "describe", "g", "-b", broker.address]) == 0
+        return " ".join(capfd.readouterr().out.replace("│", "").split())
+
+    assert "share.auto.offset.reset earliest" in described()
+    configure(wire, start="latest")
+    assert "share.auto.offset.reset" not in described()
+    ShareMember(wire)
+    assert "share.auto.offset.reset latest" in described()
 
 
 def test_compacted_offsets_are_finished(tmp_path):

@@ -138,7 +138,10 @@ def describe(
                 for row in found.members
             ],
         )
-    print_table(("setting", "value"), sorted(found.settings.items()))
+    settings = sorted(found.settings.items())
+    if found.share_auto_offset_reset:
+        settings.append(("share.auto.offset.reset", found.share_auto_offset_reset))
+    print_table(("setting", "value"), settings)
     for text in _problems(found):
         say(f"warning: {text}")
 

@@ -6,6 +6,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from ringlog.broker.groups.coordinator import GroupCoordinator
+from ringlog.broker.groups.internal_topics import check_group_id
 from ringlog.broker.groups.share_locks import holds_locks
 from ringlog.broker.groups.state.commands import SHARE, GroupAltered, KafkaMember, MemberJoined
 from ringlog.broker.groups.state.group import Group
@@ -55,6 +56,8 @@ async def require_share_groups(call: Call) -> None:
 
 def share_group(coordinator: GroupCoordinator, group_id: str, *, create: bool = False) -> Group:
     """Return a shared group. With `create`, a missing or unused group becomes one."""
+    if create:
+        check_group_id(group_id)  # it becomes part of the dead-letter topic's name
     group = coordinator.for_kafka(group_id, create=create).heartbeats.group
     if group.settings.group_mode != "shared":
         if not create or group.membership or group.ledgers:
