@@ -5,10 +5,11 @@ import time
 from contextlib import ExitStack, closing
 
 import pytest
+from confluent_kafka.admin import AdminClient, NewTopic
 
 from ringlog.client import Admin
 from ringlog.testing import LocalCluster
-from tests.fixtures.waiting import until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.kafka import share
 from tests.kafka.share import ShareMember
 from tests.kafka.wire import Wire
@@ -26,7 +27,9 @@ class Group:
         self.admin = admin
         self.name = secrets.token_hex(4)
         self._stack = stack
-        admin.create_topic(self.name, partitions=3, replication_factor=1)
+        kafka = AdminClient({"bootstrap.servers": cluster.kafka_address, "log_level": 0})
+        topic = NewTopic(self.name, 3, replica_assignment=[[1], [2], [3]])
+        kafka.create_topics([topic])[self.name].result(WAIT_TIMEOUT_S)
         share.configure(self.wire(1), self.name)
         coordinator = admin.describe_group(self.name).coordinator
         self.coordinator = self.wire(coordinator)
@@ -48,7 +51,7 @@ class Group:
 
         def has_offsets():
             member.heartbeat()
-            return share.start_offset(self.coordinator, self.name, partitions[-1]) is not None
+            return all(share.start_offset(self.coordinator, self.name, n) == 0 for n in partitions)
 
         until(has_offsets)
         return [member.at(self.leader(number), number) for number in partitions]
@@ -125,3 +128,13 @@ def test_locks_and_dead_letters_follow_a_new_replication_factor(group):
     assert [one.offset for one in admin.list_dead_letters(group.name, group.name)] == [0, 2]
     dead_letters = admin.describe_topic(f"{group.name}.{group.name}.dlq")
     assert {len(one.replicas) for one in dead_letters.partitions} == {3}
+
+
+def test_a_member_waits_at_several_leaders_at_once(group):
+    sessions = group.join(0, 1, 2)
+    for session in sessions:
+        session.start_fetch(wait_ms=5_000)
+    time.sleep(0.3)
+    for session in sessions:
+        group.fill(session.partition, 1)
+    assert [session.finish_fetch() for session in sessions] == [[(0, 1)]] * 3
