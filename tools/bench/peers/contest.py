@@ -30,6 +30,8 @@ from ringlog.tools.bench.scenarios.produce import cap_batch_records, raw_rate
 PARTS = ("bulk", "latency", "requests", "transactions")
 TRANSACTION_RECORDS = 1000
 RAW_BATCH_RECORDS = 1024
+LATENCY_TURNS = 4
+"""The turns into which each run of the latency part is divided."""
 REQUEST_PARTITIONS = (6, 200)
 
 
@@ -200,7 +202,8 @@ def _measure_latency(entrants: list[Entrant], rows: list[Row], runs: int) -> Non
         for one, timer in timers.items():
             timer.exercise(rows[:1])  # the consumer has joined its group after this
             one.warm("single records to a consumer", partial(timer.exercise, rows))
-        for is_measured, one in in_turns("latency", entrants, runs):
-            timers[one].run(rows, is_measured=is_measured)
+        # Short turns expose all brokers to the same changes in a shared machine's speed.
+        for is_measured, one in in_turns("latency", entrants, runs * LATENCY_TURNS):
+            timers[one].run(rows[::LATENCY_TURNS], is_measured=is_measured)
         for one, timer in timers.items():
             one.figures = msgspec.structs.replace(one.figures, **timer.percentiles_ms())

@@ -7,7 +7,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import AsyncExitStack, ExitStack
-from itertools import repeat
+from itertools import islice, repeat
 from multiprocessing.connection import Connection
 
 from ringlog.tools.bench.baseline_process import serving
@@ -44,6 +44,7 @@ class Latencies:
         """Run a consumer in another process, and an event loop, until `stack` closes."""
         self._name = name
         self._driver = driver
+        self._pauses_s = _pauses_s()
         self._seconds: dict[str, list[float]] = defaultdict(list)
         driver.create_topic(_UNREAD)
         driver.create_topic(_READ)
@@ -64,15 +65,17 @@ class Latencies:
         """Time one round of each kind that the driver supports."""
         driver = self._driver
         paced = rows[::5]
+        pauses_s = list(islice(self._pauses_s, len(paced)))
         found = {
             "lone_send_ms": _time_sends(driver.send_one, rows, repeat(0)),
-            "paced_send_ms": _time_sends(driver.send_one, paced, _pauses_s()),
+            "paced_send_ms": _time_sends(driver.send_one, paced, pauses_s),
             "send_to_consumer_ms": self._time_arrivals(rows[::2], CONSUMER_PAUSE_S),
         }
         if isinstance(driver, RinglogDriver):
-            found["paced_result_ms"] = _time_sends(driver.send_then_wait, paced, _pauses_s())
+            found["paced_result_ms"] = _time_sends(driver.send_then_wait, paced, pauses_s)
         if self._send_async is not None:
-            found["paced_asyncio_ms"] = self._loop.run(_time_async(self._send_async, paced))
+            timing = _time_async(self._send_async, paced, pauses_s)
+            found["paced_asyncio_ms"] = self._loop.run(timing)
         if is_measured:
             for kind, seconds in found.items():
                 self._seconds[kind] += seconds
@@ -115,10 +118,12 @@ def _time_sends(
     return seconds
 
 
-async def _time_async(send: AsyncSend, rows: Sequence[Row]) -> list[float]:
+async def _time_async(
+    send: AsyncSend, rows: Sequence[Row], pauses_s: Iterable[float]
+) -> list[float]:
     await send(_UNREAD, rows[0])  # the loop stood still since the last round, so work is overdue
     seconds = []
-    for row, pause_s in zip(rows, _pauses_s(), strict=False):
+    for row, pause_s in zip(rows, pauses_s, strict=False):
         await asyncio.sleep(pause_s)
         began_s = time.monotonic()
         await send(_UNREAD, row)

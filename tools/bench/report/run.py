@@ -20,7 +20,7 @@ class Step(NamedTuple):
     words: str
     tiny: str
     """Options that override the sizes, to check that the step works."""
-    limit_s: int = 100
+    limit_s: int = 300
     takes_logs: bool = False
 
 
@@ -50,12 +50,12 @@ STEPS = {
     "start": Step(
         "start --partitions 10000 --megabytes 200 --runs 1",
         "--partitions 3 --megabytes 1",
-        limit_s=400,
+        limit_s=700,
     ),
     "schemas": Step("schemas", "--schemas 20 --runs 1"),
     "backup": Step("backup", f"{_FEW} --megabytes 1", limit_s=400, takes_logs=True),
-    "scheduled": Step("scheduled", "--pending 9 --rate 9 --seconds 1", 200, takes_logs=True),
-    "celery": Step("celery --records 2000 --runs 3", _FEW, limit_s=300, takes_logs=True),
+    "scheduled": Step("scheduled", "--pending 9 --rate 9 --seconds 1", 400, takes_logs=True),
+    "celery": Step("celery --records 2000 --runs 3", _FEW, takes_logs=True),
     "import": Step(
         "import --records 2000000 --single-records 2000000 --runs 3",
         f"{_FEW} --single-records 200 --warm-up 0",
