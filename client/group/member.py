@@ -51,6 +51,9 @@ from ringlog.storage.types import TopicPartition
 TICK_MS = 50
 """How long an ack may be delayed so that it can be sent together with others."""
 
+MAX_TICK_SHIFT_MS = 17
+"""How far a tick may move to meet an acquire request. A third of a tick catches most of them."""
+
 ACK_TIMEOUT_MS = 30_000
 """The default that applies until the coordinator sends the group's settings."""
 
@@ -341,6 +344,7 @@ class GroupCore:
         self._follow_member(now_ms)
         marked = self.marks.partitions
         self.marks.touch_due(now_ms)
+        self._align_tick(now_ms)
         is_due = self.in_flight.take_urgency() or now_ms >= self._tick_ms
         if is_due:
             self._was_touched, self.marks.is_touched = self.marks.is_touched, False
@@ -380,6 +384,15 @@ class GroupCore:
         self.marks.clear_quiet(now_ms, self._isolation.active)
         self.coordinator.on_step_finished(now_ms, has_sent_all=is_due)
         return requests
+
+    def _align_tick(self, now_ms: int) -> None:
+        """Send the acks together with a lingering acquire request, so that they share a flush.
+
+        A tick moves only once, because it is due before that request can start another linger.
+        """
+        acquire_ms = self.leases.not_before_ms
+        if now_ms < acquire_ms and abs(self._tick_ms - acquire_ms) <= MAX_TICK_SHIFT_MS:
+            self._tick_ms = acquire_ms
 
     def _follow_conditions(self, now_ms: int) -> None:
         """Mark all partitions if something has changed that applies to all."""

@@ -5,9 +5,16 @@ import pytest
 from ringlog.client.errors import Busy
 from ringlog.client.group.coordinator_client import BACKOFF_MS, CoordinatorRequest
 from ringlog.client.group.leases import ACQUIRE_RECORDS, LeaseAcquirer
+from ringlog.client.group.member import MAX_TICK_SHIFT_MS, TICK_MS
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.chunking import CHUNK_BYTES
-from ringlog.client.protocol.groups import Acquired, AcquireRequest, AcquireResponse, Hanging
+from ringlog.client.protocol.groups import (
+    Acquired,
+    AcquireRequest,
+    AcquireResponse,
+    Hanging,
+    SettleRequest,
+)
 from tests.unit.client.group.group_world import ZERO, Client, joined
 from tests.unit.client.group.scripted_coordinator import UUID
 
@@ -58,6 +65,32 @@ def test_only_a_partial_lease_of_several_records_lingers(count: int, *, lingers:
     assert len(requests) == (not lingers)
     leases.step(requests, client.core.partitions, 20)
     assert len(requests) == 1
+
+
+@pytest.mark.parametrize(
+    ("linger_ms", "acked_ms"),
+    [
+        (TICK_MS - MAX_TICK_SHIFT_MS, TICK_MS - MAX_TICK_SHIFT_MS),
+        (TICK_MS + MAX_TICK_SHIFT_MS, TICK_MS + MAX_TICK_SHIFT_MS),
+        (5, TICK_MS),
+        (1_000, TICK_MS),
+    ],
+)
+def test_acks_go_with_a_lingering_request_that_is_near(linger_ms, acked_ms):
+    world, client = joined(0, group_mode="shared")
+    client.core.leases.linger_ms = linger_ms
+    client.take()
+    world.run(TICK_MS)
+    world.append(2)
+    client.ack(*client.take())
+    client.requests.clear()
+    sent_ms = {}
+    for elapsed_ms in range(1, 2 * TICK_MS):
+        world.run(1)
+        for request in client.requests:
+            sent_ms.setdefault(type(request), elapsed_ms)
+    assert sent_ms[SettleRequest] == acked_ms
+    assert (sent_ms.get(AcquireRequest) == acked_ms) == (linger_ms == acked_ms)
 
 
 def test_failure_backs_off_and_an_obsolete_response_is_ignored() -> None:
