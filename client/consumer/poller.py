@@ -275,6 +275,8 @@ class Poller:
             if not has_freed_space and self._fetcher.has_records:
                 return False
             states = [one for fetcher, _ in self._sources for one in fetcher.marked.values()]
+            if self.group is not None and self.group.is_lingering(self.last_record_ms):
+                return not all(one.fetching or one.is_gate_closed for one in states)
             return not self._fetcher.states or not all(map(_is_fetching, states))
 
     def _refuse_idle(self) -> None:

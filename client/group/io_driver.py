@@ -85,6 +85,10 @@ class GroupAgent:
         is_urgent = in_flight.is_urgent or in_flight.needs_step
         return not is_urgent and next_ms is not None and next_ms <= now_ms + TICK_MS
 
+    def is_lingering(self, now_ms: int) -> bool:
+        """Return True if a step could not ask for more leases yet."""
+        return now_ms < self.core.leases.not_before_ms
+
     def note_request(self) -> None:
         """Note that the application wants records, and wake the I/O thread if that matters."""
         in_flight = self.core.in_flight

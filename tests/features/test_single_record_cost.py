@@ -153,3 +153,24 @@ def test_fetching_continues_while_the_application_is_busy(address):
             calls.take()
             producer.send(*RECORD).result()
             until(lambda: "Fetcher._on_data" in calls.python)
+
+
+@pytest.mark.full
+def test_taking_leased_records_does_not_wake_a_lingering_member(address, monkeypatch):
+    monkeypatch.setattr(io_driver, "HANDOVER_BYTES", 0)  # a handover would hide the wake-up
+    settings = {"group_id": "g", "group_mode": "shared", "lease_linger_ms": 200}
+    wakeups = []
+    with (
+        BatchProducer(address, linger_ms=60_000) as producer,
+        Consumer("t", bootstrap_servers=address, **settings) as consumer,
+    ):
+        for _ in range(RECORDS):
+            producer.send(*RECORD)
+            producer.send(*RECORD)
+            producer.flush()
+            with Calls() as calls:
+                for record in consumer.poll(WAIT_TIMEOUT_S):
+                    consumer.ack(record)
+            after_taking = calls.python[calls.python.index("Poller._on_progress") :]
+            wakeups.append(after_taking.count("FetchAgent.wake"))
+    assert min(wakeups) == 0
