@@ -11,7 +11,6 @@ from amqp.protocol import queue_declare_ok_t
 from kombu.exceptions import ChannelError, KombuError, OperationalError
 from kombu.transport import virtual
 from kombu.utils.functional import maybe_list
-from kombu.utils.json import dumps
 from kombu.utils.uuid import uuid
 
 from ringlog.celery.bindings import ANY_TRANSIENT, Binding
@@ -19,7 +18,7 @@ from ringlog.celery.errors import ConnectionLost, Unavailable, for_kombu
 from ringlog.celery.hub import Hub
 from ringlog.celery.intake import Intake
 from ringlog.celery.options import Options
-from ringlog.celery.payload import MALFORMED, Payload, decode, due_time, priority_step
+from ringlog.celery.payload import MALFORMED, Payload, decode, due_time, encode, priority_step
 from ringlog.celery.waker import Waker
 from ringlog.client import ClientClosed, DeadlineExceeded, NoBrokerReachable, UnknownTopic
 
@@ -189,7 +188,7 @@ class Channel(virtual.Channel):
     @for_kombu
     def _publish(self, message: Payload, exchange: str, key: str) -> None:
         hub = self._hub
-        value = dumps(message)
+        value = encode(message)
         if exchange:
             queues, is_transient = self._route(exchange, key, is_task="task" in message["headers"])
             if exchange.endswith(".pidbox") and (task_ids := self._revoked_by(message)):

@@ -86,7 +86,7 @@ class Link:
                 raise NoBrokerReachable(error.cause, hint=error.hint) from error
         self._last_failure_s = -math.inf
 
-    def store(self, topic: str, value: str, partition: int | None = None) -> int:
+    def store(self, topic: str, value: bytes, partition: int | None = None) -> int:
         """Like `send_and_wait`, but wait as `confirm` does, and return the offset."""
         self.connect()  # in an outage the record is not queued, so it certainly is not stored
         timeout_s = min(OUTAGE_WAIT_S, self.options.publish_timeout_s)

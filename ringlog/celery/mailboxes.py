@@ -84,7 +84,7 @@ class Mailboxes:
     def __contains__(self, queue: str) -> bool:
         return queue in self._mailboxes
 
-    def publish(self, exchange: str, routing_key: str, value: str) -> None:
+    def publish(self, exchange: str, routing_key: str, value: bytes) -> None:
         """Send a message to the matching transient queues of all processes."""
         partition = _partition(_address(exchange, routing_key))
         offset = self._store(partition, value)
@@ -94,7 +94,7 @@ class Mailboxes:
                     lambda: self._positions.get(partition, 0) > offset, POLL_S
                 )
 
-    def _store(self, partition: int, value: str) -> int:
+    def _store(self, partition: int, value: bytes) -> int:
         link = self._link
         if self._is_created:
             with suppress(UnknownTopic, StaleTopic):

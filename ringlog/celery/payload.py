@@ -7,12 +7,24 @@ from datetime import datetime
 from typing import Any
 
 import msgspec
-from kombu.utils.json import loads
+from kombu.utils.json import dumps, loads
 
 Payload = dict[str, Any]
 
 MALFORMED = (ValueError, KeyError, TypeError, AttributeError)
 """What the use of a value that is no kombu message raises."""
+
+
+def encode(message: Payload) -> bytes:
+    """Return a record's value. kombu's slower encoder gets all that plain JSON would change."""
+    try:
+        value = msgspec.json.encode(message)
+        if msgspec.json.decode(value) == message:
+            return value
+    except (msgspec.MsgspecError, OverflowError, RecursionError, *MALFORMED):
+        pass
+    text: str = dumps(message)
+    return text.encode()
 
 
 def decode(value: bytes) -> Payload:

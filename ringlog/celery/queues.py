@@ -56,7 +56,7 @@ class Queues:
         self._known.add(topic)
         return topic
 
-    def put(self, queue: str, priority: int, value: str, due: datetime | None) -> None:
+    def put(self, queue: str, priority: int, value: bytes, due: datetime | None) -> None:
         """Store a message. A topic that has been deleted is created again."""
         topic = self.topic(queue, priority)
         if topic not in self._known:
@@ -76,7 +76,7 @@ class Queues:
             return False
         return {one.client_id for one in members} == {OLD_CLIENT_ID}
 
-    def _store(self, topic: str, value: str, due: datetime | None) -> None:
+    def _store(self, topic: str, value: bytes, due: datetime | None) -> None:
         link = self._link
         if due is None:
             link.store(topic, value)

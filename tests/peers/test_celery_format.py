@@ -5,11 +5,16 @@
 
 import sys
 import tarfile
+from datetime import UTC, datetime
+from decimal import Decimal
 from pathlib import Path
+from uuid import UUID
 
 import pytest
 from kombu import Exchange, Queue
+from kombu.utils.json import dumps, loads
 
+from ringlog.celery.payload import decode, encode
 from tests.fixtures.paths import ROOT
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
@@ -48,6 +53,36 @@ def test_the_topics_are_read(tmp_path):
                 until(lambda: all(map(shop.runs, ["first", "second", "last"])))
     assert shop.runs("first") < shop.runs("second") < shop.runs("last")
     assert not shop.runs("revoked")
+
+
+@pytest.mark.parametrize(
+    "header",
+    [
+        "Grüße",
+        ["\ud800"],
+        1.0,
+        float("nan"),
+        float("inf"),
+        10**19,
+        (1, None),
+        {1: True},
+        {None: 1},
+        b"\xff",
+        Decimal("1.10"),
+        UUID(int=1),
+        datetime(2030, 1, 1, tzinfo=UTC),
+    ],
+)
+def test_a_header_arrives_as_through_kombus_encoder(header):
+    message = {"headers": {"mine": header}}
+    expected = repr(loads(dumps(message)))
+    assert repr(loads(encode(message))) == expected
+    assert repr(decode(encode(message))) == expected
+
+
+def test_a_header_that_kombu_refuses_is_refused():
+    with pytest.raises(TypeError, match="set"):
+        encode({"headers": {"mine": {1}}})
 
 
 if __name__ == "__main__":
