@@ -271,4 +271,4 @@ def test_the_benchmark_reports_rate_and_memory(tmp_path, monkeypatch, capfd):
     report = json.loads(capfd.readouterr().out)
     (side,) = report["rates"]["sides"]
     assert min(side["rates"]) > 0
-    assert report["peak_rss_bytes"][side["name"]] > 0
+    assert report["costs"]["rows"][side["name"]]["peak_rss_mib"] > 0

@@ -647,16 +647,11 @@ def _share_groups(data_dir: Path | None, logs: Path | None, records: int, **size
     consumers = sizes.pop("consumers")
     poll_records = sizes.pop("poll_records")
     with entrant.entered(data_dir, brokers, samples.real(records, logs), **sizes) as (_, entrants):
-        rates = of_comparisons(
-            share_groups.measure(entrants, consumers, poll_records, sizes["runs"])
-        )
-    peaks = {one.broker.name: one.figures.peak_rss_bytes for one in entrants}
-    memory = Table(
-        "Resident memory", ("", "MiB at peak"), [(name, _mib(peaks[name])) for name in peaks]
-    )
+        comparison, costs = share_groups.measure(entrants, consumers, poll_records, sizes["runs"])
+    rates = of_comparisons(comparison)
     warm_ups = [warm_up for one in entrants for warm_up in one.warm_ups]
-    figures = {"rates": rates.figures, "peak_rss_bytes": peaks, "warm_ups": warm_ups}
-    return Outcome(figures, [*rates.tables, memory], [*rates.notes, *map(str, warm_ups)])
+    figures = {"rates": rates.figures, "costs": costs, "warm_ups": warm_ups}
+    return Outcome(figures, [*rates.tables, costs.table()], [*rates.notes, *map(str, warm_ups)])
 
 
 @scenario("delivery", _count("--records", 150, "Records for each case."), _partitions(500, 10_000))

@@ -20,8 +20,8 @@ from ringlog.tools.bench.peers.driver import TIMEOUT_S, invalid
 
 _VERSION = 1
 _RESPONSE_HEADER_BYTES = 5
-_SETTLE_S = 2
-"""The wait before a new consumer is closed. `close` can hang while its assignment arrives."""
+_NO_TOPIC = "no-such-topic"
+"""The subscription until the member id is known. With an assignment, `close` could hang."""
 
 
 def subscribed(settings: Mapping[str, Any], topic: str) -> ShareConsumer:
@@ -36,12 +36,12 @@ def joined_consumer(settings: Mapping[str, Any], topic: str) -> ShareConsumer:
     while True:
         client_id = secrets.token_hex(8)
         with ExitStack() as stack:
-            consumer = subscribed({**settings, "client.id": client_id}, topic)
+            consumer = subscribed({**settings, "client.id": client_id}, _NO_TOPIC)
             stack.callback(consumer.close)
             if _member_id(settings["bootstrap.servers"], settings["group.id"], client_id).isalnum():
+                consumer.subscribe([topic])
                 stack.pop_all()
                 return consumer
-            time.sleep(_SETTLE_S)
 
 
 def _member_id(address: str, group_id: str, client_id: str) -> str:

@@ -7,11 +7,13 @@ import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from statistics import fmean, median
 from typing import Any
 
 from confluent_kafka import admin
 
 from ringlog.tools.bench.comparison import Comparison, Side, compare
+from ringlog.tools.bench.outcome import Grid
 from ringlog.tools.bench.peers.driver import TIMEOUT_S, Meter, invalid
 from ringlog.tools.bench.peers.entrant import Entrant
 from ringlog.tools.bench.peers.records import total_value_bytes
@@ -22,17 +24,25 @@ TOPIC = "bench"
 GROUP = "bench"
 WAIT_MS = 20
 """Short, because the last acks of a run wait behind a fetch that finds nothing."""
+_COSTS = {
+    "server_cpu_us": "Server CPU per record, µs",
+    "client_cpu_us": "Client CPU per record, µs",
+    "poll_records": "Records per poll",
+    "peak_rss_mib": "Server's peak MiB",
+}
 
 
 def measure(
     entrants: Sequence[Entrant], consumers: int, poll_records: int, runs: int
-) -> Comparison:
-    """Consume the entrants' rows in each run, and note each server's peak memory in its figures."""
+) -> tuple[Comparison, Grid]:
+    """Consume the entrants' rows in each run, and return the rates and the costs."""
     rows = entrants[0].rows
     with ExitStack() as stack:
         sides = []
+        groups = {}
         for one in entrants:
             group = _Group(stack, one, consumers, poll_records)
+            groups[one.broker.name] = group
             one.warm("share consumers", group.exercise)
             sides.append(Side(one.broker.name, group.rate, group.cpu_s))
         found = compare(
@@ -43,9 +53,7 @@ def measure(
             value_bytes=total_value_bytes(rows) // len(rows),
             settings={e.broker.name: e.broker.settings.partition("; offsets")[0] for e in entrants},
         )
-    for one in entrants:
-        one.figures.peak_rss_bytes = peak_rss_bytes(one.server.pid)
-    return found
+    return found, Grid("", _COSTS, {name: group.costs(runs) for name, group in groups.items()})
 
 
 class _Group:
@@ -58,6 +66,8 @@ class _Group:
         self._meter = Meter(entrant.server.pid)
         self._polled: list[int] = []
         """The number of records that each consumer has received in this run."""
+        self._polls: list[list[int]] = []
+        """For each run, the size of each poll that had records."""
         entrant.driver.create_topic(TOPIC)
         settings: dict[str, Any] = {"bootstrap.servers": entrant.server.address, "log_level": 2}
         _start_at_earliest(settings)
@@ -77,6 +87,7 @@ class _Group:
         entrant.driver.produce(TOPIC, entrant.rows, Meter(entrant.server.pid))
         count = len(self._consumers)
         self._polled = [0] * count
+        self._polls.append([])
         with ThreadPoolExecutor(count) as pool, self._meter.measuring(len(entrant.rows)):
             size_bytes = sum(pool.map(self._consume, range(count)))
         if size_bytes != total_value_bytes(entrant.rows):
@@ -93,6 +104,16 @@ class _Group:
         cost_us = sum(one.client_cpu_us + one.server_cpu_us for one in self._meter.costs)
         return cost_us * len(self._entrant.rows) / 1e6
 
+    def costs(self, runs: int) -> dict[str, float]:
+        """Return the medians of the last runs, and the server's peak memory since its start."""
+        costs = self._meter.costs[-runs:]
+        return {
+            "server_cpu_us": median(one.server_cpu_us for one in costs),
+            "client_cpu_us": median(one.client_cpu_us for one in costs),
+            "poll_records": median(map(fmean, self._polls[-runs:])),
+            "peak_rss_mib": peak_rss_bytes(self._entrant.server.pid) / 2**20,
+        }
+
     def _consume(self, number: int) -> int:
         """Poll until the group has all records, and return the value bytes of this consumer."""
         consumer = self._consumers[number]
@@ -103,6 +124,8 @@ class _Group:
             records = consumer.poll(WAIT_MS / 1000)  # which accepts those of the last poll
             size_bytes += sum(len(one.value() or b"") for one in records)
             self._polled[number] += len(records)
+            if records:
+                self._polls[-1].append(len(records))
             if sum(self._polled) > before:
                 until_s = time.monotonic() + TIMEOUT_S
             elif time.monotonic() > until_s:

@@ -113,6 +113,11 @@ def _import(found: Result) -> Iterator[Grid]:
     yield _grid(("Import, records/s", "Import / consumer", "Peak MiB"), rows)
 
 
+def _share_groups(found: Result) -> Iterator[Grid]:
+    yield _rates({"Accepted, records/s": found["rates"]})
+    yield msgspec.convert(found["costs"], Grid)
+
+
 def _pubsub(found: Result) -> Iterator[Grid]:
     yield _rates({"Messages/s": found["sends"]})
     rows = {f"{one['name']}, {one['consumers']} consumers": one for one in found["consumers"]}
@@ -131,6 +136,7 @@ _GRIDS: dict[str, Callable[[Result], Iterator[Grid]]] = {
     "dead-letters": lambda found: iter([_rates({"Records/s": found})]),
     "celery": lambda found: iter([_rates({"Tasks/s": found})]),
     "import": _import,
+    "share-groups": _share_groups,
     "pubsub": _pubsub,
     "compaction": _compaction,
     "queue": lambda found: iter([_rates({f"`{w}`, records/s": found[w] for w in ("put", "get")})]),

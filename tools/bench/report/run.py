@@ -61,6 +61,9 @@ STEPS = {
         f"{_FEW} --single-records 200 --warm-up 0",
         limit_s=700,
     ),
+    "share-groups": Step(
+        "share-groups --runs 3 --warm-up 10", f"{_FEW} --warm-up 0", limit_s=400, takes_logs=True
+    ),
     "keys": Step("keys --runs 5", _FEW, takes_logs=True),
     "metrics": Step("metrics --batches 1000 --runs 5", "--batches 5 --runs 1"),
     "dead-letters": Step("dead-letters --records 20000 --runs 3", _FEW),
@@ -69,7 +72,11 @@ STEPS = {
     "queue": Step("queue --records 2000 --runs 3", _FEW),
 }
 """The steps by name. The most important come first, because the time may run out."""
-DEFAULT_STEPS = [one for one in STEPS if one not in {"secured", "replicated-requests", "recovery"}]
+DEFAULT_STEPS = [
+    one
+    for one in STEPS
+    if one not in {"secured", "replicated-requests", "recovery", "share-groups"}
+]
 """The default of `--only`, which stays as it was released."""
 
 
