@@ -104,7 +104,7 @@ def thin_batch(
     data, codec = b"", CODEC_NONE
     if kept:
         source = record_bytes(batch, header)
-        starts = _record_starts(source, kept[-1] + 1)
+        starts = record_starts(source, kept[-1] + 1)
         data = b"".join([source[starts[i] : starts[i + 1]] for i in kept])
         if header.codec != CODEC_NONE:
             codec, data = _recompress(header, data)
@@ -129,7 +129,7 @@ def _recompress(header: BatchHeader, data: bytes) -> tuple[int, bytes]:
     return codec, frame
 
 
-def _record_starts(data: bytes, count: int) -> list[int]:
+def record_starts(data: bytes, count: int) -> list[int]:
     """Return the positions of the first `count` records, followed by the end of the last one."""
     starts, position = [0], 0
     for _ in range(count):

@@ -20,9 +20,10 @@ GROUP_RESOURCE = 32
 OFFSET_RESET = "share.auto.offset.reset"
 
 
-def fill(wire, count, topic="t", partition=0):
+def fill(wire, count, topic="t", partition=0, value_bytes=0):
     """Append one batch."""
-    data = encode_batch([b"%d" % n for n in range(count)], timestamps=int(time.time() * 1000))
+    values = [(b"%d" % n).ljust(value_bytes) for n in range(count)]
+    data = encode_batch(values, timestamps=int(time.time() * 1000))
     until(lambda: not wire.produce(data, topic=topic, partition=partition).error_code)
 
 

@@ -43,7 +43,7 @@ def franz():
 
 @pytest.mark.parametrize("prepare", [java, franz])
 def test_accept_release_reject_and_close(broker, wire, prepare):
-    share.fill(wire, 3)
+    share.fill(wire, 3, value_bytes=10_000)  # so that the retry is cut out of its batch
     share.configure(wire)
     assert output_of(*prepare(), broker.kafka_address).split() == ["0:1", "1:1", "2:1", "1:2"]
     until(lambda: share.start_offset(wire) == 3)

@@ -1,16 +1,13 @@
 """ShareFetch: apply the acks, lease records at the coordinator, and read them here.
 
 Leases count records, but a response is limited in bytes. What is leased and not sent goes back
-without counting an attempt. Batches without records, such as aborted ones, are finished here,
-and so are those that were redriven for another group.
+without counting an attempt.
 """
 
-from collections import defaultdict, deque
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-
-from msgspec.structs import replace
 
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.membership import FIRST_EPOCH
@@ -27,22 +24,15 @@ from ringlog.broker.kafka.share.acks import (
     readable_topic,
     settle,
     share_acknowledge,
-    unprocessed,
 )
+from ringlog.broker.kafka.share.records import BatchCache, LeaseReader
 from ringlog.broker.kafka.share.sessions import Session, Sessions
-from ringlog.client.errors import BrokerError, error_from
-from ringlog.client.group.offset_ranges import merged
+from ringlog.broker.transactions.calls import spawn
+from ringlog.client.errors import BrokerError
 from ringlog.client.protocol import groups as native
-from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
-from ringlog.storage.errors import StorageError
-from ringlog.storage.records.batch import iter_batches
-from ringlog.storage.records.codec import decode_records
-from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, only_group
-from ringlog.storage.types import Buffer
 
 MAX_WAIT_MS = 5_000
 RETRY_MS = 200
-READ_BYTES = 256 << 10
 MAX_RESPONSE_BYTES = 4 << 20
 MAX_DELIVERY_COUNT = 2**15 - 1
 
@@ -53,13 +43,12 @@ class _Partition:
 
     outcome: Outcome = field(default_factory=Outcome)
     ack: Outcome = field(default_factory=Outcome)
-    batches: dict[int, Buffer] = field(default_factory=dict)
-    """By base offset, since several leases can share a batch."""
+    records: bytes = b""
     acquired: list[kafka.AcquiredRecords] = field(default_factory=list)
 
 
 async def share_fetch(
-    sessions: Sessions, request: kafka.ShareFetchRequest, call: Call
+    sessions: Sessions, cache: BatchCache, request: kafka.ShareFetchRequest, call: Call
 ) -> kafka.ShareFetchResponse:
     """Acknowledge records and acquire more."""
     with attempt(GROUP_CODES) as whole:
@@ -67,11 +56,16 @@ async def share_fetch(
     if whole.code:
         return kafka.ShareFetchResponse(0, whole.code, whole.message)
     rows: dict[PartitionKey, _Partition] = defaultdict(_Partition)
-    for key, outcome in (await acknowledge(call, session, request.topics)).items():
-        rows[key].ack = outcome
+    # The leases do not wait for the acks to commit, so that both can share one flush.
+    acks = spawn(acknowledge(call, session, request.topics))
+    leases = defaultdict(list)
     if not session.is_closed and request.max_records > 0 and request.max_bytes > 0:
-        leases = await _acquire(call, session, request, rows)
-        await _deliver(call, session, leases, rows, min(request.max_bytes, MAX_RESPONSE_BYTES))
+        for lease in await _acquire(call, session, request, rows):
+            leases[lease.topic_uuid, lease.partition].append(lease)
+    for key, outcome in (await acks).items():
+        rows[key].ack = outcome
+    readers = {key: LeaseReader(call, cache, session.group_id, leases[key]) for key in leases}
+    await _deliver(call, session, readers, rows, min(request.max_bytes, MAX_RESPONSE_BYTES))
     topics = defaultdict(list)
     for (topic_uuid, number), row in rows.items():
         data = kafka.ShareFetchResponsePartitionData(
@@ -81,7 +75,7 @@ async def share_fetch(
             acknowledge_error_code=row.ack.code,
             acknowledge_error_message=row.ack.message,
             current_leader=kafka.ShareFetchResponseLeaderIdAndEpoch(-1, -1),
-            records=b"".join(row.batches.values()),
+            records=row.records,
             acquired_records=row.acquired,
         )
         topics[topic_uuid].append(data)
@@ -132,100 +126,39 @@ async def _acquire(
 async def _deliver(
     call: Call,
     session: Session,
-    leases: list[native.Acquired],
+    readers: dict[PartitionKey, LeaseReader],
     rows: dict[PartitionKey, _Partition],
     room_bytes: int,
 ) -> None:
     """Add the leased records to `rows`, exceeding `room_bytes` by one batch at most."""
-    by_partition: dict[PartitionKey, deque[native.Acquired]] = defaultdict(deque)
-    for lease in sorted(leases, key=lambda one: one.start):
-        by_partition[lease.topic_uuid, lease.partition].append(lease)
+    room_bytes = min(room_bytes, max(call.client.available_bytes, 1))
     unsent = []
-    for key, left in by_partition.items():
-        row = rows[key]
-        rest = native.SettlePartition(*key, [], [], 0)
+    for key, reader in readers.items():
         with attempt(FETCH_CODES) as outcome:
-            while left and room_bytes > 0 and call.client.is_open and not session.is_closed:
-                if not (data := await _read(call, left[0], min(room_bytes, READ_BYTES))):
+            while reader.unread and reader.size_bytes < room_bytes:
+                is_wanted = call.client.is_open and not session.is_closed
+                if not is_wanted or not await reader.read(room_bytes - reader.size_bytes):
                     break
-                skipped = await _for_other_groups(call, data, session.group_id, left[-1].end)
-                room_bytes -= _take(data, skipped, left, row, rest)
+        room_bytes -= reader.size_bytes
+        row = rows[key]
+        row.records = b"".join(reader.batches)
+        row.acquired = [
+            kafka.AcquiredRecords(one.start, one.end - 1, min(one.attempt, MAX_DELIVERY_COUNT))
+            for one in reader.delivered
+        ]
         # Clients ignore the records of a row with an error. The coordinator skips deleted records.
         if not row.acquired and outcome.code != Code.OFFSET_OUT_OF_RANGE:
             row.outcome = outcome
-        rest.acked = merged(rest.acked)
-        rest.failed = [unprocessed(one.start, one.end) for one in left]
+        rest = reader.undelivered()
         if rest.acked or rest.failed:
             unsent.append(rest)
     await settle(call, session, unsent)  # if this fails, the locks expire
-
-
-async def _read(call: Call, lease: native.Acquired, most_bytes: int) -> Buffer:
-    target = FetchPartition(lease.topic, lease.topic_uuid, lease.partition, lease.start, most_bytes)
-    reply = call.native(
-        FetchRequest(RETRY_MS, 1, most_bytes, [target], reads_gaps=True), FetchResponse
-    )
-    (result,) = (await reply).results
-    if result.error is not None:
-        raise error_from(result.error)
-    return reply.frames[result.frame] if result.frame >= 0 else b""
-
-
-async def _for_other_groups(call: Call, data: Buffer, group_id: str, end: int) -> set[int]:
-    """Return the base offsets, below `end`, of the batches that are for another group only."""
-    found: set[int] = set()
-    for position, header in iter_batches(data):
-        if header.base_offset >= end:
-            break
-        if header.producer_epoch == ONE_GROUP_EPOCH:
-            with suppress(StorageError):  # the client reports a batch that cannot be decoded
-                records = await call.on_worker(partial(decode_records, data, position))
-                if records and only_group(header, records[0].headers) not in {
-                    None,
-                    group_id.encode(),
-                }:
-                    found.add(header.base_offset)
-    return found
-
-
-def _take(
-    data: Buffer,
-    skipped: set[int],
-    left: deque[native.Acquired],
-    row: _Partition,
-    rest: native.SettlePartition,
-) -> int:
-    """Move the leases that `data` covers to `row`, or gaps to `rest`. Return the bytes added."""
-    added_bytes = 0
-    for position, header in iter_batches(data):
-        while left and left[0].start < header.next_offset:
-            lease = left.popleft()
-            start = lease.start
-            end = min(lease.end, header.next_offset)
-            if end < lease.end:
-                left.appendleft(replace(lease, start=end))
-            if header.is_empty or header.base_offset in skipped:
-                rest.acked += (start, end)
-                if header.is_lost:
-                    rest.lost += ((start, end),)
-                continue
-            if header.base_offset not in row.batches:
-                row.batches[header.base_offset] = bytes(
-                    data[position : position + header.size_bytes]
-                )
-                added_bytes += header.size_bytes
-            row.acquired.append(
-                kafka.AcquiredRecords(start, end - 1, min(lease.attempt, MAX_DELIVERY_COUNT))
-            )
-        if not left:
-            break
-    return added_bytes
 
 
 def handlers() -> Handlers:
     """Return the handlers that use one broker's sessions."""
     sessions = Sessions()
     return {
-        kafka.ShareFetchRequest: partial(share_fetch, sessions),
+        kafka.ShareFetchRequest: partial(share_fetch, sessions, BatchCache()),
         kafka.ShareAcknowledgeRequest: partial(share_acknowledge, sessions),
     }

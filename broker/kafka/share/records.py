@@ -1,0 +1,215 @@
+"""Reads the leased records of one partition for a ShareFetch response.
+
+Batches without records, such as aborted ones, are finished instead of being sent, and so are those
+that were redriven for another group.
+
+A batch can have twenty times the records of a lease. Such a batch is read and verified once, and is
+kept for a moment, so that each lease costs only its own records.
+"""
+
+from collections import deque
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from ringlog.broker.groups.state.assignors import PartitionKey
+from ringlog.broker.kafka.calls import Call
+from ringlog.broker.kafka.share.acks import unprocessed
+from ringlog.broker.runtime.interface import Runtime
+from ringlog.broker.transactions.calls import spawn
+from ringlog.client.errors import BrokerError, error_from
+from ringlog.client.group.offset_ranges import merged
+from ringlog.client.protocol.groups import Acquired, SettlePartition
+from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
+from ringlog.storage.errors import StorageError
+from ringlog.storage.records.batch import BatchHeader, iter_batches
+from ringlog.storage.records.codec import decode_records
+from ringlog.storage.records.cutting import IndexedBatch
+from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, only_group
+from ringlog.storage.records.validation import QUICK_RECORDS
+from ringlog.storage.types import Buffer
+
+READ_WAIT_MS = 200
+MIN_READ_BYTES = 16 << 10
+MAX_READ_BYTES = 256 << 10
+RECORD_BYTES = 1 << 10
+"""The assumed size of a record. A read that falls short is followed by another."""
+MIN_CUT_BYTES = 16 << 10
+"""A smaller batch is sent whole."""
+CACHE_BYTES = 16 << 20
+CACHE_BATCHES = 64
+CACHE_MS = 2_000
+
+
+class _Source(NamedTuple):
+    """Whom a batch was read for, and from which log. A later leader may reuse its offsets."""
+
+    group_id: str
+    partition: PartitionKey
+    leader_epoch: int
+
+
+class BatchCache:
+    """A broker's partly delivered batches. All are dropped `CACHE_MS` after the first is added."""
+
+    def __init__(self) -> None:
+        self._newest_first: deque[tuple[_Source, IndexedBatch]] = deque(maxlen=CACHE_BATCHES)
+
+    def find(self, source: _Source, offset: int) -> IndexedBatch | None:
+        """Return the batch that covers an offset."""
+        for known, batch in self._newest_first:
+            if known == source and batch.header.base_offset <= offset < batch.header.next_offset:
+                return batch
+        return None
+
+    def add(self, source: _Source, batch: IndexedBatch, runtime: Runtime) -> None:
+        """Keep a batch in place of the oldest ones, unless it exceeds the whole cache."""
+        if batch.memory_bytes > CACHE_BYTES:
+            return
+        batches = self._newest_first
+        if not batches:
+            runtime.call_at(runtime.monotonic_ms() + CACHE_MS, batches.clear)
+        batches.appendleft((source, batch))
+        while sum(one.memory_bytes for _, one in batches) > CACHE_BYTES:
+            batches.pop()
+
+
+class LeaseReader:
+    """Turns one request's leases in one partition into batches."""
+
+    def __init__(
+        self, call: Call, cache: BatchCache, group_id: str, leases: list[Acquired]
+    ) -> None:
+        self._call = call
+        self._cache = cache
+        self._group_id = group_id
+        self._key = (leases[0].topic_uuid, leases[0].partition)
+        self._topic = leases[0].topic
+        self._finished: list[int] = []
+        self._lost: list[tuple[int, int]] = []
+        self.unread = deque(sorted(leases, key=lambda one: one.start))
+        self.delivered: list[Acquired] = []
+        self.batches: list[bytes] = []
+        self.size_bytes = 0
+        """The size of `batches`."""
+
+    async def read(self, room_bytes: int) -> bool:
+        """Add one batch, or as many as fit. Return False if none was readable.
+
+        Raises BrokerError. Each leased offset then is still in `unread`, or has been dealt with.
+        """
+        first = self.unread[0]
+        partition = self._call.gateway.core.partitions.find(first.topic, *self._key)
+        source = _Source(self._group_id, self._key, partition.leader_epoch)
+        # A fetch reports deleted records, and holds back while the outbound buffers are full.
+        must_fetch = first.start < partition.log.log_start or self._call.client.available_bytes <= 0
+        before_bytes = self.size_bytes
+        try:
+            if not must_fetch and (cached := self._cache.find(source, first.start)):
+                self._add_cut(cached, self._take_below(cached.header.next_offset))
+                return True
+            data = memoryview(await spawn(self._fetch(room_bytes)))
+            await self._add_fetched(source, data)
+            return bool(data)
+        finally:
+            self._count_bytes(self.size_bytes - before_bytes)
+
+    def undelivered(self) -> SettlePartition:
+        """Return the row that finishes the offsets without records, and returns the unread ones."""
+        returned = [unprocessed(one.start, one.end) for one in self.unread]
+        return SettlePartition(
+            *self._key, merged(self._finished), returned, 0, lost=tuple(self._lost)
+        )
+
+    async def _fetch(self, room_bytes: int) -> Buffer:
+        """Read from the first unread offset, and take back the bytes that the fetch has counted.
+
+        Under `spawn` that happens in the same call as the counting, so no counter is seen to fall.
+        """
+        start = self.unread[0].start
+        wanted_bytes = max((self.unread[-1].end - start) * RECORD_BYTES, MIN_READ_BYTES)
+        most_bytes = min(wanted_bytes, MAX_READ_BYTES, room_bytes)
+        target = FetchPartition(self._topic, *self._key, start, most_bytes)
+        request = FetchRequest(READ_WAIT_MS, 1, most_bytes, [target], reads_gaps=True)
+        reply = self._call.native(request, FetchResponse)
+        (result,) = (await reply).results
+        if result.error is not None:
+            raise error_from(result.error)
+        data = reply.frames[result.frame] if result.frame >= 0 else b""
+        self._count_bytes(-len(data))
+        return data
+
+    def _count_bytes(self, size_bytes: int) -> None:
+        """Add to the user's quota and the topic's metric, which count only what is sent."""
+        gateway = self._call.gateway
+        if throttle := gateway.context.quotas.throttle(self._call.user, "out"):
+            throttle.charge(size_bytes)
+        if topic := gateway.core.partitions.topics.get(self._topic):
+            topic.bytes_out += size_bytes
+
+    async def _add_fetched(self, source: _Source, data: memoryview) -> None:
+        for position, header in iter_batches(data):
+            if leases := self._take_below(header.next_offset):
+                batch = data[position : position + header.size_bytes]
+                try:
+                    await self._add_stored(source, batch, header, leases)
+                except BrokerError:  # the connection closed during the wait for a worker
+                    self.unread.extendleft(reversed(leases))
+                    raise
+            if not self.unread:
+                return
+
+    def _take_below(self, end: int) -> list[Acquired]:
+        taken = []
+        while self.unread and self.unread[0].start < end:
+            lease = self.unread.popleft()
+            if end < lease.end:
+                self.unread.appendleft(replace(lease, start=end))
+            taken.append(replace(lease, end=min(lease.end, end)))
+        return taken
+
+    async def _add_stored(
+        self, source: _Source, batch: Buffer, header: BatchHeader, leases: list[Acquired]
+    ) -> None:
+        with suppress(StorageError):  # a batch that cannot be decoded here is sent whole
+            if header.is_empty or await self._is_for_another_group(batch, header):
+                self._finish(leases, is_lost=header.is_lost)
+                return
+            if header.size_bytes >= MIN_CUT_BYTES and not _cover(leases, header):
+                index = partial(IndexedBatch, batch, header, max_bytes=CACHE_BYTES // 2)
+                is_slow = header.codec or header.record_count > QUICK_RECORDS
+                indexed = await self._call.on_worker(index) if is_slow else index()
+                self._add_cut(indexed, leases)
+                self._cache.add(source, indexed, self._call.gateway.context.runtime)
+                return
+        self._add(bytes(batch), leases)
+
+    async def _is_for_another_group(self, batch: Buffer, header: BatchHeader) -> bool:
+        if header.producer_epoch != ONE_GROUP_EPOCH:
+            return False
+        records = await self._call.on_worker(partial(decode_records, batch))
+        return only_group(header, records[0].headers) not in {None, self._group_id.encode()}
+
+    def _add_cut(self, batch: IndexedBatch, leases: list[Acquired]) -> None:
+        if any(batch.count(one.start, one.end) for one in leases):
+            self._add(batch.cut([(one.start, one.end) for one in leases]), leases)
+        else:
+            self._finish(leases, is_lost=False)  # compaction has removed their records
+
+    def _add(self, batch: bytes, leases: list[Acquired]) -> None:
+        self.batches.append(batch)
+        self.size_bytes += len(batch)
+        self.delivered += leases
+
+    def _finish(self, leases: list[Acquired], *, is_lost: bool) -> None:
+        for one in leases:
+            self._finished += (one.start, one.end)
+            if is_lost:
+                self._lost.append((one.start, one.end))
+
+
+def _cover(leases: list[Acquired], header: BatchHeader) -> bool:
+    """Return True if these leases within a batch have all of its offsets."""
+    return sum(one.end - one.start for one in leases) > header.last_offset_delta

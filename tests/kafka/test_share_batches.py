@@ -1,0 +1,109 @@
+"""A share consumer is sent, and charged for, only its own part of a large batch."""
+
+import random
+import time
+
+import pytest
+
+from ringlog import speedups
+from ringlog.broker.kafka.share import records
+from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.records.codec import decode_records, encode_batch
+from ringlog.storage.types import Quota
+from tests.fixtures import gaps
+from tests.fixtures.certificates import kafka_tls
+from tests.fixtures.waiting import until
+from tests.kafka.secured import SecuredKafkaBroker
+from tests.kafka.share import RELEASE, ShareMember, configure, drain, fill
+from tests.kafka.wire import KafkaBroker
+from tests.metrics.scraping import scrape_when
+
+pytestmark = pytest.mark.full
+
+
+@pytest.fixture
+def wire(broker):
+    with broker.wire() as connection:
+        configure(connection)
+        yield connection
+
+
+def sent_bytes(member):
+    return bytes(member.response.responses[0].partitions[0].records)
+
+
+def take(member, count):
+    """Acquire records, and return all that are in the response."""
+    until(lambda: member.fetch(max_records=count))
+    data = sent_bytes(member)
+    found = (one for position, _ in iter_batches(data) for one in decode_records(data, position))
+    return [(one.offset, one.timestamp, one.value) for one in found]
+
+
+def produce(wire, compression):
+    """Append a batch of 100 records that compress to half, and return them."""
+    values = [random.Random(n).randbytes(500) + bytes(500) for n in range(100)]
+    times = [int(time.time() * 1000) - 1000 * n for n in range(100)]
+    data = encode_batch(values, timestamps=times, compression=compression)
+    until(lambda: not wire.produce(data).error_code)
+    return list(zip(range(100), times, values, strict=True))
+
+
+@pytest.mark.parametrize("compression", [None, "zstd"])
+def test_only_the_acquired_records_are_sent(wire, compression):
+    stored = produce(wire, compression)
+    first, second = ShareMember(wire), ShareMember(wire)
+    assert take(first, 3) == stored[:3]
+    assert take(second, 4) == stored[3:7]
+    first.close_session()
+    assert take(second, 5) == stored[:3] + stored[7:9]
+    assert take(second, 100) == (stored if compression else stored[9:])
+
+
+def test_a_batch_that_decompresses_to_too_much_is_sent_whole(wire, monkeypatch):
+    monkeypatch.setattr(records, "CACHE_BYTES", 50_000)
+    stored = produce(wire, "zstd")
+    assert take(ShareMember(wire), 1) == stored
+
+
+def test_librdkafka_reads_cut_batches(broker, wire):
+    for _ in range(2):
+        fill(wire, 700, value_bytes=100)
+    seen = drain(broker.kafka, wire, 1_400, failures={(3, 1): RELEASE, (9, 1): RELEASE})
+    assert sorted(seen) == sorted([(3, 2), (9, 2), *((at, 1) for at in range(1_400))])
+
+
+@pytest.mark.parametrize(("count", "has_extension"), [(1, True), (2, False)])
+def test_compacted_batches_are_cut_by_offset(tmp_path, monkeypatch, count, has_extension):
+    monkeypatch.setattr(records, "MIN_CUT_BYTES", 0)
+    if not has_extension:
+        monkeypatch.setattr(speedups, "locate", lambda *_: None)
+    with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
+        gaps.create(broker.address)
+        gaps.compact(broker.address)
+        configure(wire)
+        member = ShareMember(wire)
+        offsets = []
+        while gaps.KEPT[-1] not in offsets:
+            offsets += [offset for offset, _, _ in take(member, count)]
+        assert offsets == gaps.KEPT
+        member.close_session()
+        assert drain(broker.kafka, wire, gaps.END) == [(at, 1) for at in gaps.KEPT]
+
+
+def test_the_quota_and_the_metric_count_the_bytes_sent(tmp_path):
+    settings = {"metrics_listen": "127.0.0.1:0", **kafka_tls(tmp_path)}
+    with SecuredKafkaBroker(tmp_path, **settings) as broker, broker.admin() as admin:
+        broker.create_topic("t")
+        broker.add_kafka_user("ann", topic="*", group="*")
+        admin.alter_user("ann", quota=Quota(bytes_out_per_second=10_000))
+        with broker.wire_as("ann") as wire:
+            fill(wire, 400, value_bytes=2_000)
+            configure(wire)
+            member = ShareMember(wire)
+            total = 0
+            for count, is_throttled in [(1, False), (1, False), (300, True)]:
+                assert len(take(member, count)) == count
+                assert bool(member.response.throttle_time_ms) == is_throttled
+                total += len(sent_bytes(member))
+            scrape_when(broker.server.metrics_endpoint, "bytes_out_total", total, topic="t")
