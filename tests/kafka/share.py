@@ -117,13 +117,16 @@ class ShareMember:
         self.member_epoch = response.member_epoch
         return response.assignment and response.assignment.topic_partitions
 
-    def fetch(self, max_records=500):
-        """Return the (offset, delivery count) pairs that one request acquires."""
-        self.start_fetch(max_records)
+    def fetch(self, max_records=500, accept=()):
+        """Accept a range of offsets, and return the acquired (offset, delivery count) pairs."""
+        self.start_fetch(max_records, accept=accept)
         return self.finish_fetch()
 
-    def start_fetch(self, max_records=500, wait_ms=50):
-        topics = [share.FetchTopic(self.topic_id, [share.FetchPartition(self.partition)])]
+    def start_fetch(self, max_records=500, wait_ms=50, accept=()):
+        batch = share.ShareFetchRequestAcknowledgementBatch
+        acks = [batch(accept[0], accept[-1], [int(ACCEPT)])] if accept else []
+        row = share.FetchPartition(self.partition, acknowledgement_batches=acks)
+        topics = [share.FetchTopic(self.topic_id, [row])]
         request = share.ShareFetchRequest(
             self.group,
             self.member_id,

@@ -66,6 +66,25 @@ def test_a_batch_that_decompresses_to_too_much_is_sent_whole(wire, monkeypatch):
     assert take(ShareMember(wire), 1) == stored
 
 
+@pytest.mark.parametrize(
+    ("limit", "accepted", "lock_ms", "expected"),
+    [
+        pytest.param(500, 500, 3_600_000, 2_000, id="fast"),
+        pytest.param(500, 500, 20_000, 500, id="slow"),
+        pytest.param(500, 499, 3_600_000, 500, id="unfinished"),
+        pytest.param(499, 499, 3_600_000, 499, id="lowered limit"),
+    ],
+)
+def test_only_a_fast_consumer_gets_more_than_its_limit(wire, limit, accepted, lock_ms, expected):
+    configure(wire, lock_ms=lock_ms)
+    for _ in range(2):
+        fill(wire, 2_000)
+    member = ShareMember(wire)
+    assert len(until(lambda: member.fetch(limit))) == limit
+    time.sleep(0.25)
+    assert len(member.fetch(limit, accept=range(accepted))) == expected
+
+
 def test_librdkafka_reads_cut_batches(broker, wire):
     for _ in range(2):
         fill(wire, 700, value_bytes=100)

@@ -25,6 +25,7 @@ from ringlog.broker.kafka.share.acks import (
     settle,
     share_acknowledge,
 )
+from ringlog.broker.kafka.share.pace import Delivery, records_to_acquire
 from ringlog.broker.kafka.share.records import BatchCache, LeaseReader
 from ringlog.broker.kafka.share.sessions import Session, Sessions
 from ringlog.broker.transactions.calls import spawn
@@ -35,6 +36,7 @@ MAX_WAIT_MS = 5_000
 RETRY_MS = 200
 MAX_RESPONSE_BYTES = 4 << 20
 MAX_DELIVERY_COUNT = 2**15 - 1
+_DELIVERY = "share delivery"
 
 
 @dataclass
@@ -66,6 +68,11 @@ async def share_fetch(
         rows[key].ack = outcome
     readers = {key: LeaseReader(call, cache, session.group_id, leases[key]) for key in leases}
     await _deliver(call, session, readers, rows, min(request.max_bytes, MAX_RESPONSE_BYTES))
+    call.client.state[_DELIVERY] = Delivery(
+        monotonic_ms=call.gateway.context.runtime.monotonic_ms(),
+        records=sum(one.end - one.start for each in readers.values() for one in each.delivered),
+        batch_records=max((each.batch_records for each in readers.values()), default=0),
+    )
     topics = defaultdict(list)
     for (topic_uuid, number), row in rows.items():
         data = kafka.ShareFetchResponsePartitionData(
@@ -105,11 +112,17 @@ async def _acquire(
             rows[key].outcome = outcome
     wait_ms = min(request.max_wait_ms, MAX_WAIT_MS)
     if keys and not call.throttle_time_ms("out"):
+        max_records = records_to_acquire(
+            request,
+            call.client.state.get(_DELIVERY, Delivery()),
+            lock_ms=session.lock_ms,
+            monotonic_ms=context.runtime.monotonic_ms(),
+        )
         acquire = native.AcquireRequest(
             session.group_id,
             session.member_id,
             FIRST_EPOCH,
-            request.max_records,
+            max_records,
             wait_ms,
             only=tuple(keys),
             broker_id=context.broker_id,

@@ -94,6 +94,8 @@ class LeaseReader:
         self.batches: list[bytes] = []
         self.size_bytes = 0
         """The size of `batches`."""
+        self.batch_records = 0
+        """The number of records in the largest stored batch that they came from."""
 
     async def read(self, room_bytes: int) -> bool:
         """Add one batch, or as many as fit. Return False if none was readable.
@@ -184,7 +186,7 @@ class LeaseReader:
                 self._add_cut(indexed, leases)
                 self._cache.add(source, indexed, self._call.gateway.context.runtime)
                 return
-        self._add(bytes(batch), leases)
+        self._add(bytes(batch), header, leases)
 
     async def _is_for_another_group(self, batch: Buffer, header: BatchHeader) -> bool:
         if header.producer_epoch != ONE_GROUP_EPOCH:
@@ -194,11 +196,12 @@ class LeaseReader:
 
     def _add_cut(self, batch: IndexedBatch, leases: list[Acquired]) -> None:
         if any(batch.count(one.start, one.end) for one in leases):
-            self._add(batch.cut([(one.start, one.end) for one in leases]), leases)
+            self._add(batch.cut([(one.start, one.end) for one in leases]), batch.header, leases)
         else:
             self._finish(leases, is_lost=False)  # compaction has removed their records
 
-    def _add(self, batch: bytes, leases: list[Acquired]) -> None:
+    def _add(self, batch: bytes, stored: BatchHeader, leases: list[Acquired]) -> None:
+        self.batch_records = max(self.batch_records, stored.record_count)
         self.batches.append(batch)
         self.size_bytes += len(batch)
         self.delivered += leases
