@@ -238,11 +238,14 @@ def share_consume(run):
     releases = run.rng.random() < 0.5
     restarts = run.rng.random() < 0.3
     run.note(f"releases: {releases}, restarts: {restarts}")
+    before = [copy(log) for log in run.model.logs]
+    accepted = [
+        read_shared(run.system, number, log.end, releases, restarts and number == 0)
+        for number, log in enumerate(before)
+    ]
+    checks.check_logs(run.system, run.model)  # only now has a transaction in any partition ended
     for number, log in enumerate(run.model.logs):
-        before = copy(log)
-        accepted = read_shared(run.system, number, log.end, releases, restarts and number == 0)
-        checks.check_logs(run.system, run.model)
-        checks.check_deliveries(log, before, SHARE_GROUP, accepted)
+        checks.check_deliveries(log, before[number], SHARE_GROUP, accepted[number])
         log.positions[SHARE_GROUP] = log.end
 
 
