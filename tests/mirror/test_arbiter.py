@@ -52,6 +52,11 @@ def accepts_writes(site):
             client.produce("orders", encode_batch([b"probe"]))
         except (errors.ReadOnly, errors.Busy):
             return False
+        except errors.RequestTimedOut as error:
+            # The lease can end between the append and the response.
+            if "has no lease" not in str(error):
+                raise
+            return False
     return True
 
 
