@@ -138,3 +138,17 @@ def test_a_member_waits_at_several_leaders_at_once(group):
     for session in sessions:
         group.fill(session.partition, 1)
     assert [session.finish_fetch() for session in sessions] == [[(0, 1)]] * 3
+
+
+def test_closing_the_session_at_a_former_leader_keeps_the_locks(group):
+    admin = group.admin
+    admin.apply_plan(admin.make_replication_plan(group.name, 3).plan_id)
+    until(lambda: admin.list_plans()[0].state == "done")
+    (former,) = group.join(0)
+    assert former.fetch() == []
+    admin.transfer_leader(group.name, 0, group.cluster.leader(group.name, 0) % 3 + 1)
+    group.fill(0, 2)
+    current = former.at(group.leader(0))
+    current.take(2)
+    former.close_session()
+    assert not current.ack(0, 1)

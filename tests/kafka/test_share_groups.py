@@ -262,6 +262,8 @@ def test_fetches_and_acks_need_the_right_to_read_the_topic(tmp_path):
             assert codes_in(member.response) == member.ack(1) == {Code.TOPIC_AUTHORIZATION_FAILED}
             assert start_offset(bob) is None
             assert start_offset(ann) == 1
+            member.close_session()
+            assert ShareMember(ann).take(1) == [(3, 1)]  # offset 1 is still locked
 
 
 def test_the_benchmark_reports_rate_and_memory(tmp_path, monkeypatch, capfd):

@@ -115,6 +115,17 @@ def _translated(
     return native.SettlePartition(*key, merged(acked), failed, 0)
 
 
+def _may_release(call: Call, key: PartitionKey) -> bool:
+    """Return True if this broker leads a partition that the user may read, or if it is deleted.
+
+    A session can still list a partition whose leader has moved. The member's locks then belong to
+    its session at the new leader, which may be about to bring their acks.
+    """
+    with attempt(PARTITION_CODES) as outcome:
+        call.gateway.core.partitions.find(readable_topic(call, key[0]), *key)
+    return not outcome.code or outcome.code == Code.UNKNOWN_TOPIC_ID
+
+
 async def acknowledge(
     call: Call, session: Session, topics: Sequence[kafka.FetchTopic | kafka.AcknowledgeTopic]
 ) -> dict[PartitionKey, Outcome]:
@@ -131,7 +142,8 @@ async def acknowledge(
     outcomes |= {key: one for key, one in (await settle(call, session, rows)).items() if one.code}
     if session.is_closed:
         everything = [unprocessed(0, MAX_OFFSET)]
-        rows = [native.SettlePartition(*key, [], everything, 0) for key in session.partitions]
+        keys = (key for key in session.partitions if _may_release(call, key))
+        rows = [native.SettlePartition(*key, [], everything, 0) for key in keys]
         await settle(call, session, rows)  # if this fails, the locks expire
     return outcomes
 
