@@ -50,6 +50,13 @@ class IndexedBatch:
         """Return the number of records in a range of the batch's offsets."""
         return self._index_of(end) - self._index_of(start)
 
+    def first_offset_from(self, offset: int) -> int:
+        """Return the first offset from `offset` that has a record, or the end of the batch."""
+        index = self._index_of(offset)
+        if index == self.header.record_count:
+            return self.header.next_offset
+        return self.header.base_offset + self._delta_at(self._starts[index])
+
     def cut(self, ranges: Sequence[tuple[int, int]]) -> bytes:
         """Return a batch of the records in these ascending ranges of the batch's offsets.
 

@@ -14,7 +14,7 @@ from tests.fixtures import gaps
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import until
 from tests.kafka.secured import SecuredKafkaBroker
-from tests.kafka.share import RELEASE, ShareMember, configure, drain, fill
+from tests.kafka.share import RELEASE, ShareMember, configure, drain, fill, start_offset
 from tests.kafka.wire import KafkaBroker
 from tests.metrics.scraping import scrape_when
 
@@ -108,6 +108,38 @@ def test_compacted_batches_are_cut_by_offset(tmp_path, monkeypatch, count, has_e
         assert offsets == gaps.KEPT
         member.close_session()
         assert drain(broker.kafka, wire, gaps.END) == [(at, 1) for at in gaps.KEPT]
+
+
+@pytest.mark.parametrize(
+    "batches",
+    [
+        pytest.param(["x" * 1_000, "xab"], id="an empty batch"),
+        pytest.param(["x" * 1_001 + "ab"], id="within a batch"),
+    ],
+)
+def test_a_long_gap_takes_few_requests(tmp_path, batches):
+    with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
+        gaps.create(broker.address, [*batches, "x"])
+        gaps.compact(broker.address)
+        configure(wire)
+        member = ShareMember(wire)
+        until(lambda: member.fetch(max_records=1) or start_offset(wire))
+        acquired = [one for _ in range(3) for one in member.fetch(max_records=1)]
+        assert acquired[:2] == [(1_001, 1), (1_002, 1)]
+        assert start_offset(wire) == 1_001
+
+
+def test_records_that_are_leased_in_place_of_a_gap_are_returned(tmp_path):
+    with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
+        gaps.create(broker.address, ["x" * 10 + "abx"])
+        configure(wire)
+        first, second, third = (ShareMember(wire) for _ in range(3))
+        assert until(lambda: first.fetch(max_records=1)) == [(0, 1)]
+        assert len(second.fetch(max_records=9)) == 9
+        gaps.compact(broker.address)
+        first.close_session()
+        assert third.fetch(max_records=1) == []  # the rest of the gap is locked by `second`
+        assert third.take(3) == [(10, 1), (11, 1), (12, 1)]
 
 
 def test_the_quota_and_the_metric_count_the_bytes_sent(tmp_path):

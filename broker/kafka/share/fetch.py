@@ -118,22 +118,29 @@ async def _acquire(
             lock_ms=session.lock_ms,
             monotonic_ms=context.runtime.monotonic_ms(),
         )
-        acquire = native.AcquireRequest(
-            session.group_id,
-            session.member_id,
-            FIRST_EPOCH,
-            max_records,
-            wait_ms,
-            only=tuple(keys),
-            broker_id=context.broker_id,
-        )
         # Clients accept no group errors here. The member's next heartbeat reports them.
         with suppress(BrokerError):
-            response = await at_coordinator(call, acquire, native.AcquireResponse)
-            session.lock_ms = response.lock_ms
-            return response.ranges
+            return await _lease(call, session, keys, max_records=max_records, wait_ms=wait_ms)
     await call.sleep_until(context.runtime.monotonic_ms() + min(wait_ms, RETRY_MS))
     return []
+
+
+async def _lease(
+    call: Call, session: Session, keys: list[PartitionKey], *, max_records: int, wait_ms: int
+) -> list[native.Acquired]:
+    """Ask the coordinator for records of these partitions. Raises BrokerError."""
+    request = native.AcquireRequest(
+        session.group_id,
+        session.member_id,
+        FIRST_EPOCH,
+        max_records,
+        wait_ms,
+        only=tuple(keys),
+        broker_id=call.gateway.context.broker_id,
+    )
+    response = await at_coordinator(call, request, native.AcquireResponse)
+    session.lock_ms = response.lock_ms
+    return response.ranges
 
 
 async def _deliver(
@@ -152,6 +159,11 @@ async def _deliver(
                 is_wanted = call.client.is_open and not session.is_closed
                 if not is_wanted or not await reader.read(room_bytes - reader.size_bytes):
                     break
+        if reader.gap and not reader.delivered and not reader.unread:
+            # Otherwise a gap would take as many requests as the same number of records.
+            with suppress(BrokerError):
+                leases = await _lease(call, session, [key], max_records=len(reader.gap), wait_ms=0)
+                reader.skip_gap(leases)
         room_bytes -= reader.size_bytes
         row = rows[key]
         row.records = b"".join(reader.batches)

@@ -37,7 +37,7 @@ MAX_READ_BYTES = 256 << 10
 RECORD_BYTES = 1 << 10
 """The assumed size of a record. A read that falls short is followed by another."""
 MIN_CUT_BYTES = 16 << 10
-"""A smaller batch is sent whole."""
+"""A smaller batch is sent whole, unless it has gaps."""
 CACHE_BYTES = 16 << 20
 CACHE_BATCHES = 64
 CACHE_MS = 2_000
@@ -89,6 +89,9 @@ class LeaseReader:
         self._topic = leases[0].topic
         self._finished: list[int] = []
         self._lost: list[tuple[int, int]] = []
+        self._is_gap_lost = False
+        self.gap = range(0)
+        """Offsets after the last finished lease that are known to have no record for the group."""
         self.unread = deque(sorted(leases, key=lambda one: one.start))
         self.delivered: list[Acquired] = []
         self.batches: list[bytes] = []
@@ -117,6 +120,18 @@ class LeaseReader:
             return bool(data)
         finally:
             self._count_bytes(self.size_bytes - before_bytes)
+
+    def skip_gap(self, leases: list[Acquired]) -> None:
+        """Take further leases. Those in `gap` are finished, and the others stay unread."""
+        for lease in leases:
+            start = max(lease.start, self.gap.start)
+            end = min(lease.end, self.gap.stop)
+            if start >= end:
+                self.unread.append(lease)
+                continue
+            self._finish(start, end)
+            around = (replace(lease, end=start), replace(lease, start=end))
+            self.unread.extend(one for one in around if one.start < one.end)
 
     def undelivered(self) -> SettlePartition:
         """Return the row that finishes the offsets without records, and returns the unread ones."""
@@ -160,8 +175,16 @@ class LeaseReader:
                 except BrokerError:  # the connection closed during the wait for a worker
                     self.unread.extendleft(reversed(leases))
                     raise
-            if not self.unread:
+            elif not self.unread and not self._extend_gap(header):
                 return
+
+    def _extend_gap(self, header: BatchHeader) -> bool:
+        """Add a batch to `gap` if it is empty and continues it. Return True if it does."""
+        continues = header.base_offset == self.gap.stop and header.is_lost == self._is_gap_lost
+        if not (header.is_empty and continues):
+            return False
+        self.gap = range(self.gap.start, header.next_offset)
+        return True
 
     def _take_below(self, end: int) -> list[Acquired]:
         taken = []
@@ -177,9 +200,10 @@ class LeaseReader:
     ) -> None:
         with suppress(StorageError):  # a batch that cannot be decoded here is sent whole
             if header.is_empty or await self._is_for_another_group(batch, header):
-                self._finish(leases, is_lost=header.is_lost)
+                self._add_gap(leases, header.next_offset, is_lost=header.is_lost)
                 return
-            if header.size_bytes >= MIN_CUT_BYTES and not _cover(leases, header):
+            is_worth_cutting = header.size_bytes >= MIN_CUT_BYTES or header.has_gaps
+            if is_worth_cutting and not _cover(leases, header):
                 index = partial(IndexedBatch, batch, header, max_bytes=CACHE_BYTES // 2)
                 is_slow = header.codec or header.record_count > QUICK_RECORDS
                 indexed = await self._call.on_worker(index) if is_slow else index()
@@ -197,8 +221,8 @@ class LeaseReader:
     def _add_cut(self, batch: IndexedBatch, leases: list[Acquired]) -> None:
         if any(batch.count(one.start, one.end) for one in leases):
             self._add(batch.cut([(one.start, one.end) for one in leases]), batch.header, leases)
-        else:
-            self._finish(leases, is_lost=False)  # compaction has removed their records
+        else:  # compaction has removed their records
+            self._add_gap(leases, batch.first_offset_from(leases[-1].end), is_lost=False)
 
     def _add(self, batch: bytes, stored: BatchHeader, leases: list[Acquired]) -> None:
         self.batch_records = max(self.batch_records, stored.record_count)
@@ -206,11 +230,16 @@ class LeaseReader:
         self.size_bytes += len(batch)
         self.delivered += leases
 
-    def _finish(self, leases: list[Acquired], *, is_lost: bool) -> None:
+    def _add_gap(self, leases: list[Acquired], gap_end: int, *, is_lost: bool) -> None:
+        self.gap = range(leases[-1].end, gap_end)
+        self._is_gap_lost = is_lost
         for one in leases:
-            self._finished += (one.start, one.end)
-            if is_lost:
-                self._lost.append((one.start, one.end))
+            self._finish(one.start, one.end)
+
+    def _finish(self, start: int, end: int) -> None:
+        self._finished += (start, end)
+        if self._is_gap_lost:
+            self._lost.append((start, end))
 
 
 def _cover(leases: list[Acquired], header: BatchHeader) -> bool:
