@@ -60,6 +60,17 @@ def test_only_the_acquired_records_are_sent(wire, compression):
     assert take(second, 100) == (stored if compression else stored[9:])
 
 
+def test_a_cached_batch_is_sent_only_for_its_own_partition(broker, wire, monkeypatch):
+    monkeypatch.setattr(records, "CACHE_MS", 3_600_000)
+    broker.create_topic("u", 2)
+    for partition, size in enumerate([1_000, 2_000]):
+        fill(wire, 100, "u", partition, value_bytes=size)
+        member = ShareMember(wire, topic="u", partition=partition)
+        until(lambda m=member: m.heartbeat() and start_offset(wire, partition=m.partition) == 0)
+        ((_, _, value),) = take(member, 1)
+        assert len(value) == size
+
+
 def test_a_batch_that_decompresses_to_too_much_is_sent_whole(wire, monkeypatch):
     monkeypatch.setattr(records, "CACHE_BYTES", 50_000)
     stored = produce(wire, "zstd")
