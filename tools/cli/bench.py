@@ -226,7 +226,7 @@ def _chosen(text: str, known: Collection[str], noun: str, option: str) -> list[s
     metavar="NAME,...",
     default=",".join(report_run.DEFAULT_STEPS),
     show_default=True,
-    help="Steps to run. `all` adds secured, replicated-requests and recovery to the default. "
+    help="Steps to run. `all` runs every step. "
     "With an empty list, only the tables and the chart are written.",
 )
 @click.option(
