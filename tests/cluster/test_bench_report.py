@@ -41,6 +41,13 @@ def test_failing_step_stops_no_other_and_keeps_its_section(report, tmp_path, mon
     assert report("", "--page", page) == Exit.DONE  # from the saved results
     assert page.read_text() == text
 
+    saved = json.loads((tmp_path / "out/delivery.json").read_text())
+    assert 0 <= saved["stolen_share"] < 1
+    for share, warns in ((0.01, False), (0.3, True)):
+        (tmp_path / "out/delivery.json").write_text(json.dumps({**saved, "stolen_share": share}))
+        assert report("", "--page", page) == Exit.DONE
+        assert ("% steal time" in page.read_text()) == warns
+
 
 @pytest.mark.long
 def test_transactions_step_fills_its_section(report, tmp_path, monkeypatch):

@@ -31,6 +31,13 @@ def _processor() -> str:
     return found[1] if found else platform.machine()
 
 
+def stolen_cpu_s() -> float:
+    """Return how long, since boot, the average core of this virtual machine waited for its host."""
+    with Path("/proc/stat").open() as lines:
+        steal_ticks = int(next(lines).split()[8])
+    return steal_ticks / os.sysconf("SC_CLK_TCK") / os.sysconf("SC_NPROCESSORS_ONLN")
+
+
 def with_load_average(title: str) -> str:
     """Return `title` with the one-minute load average appended."""
     return f"{title}; load average {os.getloadavg()[0]:.1f}"

@@ -21,6 +21,8 @@ Result = dict[str, Any]
 """The JSON output of a scenario, and its `command`. A spread is [lowest, median, highest]."""
 
 MARKED = re.compile(r"(<!-- bench:([\w-]+) -->\n).*?(<!-- /bench -->)", re.DOTALL)
+MAX_STOLEN_SHARE = 0.05
+"""More steal time than this distorts the ratios, since it delays some programs more than others."""
 _MIB = 2**20
 _CHARTED = {
     "peers": ("", ("",)),
@@ -75,6 +77,12 @@ def _warnings(found: Result) -> list[str]:
     """Return a paragraph for each warm-up that ended before Kafka had reached its full speed."""
     warm_ups = msgspec.convert(found.get("warm_ups", []), list[WarmUp])
     return [f"**{one}**" for one in warm_ups if not one.has_settled]
+
+
+def _steal_warnings(found: Result) -> list[str]:
+    if (share := found.get("stolen_share", 0)) <= MAX_STOLEN_SHARE:
+        return []
+    return [f"**The host was busy ({100 * share:.0f} % steal time), so these figures are rough.**"]
 
 
 def _own_grids(found: Result) -> Iterator[Grid]:
@@ -166,7 +174,8 @@ def sections(results: Mapping[str, Result]) -> dict[str, str]:
             .format_map(found),
         )  # fmt: skip
         tables = map(_markdown, _GRIDS.get(name, _own_grids)(found))
-        texts[name] = "\n\n".join([f"`{found['command']}`", *tables, *_warnings(found)])
+        warnings = _warnings(found) + _steal_warnings(found)
+        texts[name] = "\n\n".join([f"`{found['command']}`", *tables, *warnings])
     return texts
 
 

@@ -8,6 +8,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from ringlog.tools.bench.machine import stolen_cpu_s
 from ringlog.tools.launch.broker_process import PROGRAM
 from ringlog.tools.launch.signals import child_preexec_fn
 
@@ -105,11 +106,14 @@ def run(
         if data_dir is not None:
             words += ["--data-dir", str(data_dir)]
         tell(f"{name}: {' '.join(shown)}")
+        stolen_before_s = stolen_cpu_s()
         try:
             result = json.loads(_output(words, min(step.limit_s, deadline_s - began_s)))
         except (ChildProcessError, ValueError) as error:
             failures[name] = str(error)
         else:
+            stolen_s = stolen_cpu_s() - stolen_before_s
+            result["stolen_share"] = stolen_s / (time.monotonic() - began_s)
             (out / f"{name}.json").write_text(json.dumps({"command": " ".join(shown), **result}))
         tell(f"{name}: {failures.get(name, 'done')} ({time.monotonic() - began_s:.0f} s)")
     return failures
