@@ -162,7 +162,10 @@ def test_scheduled_records_that_have_filled_their_leader_are_delivered(tmp_path,
                 missing.add(sent.id)
         with contextlib.suppress(DeadlineExceeded):
             producer.close(0)
-        consumer = stack.enter_context(Consumer("t", bootstrap_servers=cluster.addresses))
+        # The records are due by now, so the first ones may have been delivered already.
+        consumer = stack.enter_context(
+            Consumer("t", bootstrap_servers=cluster.addresses, auto_offset_reset="earliest")
+        )
 
         def has_all():
             missing.difference_update(dict(one.headers)[ID].decode() for one in consumer.poll(0.1))
