@@ -34,6 +34,16 @@ def replicas_of(world: "ClusterWorld", partition: TopicPartition) -> list[Partit
     return found
 
 
+def compacted_offsets(world: "ClusterWorld") -> int:
+    """Return how many offsets the open replicas have compacted, in all."""
+    return sum(
+        replica.log.compaction.clean
+        for topic in world.options.topics
+        for number in range(topic.partitions)
+        for replica in replicas_of(world, TopicPartition(topic.name, number))
+    )
+
+
 def _pending_work(world: "ClusterWorld") -> list[str]:
     reasons = [f"{b.name} is not serving" for b in world.brokers.values() if not b.is_serving]
     if world.history.open:

@@ -50,7 +50,12 @@ from ringlog.tools.simulator.cluster.invariants import (
     ClusterChecker,
     CommittedPartition,
 )
-from ringlog.tools.simulator.cluster.liveness import describe_pending, is_quiescent, replicas_of
+from ringlog.tools.simulator.cluster.liveness import (
+    compacted_offsets,
+    describe_pending,
+    is_quiescent,
+    replicas_of,
+)
 from ringlog.tools.simulator.cluster.network import Network
 from ringlog.tools.simulator.cluster.options import Options, draw_options
 from ringlog.tools.simulator.cluster.peer_network import PeerNetwork
@@ -73,7 +78,8 @@ RECOVERY_TIMEOUT_US = 90_000_000
 """The time limit for becoming quiescent after the faults end.
 
 It restarts whenever the group commits an offset, because an expired member's records may be
-redelivered one at a time.
+redelivered one at a time. It also restarts whenever compaction advances, because a producer's
+backlog can fill hundreds of tiny segments after the faults have ended.
 """
 
 STABLE_US = 5_000_000
@@ -479,6 +485,7 @@ class ClusterWorld:
         end_us = self.events.now_us + wait_us
         check_us = self.events.now_us
         settled = 0
+        compacted = 0
         while True:
             if self.events.now_us >= check_us:
                 if holds():
@@ -486,6 +493,9 @@ class ClusterWorld:
                 check_us = self.events.now_us + CHECK_INTERVAL_US
                 if self.group_workload is not None and self.group_workload.progress != settled:
                     settled = self.group_workload.progress
+                    end_us = self.events.now_us + wait_us
+                if (offsets := compacted_offsets(self)) > compacted:
+                    compacted = offsets
                     end_us = self.events.now_us + wait_us
             if self.events.now_us >= end_us:
                 raise Violation(rule, why())
