@@ -1,5 +1,6 @@
 """Tests for the public API of `BatchProducer`, against a scripted single-threaded broker."""
 
+import contextlib
 import logging
 import os
 import signal
@@ -30,6 +31,7 @@ from ringlog.client.errors import (
 from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import ApiKey
 from ringlog.client.runtime import io_log
+from tests.fixtures.waiting import until
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 ROOT = Path(__file__).parents[4]
@@ -253,10 +255,15 @@ def test_buffer_memory_is_enforced(broker: ScriptedBroker) -> None:
     settings = {"buffer_memory": 64 << 10, "batch_bytes": 16 << 10, "max_block_ms": 100}
     producer = BatchProducer(broker.address, **settings)  # type: ignore[arg-type]  # by name
 
+    def knows_topic():
+        with contextlib.suppress(DeadlineExceeded):  # the lookup can take longer than max_block_ms
+            return producer.send("t", b"x")
+
     def flood() -> None:
         for _ in range(1000):
             producer.send("t", b"x" * 1000)
 
+    until(knows_topic)
     with pytest.raises(BufferFull):
         flood()
     with pytest.raises(DeadlineExceeded):
