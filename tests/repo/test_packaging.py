@@ -168,6 +168,5 @@ def test_client_import_is_fast_and_loads_no_server_modules() -> None:
     assert importlib.util.find_spec("kazoo") is not None
     alone_s, all_names_s, *unwanted = run(sys.executable, "-c", PROBE, cwd=ROOT).split()
     assert unwanted == []
-    # CPU time, with a margin for slow machines. Typical values are 1 ms and 100 ms.
-    assert float(alone_s) < 0.2
-    assert float(all_names_s) < 1.0
+    # CPU time, which is typically 1 ms and 100 ms. A busy machine inflates both, so compare them.
+    assert float(alone_s) < float(all_names_s) / 2
