@@ -309,9 +309,14 @@ class TopicLifecycle:
                 self._remover.remove_left_state(LocalTopic(topic, self._broker_id, self._voter))
             return
         local = self._local_topic(topic)
+        was_creating = local.topic.state is TopicState.CREATING
         for slot in local.follow(topic):
             self._partitions.reassigned(slot)
         self._read_settings(local)
+        if was_creating:
+            # A failure usually ends the creation. But the controller does not wait for a broker
+            # that was down when it got its replicas, so the topic can come online without them.
+            self.retry(topic.topic_uuid)
         self._step(local)
 
     def _local_topic(self, topic: TopicInfo) -> LocalTopic:

@@ -12,6 +12,7 @@ from ringlog.broker.peers.replica_states import WHOLE_TOPIC, ReplicaState, Repli
 from ringlog.client.errors import DiskFull, LeaderNotAvailable, UnknownTopic
 from ringlog.client.protocol import messages as m
 from ringlog.registry.model import Assignment, DeletedTopic, RegistryState, TopicInfo, TopicState
+from ringlog.registry.placement.assign import placeholder_directory
 from ringlog.storage.state.partition_identity import PARTITION_IDENTITY_NAME
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import Call
@@ -128,6 +129,18 @@ def test_failed_creation_is_announced_and_its_slot_released() -> None:
     host.follow(topic(DELETING, ME, ME))
     assert host.announced.states() == {WHOLE_TOPIC: ReplicaStatus.GONE}
     assert host.directories == set()
+
+
+def test_failed_creation_is_retried_if_the_topic_comes_online_without_this_broker() -> None:
+    """A broker that was down when it got its replica has a placeholder as its voter."""
+    row = Assignment((8, 9, ME), directories=("eight", "nine", placeholder_directory(ME)))
+    host = Host()
+    host.bench.disk.fail(Call.CREATE, name="t-0", code=errno.ENOSPC)
+    host.start(msgspec.structs.replace(topic(CREATING), partitions=(row,)))
+    assert host.announced.states() == {0: ReplicaStatus.FAILED}
+    host.follow(msgspec.structs.replace(topic(ONLINE), partitions=(row,)))
+    assert host.announced.states() == {0: ReplicaStatus.FOLLOWING}
+    assert host.directories == {"t-0"}
 
 
 def test_failed_partition_addition_is_retried_automatically() -> None:
