@@ -262,6 +262,10 @@ def test_responses_to_disconnected_client_are_dropped_and_counted(tmp_path: Path
                 client.send(ApiKey.FETCH, FetchRequest(600_000, 1, 1, []))
             client.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         until(lambda: len(broker.server._reactor.connections) == 0)
+        # ZeroMQ's I/O thread reports the disconnect before it tells the socket, which would take a
+        # response in between. Once that thread has delivered another request, the socket knows.
+        with broker.client() as other:
+            other.call_next(ApiKey.VERSIONS, HELLO, VersionsResponse)
         broker.core.answer_soon()
         until(lambda: sessions.drops.vanished == 3)
         until(lambda: len(sessions) == 0)

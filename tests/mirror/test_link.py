@@ -49,7 +49,7 @@ def test_a_new_topic_overtakes_a_backlog_on_a_slow_link(pair, link):
         until(lambda: any(pair.second.ends("archive") or ()))
         make_topic(pair.first.address, "payments", 1)
         until(lambda: pair.second.ends("payments") == [1])
-        assert sum(pair.second.ends("archive")) < 1600
+        assert sum(until(lambda: pair.second.ends("archive"))) < 1600
 
 
 @pytest.mark.parametrize("policy", ["delete", "compact"])
