@@ -242,8 +242,8 @@ class SendPath:
         if is_too_early(timestamp_ms) and not self._has_warned_of_timestamp:
             self._has_warned_of_timestamp = True
             log.warning(
-                "timestamp_ms=%d is a time before 1974, which misleads retention and searches by "
-                "time; if it is in seconds, multiply it by 1000",
+                "timestamp_ms=%d is a time before 1974, which misleads searches by time; "
+                "if it is in seconds, multiply it by 1000",
                 timestamp_ms,
             )
         return timestamp_ms

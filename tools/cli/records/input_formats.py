@@ -239,8 +239,8 @@ class InputFormat:
         if is_too_early(timestamp := content[3] or 0):
             self._warn_once(
                 "timestamp",
-                f"the timestamp {timestamp} in line {number} is before 1974, so retention may "
-                "delete the record at once; timestamps are Unix milliseconds",
+                f"the timestamp {timestamp} in line {number} is before 1974, which misleads "
+                "searches by time; timestamps are Unix milliseconds",
             )
         return content
 
