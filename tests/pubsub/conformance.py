@@ -135,6 +135,8 @@ def assert_drained(pubsub, topic, consumer):
 class Conformance:
     lacks = frozenset()
     """The keys of `CAPABILITIES` that the backend does not have."""
+    extra_crashes = 1
+    """The workers beyond `max_attempts` that a message can crash before it is dead-lettered."""
 
     @pytest.fixture(autouse=True)
     def skip_unsupported(self, request):
@@ -240,7 +242,7 @@ class Conformance:
         dead = pubsub.create_consumer(dead_letter_topic(topic, "workers"), "audit", Job)
         pubsub.create_consumer(topic, "workers", Job, max_attempts=2).close()
         send(pubsub, topic, 1)
-        for _ in range(3):
+        for _ in range(2 + self.extra_crashes):
             done = run_program(CRASH_ON_FIRST_JOB, json.dumps(settings), topic)
             assert done.returncode == -signal.SIGKILL, done.stderr
         consumer = pubsub.create_consumer(topic, "workers", Job, max_attempts=2)

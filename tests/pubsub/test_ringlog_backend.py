@@ -65,6 +65,8 @@ def test_programs_in_the_manual_run(server, capsys):
 
 
 class TestRinglog(Conformance):
+    extra_crashes = 0
+
     @pytest.fixture
     def config(self, server):
         return {"ringlog_bootstrap_servers": server.address}
@@ -83,7 +85,7 @@ class TestRinglog(Conformance):
         with SecuredBroker(tmp_path) as broker:
             yield {"ringlog_bootstrap_servers": broker.address}
 
-    @pytest.mark.long  # the broker waits for three sessions to expire
+    @pytest.mark.long  # the broker waits for two sessions to expire
     def test_message_that_crashes_its_workers_is_dead_lettered(self, pubsub, settings, topic):
         super().test_message_that_crashes_its_workers_is_dead_lettered(pubsub, settings, topic)
 
