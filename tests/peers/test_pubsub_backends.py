@@ -11,6 +11,7 @@ import pika
 import pytest
 
 from ringlog.pubsub import get_pubsub
+from ringlog.pubsub.backends.kafka import KafkaBackend
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.waiting import until
 from tests.pubsub import servers
@@ -19,6 +20,7 @@ from tests.pubsub.test_outside_backends import OutsideConformance
 
 with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
     import kafka  # uses deprecated parts of importlib.resources
+    from kafka.coordinator.assignors.range import RangePartitionAssignor
 
 pytestmark = [pytest.mark.peers, pytest.mark.cluster, pytest.mark.timeout(1800)]
 
@@ -198,6 +200,24 @@ class TestKafka(OutsideConformance):
             return numbers == set(range(200))
 
         until(collect, lambda: f"the rest after {len(numbers)} messages")
+
+    def test_slow_rejoin_after_a_metadata_change(self, pubsub, topic, admin, monkeypatch):
+        settings, assign = KafkaBackend.settings.fget, RangePartitionAssignor.assign
+        fresh = property(lambda backend: {**settings(backend), "metadata_max_age_ms": 500})
+        monkeypatch.setattr(KafkaBackend, "settings", fresh)
+        consumer = pubsub.create_consumer(topic, "workers", Job)
+        assert_drained(pubsub, topic, consumer)
+        assigned = threading.Event()
+
+        def outlast_the_poll(*arguments):
+            assigned.wait(0.5)
+            assigned.set()
+            return assign(*arguments)
+
+        monkeypatch.setattr(RangePartitionAssignor, "assign", staticmethod(outlast_the_poll))
+        admin.create_partitions({pubsub.map_topic(topic): 9})
+        until(assigned.is_set)
+        assert_drained(pubsub, topic, consumer)
 
     def test_sasl_login(self, settings, server, topic):
         settings |= server.sasl

@@ -296,6 +296,9 @@ class _Receiver(Receiver):
         """Wait for a join that outlasted a poll. kafka-python drops one that ends between polls."""
         coordinator = self._consumer._coordinator  # noqa: SLF001 it has no public way
         if coordinator.rejoining:
+            # If new metadata caused the join, assigning the partitions removes that cause.
+            # kafka-python would then never finish the join, and send no more heartbeats.
+            coordinator.request_rejoin()
             coordinator.ensure_active_group(timeout_ms=_TIMEOUT_MS)
 
     def _poll(self) -> None:
