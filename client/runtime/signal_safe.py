@@ -146,7 +146,11 @@ class RLock(Lock):
     def _new_inner(self) -> Any:  # noqa: ANN401 the lock types share no base class
         return threading.RLock() if self._is_green else _NativeRLock()
 
-    # `threading.Condition` uses these three.
+    # `threading.Condition` uses these four.
+
+    def locked(self) -> bool:
+        """Return True if any thread holds the lock. Needs Python 3.14, like `RLock.locked`."""
+        return bool(self._inner.locked())
 
     def _is_owned(self) -> bool:
         return bool(self._inner._is_owned())  # noqa: SLF001 as in `Condition`
