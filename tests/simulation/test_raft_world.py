@@ -89,6 +89,11 @@ def test_a_reset_that_overlaps_another_is_acked_only_when_durable() -> None:
     assert run_or_fail(368_629_548, 60_000, journal=False).counts["reset"]
 
 
+@pytest.mark.full
+def test_a_learner_is_rebuilt_after_its_sole_voter_has_skipped_many_terms() -> None:
+    assert run_or_fail(395_297_148, 60_000).counts["quarantine"]
+
+
 @pytest.mark.parametrize("profile", sorted(WEIGHTS))
 def test_same_seed_gives_the_same_run(profile: str) -> None:
     first, second = (run_or_fail(7, 5_000, profile=profile) for _ in range(2))

@@ -7,7 +7,8 @@ the Raft paper:
 - JU4: Entries that a replica acked survive its restart, unless they were truncated or corrupted.
 - JU5: A replica's commit position never decreases.
 - JU6: A replica uses the last configuration in its log, or else the one at the log's base.
-- JU7: A replica discards its log only if the log was corrupted.
+- JU7: A replica discards its log only if the log was corrupted, or if it is not a voter and so many
+  terms behind that it must assume an unsafe recovery.
 - JU8: A replica's term never decreases.
 - JU9: A leader commits only up to an entry of its own term that a majority of the current voters
   has acked in that term. The leader counts itself only as far as it has flushed.
@@ -24,7 +25,7 @@ from collections.abc import Iterator
 
 from ringlog.replication.configuration import Configuration
 from ringlog.replication.messages import Accepted, HeartbeatAnswer, Message, VoteAnswer
-from ringlog.replication.state import RoleName
+from ringlog.replication.state import RECOVERY_TERM_JUMP, RoleName
 from ringlog.storage.errors import StorageError
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.state.raft_log import EntryKind
@@ -59,6 +60,7 @@ class RaftChecker(CommittedLog):
         self._terms: dict[str, int] = {}
         self._incarnations: dict[str, int] = {}
         self._blank: set[str] = set()
+        self._terms_behind: dict[str, int] = {}
         self._seen_configurations: dict[str, tuple[Position, Position, int, Configuration]] = {}
 
     # -- replica events
@@ -100,10 +102,11 @@ class RaftChecker(CommittedLog):
         # A replica that crashed while discarding its log, or only the tail, finds no error when it
         # restarts. Its new incarnation shows the discard.
         before, self._incarnations[name] = self._incarnations.get(name, 0), replica.raft.state.life
-        if damage is not None or (name in self.damaged and replica.raft.state.life > before):
+        may_discard = name in self.damaged or self._must_assume_recovery(name)
+        if damage is not None or (may_discard and replica.raft.state.life > before):
             # A blank replica has nothing to lose, and the durable mark of its discarded log may
             # reappear after a crash.
-            if name not in self.damaged and not self._has_nothing(name):
+            if not may_discard and not self._has_nothing(name):
                 raise Violation("JU7", f"{name} discarded an intact log: {damage}")
             self.counts["quarantine"] += 1
             self.damaged.discard(name)
@@ -117,6 +120,7 @@ class RaftChecker(CommittedLog):
     def on_event(self, replica: Replica) -> None:
         """Check the replica's state after an event."""
         raft, name = replica.raft, replica.name
+        self._terms_behind[name] = raft.term - raft.view.last_term
         leads = raft.role is RoleName.LEADER
         if leads and self.leaders.get(raft.term) != name:
             self._elected(replica)
@@ -160,6 +164,14 @@ class RaftChecker(CommittedLog):
             raise Violation(
                 "JU9", f"{replica.name} committed {end}, which only {told} of {voters} have stored"
             )
+
+    def _must_assume_recovery(self, name: str) -> bool:
+        """Return True for a non-voter that is as many terms behind as after an unsafe recovery.
+
+        A sole voter gets that far ahead of its learners if it crashes often, since it skips terms.
+        """
+        is_far_behind = self._terms_behind.get(name, 0) >= RECOVERY_TERM_JUMP // 2
+        return is_far_behind and name not in self.configuration_at(self.end).voters
 
     def _has_nothing(self, name: str) -> bool:
         """Return True if the replica was blank when last opened and has acked nothing since."""
