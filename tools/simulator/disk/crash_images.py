@@ -65,6 +65,7 @@ class Move(NamedTuple):
 
     old: str
     new: str
+    node: Node
 
 
 class SimulatedFileNode(FileNode):
@@ -133,7 +134,7 @@ class SimulatedDirectoryNode(DirectoryNode):
     def move(self, old: str, new: str) -> None:
         """Rename an entry, replacing `new`. The rename is not durable until the next flush."""
         super().move(old, new)
-        self.pending.append(Move(old, new))
+        self.pending.append(Move(old, new, self.entries[new]))
 
     def flush(self) -> None:
         """Make all pending changes to the entries durable."""
@@ -170,7 +171,9 @@ def after_kill(node: Node, copies: dict[int, Node]) -> Node:
     directory.entries = {name: after_kill(n, copies) for name, n in node.entries.items()}
     directory.durable = {name: after_kill(n, copies) for name, n in node.durable.items()}
     directory.pending = [
-        Link(change.name, after_kill(change.node, copies)) if isinstance(change, Link) else change
+        change
+        if isinstance(change, Unlink)
+        else change._replace(node=after_kill(change.node, copies))
         for change in node.pending
     ]
     return directory
@@ -186,13 +189,16 @@ def after_power_cut(node: Node, path: str, rng: random.Random, mode: CrashMode) 
         return file
     assert isinstance(node, SimulatedDirectoryNode)
     entries = dict(node.durable)
+    # A failed flush drops the creation of an entry, which stays visible. The next process may then
+    # remove or rename a name that the disk has never had.
     for change in node.pending[: _surviving_count(len(node.pending), rng, mode)]:
         if isinstance(change, Link):
             entries[change.name] = change.node
         elif isinstance(change, Unlink):
-            del entries[change.name]
+            entries.pop(change.name, None)
         else:
-            entries[change.new] = entries.pop(change.old)
+            entries.pop(change.old, None)
+            entries[change.new] = change.node
     directory = SimulatedDirectoryNode()
     for name in sorted(entries):
         below = f"{path}/{name}" if path else name

@@ -370,6 +370,25 @@ def test_failed_directory_flush_loses_the_pending_entries() -> None:
     assert disk.crash(RNG, CrashMode.SURVIVE_ALL).directory().names() == []
 
 
+def test_entries_that_a_failed_flush_lost_can_be_removed_and_renamed_after_a_restart() -> None:
+    disk, root = make()
+    opened(root, "removed", create=True)
+    file = opened(root, "old", create=True)
+    file.pwrite([b"data"], 0)
+    file.sync()
+    disk.fail(Call.SYNC_DIRECTORY)
+    with pytest.raises(LogDirFailed):
+        root.sync()
+    restarted = disk.crash(RNG, CrashMode.KILL)
+    restarted.directory().unlink("removed")
+    restarted.directory().rename("old", "new")
+    restarted = restarted.crash(RNG, CrashMode.KILL)
+    assert restarted.crash(RNG, CrashMode.LOSE_ALL).directory().names() == []
+    survivor = restarted.crash(RNG, CrashMode.SURVIVE_ALL)
+    assert survivor.directory().names() == ["new"]
+    assert content(survivor, "new") == b"data"
+
+
 def test_flip_read_flips_one_bit_once() -> None:
     disk, root = make()
     file = durable_file(root, "a", b"\0\0\0")
