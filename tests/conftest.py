@@ -24,6 +24,8 @@ from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clients import Clients
 from tests.fixtures.fork_server import forking
 from tests.fixtures.registries import Registries
+from tests.fixtures.software import MISSING, ZOOKEEPER, require
+from tests.fixtures.tiers import first_tier, is_listed
 from tests.fixtures.zookeeper import ZooKeeperChroot, ZooKeeperProcess
 
 settings.register_profile(
@@ -48,8 +50,19 @@ if _worker := os.environ.get("PYTEST_XDIST_WORKER"):  # gw0, gw1, ...
     _workers = int(os.environ["PYTEST_XDIST_WORKER_COUNT"])
     restrict_to_share(int(_worker[2:]) % _workers, _workers)
 
-_SLOW_FOLDERS = {"cluster", "mirror", "property"}
-"""Their tests are in the second tier, unless they are marked `first_tier`."""
+
+def pytest_addoption(parser):
+    parser.addoption(
+        "--without-first-tier", action="store_true", help="leave out the tests in tests/first.txt"
+    )
+
+
+def pytest_collection_modifyitems(config, items):
+    if config.getoption("--without-first-tier"):
+        entries = first_tier()
+        listed = {item for item in items if is_listed(item.nodeid, entries)}
+        config.hook.pytest_deselected(items=list(listed))
+        items[:] = [item for item in items if item not in listed]
 
 
 @pytest.hookimpl(wrapper=True)
@@ -65,12 +78,9 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    """Add the marks that follow from a test's folder."""
-    folder = item.nodeid.split("/")[:2]
-    if folder == ["tests", "cluster"]:
+    """Mark every test in `tests/cluster` as a cluster test."""
+    if item.nodeid.startswith("tests/cluster/"):
         item.add_marker(pytest.mark.cluster)
-    if folder[-1] in _SLOW_FOLDERS and not item.get_closest_marker("first_tier"):
-        item.add_marker(pytest.mark.full)
 
 
 @pytest.hookimpl(wrapper=True)
@@ -88,6 +98,15 @@ def fork_server(request: pytest.FixtureRequest) -> Iterator[None]:
     """Start `ringlog` processes cheaply, except in runs that may measure their memory."""
     marks = {mark.name for item in request.session.items for mark in item.iter_markers()}
     with contextlib.nullcontext() if marks & {"long", "peers"} else forking():
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def skip_clusters_without_zookeeper():
+    """If ZooKeeper cannot run here, skip each test as it enters `ringlog.testing.LocalCluster`."""
+    with pytest.MonkeyPatch.context() as patch:
+        if set(ZOOKEEPER) & set(MISSING):
+            patch.setattr("ringlog.testing.LocalCluster.__enter__", lambda _: require(*ZOOKEEPER))
         yield
 
 

@@ -239,7 +239,8 @@ prepare_environment() {
     if [ "$kind" = plain ]; then
         install_copy ""
     elif [ -w "$ROOT" ]; then
-        pip_install --editable "$ROOT[test]"
+        # The tests keep their bytecode in SCRATCH, and Python then ignores what pip has compiled.
+        pip_install --no-compile --editable "$ROOT[test]"
         installation_stamp test >"$stamp"
         return 0
     else

@@ -19,8 +19,6 @@ from tests.fixtures.seaweedfs import KEYS
 from tests.fixtures.waiting import until
 from tests.metrics.scraping import get
 
-full = pytest.mark.full
-
 
 @pytest.mark.parametrize(
     "url",
@@ -65,7 +63,6 @@ def test_a_broker_without_a_store_says_so(site, broker):
     assert (code, "object_store" in text) == (3, True)
 
 
-@full
 def test_producers_do_not_wait_for_a_broken_store(site):
     site.store.write_text("not a directory")
     with site.source(metrics_listen="127.0.0.1:0") as source, site.target() as target:
@@ -88,7 +85,6 @@ def test_producers_do_not_wait_for_a_broken_store(site):
         assert contents(target) == contents(source)
 
 
-@full
 @pytest.mark.parametrize("rewritten", [["c"], ["c", "d", "e"], ["cde"]])
 def test_a_log_that_went_back_is_copied_again(site, rewritten):
     data, earlier = site.folder / "source" / "data", site.folder / "earlier"
@@ -110,7 +106,6 @@ def test_a_log_that_went_back_is_copied_again(site, rewritten):
         assert (contents(target), contents(other)) == (contents(source), lost)
 
 
-@full
 def test_a_damaged_topic_keeps_its_copy_and_its_groups_while_the_others_go_on(site):
     with site.source() as source, Admin(source.address) as admin:
         make_topic(source.address, "other")
@@ -132,7 +127,6 @@ def test_a_damaged_topic_keeps_its_copy_and_its_groups_while_the_others_go_on(si
         assert admin.describe_group("g").partitions[0].committed == 2
 
 
-@full
 def test_deleted_records_leave_the_store_and_a_lost_object_is_replaced(site):
     with site.source(backup_retention_ms=1_000) as source, Admin(source.address) as admin:
         for name in ("t", "gone", "trimmed"):
@@ -151,7 +145,6 @@ def test_deleted_records_leave_the_store_and_a_lost_object_is_replaced(site):
             assert contents(target, "trimmed") == ([], [(2, 2)])
 
 
-@full
 def test_an_unreachable_bucket_gives_the_same_error_each_time(monkeypatch):
     for name, value in KEYS.items():
         monkeypatch.setenv(name, value)

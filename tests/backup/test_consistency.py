@@ -16,8 +16,6 @@ from tests.backup.test_restore import work
 from tests.backup.workloads import between_reads, committed, next_checkpoint, unreadable, values
 from tests.fixtures.clients import fill, make_topic
 
-full = pytest.mark.full
-
 TOPICS = [
     TopicBackup("in", b"i", 0, {}),
     TopicBackup("out", b"o", 0, {}),
@@ -60,7 +58,6 @@ def test_progress_is_cut_off_at_the_end_of_the_copy(end, kept):
     assert (row.offset, row.settled) == kept
 
 
-@full
 @pytest.mark.parametrize("kind", workloads.WORKLOADS)
 def test_work_during_a_round_and_an_unreadable_result(site, kind):
     with site.source() as source:
@@ -78,7 +75,6 @@ def test_work_during_a_round_and_an_unreadable_result(site, kind):
             load.check(target.address, not status.problems)
 
 
-@full
 def test_a_companion_that_is_compacted_past_the_cut_is_not_ahead_of_its_topic(site):
     with site.source() as source, Admin(source.address) as admin:
         load = workloads.Deliveries(source.address)
@@ -98,7 +94,6 @@ def test_a_companion_that_is_compacted_past_the_cut_is_not_ahead_of_its_topic(si
         load.check(target.address, False)
 
 
-@full
 def test_a_message_is_not_ahead_of_its_chunks_or_its_schema(site):
     names = ("_ringlog_schemas", "t..chunks", "t")
     with site.source() as source:
@@ -111,7 +106,6 @@ def test_a_message_is_not_ahead_of_its_chunks_or_its_schema(site):
         assert min(schemas, chunks) > messages > 0
 
 
-@full
 def test_a_group_keeps_its_progress_while_its_topic_or_coordinator_is_unreadable(site, monkeypatch):
     groups = Source.groups
 

@@ -72,7 +72,6 @@ def store(request, site, tmp_path, monkeypatch):
             yield site
 
 
-@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_every_record_is_at_its_offset_and_no_group_skips_any(store, tmp_path):
     settings = {"object_store": store.url, "backup_interval_ms": 1_000}

@@ -13,7 +13,6 @@ from tests.fixtures.clients import consumer_of, fill, make_topic
 from tests.fixtures.waiting import until
 
 
-@pytest.mark.full
 def test_a_kafka_producer_continues_in_a_restored_topic(site):
     address = f"{HOST}:{free_port()}"
     with site.source(kafka_listen=address) as source, Admin(source.address) as admin:
@@ -34,7 +33,6 @@ def test_a_kafka_producer_continues_in_a_restored_topic(site):
         assert [one[4] for one in contents(source)[0]] == [b"saved", b"new"]
 
 
-@pytest.mark.full
 def test_running_consumers_do_not_cost_a_group_its_progress(site, monkeypatch):
     with site.source() as source, Admin(source.address) as admin:
         make_topic(source.address, "t", 2)

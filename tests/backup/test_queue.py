@@ -11,8 +11,6 @@ from tests.kafka.wire import KafkaBroker
 from tests.mirror.test_queue import put_and_read
 from tests.queue.queues import install, rows
 
-pytestmark = pytest.mark.full
-
 
 def test_named_readers_resume_after_two_restores_and_skip_nothing(site):
     with site.source() as source, site.target() as target, Admin(source.address) as admin:

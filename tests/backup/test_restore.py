@@ -13,8 +13,6 @@ from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
 
-full = pytest.mark.full
-
 
 def work(broker, count, bad=()):
     """Handle records in group `g`, of which some become dead letters. Return their values."""
@@ -25,7 +23,6 @@ def work(broker, count, bad=()):
         return [one.value for one in records]
 
 
-@full
 def test_records_settings_groups_and_dead_letters_come_back(site):
     with site.source() as source, site.target() as target, Admin(source.address) as admin:
         make_topic(source.address, "t", 6, partitions=2)
@@ -53,7 +50,6 @@ def test_records_settings_groups_and_dead_letters_come_back(site):
         assert sorted(work(target, 4)) == [b"0", b"1", b"1", b"2"]
 
 
-@full
 def test_a_deleted_topic_comes_back_and_no_other_records_are_touched(site):
     with site.source() as source, Admin(source.address) as admin:
         make_topic(source.address, "t", 2)
@@ -79,7 +75,6 @@ def test_a_deleted_topic_comes_back_and_no_other_records_are_touched(site):
         assert "the oldest is from" in site.restore(source, "--at", "-1h", code=3)
 
 
-@full
 def test_users_come_back_with_their_keys_rights_and_quotas(site):
     with site.source(SecuredBroker) as source, site.target(kind=SecuredBroker) as target:
         key = source.add_user("billing", "read", topic="t")
@@ -100,7 +95,6 @@ def test_users_come_back_with_their_keys_rights_and_quotas(site):
             assert restored.list_acls() == admin.list_acls("billing")
 
 
-@full
 def test_a_key_whose_tombstone_expired_between_two_rounds_stays_deleted(site):
     with site.source() as source, site.target() as target:
         gaps.create(source.address, [*gaps.BATCHES, "y"])
@@ -112,7 +106,6 @@ def test_a_key_whose_tombstone_expired_between_two_rounds_stays_deleted(site):
         assert b"y" not in [record[3] for record in contents(target)[0]]
 
 
-@full
 def test_a_record_that_is_replaced_during_the_upload_is_not_lost(site, monkeypatch):
     fetch, late = uploader.Source.fetch, ["a"]
 
@@ -132,7 +125,6 @@ def test_a_record_that_is_replaced_during_the_upload_is_not_lost(site, monkeypat
         assert [record[3] for record in contents(target)[0]] == [b"b", b"a", b"c"]
 
 
-@full
 def test_a_range_that_was_lost_to_damage_stays_a_gap(site):
     broker = gaps.repaired(site.folder / "source", kind=lambda _folder: site.source())
     with broker as source, site.target() as target:
@@ -141,7 +133,6 @@ def test_a_range_that_was_lost_to_damage_stays_a_gap(site):
         assert [record[1] for record in contents(target)[0]] == gaps.UNDAMAGED
 
 
-@full
 @pytest.mark.parametrize("damage", ["missing", "corrupt"])
 def test_a_bad_object_is_named_and_the_restore_continues_once_it_is_back(site, monkeypatch, damage):
     monkeypatch.setattr(uploader, "SPAN_PACKS", 1)
@@ -168,7 +159,6 @@ def test_a_bad_object_is_named_and_the_restore_continues_once_it_is_back(site, m
         assert site.run("backup", "verify", "--from", site.url)[0] == 0
 
 
-@full
 def test_a_corrupt_checkpoint_is_passed_over_only_on_request(site):
     with site.source() as source:
         make_topic(source.address, "t", 2)
@@ -184,7 +174,6 @@ def test_a_corrupt_checkpoint_is_passed_over_only_on_request(site):
         assert len(site.packs()) == 1
 
 
-@full
 def test_a_store_with_two_clusters_needs_a_choice(site):
     site.store.mkdir()
     with site.target() as target:
@@ -198,7 +187,6 @@ def test_a_store_with_two_clusters_needs_a_choice(site):
         assert contents(target)[1] == [(0, 2)]
 
 
-@full
 def test_a_record_that_was_redriven_for_one_group_stays_hidden_from_the_others(site):
     with site.source() as source, site.target() as target, Admin(source.address) as admin:
         make_topic(source.address, "t", 1)

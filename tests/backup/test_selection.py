@@ -3,16 +3,12 @@
 import json
 import re
 
-import pytest
-
 from ringlog.client import Admin
 from ringlog.copying.archive import Archive
 from tests.backup.conftest import contents
 from tests.backup.test_restore import work
 from tests.backup.workloads import committed
 from tests.fixtures.clients import fill, make_topic
-
-pytestmark = pytest.mark.full
 
 
 def test_the_targets_own_backup_is_a_choice_once_it_has_had_a_topic(site):

@@ -22,8 +22,6 @@ from tests.fixtures.clients import fill, make_topic
 from tests.fixtures.seaweedfs import s3_bucket
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
-full = pytest.mark.full
-
 
 @pytest.fixture
 def keys(monkeypatch):
@@ -55,7 +53,6 @@ def test_only_a_store_that_continues_the_record_is_accepted(numbers, writer, why
             check_store(record, numbers, newest)
 
 
-@full
 def test_the_backup_stops_without_its_store_until_that_returns_or_is_given_up(site):
     share = site.folder / "share"
     with site.source() as source:
@@ -77,7 +74,6 @@ def test_the_backup_stops_without_its_store_until_that_returns_or_is_given_up(si
             assert contents(target) == contents(source)
 
 
-@full
 def test_a_cluster_stops_when_its_clone_has_written(site):
     with site.source() as source:
         site.now(source)
@@ -90,7 +86,6 @@ def test_a_cluster_stops_when_its_clone_has_written(site):
         assert site.run("backup", "verify", "-b", source.address)[0] == 1
 
 
-@full
 def test_uploads_overlap_and_no_checkpoint_lists_a_pack_that_failed(site, monkeypatch):
     create = Archive.create
     all_in_flight = threading.Barrier(3, timeout=WAIT_TIMEOUT_S)
@@ -116,7 +111,6 @@ def test_uploads_overlap_and_no_checkpoint_lists_a_pack_that_failed(site, monkey
     assert [span.packs for _, span in failed.spans()] == [1]
 
 
-@full
 @pytest.mark.usefixtures("keys")
 def test_a_refused_deletion_is_reported_until_it_succeeds(site):
     with Bucket(site.store) as bucket:
@@ -132,7 +126,6 @@ def test_a_refused_deletion_is_reported_until_it_succeeds(site):
             until(lambda: not site.now(source)["problems"])
 
 
-@full
 def test_checkpoints_continue_while_a_deletion_hangs(site, monkeypatch):
     began = threading.Event()
     released = threading.Event()
@@ -185,7 +178,6 @@ def test_ten_times_the_checkpoints_take_at_most_twice_the_requests(tmp_path):
     assert many <= 2 * few
 
 
-@full
 def test_the_backup_of_a_dead_cluster_is_shown_until_it_is_deleted(site):
     with site.source() as source:
         make_topic(source.address, "t", 2)

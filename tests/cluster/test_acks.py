@@ -3,8 +3,6 @@
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-import pytest
-
 from ringlog.client import BatchProducer, Delivery
 from ringlog.client.errors import DeadlineExceeded
 from ringlog.client.producer.config import Acks
@@ -51,7 +49,6 @@ def succeeds_promptly(delivery: Delivery) -> bool:
     return True
 
 
-@pytest.mark.first_tier
 def test_only_acks_all_waits_for_a_majority(cluster: LocalCluster) -> None:
     make_topic(cluster, "acks")
     producers = {acks: BatchProducer(cluster.addresses, acks=acks, linger_ms=0) for acks in ACKS}

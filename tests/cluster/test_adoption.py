@@ -83,7 +83,6 @@ def topics_of(address: str, names: tuple[str, ...] = SURVIVE) -> list[TopicInfo]
     ]
 
 
-@pytest.mark.first_tier
 def test_topics_records_and_clients_survive_adoption(
     alone: CliBroker, tmp_path: Path, zookeeper: ZooKeeperChroot
 ) -> None:

@@ -58,7 +58,6 @@ def test_transactions_step_fills_its_section(report, tmp_path, monkeypatch):
     assert all(part in page.read_text() for part in ("| Aborted transactions | ", "| 100 | "))
 
 
-@pytest.mark.full
 def test_recovery_step_compares_two_sizes(report, tmp_path):
     assert report("recovery") == Exit.DONE
     rows = json.loads((tmp_path / "out/recovery.json").read_text())["recovery"]["rows"]

@@ -67,7 +67,6 @@ def test_ingest_benchmark_compares_with_baseline(tmp_path: Path) -> None:
     assert [side.name for side in found.sides] == ["broker", "raw loop"]
 
 
-@pytest.mark.first_tier
 def test_latency_benchmark_times_single_records(tmp_path: Path) -> None:
     found = latency.measure(tmp_path, blocks=1)
     assert found.records == 100

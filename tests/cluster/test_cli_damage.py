@@ -78,7 +78,6 @@ def test_doctor_reports_damage_found_by_a_fetch(broker: Damaged) -> None:
     assert f"ringlog log verify {broker.data}" in damage[0]["text"]
 
 
-@pytest.mark.first_tier
 def test_repair_reports_lost_offsets_and_keeps_the_removed_bytes(broker: Damaged) -> None:
     broker.stop()
     path = broker.data / "bad-0" / SEGMENT

@@ -4,8 +4,6 @@ import json
 import socket
 from pathlib import Path
 
-import pytest
-
 from ringlog.storage.fs.local import RealDirectory
 from tests.fixtures.processes import CliBroker, Result, ringlog
 
@@ -14,7 +12,6 @@ def rows_of(result: Result) -> dict[tuple[str, str], dict[str, str]]:
     return {(row["where"], row["what"]): row for row in json.loads(result.stdout)}
 
 
-@pytest.mark.first_tier
 def test_healthy_broker_passes_all_checks(tmp_path: Path) -> None:
     with CliBroker(tmp_path) as broker:
         examined = broker.run("doctor", "--json")

@@ -49,7 +49,6 @@ def test_produce_sends_lines_of_slow_pipe_immediately(broker: CliBroker) -> None
         assert finish(producing)[0] == 0
 
 
-@pytest.mark.first_tier
 def test_ctrl_c_ends_produce_with_130_and_reports_resume_point(broker: CliBroker) -> None:
     args = ("produce", "lines", "-b", broker.address)
     with running(*args, stdin=subprocess.PIPE) as producing:

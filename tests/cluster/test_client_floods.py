@@ -9,8 +9,6 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
-import pytest
-
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.producer.config import MAX_IN_FLIGHT
 from tests.fixtures.processes import CliBroker
@@ -83,7 +81,6 @@ def closed_for_flooding(broker: CliBroker) -> int:
     )
 
 
-@pytest.mark.first_tier
 def test_sender_of_endless_message_is_disconnected_and_others_are_served(tmp_path: Path) -> None:
     with serving(tmp_path) as broker:
         for thread in flooders_of(broker, zmtp(bytes(MIB), more=True), 4):

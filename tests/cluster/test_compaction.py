@@ -1,7 +1,5 @@
 """Compaction on real brokers, one of which is down while keys are deleted."""
 
-import pytest
-
 from ringlog.client import BatchProducer, Consumer
 from tests.fixtures.processes import ringlog
 from tests.fixtures.replicated_cluster import BROKERS, leaders, make_topic
@@ -10,7 +8,6 @@ from tests.fixtures.waiting import until
 TOPIC = "compacted"
 
 
-@pytest.mark.first_tier
 def test_a_broker_that_missed_deletions_leads_without_the_deleted_keys(cluster):
     def run(*words):
         done = ringlog(*words, "-b", cluster.bootstrap_servers)

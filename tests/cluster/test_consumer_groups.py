@@ -224,7 +224,6 @@ def parse_deliveries(text: str) -> list[tuple[int, int, int]]:
     return [(int(row[0]), int(row[1]), int(row[2])) for row in rows if len(row) == 3]
 
 
-@pytest.mark.first_tier
 def test_poison_record_is_dead_lettered_alone(cluster: LocalCluster) -> None:
     make_topic(cluster, "poison")
     fill(cluster, "poison", [b"0", b"1", b"bad", b"3", b"4", b"5"])
@@ -280,7 +279,6 @@ def ack_until_committed(consumer: Consumer, topic: str, end: int) -> bool:
 
 
 @pytest.mark.timeout(240)
-@pytest.mark.first_tier
 def test_killing_member_and_coordinator_under_load_loses_no_records(cluster: LocalCluster) -> None:
     make_topic(cluster, "load", 3)
     seen: dict[int, set[int]] = {0: set(), 1: set(), 2: set()}

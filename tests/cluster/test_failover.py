@@ -111,9 +111,14 @@ def first_fast_attempt(attempt: Callable[[], R], is_fast: Callable[[R], bool]) -
     raise AssertionError(f"no attempt was fast enough: {seen}")
 
 
+def test_killed_leader_is_replaced_without_loss(cluster):
+    with load_on(cluster, "kill") as load:
+        interrupted, _ = kill_and_restart(cluster, "kill", load)
+        assert interrupted
+
+
 @pytest.mark.parametrize("zookeeper", ["there", "stopped"])
-@pytest.mark.first_tier
-def test_killed_leader_is_replaced_without_loss(
+def test_killed_leader_is_replaced_before_the_election_timeout(
     cluster: LocalCluster, replicas: ReplicatedWorld, zookeeper: str
 ) -> None:
     topic = f"kills-{zookeeper}"

@@ -10,7 +10,6 @@ from tests.fixtures.registries import CLUSTER, Registries, controller_of, create
 from tests.fixtures.waiting import until
 
 
-@pytest.mark.first_tier
 def test_level_is_raised_only_after_the_last_replica_holder_is_upgraded(zookeeper):
     compacted = msgspec.structs.replace(topic("state", 2), config={"cleanup.policy": "compact"})
     with Registries(zookeeper.hosts) as world:

@@ -149,7 +149,6 @@ def test_users_are_refused_while_the_acls_cannot_be_read(tmp_path, zookeeper):
             until(lambda: topics_seen(broker.address, key) == ["orders"])
 
 
-@pytest.mark.first_tier
 def test_acls_apply_without_zookeeper_and_are_republished(tmp_path, own_zookeeper):
     with member(tmp_path, own_zookeeper.address) as broker, broker.admin() as admin:
         for name in ("orders", "wages"):

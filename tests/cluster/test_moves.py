@@ -101,7 +101,6 @@ def replica_brokers(cluster: LocalCluster, topic: str) -> list[set[int]]:
     return until(are_whole)
 
 
-@pytest.mark.first_tier
 def test_decommission_and_rejoin_under_load(cluster: LocalCluster) -> None:
     make_topic(cluster, "moved", PARTITIONS)
     with SteadyLoad(cluster.addresses, "moved", PARTITIONS) as load:

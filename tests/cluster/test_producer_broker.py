@@ -40,7 +40,6 @@ def records_of(address: str, topic: str, partition: int = 0) -> list[Record]:
             found += records
 
 
-@pytest.mark.first_tier
 def test_broker_kills_lose_and_duplicate_no_records(broker_process: CliBroker) -> None:
     """Kill and restart the broker three times on the same port while batches are in flight."""
     address = broker_process.address
@@ -217,7 +216,6 @@ def test_producer_and_member_survive_graceful_restart_over_ipv6(tmp_path: Path) 
         assert member.committed("orders", 0) == 2
 
 
-@pytest.mark.first_tier
 def test_idempotence_survives_lost_responses(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -80,7 +80,6 @@ def broker_from(command: str, folder: Path, shell: Mapping[str, str]) -> Iterato
     assert process.returncode == 0, complaints
 
 
-@pytest.mark.first_tier
 def test_readme_commands(tmp_path: Path) -> None:
     shell = environment(free_address())
     args = [command for command in commands() if command not in NOT_RUN]
@@ -118,12 +117,10 @@ def follow_tutorial(tmp_path, **variables):
     assert output["python worker.py book pen lamp"] == "shipped lamp\n"
 
 
-@pytest.mark.first_tier
 def test_tutorial(tmp_path):
     follow_tutorial(tmp_path)
 
 
-@pytest.mark.first_tier
 def test_python_examples(tmp_path: Path) -> None:
     address = free_address()
     code = "\n".join(block for block in blocks("python") if not is_worker(block))

@@ -49,7 +49,6 @@ def numbered(count: int, first: int = 0) -> list[bytes]:
 
 
 @pytest.mark.parametrize("times", [1, pytest.param(5, marks=pytest.mark.long)])
-@pytest.mark.first_tier
 def test_every_replica_has_all_acked_records_after_all_brokers_are_killed(
     cluster: LocalCluster, times: int
 ) -> None:
@@ -91,7 +90,6 @@ def test_wiped_broker_is_re_replicated_and_votes_again(
     assert stored(cluster, "wiped") == values + more
 
 
-@pytest.mark.first_tier
 def test_corrupt_follower_is_re_replicated_and_never_serves_bad_data(
     cluster: LocalCluster,
 ) -> None:

@@ -60,7 +60,6 @@ def test_impossible_factor_is_rejected(cluster, capsys, topic, factor, says):
     assert says in capsys.readouterr().err
 
 
-@pytest.mark.first_tier
 def test_topics_survive_the_first_broker_after_the_factor_is_raised(cluster, capsys):
     with SteadyLoad(cluster.addresses, "orders", PARTITIONS) as load:
         assert alter(cluster, "orders", 3) == Exit.DONE

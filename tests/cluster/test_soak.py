@@ -22,7 +22,6 @@ def topics(broker: CliBroker) -> list[str]:
         return admin.list_topics()
 
 
-@pytest.mark.first_tier
 def test_clean_run_passes_and_foreign_record_is_reported(tmp_path: Path) -> None:
     with CliBroker(tmp_path) as broker:
         options = ("--check", "--duration", "1.5", "--rest-every", "1", "--json")

@@ -99,7 +99,6 @@ def runs(pid: int) -> bool:
     return True
 
 
-@pytest.mark.first_tier
 def test_cluster_stops_cleanly_and_restarts_with_its_data(tmp_path: Path) -> None:
     base = free_base_port(3)
     with script(tmp_path / "cluster", "--base-port", str(base)) as run:

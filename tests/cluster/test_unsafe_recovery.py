@@ -32,7 +32,6 @@ def produce(cluster: LocalCluster, lines: bytes) -> Result:
 
 
 @pytest.mark.long
-@pytest.mark.first_tier
 def test_unsafe_recovery_continues_from_the_remaining_replica(cluster: LocalCluster) -> None:
     make_topic(cluster, "lost")
     lines = b"".join(b"%d\n" % number for number in range(1_000))

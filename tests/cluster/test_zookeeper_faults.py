@@ -85,7 +85,6 @@ def make_broker_1_controller(cluster: LocalCluster) -> bool:
     return controller == 1
 
 
-@pytest.mark.first_tier
 def test_zookeeper_outage_affects_only_administration(
     tmp_path: Path, own_zookeeper: ZooKeeperProcess
 ) -> None:

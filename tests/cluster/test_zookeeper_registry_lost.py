@@ -229,7 +229,6 @@ def test_interrupted_republish_can_be_repeated(
     assert broker_of(controller_of(one)) == 1
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("loss", ["wiped", "rolled back"])
 def test_brokers_that_cannot_see_a_loss_are_told(own_zookeeper, loss):
     # The session outlasts the new broker's wait, so only the probe can find the loss in time.
@@ -264,7 +263,6 @@ def test_brokers_that_cannot_see_a_loss_are_told(own_zookeeper, loss):
         assert set(world.open(3).view().topics) == set(stale.view().topics) == {"a", "b"}
 
 
-@pytest.mark.full
 def test_loss_is_reported_although_the_starting_server_ignored_connections(own_zookeeper):
     with Registries(own_zookeeper.address, 20_000) as world, ExitStack() as ignored:
         world.fetch()
@@ -281,7 +279,6 @@ def test_loss_is_reported_although_the_starting_server_ignored_connections(own_z
             world.fetch(world.settings(join_wait_ms=5000), propose="another")
 
 
-@pytest.mark.full
 def test_loss_in_a_slow_server_is_found_before_the_session_expires(own_zookeeper):
     with CuttingProxy(own_zookeeper.address) as proxy, Registries(proxy.address, 20_000) as world:
         world.fetch()
@@ -299,7 +296,6 @@ def test_loss_in_a_slow_server_is_found_before_the_session_expires(own_zookeeper
         await_lost(old)
 
 
-@pytest.mark.full
 def test_new_broker_does_not_count_the_time_in_which_the_server_stalls(own_zookeeper):
     with (
         CuttingProxy(own_zookeeper.address) as of_old,
@@ -326,7 +322,6 @@ def test_new_broker_does_not_count_the_time_in_which_the_server_stalls(own_zooke
             joining.result()
 
 
-@pytest.mark.full
 def test_wiped_registry_stays_closed_after_its_brokers_stop(world, own_zookeeper):
     world.open(1).close()
     own_zookeeper.kill()

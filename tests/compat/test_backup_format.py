@@ -7,8 +7,6 @@ import sys
 import tarfile
 from pathlib import Path
 
-import pytest
-
 from ringlog.client import Admin
 from ringlog.tools.cli import main
 from tests.backup.conftest import contents
@@ -41,7 +39,6 @@ def write(folder):
         )
 
 
-@pytest.mark.full
 def test_format_1_is_restored(tmp_path, broker):
     with tarfile.open(ARCHIVE) as archive:
         archive.extractall(tmp_path, filter="data")

@@ -7,8 +7,6 @@ import sys
 import tarfile
 from pathlib import Path
 
-import pytest
-
 from ringlog.client.protocol.ancestors import Ancestor, ancestors_of
 from ringlog.client.protocol.mirror import Promotion
 from ringlog.registry.backup_record import BackupRecord
@@ -38,7 +36,6 @@ def write(folder):
             )
 
 
-@pytest.mark.full
 def test_format_2_is_restored_and_continued(tmp_path, broker, capfd):
     with tarfile.open(ARCHIVE) as archive:
         archive.extractall(tmp_path, filter="data")

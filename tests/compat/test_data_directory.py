@@ -18,7 +18,7 @@ SETTINGS = {"group_offsets_retention_ms": 2**53}
     [
         ("0_1_0", []),
         ("0_2_0", [level_2_data]),
-        pytest.param("0_3_0", [level_3_data], marks=pytest.mark.full),
+        ("0_3_0", [level_3_data]),
     ],
 )
 def test_broker_opens_the_data_of_a_release(release, others, tmp_path):

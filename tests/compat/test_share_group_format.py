@@ -14,8 +14,6 @@ from ringlog.tools.cli import main
 from tests.kafka import share
 from tests.kafka.wire import KafkaBroker
 
-pytestmark = pytest.mark.full
-
 ARCHIVE = Path(__file__).with_name("data_share_group.tar.xz")
 
 

@@ -40,7 +40,7 @@ def write(folder):
         )
 
 
-@pytest.mark.parametrize("keeps_snapshot", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.parametrize("keeps_snapshot", [True, False])
 def test_the_open_transaction_can_be_committed(tmp_path, monkeypatch, keeps_snapshot):
     monkeypatch.setattr(coordinator, "CHECK_MS", 3_600_000)  # its timeout has long passed
     with tarfile.open(ARCHIVE) as archive:

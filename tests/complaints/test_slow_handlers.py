@@ -115,7 +115,6 @@ def test_extend_prolongs_the_ack_timeout_of_a_record(address: str) -> None:
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-@pytest.mark.full
 def test_slow_record_does_not_fail_other_records_of_its_poll(
     address: str, clients: Clients, mode: str
 ) -> None:

@@ -1,7 +1,5 @@
 """The console's pages for a group of Kafka clients, whose id may be any text."""
 
-import pytest
-
 from tests.fixtures.console import console_for
 from tests.kafka import share
 from tests.kafka.members import await_coordinator, commit, offsets
@@ -25,7 +23,6 @@ def test_a_kafka_group_can_be_shown_reset_and_deleted(tmp_path, browser_for):
             assert offsets(wire, GROUP) == {}
 
 
-@pytest.mark.full
 def test_a_share_group_shows_its_member_and_mode(tmp_path, browser_for):
     with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
         broker.create_topic("t")

@@ -161,7 +161,6 @@ def test_each_browser_has_its_own_users_rights(broker, web, url, caplog):
     until(lambda: web.open("/").url.path == "/login", "the end of the session")
 
 
-@pytest.mark.full
 def test_only_the_changes_that_the_brokers_allow_are_offered(broker, web):
     key = broker.add_user("ann", "read", topic="orders", group="billing")
     fail_records(broker.address, {b"order 7": "card declined"})
@@ -198,7 +197,6 @@ def test_only_the_changes_that_the_brokers_allow_are_offered(broker, web):
     assert "Add partitions" in web.open("/topics/orders/partitions").text
 
 
-@pytest.mark.full
 def test_abort_is_offered_only_to_a_user_who_may_use_the_id(broker, web):
     log_in(web, broker.add_user("ann", "describe", topic="orders", group="a.*"))
     with (

@@ -38,7 +38,6 @@ def write_without_marking(log):
 
 @pytest.mark.parametrize("is_marked", [True, False])
 @pytest.mark.parametrize("max_keys", [5, 100])
-@pytest.mark.full
 def test_a_crash_at_any_step_leaves_the_old_segments_or_the_new(max_keys, is_marked):
     rng = random.Random(max_keys)
     one = filled_log(rng)

@@ -107,7 +107,6 @@ ALL_STEPS = {
 }  # fmt: skip
 
 
-@pytest.mark.full
 @pytest.mark.timeout(400)
 def test_crash_at_every_call_of_two_200_step_workloads() -> None:
     """Each call is tested with three kinds of crash."""

@@ -58,7 +58,6 @@ def _run(bench: Bench, operation: str) -> None:
 
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("operation", ["create", "delete", "grow", "alter"])
-@pytest.mark.full
 def test_restart_resolves_a_crash_at_any_call(operation: str, mode: CrashMode) -> None:
     # The crash modes alternate, so that together they cover every call.
     for number in range(1 + MODES.index(mode), calls_of(operation) + 1, len(MODES)):

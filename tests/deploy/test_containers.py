@@ -71,7 +71,6 @@ def test_manifests_match_the_kubernetes_schemas(version):
             validate(misspelled, version, strict=True)
 
 
-@pytest.mark.full
 @pytest.mark.cluster
 def test_image_runs_a_standalone_broker(tmp_path):
     container = image_container()
@@ -81,7 +80,6 @@ def test_image_runs_a_standalone_broker(tmp_path):
         output_of("topic", "create", "orders", "-b", host.address("image", 5555))
 
 
-@pytest.mark.full
 @pytest.mark.cluster
 def test_compose_file_serves_both_protocols_and_the_console(tmp_path, zookeeper):
     containers = compose_containers()
@@ -94,7 +92,6 @@ def test_compose_file_serves_both_protocols_and_the_console(tmp_path, zookeeper)
         stop_all(processes[:-1])
 
 
-@pytest.mark.full
 @pytest.mark.cluster
 def test_manifests_serve_both_protocols_and_the_console_with_keys(tmp_path, zookeeper):
     output_of("keys", "init", tmp_path)

@@ -13,7 +13,7 @@ from tests.fixtures.processes import CliBroker
 from tests.fixtures.wire_client import WireClient
 from tests.property.hostile_messages import Hostile
 
-pytestmark = [pytest.mark.cluster, pytest.mark.full]
+pytestmark = pytest.mark.cluster
 
 LIKELY: dict[str, list[object]] = {
     **{name: ["//"] for name in ("name", "topic", "group_id", "client_name", "client_version")},

@@ -101,7 +101,6 @@ def test_broker_serves_more_partitions_than_max_open_files(tmp_path: Path) -> No
         assert sorted(broker.everything_in("t").split()) == sorted(lines.split())
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("end", ["delivery", "cancel"])
 def test_disk_that_scheduled_records_have_filled_recovers(mount, end):
     settings = {"DISK_RESERVE_BYTES": str(16 * MIB), "DISK_CHECK_INTERVAL_MS": "50"}
@@ -136,7 +135,6 @@ def test_disk_that_scheduled_records_have_filled_recovers(mount, end):
         assert len(delivered()) <= len(ids) + 1
 
 
-@pytest.mark.full
 def test_scheduled_records_that_have_filled_their_leader_are_delivered(tmp_path, zookeeper):
     """Only the leader has an index, so the followers seem to have the space to take over."""
     settings = {
@@ -175,7 +173,6 @@ def test_scheduled_records_that_have_filled_their_leader_are_delivered(tmp_path,
         assert any("disk_reserve_bytes" in one.log() for one in cluster.brokers)
 
 
-@pytest.mark.full
 def test_no_more_records_are_scheduled_than_fit_into_the_index(mount):
     """These records take next to no space in the log, and arrive faster than they are indexed."""
     broker = CliBroker(mount, RINGLOG_DISK_RESERVE_BYTES=str(16 * MIB))

@@ -165,7 +165,6 @@ def test_seek_to_a_deleted_offset_continues_at_the_log_start(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
-@pytest.mark.full
 def test_hanging_deserializer_is_reported_and_only_its_record_is_dead_lettered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str
 ) -> None:

@@ -121,7 +121,6 @@ def test_record_whose_own_host_is_gone_is_dead_lettered_while_others_succeed(bro
     assert caplog.text.count("has paused") == 1
 
 
-@pytest.mark.full
 def test_outage_long_after_an_expired_pause_uses_no_attempts(broker):
     calls = []
 
@@ -158,7 +157,6 @@ def test_errors_of_real_libraries_are_classified():
     assert cause_of(FileNotFoundError(), ()) is Cause.UNKNOWN
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
 def test_spare_replaces_a_late_handler_which_may_still_succeed(broker, mode):
     others_done = threading.Event()

@@ -9,7 +9,6 @@ from tests.fixtures.wire_client import WireClient
 from tests.kafka.test_unreadable_batches import packed
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("size", "count"),
     [(MAX_DECOMPRESSED_BYTES - 50, 1), (1, MAX_HEADER_COUNT - 5)],

@@ -228,7 +228,6 @@ def test_a_signal_handler_can_close_the_producer_during_the_request(service, mon
     until(lambda: not service.proxy.connections and not service.producer._client.has_thread)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("handler", ["raises", "sends"])
 def test_a_signal_handler_may_run_anywhere(service, handler):
     numbers = itertools.count()

@@ -155,7 +155,6 @@ def test_fetching_continues_while_the_application_is_busy(address):
             until(lambda: "Fetcher._on_data" in calls.python)
 
 
-@pytest.mark.full
 def test_taking_leased_records_does_not_wake_a_lingering_member(address, monkeypatch):
     monkeypatch.setattr(io_driver, "HANDOVER_BYTES", 0)  # a handover would hide the wake-up
     settings = {"group_id": "g", "group_mode": "shared", "lease_linger_ms": 200}

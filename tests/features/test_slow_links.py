@@ -43,7 +43,6 @@ def slow_link(
 @pytest.mark.parametrize(
     ("heartbeat_ms", "timeout_ms"), [(100, 30_000), (5_000, 500)], ids=["broker", "request"]
 )
-@pytest.mark.full
 def test_slow_download_outlasts_heartbeat_and_request_timeouts(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, heartbeat_ms: int, timeout_ms: int
 ) -> None:

@@ -3,8 +3,6 @@
 import os
 from pathlib import Path
 
-import pytest
-
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.group.failure_reasons import MAX_TRACEBACK_BYTES
 from tests.features.consumer_group import GROUP, TOPIC, member
@@ -62,7 +60,6 @@ def test_traceback_is_bounded_and_leaves_the_other_headers_and_the_group_log_alo
     assert not any(b"Traceback" in log for log in logs)
 
 
-@pytest.mark.full
 def test_record_is_dead_lettered_without_a_traceback_that_does_not_fit(tmp_path):
     with InProcessBroker(tmp_path, max_message_bytes=65_536) as broker:
         make_topic(broker.address, TOPIC)

@@ -140,7 +140,6 @@ def test_a_subclass_that_would_arrive_as_its_base_is_refused():
         to_json(Order(1, parent=Gift(2)))
 
 
-@pytest.mark.full
 def test_sqlmodel_rows_are_loaded_and_validated():
     import sqlmodel  # slow to import
 

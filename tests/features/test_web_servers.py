@@ -10,8 +10,6 @@ from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.processes import run_program
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
-pytestmark = pytest.mark.full
-
 PRELOADED = """
 import os, sys, warnings
 from ringlog.client import BatchProducer

@@ -61,7 +61,6 @@ def in_sync(broker):
         return set(topic.partitions[0].isr_nodes)
 
 
-@pytest.mark.full
 def test_nothing_else_may_stop_until_a_restarted_broker_has_caught_up(cluster, capfd):
     assert can_stop(cluster, 3, "--wait") == 0
     assert can_stop(cluster, 9, "--wait") == 3
@@ -95,7 +94,6 @@ def test_nothing_else_may_stop_until_a_restarted_broker_has_caught_up(cluster, c
     assert "raise the replication factor to 3" in capfd.readouterr().out
 
 
-@pytest.mark.full
 def test_a_lowered_factor_waits_for_a_kept_replica_that_lags(cluster):
     cluster.stop_broker(3)
     with BatchProducer(cluster.addresses[:2], batch_bytes=50_000) as producer:
@@ -115,7 +113,6 @@ def test_a_lowered_factor_waits_for_a_kept_replica_that_lags(cluster):
         assert {len(one.replicas) for one in admin.describe_topic("orders").partitions} == {2}
 
 
-@pytest.mark.full
 def test_a_cold_start_may_wait_for_each_broker_to_be_ready(cluster):
     for broker in cluster.brokers:
         broker.stop()
@@ -125,7 +122,6 @@ def test_a_cold_start_may_wait_for_each_broker_to_be_ready(cluster):
     assert can_stop(cluster, 1, "--wait") == 0
 
 
-@pytest.mark.full
 def test_all_brokers_report_scheduled_records_that_cannot_be_delivered(cluster):
     create_topic(cluster, "mail", 12, 1)
     with cluster.admin() as admin, BatchProducer(cluster.addresses) as producer:
@@ -140,7 +136,6 @@ def test_all_brokers_report_scheduled_records_that_cannot_be_delivered(cluster):
     until(lambda: not any(map(kinds, running)))
 
 
-@pytest.mark.full
 def test_systemd_is_told_when_the_broker_serves_and_stops(tmp_path):
     name = f"ringlog-test-{uuid.uuid4()}"
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:

@@ -117,7 +117,6 @@ def test_what_ringlog_cannot_do_is_listed_and_inherited_behaviour_is_kept():
     assert [text.split(".")[0] for text in lost] == ["max", "min", "unclean", "vendor"]
 
 
-@pytest.mark.full
 def test_a_compacted_topic_reaches_the_standby_of_the_target(source, tmp_path, run_import):
     source.create_topic("c", config={"cleanup.policy": "compact"})
     for _ in range(3):
@@ -187,7 +186,6 @@ def dropped_sockets():
 
 
 @pytest.mark.usefixtures("dropped_sockets")
-@pytest.mark.full
 def test_a_source_with_tls_and_a_login_and_a_target_with_keys(tmp_path, run_import, monkeypatch):
     for name in ("source", "target"):
         (tmp_path / name).mkdir()
@@ -216,7 +214,6 @@ def test_a_source_with_tls_and_a_login_and_a_target_with_keys(tmp_path, run_impo
         )
 
 
-@pytest.mark.full
 def test_a_group_with_any_name_arrives_and_one_that_is_left_out_fails_the_import(
     source, target, run_import
 ):

@@ -71,7 +71,6 @@ def test_a_topic_with_other_records_stops_the_whole_import(broker):
         assert admin.list_topics() == ["t"]
 
 
-@pytest.mark.full
 def test_an_open_topic_takes_no_producer_and_no_other_source(broker):
     with target_of(broker) as target:
         target.open([TOPIC])
@@ -80,7 +79,6 @@ def test_an_open_topic_takes_no_producer_and_no_other_source(broker):
         assert "from another topic" in target.conflict(TOPIC._replace(origin="elsewhere"))
 
 
-@pytest.mark.full
 def test_a_group_that_runs_on_the_target_keeps_its_offsets(broker):
     with target_of(broker) as target:
         target.open([TOPIC])
@@ -91,7 +89,6 @@ def test_a_group_that_runs_on_the_target_keeps_its_offsets(broker):
             assert "already read these topics" in str(target.write_groups([row])["g"])
 
 
-@pytest.mark.full
 def test_the_mirror_copies_a_batch_that_is_larger_than_a_frame(tmp_path):
     value = bytes(200_000)
     with Pair(tmp_path, max_message_bytes=1 << 16) as pair, target_of(pair.first) as target:

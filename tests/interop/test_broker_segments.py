@@ -8,8 +8,6 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 
-import pytest
-
 from ringlog.client import BatchProducer, Consumer
 from ringlog.storage.records.codec import Record
 from ringlog.storage.types import Offset
@@ -82,7 +80,6 @@ def send_foreign_batches(address: str, draw: random.Random) -> list[list[Sent]]:
     return batches
 
 
-@pytest.mark.full
 def test_all_decoders_agree_on_the_segments_of_a_stopped_broker(tmp_path: Path) -> None:
     draw = random.Random(20)
     with InProcessBroker(tmp_path, max_message_bytes=16 * MIB) as broker:

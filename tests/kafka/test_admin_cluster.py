@@ -89,7 +89,6 @@ def test_replicas_are_chosen_moved_and_elected(brokers):
         assert [one.value() for one in consume(brokers[0].kafka, 1)] == [b"kept"]
 
 
-@pytest.mark.full
 def test_a_reassignment_is_cancelled_only_as_a_whole(brokers):
     with brokers[2].wire() as wire:
         assert create(wire, [1], [1], [1]) == 0

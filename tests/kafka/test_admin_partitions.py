@@ -45,7 +45,6 @@ def test_records_of_a_compacted_topic_are_not_deleted(broker, admin):
     assert result(admin.delete_records([ck.TopicPartition("both", 0, 0)])).low_watermark == 0
 
 
-@pytest.mark.full
 def test_a_name_with_two_underscores_is_an_ordinary_topic(broker, admin):
     name = "__debezium-heartbeat.db"
     result(admin.create_topics([cka.NewTopic(name, 1, replica_assignment=[[0]])]))

@@ -232,7 +232,6 @@ each_case = pytest.mark.parametrize(
         pytest.param(
             index,
             id=type(case.request).__name__,
-            marks=[pytest.mark.full] if case in admin_cases("t") + transaction_cases("t") else [],
         )
         for index, case in enumerate(cases("t"))
     ],
@@ -295,7 +294,6 @@ def test_every_request_type_has_a_row(broker):
 
 
 @each_case
-@pytest.mark.full
 def test_without_a_login_and_after_a_wrong_password(broker, index):
     request = cases("t")[index].request
     data = frame(request, request.api.max_version)

@@ -3,7 +3,6 @@
 from contextlib import closing, contextmanager
 
 import confluent_kafka as ck
-import pytest
 
 from ringlog.broker.kafka.messages import core, groups
 from ringlog.client import Consumer
@@ -12,8 +11,6 @@ from tests.kafka.members import await_coordinator, fetch_offsets
 from tests.kafka.share import fill
 from tests.kafka.test_authorization import ask, codes_in
 from tests.kafka.wire import KafkaBroker
-
-pytestmark = pytest.mark.full
 
 
 @contextmanager

@@ -57,7 +57,6 @@ def test_only_new_and_changed_partitions_are_named(reader):
     assert reader.fetch({0: 1}) == {0: (2, True)}
 
 
-@pytest.mark.full
 def test_a_refused_seek_gets_no_records_from_the_old_offset(reader):
     reader.produce(0)
     reader.fetch({0: 1})

@@ -40,7 +40,6 @@ def test_two_members_share_the_partitions_and_read_each_record_once(broker, sett
         assert offsets(wire) == {0: 6, 1: 6}
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("old", "new"),
     [(CLASSIC, KIP_848), (COOPERATIVE, KIP_848), (KIP_848, CLASSIC)],

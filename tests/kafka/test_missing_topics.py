@@ -38,7 +38,6 @@ def test_the_log_and_doctor_name_it_until_it_is_created(broker, monkeypatch, cap
         assert not admin.cluster_status().warnings
 
 
-@pytest.mark.full
 def test_ringlogs_own_producer_counts_too(broker, monkeypatch):
     monkeypatch.setattr(missing_topics, "MIN_SPAN_MS", 0)
     with Admin(broker.address) as admin, BatchProducer(broker.address) as producer:

@@ -81,7 +81,7 @@ def kafka_results(wire, acks, rows, version):
 
 @pytest.mark.parametrize(
     "requests",
-    [pytest.param(150, marks=pytest.mark.full), pytest.param(5_000, marks=pytest.mark.long)],
+    [150, pytest.param(5_000, marks=pytest.mark.long)],
 )
 def test_both_listeners_answer_alike(tmp_path, requests):
     rng, now_ms, seen = random.Random(requests), int(time.time() * 1000), set()

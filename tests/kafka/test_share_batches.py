@@ -18,8 +18,6 @@ from tests.kafka.share import RELEASE, ShareMember, configure, drain, fill, star
 from tests.kafka.wire import KafkaBroker
 from tests.metrics.scraping import scrape_when
 
-pytestmark = pytest.mark.full
-
 
 @pytest.fixture
 def wire(broker):

@@ -40,7 +40,7 @@ class Server(NamedTuple):
 @pytest.fixture(
     scope="module",
     params=[
-        pytest.param("ringlog", marks=pytest.mark.full),
+        "ringlog",
         pytest.param("apache", marks=pytest.mark.peers),
     ],
 )

@@ -14,7 +14,7 @@ from tests.kafka import share
 from tests.kafka.share import ShareMember
 from tests.kafka.wire import Wire
 
-pytestmark = [pytest.mark.full, pytest.mark.cluster, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.cluster, pytest.mark.timeout(180)]
 
 SESSION_REQUESTS = 16
 

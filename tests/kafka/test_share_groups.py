@@ -31,8 +31,6 @@ from tests.kafka.test_authorization import ask, codes_in
 from tests.kafka.wire import KafkaBroker, batch
 from tests.metrics.scraping import scrape_when
 
-pytestmark = pytest.mark.full
-
 
 @pytest.fixture
 def wire(broker):

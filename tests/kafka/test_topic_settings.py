@@ -71,7 +71,6 @@ def test_only_the_records_outside_the_timestamp_bounds_fail(broker):
     assert timestamps(broker) == times[::2]
 
 
-@pytest.mark.full
 def test_a_topic_may_take_larger_batches_than_the_default(broker):
     large = batch(os.urandom(15 << 20))
     with broker.wire() as wire:
@@ -82,7 +81,6 @@ def test_a_topic_may_take_larger_batches_than_the_default(broker):
     assert len(timestamps(broker)) == 1
 
 
-@pytest.mark.full
 def test_a_dead_letter_above_the_brokers_limit_waits_until_that_is_raised(tmp_path):
     value = os.urandom(200 << 10)
     with KafkaBroker(tmp_path, max_message_bytes=64 << 10) as broker, broker.wire() as wire:

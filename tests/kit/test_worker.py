@@ -186,7 +186,6 @@ def test_unusable_function_is_refused(target, message):
         load(target)
 
 
-@pytest.mark.full
 @BOTH
 def test_waits_for_the_topic_and_dead_letters_invalid_values(shop, function):
     with shop.worker(function, "--metrics-listen", "127.0.0.1:0") as process:
@@ -268,7 +267,7 @@ def test_long_calls_can_be_allowed(shop):
 @pytest.mark.parametrize(
     "function",
     [
-        pytest.param("charge", marks=pytest.mark.full),
+        "charge",
         pytest.param("charge_async", marks=pytest.mark.long),
     ],
 )
@@ -434,7 +433,6 @@ def test_only_a_batch_job_gives_up_on_a_stopped_broker(tmp_path):
         assert (waiting.wait(WAIT_TIMEOUT_S), batch.wait(WAIT_TIMEOUT_S)) == (0, 4)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("suffix", ["", "_async"])
 def test_lifespan_surrounds_the_jobs(shop, suffix):
     shop.send({"total": 1})
@@ -445,7 +443,6 @@ def test_lifespan_surrounds_the_jobs(shop, suffix):
     assert shop.lines("done") == ["opened", "1", "closed"]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("options", "value", "warnings"),
     [([], '"a"', 1), (["--value-format=text"], '"a"', 0), (["--value-format=json"], "a", 0)],
@@ -458,7 +455,6 @@ def test_value_format(shop, options, value, warnings):
     assert shop.lines("done") == [value] * 2
 
 
-@pytest.mark.full
 def test_new_settings_apply_beside_old_workers_and_outlast_their_restarts(shop):
     shop.send({"total": 1})
     options = ("--max-attempts=2", "--processes=1", "--pause-on=OSError")
@@ -478,7 +474,7 @@ def test_new_settings_apply_beside_old_workers_and_outlast_their_restarts(shop):
     ("function", "started"),
     [
         pytest.param("charge", 5, marks=pytest.mark.long),
-        pytest.param("charge_async", 5, marks=pytest.mark.full),
+        ("charge_async", 5),
         pytest.param("blocks_loop", 1, marks=pytest.mark.long),
     ],
 )
@@ -500,7 +496,6 @@ def test_worker_that_can_start_no_job_fails_its_health_check_and_exits(shop, fun
     assert len(shop.lines("started")) == started
 
 
-@pytest.mark.full
 def test_call_that_holds_the_gil_ends_the_process(shop):
     shop.send(1)
     with shop.worker("holds_gil", "--max-processing=1") as process:
@@ -508,7 +503,6 @@ def test_call_that_holds_the_gil_ends_the_process(shop):
         assert b"in holds_gil" in process.stderr.read()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("function", ["in_pool", "in_thread"])
 def test_call_that_hangs_in_an_executor_does_not_prevent_the_exit(shop, function):
     shop.send({"total": 1})
@@ -520,7 +514,6 @@ def test_call_that_hangs_in_an_executor_does_not_prevent_the_exit(shop, function
     assert shop.lines("done") == ["opened", "closed", "flushed"]
 
 
-@pytest.mark.full
 def test_follows_a_switch_to_the_standby(tmp_path):
     with Pair(tmp_path) as pair:
         shop = Shop(tmp_path, pair.first.address)

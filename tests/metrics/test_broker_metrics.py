@@ -124,7 +124,6 @@ def test_lag_counts_from_the_oldest_unfinished_record(broker, listener):
 
 
 @pytest.mark.cluster
-@pytest.mark.full
 def test_lag_in_seconds_is_read_from_each_new_leader(tmp_path, zookeeper):
     settings = {"RINGLOG_METRICS_LISTEN": "127.0.0.1:0"}
     with replicated.replicated_cluster(tmp_path, zookeeper.hosts, **settings) as cluster:

@@ -78,7 +78,6 @@ def test_the_standby_does_not_take_over_while_a_copy_is_being_rebuilt(pair, arme
     until(lambda: pair.second.record.may_take_over)
 
 
-@pytest.mark.first_tier
 def test_the_standby_takes_over_and_the_old_primary_returns_read_only(pair, armed):
     first, second = pair.first, pair.second
     with BatchProducer(first.address, standby_servers=second.address) as producer:

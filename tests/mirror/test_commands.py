@@ -20,7 +20,6 @@ from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 
-@pytest.mark.first_tier
 def test_the_runbook(pair, mirror_command):
     first, second = pair.first, pair.second
     make_topic(first.address, "orders", 10, 2)

@@ -33,7 +33,6 @@ def statuses(site):
     return {one.topic: one for one in topic_statuses(site.client.survey(), with_lag=True)}
 
 
-@pytest.mark.first_tier
 def test_records_settings_and_new_partitions_are_copied(pair):
     first, second = pair.first, pair.second
     first.admin.create_topic("orders", 2, config={"retention.ms": "90000000", "segment.ms": "9000"})

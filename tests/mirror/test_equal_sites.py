@@ -22,7 +22,6 @@ def expire_own_topic(site, name):
     until(lambda: site.admin.describe_topic(name).partitions[0].log_start == 1, "retention")
 
 
-@pytest.mark.first_tier
 def test_a_changed_group_setting_is_a_difference(pair):
     first, second = pair.first, pair.second
     consume(first, make_topic(first.address, "orders", 2), "billing", 2)

@@ -51,7 +51,6 @@ def creating_pair(tmp_path):
         yield sites
 
 
-@pytest.mark.first_tier
 def test_a_producer_that_starts_after_a_switch_creates_its_topic_on_the_primary(
     creating_pair, clients
 ):
@@ -198,7 +197,6 @@ def test_a_client_names_each_missing_step_of_the_key_recipe(secured, caplog, cap
         assert producer.send("orders", b"after").result(WAIT_TIMEOUT_S).offset == 1
 
 
-@pytest.mark.full
 def test_records_wait_for_partitions_that_their_producer_may_not_add(secured, caplog):
     first, second, _ = secured
     key_file = first.add_user("shop", "write", topic="orders")

@@ -1,7 +1,5 @@
 """A mirror copies topics in which some offsets have no record."""
 
-import pytest
-
 from ringlog.client import BatchProducer, TopicPartition
 from ringlog.client.fetch.fetcher import Lost
 from tests.fixtures import gaps
@@ -13,7 +11,6 @@ def keys(site):
     return {offset: key.decode() for _, offset, key, *_ in site.records("t")}
 
 
-@pytest.mark.first_tier
 def test_compacted_topic_is_copied_with_its_offsets_and_group(pair):
     first, second = pair.first, pair.second
     gaps.create(first.address)

@@ -24,7 +24,6 @@ def states(mirror_command, site):
 
 
 @pytest.mark.parametrize("count", [2, 4, 6], ids=["shorter", "as long", "longer"])
-@pytest.mark.first_tier
 def test_a_primary_that_was_restored_from_a_backup(pair, tmp_path, mirror_command, count):
     first, second = pair.first, pair.second
     for name in ("orders", "healthy"):

@@ -26,7 +26,6 @@ def address_of(site):
     return str(site.broker.server.kafka_endpoint)
 
 
-@pytest.mark.first_tier
 def test_the_records_of_a_producer_wait_until_the_site_is_promoted(pair):
     settings = {"bootstrap.servers": address_of(pair.second), "enable.idempotence": True}
     producer, errors = Producer({**settings, "batch.num.messages": 2}), []
@@ -40,7 +39,6 @@ def test_the_records_of_a_producer_wait_until_the_site_is_promoted(pair):
     assert pair.second.values("t") == [b"%d" % number for number in range(10)]
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("protocol", [CLASSIC, KIP_848], ids=["classic", "consumer"])
 def test_a_member_gives_up_its_partitions_until_the_switch_back(pair, protocol):
     with Member(address_of(pair.first), protocol) as member:
@@ -67,7 +65,6 @@ def test_a_demoted_site_withholds_records_until_members_have_heard_of_it(pair, m
         assert consumer.poll(WAIT_TIMEOUT_S).value() == b"0"
 
 
-@pytest.mark.full
 def test_a_share_group_follows_a_switch_and_the_switch_back(pair):
     with (
         closing(Wire(address_of(pair.first))) as first,

@@ -28,7 +28,6 @@ def fill(site, topic, records, value_bytes, partitions=1, **settings):
     return [value[:16] for value in values]
 
 
-@pytest.mark.first_tier
 def test_batches_that_need_several_appends_are_fetched_once(pair, link, monkeypatch):
     monkeypatch.setattr("ringlog.services.mirror.records.MAX_APPEND_BATCHES", 7)
     monkeypatch.setattr("ringlog.broker.handlers.mirror_append.MAX_APPEND_BATCHES", 7)
@@ -40,7 +39,6 @@ def test_batches_that_need_several_appends_are_fetched_once(pair, link, monkeypa
     assert pair.second.records("views") == pair.first.records("views")
 
 
-@pytest.mark.full
 def test_a_new_topic_overtakes_a_backlog_on_a_slow_link(pair, link):
     make_topic(pair.first.address, "archive", 0, 8)
     fill(pair.first, "archive", 1600, 10_000, 8, batch_size=2)

@@ -2,8 +2,6 @@
 
 import asyncio
 
-import pytest
-
 import ringlog
 from tests.queue.queues import ids, rows
 
@@ -24,7 +22,6 @@ def put_and_read(site, records, name, then_offset=None):
     return asyncio.run(main())
 
 
-@pytest.mark.first_tier
 def test_named_reader_resumes_and_skips_nothing_that_replaced_lost_records(pair):
     put_and_read(pair.first, rows(3), "behind")
     put_and_read(pair.first, [], "ahead", 5)  # as if the offset had been copied before the records

@@ -48,7 +48,6 @@ def status(mirror_command, site):
     return code, json.loads(shown)
 
 
-@pytest.mark.first_tier
 def test_a_switch_copies_what_was_deleted_while_no_mirror_ran(pair, mirror_command):
     first, second = pair.first, pair.second
     for name in ("orders", "gone", "recreated"):

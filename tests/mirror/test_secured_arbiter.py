@@ -28,7 +28,6 @@ def auth_file(tmp_path):
     return path
 
 
-@pytest.mark.full
 @needs(*ZOOKEEPER, "openssl")
 def test_failover_gets_ready_and_the_znodes_need_the_password(tmp_path, auth_file):
     make_pair(tmp_path, "authority")

@@ -17,7 +17,6 @@ def send(address, topic, *values, **settings):
         return [producer.send(topic, value, partition=0).result().offset for value in values]
 
 
-@pytest.mark.first_tier
 def test_a_planned_switch_needs_no_running_mirror_and_loses_nothing(pair):
     first, second = pair.first, pair.second
     make_topic(first.address, "orders", 10, 2)

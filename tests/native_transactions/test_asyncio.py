@@ -11,7 +11,7 @@ from ringlog.client import InvalidArgument, TransactionAborted
 from tests.native_transactions.pipeline import dead_letters_of, failing_at, numbers_except
 
 
-@pytest.mark.parametrize("in_own_task", [False, pytest.param(True, marks=pytest.mark.full)])
+@pytest.mark.parametrize("in_own_task", [False, True])
 def test_only_bad_records_are_dead_lettered(pipeline, in_own_task):
     bad = (3, 4) if in_own_task else (0, 4)
 
@@ -33,7 +33,7 @@ def test_only_bad_records_are_dead_lettered(pipeline, in_own_task):
     pipeline.wait_for_output(numbers_except(8, *bad))
 
 
-@pytest.mark.parametrize("catches", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.parametrize("catches", [True, False])
 def test_handlers_of_run_take_turns(pipeline, catches):
     async def main():
         async with pipeline.async_producer() as producer, pipeline.async_consumer() as consumer:
@@ -52,7 +52,6 @@ def test_handlers_of_run_take_turns(pipeline, catches):
     pipeline.wait_for_output(numbers_except(6, 2), sorted)
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("mode", ["ordered", pytest.param("shared", marks=pytest.mark.long)])
 def test_cancellation_at_any_point_processes_each_record_once(pipeline, mode):
     async def main():

@@ -14,8 +14,6 @@ from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.native_transactions.pipeline import dead_letters_of, failing_at, numbers_except
 
-full = pytest.mark.full
-
 
 def process(tx, pipeline, consumer, records, work):
     for record in records:
@@ -60,13 +58,13 @@ def several_polls(pipeline, producer, consumer, work):
     [
         (poll_inside, 1, {}),
         (poll_before, 2, {"group_mode": "shared"}),
-        pytest.param(poll_before, 3, {"group_mode": "exclusive"}, marks=full),
-        pytest.param(poll_inside, 1, {"retry_order": "block"}, marks=full),
-        pytest.param(poll_inside, 2, {"retry_order": "key"}, marks=full),
-        pytest.param(poll_inside, 1, {"ack_policy": "commit"}, marks=full),
-        pytest.param(ack_first, 1, {}, marks=full),
-        pytest.param(one_each, 1, {}, marks=full),
-        pytest.param(several_polls, 1, {}, marks=full),
+        (poll_before, 3, {"group_mode": "exclusive"}),
+        (poll_inside, 1, {"retry_order": "block"}),
+        (poll_inside, 2, {"retry_order": "key"}),
+        (poll_inside, 1, {"ack_policy": "commit"}),
+        (ack_first, 1, {}),
+        (one_each, 1, {}),
+        (several_polls, 1, {}),
     ],
 )
 def test_only_bad_records_are_dead_lettered(pipeline, step, partitions, settings):
@@ -80,7 +78,7 @@ def test_only_bad_records_are_dead_lettered(pipeline, step, partitions, settings
     pipeline.wait_for_output(numbers_except(12, 0, 7), list if is_ordered else sorted)
 
 
-@pytest.mark.parametrize("step", [poll_inside, pytest.param(several_polls, marks=full)])
+@pytest.mark.parametrize("step", [poll_inside, several_polls])
 def test_record_whose_send_is_refused_is_dead_lettered_alone(pipeline, step):
     pipeline.fill(8)
     producer, consumer = pipeline.producer(), pipeline.consumer()
@@ -98,7 +96,6 @@ def test_record_whose_send_is_refused_is_dead_lettered_alone(pipeline, step):
     pipeline.wait_for_output(numbers_except(8, 5))
 
 
-@full
 def test_unusable_output_topic_costs_no_attempt(pipeline):
     pipeline.fill(1)
     producer, consumer, attempts = pipeline.producer(), pipeline.consumer(), []
@@ -112,7 +109,6 @@ def test_unusable_output_topic_costs_no_attempt(pipeline):
     assert attempts == [1] * 4
 
 
-@full
 @pytest.mark.parametrize("size", [pytest.param(1, marks=pytest.mark.long), 4])
 def test_iteration_finds_the_bad_record(pipeline, size):
     pipeline.fill(20)
@@ -151,7 +147,6 @@ def test_abort_leaves_the_records_of_other_threads_alone(pipeline):
     assert consumer.ack(*theirs)
 
 
-@full
 def test_timeouts_shrink_the_transaction_and_blame_only_a_record_that_is_slow_twice(pipeline):
     pipeline.fill(4)
     producer, consumer = pipeline.producer(transaction_timeout_ms=600), pipeline.consumer()
@@ -168,7 +163,6 @@ def test_timeouts_shrink_the_transaction_and_blame_only_a_record_that_is_slow_tw
     pipeline.wait_for_output([0, 2, 3])
 
 
-@full
 @pytest.mark.parametrize(
     "settings", [{}, {"group_mode": "shared"}, {"retry_order": "key"}, {"retry_order": "block"}]
 )
@@ -195,7 +189,6 @@ def test_bad_records_are_found_in_large_polls_of_a_shared_group(pipeline):
     pipeline.wait_for_output(numbers_except(3000, 0, 333), sorted)
 
 
-@full
 def test_acked_records_do_not_time_out_while_their_transaction_runs(pipeline):
     pipeline.fill(1)
     producer, consumer = pipeline.producer(), pipeline.consumer(ack_timeout_ms=500)
@@ -205,7 +198,6 @@ def test_acked_records_do_not_time_out_while_their_transaction_runs(pipeline):
     pipeline.wait_for_output([0])
 
 
-@full
 def test_outage_counts_no_attempt(pipeline):
     pipeline.fill(1)
     proxy = pipeline.enter_context(CuttingProxy(pipeline.address))
@@ -224,7 +216,6 @@ def test_outage_counts_no_attempt(pipeline):
     pipeline.wait_for_output([0])
 
 
-@full
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
 def test_records_that_went_to_another_member_abort_the_transaction(pipeline, mode):
     pipeline.fill(3)
@@ -238,7 +229,6 @@ def test_records_that_went_to_another_member_abort_the_transaction(pipeline, mod
     pipeline.wait_for_output(range(3), sorted)
 
 
-@full
 def test_program_that_the_exception_ends_still_finds_the_bad_record(pipeline):
     pipeline.fill(4)
     producer = pipeline.producer()
@@ -256,9 +246,7 @@ def test_program_that_the_exception_ends_still_finds_the_bad_record(pipeline):
     pipeline.wait_for_output([0, 1, 3], sorted)
 
 
-@pytest.mark.parametrize(
-    ("catches", "mode"), [(True, "ordered"), pytest.param(False, "shared", marks=full)]
-)
+@pytest.mark.parametrize(("catches", "mode"), [(True, "ordered"), (False, "shared")])
 def test_run_does_not_finish_a_record_whose_transaction_aborted(pipeline, catches, mode):
     pipeline.fill(6)
     producer, consumer = pipeline.producer(), pipeline.consumer(group_mode=mode)
@@ -276,7 +264,6 @@ def test_run_does_not_finish_a_record_whose_transaction_aborted(pipeline, catche
     pipeline.wait_for_output(numbers_except(6, 1), sorted)
 
 
-@full
 def test_run_ends_when_the_producer_is_fenced(pipeline):
     pipeline.fill(1)
     old, consumer = pipeline.producer(), pipeline.consumer()
@@ -293,7 +280,6 @@ def test_run_ends_when_the_producer_is_fenced(pipeline):
     assert [record.attempt for record in read(consumer, 1)] == [1]
 
 
-@full
 def test_handler_cannot_ack_in_a_transaction_that_outlasts_it(pipeline):
     pipeline.fill(1)
     consumer = pipeline.consumer()

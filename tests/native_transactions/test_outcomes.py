@@ -185,7 +185,6 @@ def test_mistakes_are_refused_and_leave_the_transaction_usable(pipeline):
     assert pipeline.is_finished()
 
 
-@pytest.mark.full
 def test_consumer_of_another_cluster_is_refused(pipeline, broker):
     with Pipeline(broker.address, "other") as other:
         other.fill(1)
@@ -194,7 +193,6 @@ def test_consumer_of_another_cluster_is_refused(pipeline, broker):
             tx.ack(consumer, *read(consumer, 1))
 
 
-@pytest.mark.full
 def test_forked_child_leaves_the_transaction_to_its_parent(pipeline):
     producer = pipeline.producer()
     with producer.transaction() as tx:
@@ -217,7 +215,6 @@ def test_forked_child_leaves_the_transaction_to_its_parent(pipeline):
     pipeline.wait_for_output([0])
 
 
-@pytest.mark.full
 def test_producer_follows_a_switch_of_sites_and_back(tmp_path):
     def commits(value):
         with contextlib.suppress(TransactionAborted):
@@ -237,7 +234,6 @@ def test_producer_follows_a_switch_of_sites_and_back(tmp_path):
         until(lambda: pair.first.values("t") == [b"0", b"1", b"2"])
 
 
-@pytest.mark.full
 def test_switch_fences_a_replaced_producer_but_not_its_successor(tmp_path):
     def commits(producer, value):
         with contextlib.suppress(TransactionAborted):
@@ -297,7 +293,6 @@ def test_producer_continues_after_the_brokers_forgot_its_id(tmp_path):
                 pipeline.wait_for_output([0])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize(
     ("mode", "direction"),
     [
@@ -338,7 +333,6 @@ def test_unanswered_commit_is_repeated_and_processes_each_record_once(
     pipeline.wait_for_output(range(6), sorted)
 
 
-@pytest.mark.full
 def test_example_of_the_guide(broker):
     page = (ROOT / "docs/guides/transactions.md").read_text()
     code = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]

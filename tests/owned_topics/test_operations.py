@@ -35,8 +35,6 @@ from tests.owned_topics.kinds import (
     create_all,
 )
 
-pytestmark = pytest.mark.full
-
 USES = ("describe", "read", "write")
 CHANGES = ("alter", "grow", "truncate", "delete")
 

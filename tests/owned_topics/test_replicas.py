@@ -13,7 +13,7 @@ from tests.kafka.test_admin_cluster import brokers as brokers
 from tests.kafka.test_admin_cluster import move, moving
 from tests.owned_topics.kinds import DEAD_LETTERS, OF_T, SCHEMAS, create_all
 
-pytestmark = [pytest.mark.cluster, pytest.mark.full]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture

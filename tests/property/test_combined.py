@@ -7,7 +7,6 @@ import pytest
 from tests.property.combined.sequence import run_sequence
 
 
-@pytest.mark.first_tier
 @pytest.mark.parametrize("seed", range(12))
 def test_fixed_sequence(seed):
     run_sequence(seed)
@@ -21,7 +20,6 @@ def test_fresh_sequences(_hundred):
         run_sequence(random.SystemRandom().getrandbits(32))
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("seed", range(6))
 def test_fixed_sequence_with_a_standby(seed):
     run_sequence(seed, "standby")
@@ -35,7 +33,6 @@ def test_fresh_sequences_with_a_standby(_twenty):
         run_sequence(random.SystemRandom().getrandbits(32), "standby")
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("seed", range(4))
 def test_fixed_sequence_with_a_backup(seed):
     run_sequence(seed, "backup")

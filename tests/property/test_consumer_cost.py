@@ -16,8 +16,6 @@ from ringlog.client.group.member import GroupCore
 from tests.property.virtual_loop import VirtualLoop
 from tests.unit.broker.groups.group_broker import GROUP, TOPIC, fill, group_broker
 
-pytestmark = pytest.mark.first_tier
-
 COUNTED = ("client/fetch/", "client/group/", "client/consumer/", "broker/handlers/fetch")
 MODES = {
     "ordered": {"group_id": GROUP},

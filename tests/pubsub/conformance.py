@@ -186,7 +186,6 @@ class Conformance:
         pubsub.create_producer(topic, Job, chunking_enabled=True).send(job)
         assert receive(consumer).value() == job
 
-    @pytest.mark.full
     def test_chunked_message_survives_a_nack_and_becomes_a_dead_letter(self, pubsub, topic):
         dead = pubsub.create_consumer(dead_letter_topic(topic, "workers"), "audit", bytes)
         consumer = pubsub.create_consumer(topic, "workers", bytes, max_attempts=2, **FAST_RETRY)
@@ -236,7 +235,6 @@ class Conformance:
                     send(pubsub, topic, 1)
                 assert receive(consumer).attempt == 1
 
-    @pytest.mark.full
     @needs("server")
     def test_message_that_crashes_its_workers_is_dead_lettered(self, pubsub, settings, topic):
         dead = pubsub.create_consumer(dead_letter_topic(topic, "workers"), "audit", Job)
@@ -285,7 +283,6 @@ class Conformance:
         with get_pubsub(**settings | wrong_login) as pubsub, pytest.raises(LoginRefused):
             pubsub.create_producer(topic, Job)
 
-    @pytest.mark.full
     @needs("server")
     def test_deadlines_hold_while_the_broker_is_frozen(self, pubsub, name, topic, server_pid):
         consumer = pubsub.create_consumer(topic, "workers", Job)

@@ -182,13 +182,11 @@ class TestMqtt(OutsideConformance):
             with pytest.raises(ValueError, match="does not allow"):
                 pubsub.create_consumer("q1/tg/flow/#", "workers", Job)
 
-    @pytest.mark.full
     def test_connected_consumer_keeps_a_backlog_above_the_brokers_queue(self, pubsub, topic):
         consumer = pubsub.create_consumer(topic, "workers", Job)
         send(pubsub, topic, *range(1500))
         assert take(consumer, 1500) == list(range(1500))
 
-    @pytest.mark.full
     def test_remaining_consumer_gets_the_share_of_one_that_left(self, pubsub, topic):
         first, second = (pubsub.create_consumer(topic, "workers", Job) for _ in range(2))
         first.close()

@@ -182,7 +182,6 @@ class TestRinglog(Conformance):
         producer.send(Job(2))
         assert take(consumer) == [2]
 
-    @pytest.mark.full
     def test_asyncio_keeps_a_chunked_message_in_order(self, settings, topic):
         bodies = [b"before", bytes(12 << 20), b"after"]
 

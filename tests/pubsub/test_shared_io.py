@@ -61,7 +61,6 @@ async def numbers(consumer, count):
     return [message.value().number for message in messages]
 
 
-@pytest.mark.full
 @pytest.mark.timeout(180)
 @pytest.mark.skipif(sys.platform != "linux", reason="counts in /proc")
 def test_500_consumers_fit_in_few_descriptors_and_threads(server):
@@ -166,7 +165,6 @@ async def test_sends_create_a_deleted_topic_again(server, topic):
         assert await numbers(consumer, 5) == list(range(5))
 
 
-@pytest.mark.full
 @in_event_loop
 async def test_sends_and_receives_during_an_outage(server, topic):
     async with connect(server) as pubsub:
@@ -187,7 +185,6 @@ async def test_sends_and_receives_during_an_outage(server, topic):
         assert await receiving == [list(range(20))] * 2
 
 
-@pytest.mark.full
 @in_event_loop
 async def test_only_one_consumer_waits_for_a_dead_broker_on_close(server, topic):
     pubsub = connect(server)

@@ -74,7 +74,6 @@ def source(tmp_path):
 
 
 @pytest.mark.cluster
-@pytest.mark.full
 def test_zip_installed_without_a_compiler_runs_the_main_job(source, tmp_path):
     site = tmp_path / "site"
     assert install(shutil.make_archive(str(source), "zip", source), site) == expected_files()
@@ -96,7 +95,6 @@ def test_zip_installed_without_a_compiler_runs_the_main_job(source, tmp_path):
     assert output == (source / "README.md").read_text()
 
 
-@pytest.mark.full
 @needs(*COMPILER)
 def test_sdist_installs_every_file_and_the_extension(source, tmp_path):
     run(sys.executable, "-m", "build", "--sdist", "--no-isolation", cwd=source)
@@ -104,7 +102,6 @@ def test_sdist_installs_every_file_and_the_extension(source, tmp_path):
     assert installed == expected_files() | {EXTENSION}
 
 
-@pytest.mark.full
 def test_git_url_with_symlinks_installs_every_file(source, tmp_path):
     for name in FOLDERS:
         (source / "ringlog" / name).unlink()
@@ -115,7 +112,6 @@ def test_git_url_with_symlinks_installs_every_file(source, tmp_path):
 
 
 @pytest.mark.parametrize("can_link", [True, False])
-@pytest.mark.full
 def test_editable_install_exposes_new_files_and_only_ringlog(can_link, source, tmp_path):
     if not can_link:
         (source / ".editable").touch()  # fails like a file system without symbolic links
@@ -133,7 +129,6 @@ def test_source_tree_without_symlinks_is_importable(source):
     assert run(sys.executable, "-S", "-c", probe, cwd=source) == f"{source}/client/__init__.py\n"
 
 
-@pytest.mark.full
 def test_install_scripts_copy_only_the_sources(source, tmp_path):
     """A broker's data directory inside the clone could change while it is being copied."""
     (source / "solo/orders-0").mkdir(parents=True)

@@ -135,21 +135,22 @@ def test_python_without_ensurepip_needs_the_venv_package(tmp_path: Path) -> None
     assert f"sudo apt-get install -y python{version}-venv" in done.stderr
 
 
-@pytest.mark.full
 def test_user_without_packages_runs_the_other_tests_and_gets_the_install_command(tmp_path):
     machine = Machine(tmp_path, root=False)
     machine.with_apt()
-    for name in ("ls", "mktemp", "realpath", "rm"):
+    for name in ("ls", "mktemp", "realpath", "rm", "uniq"):
         (machine.bin / name).symlink_to(shutil.which(name))
     machine.command("python3", f'#!/bin/bash\nexec {sys.executable} "$@"\n')
     (tmp_path / "venv").symlink_to(sys.prefix)
     tests = ("features/test_ring_lookup.py", "features/test_broker_listing.py")
     done = machine.run("tools/test", *(str(ROOT / "tests" / name) for name in tests))
     assert done.returncode == 0, done.stdout + done.stderr
-    *_, reason, totals, command = done.stdout.splitlines()
+    reason, totals, *untested, command = done.stdout.split("/reports\n")[-1].splitlines()
+    assert "Not tested: clusters of real brokers, which need Java and ZooKeeper" in untested
+    assert any(line.startswith("Not tested: the C extension") for line in untested)
     assert reason.startswith("skipped 1: needs default-jre-headless")
     assert totals.endswith(" passed, 0 failed, 1 skipped")
-    assert "sudo apt-get install -y git gcc " in command
+    assert "sudo apt-get install -y git openssl gcc " in command
     assert "default-jre-headless" in command
     assert machine.apt_calls == ""
 

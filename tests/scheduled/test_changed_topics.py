@@ -12,8 +12,6 @@ from ringlog.client.protocol.scheduled import DELIVER_AT, ID
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.scheduled.test_scheduling import HOUR_MS, stored, values
 
-pytestmark = pytest.mark.full
-
 
 @pytest.mark.parametrize("partitioner", ["crc32", "murmur2", "md5"])
 def test_keys_follow_added_partitions(broker, monkeypatch, partitioner):

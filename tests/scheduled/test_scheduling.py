@@ -33,7 +33,6 @@ from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.metrics.scraping import Scrape
 
-full = pytest.mark.full
 HOUR_MS = 3_600_000
 COMPANION = "t" + SUFFIX
 
@@ -75,7 +74,6 @@ def test_records_arrive_in_order_and_not_early_unless_replaced_or_cancelled(brok
     assert time.time() * 1000 >= two.timestamp >= int(dict(two.headers)[DELIVER_AT])
 
 
-@full
 def test_no_ordinary_topic_takes_the_place_of_a_companion(tmp_path):
     with (
         InProcessBroker(tmp_path, auto_create_topics=True) as broker,
@@ -95,7 +93,6 @@ def test_no_ordinary_topic_takes_the_place_of_a_companion(tmp_path):
         producer.schedule("automatic", b"v", delay_ms=0).result()
 
 
-@full
 def test_bad_calls_are_refused_before_anything_is_stored(broker):
     with Admin(broker.address) as admin, BatchProducer(broker.address) as producer:
         admin.create_topic(
@@ -133,7 +130,6 @@ def test_bad_calls_are_refused_before_anything_is_stored(broker):
         until(lambda: len(stored(broker)) == 20)
 
 
-@full
 def test_a_record_that_is_replaced_while_it_is_being_taken_is_kept(broker, monkeypatch):
     find, found, replaced = Index.due, threading.Event(), threading.Event()
 
@@ -154,7 +150,6 @@ def test_a_record_that_is_replaced_while_it_is_being_taken_is_kept(broker, monke
         assert [one.value for one in admin.list_scheduled("t")] == [b"new"]
 
 
-@full
 @pytest.mark.parametrize("step", ["stored", "taken", "delivered"])
 def test_a_stop_after_each_step_delivers_once(tmp_path, monkeypatch, step):
     reached = threading.Event()
@@ -176,7 +171,6 @@ def test_a_stop_after_each_step_delivers_once(tmp_path, monkeypatch, step):
             assert values(broker) == [b"once"]
 
 
-@full
 def test_kafka_clients_schedule_and_receive(tmp_path):
     with InProcessBroker(tmp_path, kafka_listen="127.0.0.1:0") as broker:
         make_topic(broker.address, "t")
@@ -196,7 +190,6 @@ def test_kafka_clients_schedule_and_receive(tmp_path):
         assert (found.key(), found.value()) == (b"id", b"v")
 
 
-@full
 def test_the_companion_has_the_rights_of_its_topic(tmp_path):
     with SecuredBroker(tmp_path) as broker, broker.admin() as admin:
         admin.create_topic("t")
@@ -216,7 +209,6 @@ def test_the_companion_has_the_rights_of_its_topic(tmp_path):
                 refused.list_scheduled("t")
 
 
-@full
 def test_the_commands_the_console_and_the_metrics_show_what_is_pending(tmp_path, capfd):
     run = Site(tmp_path, capfd).run
     with InProcessBroker(tmp_path, metrics_listen="127.0.0.1:0") as broker:
@@ -235,7 +227,6 @@ def test_the_commands_the_console_and_the_metrics_show_what_is_pending(tmp_path,
             browser.wait_for("/topics/t/scheduled", "for <b>")
 
 
-@full
 def test_the_asyncio_producer_schedules_and_cancels(broker):
     async def main():
         async with AsyncBatchProducer(broker.address) as producer:
@@ -250,7 +241,6 @@ def test_the_asyncio_producer_schedules_and_cancels(broker):
         assert admin.list_scheduled("t") == []
 
 
-@full
 def test_pending_records_are_deleted_and_restored_with_their_topic(tmp_path, capfd):
     site = Site(tmp_path, capfd)
     with site.source() as source, Admin(source.address) as admin:
@@ -266,7 +256,6 @@ def test_pending_records_are_deleted_and_restored_with_their_topic(tmp_path, cap
         assert [one.value for one in admin.list_scheduled("t")] == [b"later"]
 
 
-@full
 def test_a_standby_delivers_nothing_until_it_takes_over(tmp_path):
     with Pair(tmp_path) as pair:
         make_topic(pair.first.address, "t")
@@ -281,7 +270,6 @@ def test_a_standby_delivers_nothing_until_it_takes_over(tmp_path):
         assert b"moved" not in pair.first.values("t")
 
 
-@full
 def test_a_failover_loses_no_record_whose_topic_lags_behind_its_companion(tmp_path, monkeypatch):
     append, waited = mirror_records._Lane._append, threading.Event()
     ready = mirror_records.ready_companions

@@ -32,8 +32,6 @@ from tests.fixtures.console import MARKUP, console_for
 from tests.fixtures.schema_registry import Rest, record, registry_for
 from tests.fixtures.waiting import until
 
-pytestmark = pytest.mark.full
-
 FLOW = "flow:tg:orders"
 
 

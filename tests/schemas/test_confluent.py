@@ -15,8 +15,6 @@ from ringlog.schemas import avro_schema
 from tests.fixtures.clients import make_topic
 from tests.fixtures.waiting import until
 
-pytestmark = pytest.mark.full
-
 BUYER = 'syntax = "proto3"; message Buyer { string full_name = 1; }'
 PURCHASE = 'syntax = "proto3"; import "buyer.proto"; message Purchase { Buyer buyer = 1; }'
 

@@ -2,8 +2,6 @@
 
 from dataclasses import make_dataclass
 
-import pytest
-
 from ringlog.client import Admin, BatchProducer, Consumer, Credentials
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.schemas import AvroDeserializer, AvroSerializer, SchemaRegistry
@@ -18,8 +16,6 @@ from tests.fixtures.schema_registry import TOPIC, Rest, record, registry_for
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
 from tests.kafka.wire import KafkaBroker
-
-pytestmark = pytest.mark.full
 
 Transfer = make_dataclass("Transfer", [("payer", str), ("payee", str)])
 SENT = Transfer("shop", "mill")

@@ -152,7 +152,6 @@ def test_records_that_each_use_the_last_twice_are_compared(rest):
     assert "field 'leaf' of R0 has changed" in rest.register("t", nested("string"))["message"]
 
 
-@pytest.mark.full
 def test_endless_check_is_refused_and_holds_up_nothing(rest):
     rest.register("t", {"patternProperties": {"(a+)+b": TEXT}}, schemaType="JSON")
     with ThreadPoolExecutor() as threads:

@@ -20,9 +20,7 @@ from tests.fixtures.schema_registry import record
 from tests.schemas.generated import REQUIRED, LocalRegistry, Types, make_class
 
 pytestmark = pytest.mark.timeout(600)
-examples = pytest.mark.parametrize(
-    "count", [pytest.param(300, marks=pytest.mark.full), pytest.param(5000, marks=pytest.mark.long)]
-)
+examples = pytest.mark.parametrize("count", [300, pytest.param(5000, marks=pytest.mark.long)])
 
 
 def run_seeds(check, count):

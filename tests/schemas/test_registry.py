@@ -13,8 +13,6 @@ from tests.fixtures.schema_registry import TOPIC, Rest, record, registry_for
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
 
-pytestmark = pytest.mark.full
-
 ORDER = record(item="string")
 
 

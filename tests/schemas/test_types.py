@@ -123,7 +123,6 @@ def charge(order: Order):
 """
 
 
-@pytest.mark.full
 def test_the_worker_and_dlq_show_read_avro(broker, url, tmp_path, capfd, monkeypatch):
     (tmp_path / "shop.py").write_text(APP)
     make_topic(broker.address, "t")

@@ -125,7 +125,6 @@ def test_compaction_check_does_not_reread_unchanged_segments() -> None:
         assert model.check(replica, checked)
 
 
-@pytest.mark.full
 def test_failing_run_shrinks_to_fewer_steps() -> None:
     log_lines: list[str] = []
     with mock.patch.object(Driver, "stored", property(lambda self: self._log.end)):

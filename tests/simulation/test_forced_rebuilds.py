@@ -88,7 +88,7 @@ def run(seed: int) -> Counter[str]:
     "seeds",
     [
         range(6),
-        pytest.param(range(6, 30), marks=pytest.mark.full),
+        range(6, 30),
         pytest.param(range(30, 200), marks=[pytest.mark.long, pytest.mark.timeout(600)]),
     ],
     ids=["few", "more", "many"],

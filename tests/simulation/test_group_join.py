@@ -6,8 +6,6 @@ also affects the result.
 
 import itertools
 
-import pytest
-
 from ringlog.client.network.requests import AtLeader, Request
 from ringlog.client.protocol.messages import ACKS_ALL, ProducePartition, ProduceRequest
 from ringlog.storage.records.codec import encode_batch
@@ -49,7 +47,6 @@ def longest_gap_ms(world: FaultFreeWorld, begin_us: int, end_us: int) -> float:
     return max(gaps_us) / 1000
 
 
-@pytest.mark.full
 def test_joining_member_does_not_pause_consumption() -> None:
     world = FaultFreeWorld(PARTITIONS)
     with logging_disabled():

@@ -13,7 +13,7 @@ from tests.simulation.journal_world import run
     "seeds",
     [
         range(3),
-        pytest.param(range(3, 30), marks=pytest.mark.full),
+        range(3, 30),
         pytest.param(range(30, 1000), marks=pytest.mark.long),
     ],
     ids=["few", "more", "many"],

@@ -18,7 +18,6 @@ def test_outdated_mutant_raises() -> None:
         mutated_code(Mutant("stale", "replication/raft.py", "no such text", ""))
 
 
-@pytest.mark.full
 @pytest.mark.timeout(1_800)  # outdated seeds start a search
 def test_every_mutant_is_detected() -> None:
     command = [sys.executable, "-m", "tests.simulation.mutant_trial"]

@@ -8,8 +8,6 @@ from ringlog.tools.simulator.cluster.options import Topic, draw_options
 from ringlog.tools.simulator.cluster.world import ClusterWorld
 from ringlog.tools.simulator.violation import Violation
 
-pytestmark = pytest.mark.full
-
 
 def run(outage):
     options = replace(

@@ -29,7 +29,6 @@ def test_invariants_hold_and_groups_recover() -> None:
     assert sum(run_or_fail(seed).counts["acked"] for seed in range(SEEDS.start))
 
 
-@pytest.mark.full
 @pytest.mark.timeout(600)  # one test sums the counts of all seeds, which can take minutes
 def test_invariants_hold_under_every_kind_of_fault() -> None:
     counts: Counter[str] = Counter()
@@ -51,7 +50,7 @@ def test_invariants_hold_under_every_kind_of_fault() -> None:
     "seeds",
     [
         range(5),
-        pytest.param(range(5, 25), marks=pytest.mark.full),
+        range(5, 25),
         pytest.param(range(25, 1_000), marks=pytest.mark.long),
     ],
     ids=["few", "more", "many"],
@@ -63,7 +62,7 @@ def test_invariants_hold_when_followers_run_out_of_space(seeds: range) -> None:
 @pytest.mark.parametrize(
     "seeds",
     [
-        pytest.param(range(15), marks=pytest.mark.full),
+        range(15),
         pytest.param(range(15, 500), marks=pytest.mark.long),
     ],
     ids=["few", "many"],
@@ -79,17 +78,14 @@ def test_invariants_hold_when_sole_replicas_resume_their_terms(seeds: range) -> 
     assert resumed
 
 
-@pytest.mark.full
 def test_a_replica_may_crash_while_it_discards_a_damaged_tail() -> None:
     assert run_or_fail(117_789_881, 60_000, journal=False).counts["quarantine"]
 
 
-@pytest.mark.full
 def test_a_reset_that_overlaps_another_is_acked_only_when_durable() -> None:
     assert run_or_fail(368_629_548, 60_000, journal=False).counts["reset"]
 
 
-@pytest.mark.full
 def test_a_learner_is_rebuilt_after_its_sole_voter_has_skipped_many_terms() -> None:
     assert run_or_fail(395_297_148, 60_000).counts["quarantine"]
 

@@ -166,8 +166,8 @@ def run(victim, fault, fatal_step):
 @pytest.mark.parametrize(
     ("victim", "fault", "stride"),
     [
-        pytest.param(COMPANION, CrashMode.KILL, 7, marks=pytest.mark.full),
-        pytest.param(TOPIC, "transfer", 11, marks=pytest.mark.full),
+        (COMPANION, CrashMode.KILL, 7),
+        (TOPIC, "transfer", 11),
         *(
             pytest.param(victim, fault, 1, marks=pytest.mark.long)
             for victim in (COMPANION, TOPIC)

@@ -33,7 +33,6 @@ def test_invariants_hold(seed: int) -> None:
     run_or_fail(seed)
 
 
-@pytest.mark.full
 @pytest.mark.timeout(600)
 def test_invariants_hold_under_every_kind_of_fault() -> None:
     counts: Counter[str] = Counter()
@@ -47,7 +46,6 @@ def test_invariants_hold_under_every_kind_of_fault() -> None:
     assert [what for what in (*FAULT_KINDS, *outcomes, *compaction) if not counts[what]] == []
 
 
-@pytest.mark.full
 def test_invariants_hold_while_dead_letters_are_copied_in_batches() -> None:
     drawn = draw_options(89)
     group = replace(draw_group(89), reject=900, poison=0, reset_ms=0)
@@ -65,12 +63,11 @@ def test_invariants_hold_for_fresh_seeds() -> None:
         run_or_fail(seed)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.full) for n in (4, 18))])
+@pytest.mark.parametrize("seed", [0, 4, 18])
 def test_same_seed_gives_the_same_run(seed: int) -> None:
     assert run_or_fail(seed, 2_500) == run_or_fail(seed, 2_500)
 
 
-@pytest.mark.full
 def test_run_is_independent_of_pythonhashseed() -> None:
     """The last two seeds have groups that subscribe to two topics."""
     seeds = (0, 920_014, 920_026)
@@ -95,7 +92,6 @@ def test_disabling_a_fault_leaves_the_other_options_unchanged() -> None:
     assert less.clock_rates == whole.clock_rates
 
 
-@pytest.mark.full
 def test_invariants_hold_while_the_balancer_moves_replicas() -> None:
     assert "move" not in draw_options(23).troubles, "only the balancer may make plans"
     assert run_or_fail(23).counts["plan done"]

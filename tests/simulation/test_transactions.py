@@ -63,7 +63,6 @@ def run_or_fail(seed, steps=STEPS):
     return result
 
 
-@pytest.mark.full
 def test_invariants_hold():
     counts = sum((Counter(run_or_fail(seed).counts) for seed in (1, 2, 6)), Counter())
     assert min(counts[f"inputs {outcome}"] for outcome in ("committed", "aborted")) > 10
@@ -84,7 +83,7 @@ def test_same_seed_gives_the_same_run():
 @pytest.mark.parametrize(
     "mutant",
     [
-        pytest.param(one, id=one.name, marks=pytest.mark.full if n < 3 else pytest.mark.long)
+        pytest.param(one, id=one.name, marks=() if n < 3 else pytest.mark.long)
         for n, one in enumerate(MUTANTS)
     ],
 )

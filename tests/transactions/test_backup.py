@@ -24,8 +24,6 @@ from tests.kafka.wire import KafkaBroker
 from tests.transactions.kafka_writer import KAFKA, Writer
 from tests.transactions.raw import RawProducer, WireProducer, call
 
-pytestmark = pytest.mark.full
-
 
 @pytest.fixture
 def site(tmp_path, capfd, monkeypatch):

@@ -109,7 +109,6 @@ def test_an_open_transaction_continues_after_a_restart(tmp_path):
         assert values(producer.client) == [b"before", b"after"]
 
 
-@pytest.mark.full
 def test_a_leader_aborts_a_transaction_that_the_coordinator_has_lost(tmp_path, monkeypatch):
     monkeypatch.setattr(leaders, "OVERDUE_MS", 50)
     with InProcessBroker(tmp_path) as broker, broker.client() as client:
@@ -121,7 +120,6 @@ def test_a_leader_aborts_a_transaction_that_the_coordinator_has_lost(tmp_path, m
         assert values(client) == []
 
 
-@pytest.mark.full
 def test_only_the_user_of_an_id_may_write_in_its_transaction(tmp_path):
     with SecuredBroker(tmp_path) as broker:
         keys = [broker.add_user(name, topic="*", group=f"{name}*") for name in ("own", "other")]

@@ -42,7 +42,7 @@ def test_a_record_is_acked_by_one_transaction_at_most(producer, mode):
 
 
 @each_mode
-@pytest.mark.parametrize("commit", [True, pytest.param(False, marks=pytest.mark.full)])
+@pytest.mark.parametrize("commit", [True, False])
 def test_a_hold_outlives_its_member(producer, mode, commit):
     client = producer.client
     member = RawMember(client, mode).start()
@@ -66,7 +66,6 @@ def test_a_hold_outlives_its_member(producer, mode, commit):
         assert until(successor.beat)[0].ledger.committed == 2 * commit
 
 
-@pytest.mark.full
 def test_a_hold_survives_a_restart(tmp_path):
     with InProcessBroker(tmp_path) as broker, broker.client() as client:
         producer = prepare(client)

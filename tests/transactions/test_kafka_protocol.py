@@ -36,7 +36,6 @@ def offset_of(wire, stable):
     return row.error_code, row.committed_offset
 
 
-@pytest.mark.full
 def test_confluent_kafka_commits_and_aborts(broker):
     producer = ck.Producer({"bootstrap.servers": broker.kafka, "transactional.id": "id"})
     producer.list_topics("t", WAIT_TIMEOUT_S)
@@ -155,7 +154,6 @@ def test_a_transaction_that_never_opened_can_be_aborted_but_a_commit_cannot(brok
         until(lambda: producer.describe().transaction_state == "CompleteCommit")
 
 
-@pytest.mark.full
 def test_confluent_kafka_aborts_while_the_last_commit_waits_for_a_marker(broker, monkeypatch):
     write_marker = Leaders.write_marker
     add = coordinator.TransactionCoordinator.add

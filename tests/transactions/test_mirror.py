@@ -18,8 +18,6 @@ from tests.fixtures.mirror import Pair
 from tests.fixtures.waiting import until
 from tests.transactions.kafka_writer import KAFKA, Writer
 
-pytestmark = pytest.mark.full
-
 
 @pytest.fixture
 def pair(tmp_path, monkeypatch):

@@ -25,7 +25,6 @@ from tests.transactions.raw import RawProducer, WireProducer, call
 
 PARTITION = TopicPartition("t", 0)
 BEFORE, OPEN, BEHIND = (msgspec.msgpack.encode({"id": number}) for number in range(3))
-full = pytest.mark.full
 
 
 @pytest.fixture
@@ -96,14 +95,13 @@ def abort_once_named(slow, job, output):
 
 @pytest.mark.parametrize(
     "read",
-    [replay, *(pytest.param(one, marks=full) for one in (run_ordered, run_shared, queue_get))],
+    [replay, run_ordered, run_shared, queue_get],
 )
 def test_a_read_to_the_end_waits_and_names_the_transaction(broker, slow, caplog, read):
     found = abort_once_named(slow, lambda: read(broker.address), lambda: caplog.text)
     assert found == [BEFORE, BEHIND]
 
 
-@full
 @pytest.mark.parametrize("options", [("--from-beginning",), ("--group", "g"), ("--last", "2")])
 def test_the_consume_command_waits(broker, slow, tmp_path, options):
     errors = tmp_path / "errors"
@@ -116,7 +114,6 @@ def test_the_consume_command_waits(broker, slow, tmp_path, options):
     assert out.splitlines() == [BEFORE, BEHIND]
 
 
-@full
 def test_an_import_waits(broker, slow, tmp_path, monkeypatch, capfd):
     def abort_if_it_waits(text):
         if "waiting, because a transaction on the source holds up t-0" in text:
@@ -134,7 +131,6 @@ def test_an_import_waits(broker, slow, tmp_path, monkeypatch, capfd):
         assert replay(target.address) == [BEFORE, BEHIND]
 
 
-@full
 def test_a_replay_outlasts_its_timeout_but_does_not_wait_forever(broker, slow, monkeypatch):
     monkeypatch.setattr("ringlog.client.consumer.transaction_wait.MAX_WAIT_MS", 3_000)
     with pytest.raises(DeadlineExceeded, match="'slow-1', which has outlasted"):
@@ -158,7 +154,6 @@ def test_a_replay_does_not_wait_for_its_own_transaction(broker):
         assert replay(broker.address) == [OPEN]
 
 
-@full
 @pytest.mark.parametrize("deletes", [False, True])
 def test_a_commit_is_seen_although_its_marker_is_late(broker, admin, monkeypatch, deletes):
     write_marker = Leaders.write_marker
@@ -189,7 +184,6 @@ def test_a_deletion_that_cannot_wait_deletes_nothing(admin, slow):
     assert admin.delete_records("t", 0, 1) == 1
 
 
-@full
 def test_the_admin_gets_the_reason_before_its_timeout(broker, slow):
     with Admin(broker.address, request_timeout_ms=9_000) as admin:
         with pytest.raises(TransactionUnfinished, match="'slow-1'"):
@@ -198,7 +192,6 @@ def test_the_admin_gets_the_reason_before_its_timeout(broker, slow):
         assert admin.delete_records("t", 0, 3) == 3
 
 
-@full
 def test_the_compact_command_fails(broker, admin, slow, capfd):
     admin.alter_topic("t", {"cleanup.policy": "compact"})
     words = ["topic", "compact", "t", "--wait", "-b", broker.address]
@@ -209,7 +202,6 @@ def test_the_compact_command_fails(broker, admin, slow, capfd):
     assert replay(broker.address) == [BEHIND]
 
 
-@full
 @pytest.mark.parametrize("partitions", [1, 80])  # with many, the consumer uses a fetch session
 def test_the_lag_and_health_of_a_consumer(broker, admin, slow, partitions):
     if partitions > 1:
@@ -226,7 +218,6 @@ def test_the_lag_and_health_of_a_consumer(broker, admin, slow, partitions):
         until(lambda: not consumer.poll(0.05) and consumer.health().state == "ok")
 
 
-@full
 def test_the_lag_of_a_group_and_its_metrics(broker, admin, slow):
     def measured(name):
         return Scrape(broker.server.metrics_endpoint)(name, group="g", topic="t")

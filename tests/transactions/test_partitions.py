@@ -120,7 +120,6 @@ def test_a_partition_without_a_transactional_batch_keeps_its_format(tmp_path, cl
     assert b'"format":1' in (tmp_path / "data/other-0/start-state").read_bytes()
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("commit", [False, True])
 def test_a_transaction_whose_marker_was_lost_is_hidden_and_reported(tmp_path, commit):
     with InProcessBroker(tmp_path) as broker, broker.client() as client:

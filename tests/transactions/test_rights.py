@@ -7,8 +7,6 @@ from ringlog.client.errors import InvalidRequest, NotAuthorized
 from tests.fixtures.secured import SecuredBroker
 from tests.transactions.raw import RawProducer
 
-pytestmark = pytest.mark.full
-
 
 @pytest.fixture
 def broker(tmp_path):

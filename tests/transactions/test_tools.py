@@ -79,7 +79,6 @@ def test_an_open_transaction_is_listed_measured_and_aborted(broker, admin, ringl
     assert asyncio.run(again()) == (False, [])
 
 
-@pytest.mark.full
 @pytest.mark.parametrize("group", [(), ("--group", "readers")], ids=["alone", "group"])
 def test_consume_until_the_end_stops_at_an_open_transaction(broker, admin, ringlog, group):
     writer = Writer(broker).commit(b"a").abort(b"x").open(b"y")
@@ -90,7 +89,6 @@ def test_consume_until_the_end_stops_at_an_open_transaction(broker, admin, ringl
     writer.abort()
 
 
-@pytest.mark.full
 def test_log_dump_marks_transactions_and_verify_accepts_them(tmp_path, capfd):
     with InProcessBroker(tmp_path, **KAFKA) as broker, Admin(broker.address) as admin:
         admin.create_topic("t")
@@ -108,7 +106,6 @@ def test_log_dump_marks_transactions_and_verify_accepts_them(tmp_path, capfd):
     assert main(["log", "verify", str(tmp_path / "data")]) == 0
 
 
-@pytest.mark.full
 def test_the_console_names_a_long_transaction_and_aborts_it(broker, admin, monkeypatch):
     monkeypatch.setattr("ringlog.services.console.overview.LONG_TRANSACTION_S", 0)
     Writer(broker, MARKUP).commit(b"kept").abort(b"dropped").open(b"undecided")
@@ -129,7 +126,6 @@ def test_the_console_names_a_long_transaction_and_aborts_it(broker, admin, monke
         browser.wait_for("/transactions", "No unfinished transactions")
 
 
-@pytest.mark.full
 def test_a_group_that_has_read_into_an_open_transaction_is_not_stuck(broker, admin):
     Writer(broker).open(b"a", b"b")
     with kafka.consumer_of(str(broker.server.kafka_endpoint), **{"group.id": "eager"}) as consumer:
@@ -138,14 +134,12 @@ def test_a_group_that_has_read_into_an_open_transaction_is_not_stuck(broker, adm
     assert (group.health, group.lag) == ("ok", 0)
 
 
-@pytest.mark.full
 def test_the_lag_in_seconds_is_known_for_a_group_that_stopped_at_a_marker(broker, admin):
     Writer(broker).commit(b"a", offsets=("stopped", "t", 1)).abort(b"x").commit(b"b")
     labels = {"group": "stopped", "topic": "t"}
     until(lambda: Scrape(broker.server.metrics_endpoint)("group_lag_seconds", **labels))
 
 
-@pytest.mark.full
 def test_a_redrive_does_not_replace_a_value_behind_an_open_transaction(broker, admin, monkeypatch):
     monkeypatch.setattr("ringlog.client.admin.dead_letter_topic.FETCH_WAIT_MS", 10)
     admin.create_topic("orders", config={"cleanup.policy": "compact"})
@@ -160,7 +154,6 @@ def test_a_redrive_does_not_replace_a_value_behind_an_open_transaction(broker, a
     assert admin.redrive("orders", "billing").redriven == 0
 
 
-@pytest.mark.full
 def test_health_names_the_transaction_that_holds_up_a_group(broker, admin, monkeypatch):
     monkeypatch.setattr("ringlog.broker.transactions.leaders.OVERDUE_MS", 100)
     monkeypatch.setattr("ringlog.broker.groups.log_ends.WAIT_MS", 200)

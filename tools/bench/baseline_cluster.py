@@ -2,7 +2,7 @@
 
 A leader and its followers run as separate processes on loopback TCP. Each checks the CRC of its
 pending batches and stores them with one write and one fdatasync. A batch is acknowledged once a
-majority has flushed it. The client is `baseline_write.produce`. Keep this file within 80 lines.
+majority has flushed it. The client is `baseline_write.produce`.
 """
 
 import os

@@ -1,7 +1,7 @@
 """Minimal log reader (a "raw loop") that is the baseline of `bench consume` and `bench replay`.
 
 It reads whole batches from segment files, checks their CRC and decodes them. The files are read
-either in this process or by a server process over loopback TCP. Keep this file within 80 lines.
+either in this process or by a server process over loopback TCP.
 """
 
 import os

@@ -3,7 +3,7 @@
 The client encodes batches and sends them over a ZeroMQ DEALER socket. The server checks their CRC,
 writes them and calls fdatasync before it acknowledges them. As in the broker, pending batches share
 one write and one fdatasync. Comparing ringlog with this program shows the cost of everything else
-that ringlog does. Keep this file within 80 lines.
+that ringlog does.
 """
 
 import os

@@ -1,7 +1,5 @@
 """A consumer's health is that of its least healthy partition."""
 
-import pytest
-
 from ringlog.client.errors import (
     Busy,
     ClientClosed,
@@ -66,7 +64,6 @@ def test_paused_partition_reports_only_persistent_errors() -> None:
     assert health_of([one], None, 5).state == "stuck"
 
 
-@pytest.mark.full
 def test_position_that_is_replaced_automatically_is_not_stuck() -> None:
     deleted, diverged = slot(0), slot(1)
     deleted.resolve(EARLIEST)

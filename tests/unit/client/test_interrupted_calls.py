@@ -77,7 +77,6 @@ def ask_for_health(bench: Bench) -> None:
         (ask_for_health, send_and_wait),
     ],
 )
-@pytest.mark.full
 def test_call_can_be_interrupted_anywhere(
     bench: Bench, call: Callable[[Bench], None], handler: Callable[[Bench], None]
 ) -> None:
@@ -92,7 +91,6 @@ def test_call_can_be_interrupted_anywhere(
     bench.check()
 
 
-@pytest.mark.full
 def test_first_send_can_be_interrupted_anywhere(bench: Bench) -> None:
     """The first send also starts the I/O thread and looks up the topic."""
 

@@ -97,7 +97,6 @@ async def send(producer: AsyncBatchProducer, sent: dict[bytes, AsyncDelivery]) -
 
 
 @pytest.mark.parametrize("is_warm", [False, True])
-@pytest.mark.full
 def test_producer_stores_every_record_once_and_in_order(
     loop: asyncio.AbstractEventLoop, *, is_warm: bool
 ) -> None:

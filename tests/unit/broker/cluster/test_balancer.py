@@ -10,8 +10,6 @@ from ringlog.registry.zookeeper import znodes
 from tests.unit.broker.plans_bench import apply, cancel, current_assignment, is_done, plan
 from tests.unit.broker.replicated import Replicated
 
-pytestmark = pytest.mark.full
-
 AFTER_MS = 4_000
 
 

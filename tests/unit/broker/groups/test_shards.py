@@ -371,7 +371,6 @@ def test_replay_waits_for_damage_to_be_repaired_from_a_replica() -> None:
 
 
 @pytest.mark.parametrize("seed", range(6))
-@pytest.mark.full
 def test_no_acknowledged_command_is_lost_under_kills(seed: int) -> None:
     """Take a snapshot every four commands while killing brokers at arbitrary moments."""
     rng = random.Random(seed)

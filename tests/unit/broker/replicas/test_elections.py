@@ -1,7 +1,5 @@
 """A broker runs a limited number of elections at a time, and still finishes them all."""
 
-import pytest
-
 from ringlog.broker.replicas import elections, leadership
 from ringlog.registry.model import Assignment, TopicInfo, TopicState
 from ringlog.replication.candidate import Candidate
@@ -12,7 +10,6 @@ PARTITIONS = 20
 LIMIT = 3
 
 
-@pytest.mark.full
 def test_failover_and_return_of_many_partitions_run_few_elections_at_once(monkeypatch):
     monkeypatch.setattr(elections, "MAX_ELECTIONS", LIMIT)
     monkeypatch.setattr(leadership, "MAX_RETURNS_AT_ONCE", LIMIT)

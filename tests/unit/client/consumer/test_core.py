@@ -93,7 +93,6 @@ def test_a_seek_of_a_new_member_waits_for_its_partitions(slow_to_grant: World) -
         assert (consumer.position("t", 0), consumer.committed("t", 0)) == (10, 0)
 
 
-@pytest.mark.full
 def test_lag_is_empty_only_if_the_member_will_get_no_partition() -> None:
     world = World()
     world.coordinator.pinned = {}

@@ -196,7 +196,6 @@ async def test_refused_acknowledgements_are_reported_and_leave_time_to_leave_the
 
 
 @pytest.mark.parametrize("kind", ["member", "reader", "producer"])
-@pytest.mark.full
 def test_reentrant_close_does_not_wait_for_the_outer_close(world: World, kind: str) -> None:
     """`timeout` causes this by sending SIGTERM to both its child and the process group."""
     deserialized: list[Consumer | BatchProducer] = []

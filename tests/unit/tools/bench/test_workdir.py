@@ -25,7 +25,6 @@ def disk(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 
 
 @pytest.mark.parametrize("name", sorted(command.commands.keys() - {"report"}))
-@pytest.mark.full
 def test_every_benchmark_checks_free_space_before_writing(
     name: str, disk: SimpleNamespace, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

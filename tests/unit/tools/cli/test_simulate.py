@@ -56,7 +56,6 @@ def test_disabled_fault_is_not_injected() -> None:
     assert "0 failed" in less
 
 
-@pytest.mark.full
 def test_failure_prints_seed_options_and_a_command_to_reproduce_it() -> None:
     with mock.patch.object(Driver, "stored", property(lambda self: self._log.end)):
         code, output = run("--seed", "0", "--steps", "3000")

@@ -1,6 +1,6 @@
 """Stored bindings, revocations and priorities of the Celery transport keep their meaning.
 
-`python -m tests.peers.test_celery_format FOLDER` wrote the archive. Never replace it.
+`python -m tests.celery_transport.test_celery_format FOLDER` wrote the archive. Never replace it.
 """
 
 import sys
@@ -15,12 +15,12 @@ from kombu import Exchange, Queue
 from kombu.utils.json import dumps, loads
 
 from ringlog.celery.payload import decode, encode
+from tests.celery_transport.celery_shop import Shop
 from tests.fixtures.paths import ROOT
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
-from tests.peers.celery_shop import Shop
 
-pytestmark = [pytest.mark.peers, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 ARCHIVE = ROOT / "tests/compat/data_celery.tar.xz"
 

@@ -15,15 +15,18 @@ from kombu.exceptions import OperationalError
 from ringlog.client import Admin, DeliveryExpired
 from ringlog.testing import LocalBroker
 from ringlog.tools.bench.peers.brokers import redis_server
+from tests.celery_transport.celery_shop import Shop
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.peers.celery_shop import Shop
 
-pytestmark = [pytest.mark.peers, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 SESSION_S = 3
 
 
-@pytest.fixture(params=["ringlog", "redis"], ids=["on_ringlog", "on_redis"])
+@pytest.fixture(
+    params=["ringlog", pytest.param("redis", marks=pytest.mark.peers)],
+    ids=["on_ringlog", "on_redis"],
+)
 def shop(request, tmp_path):
     server = LocalBroker() if request.param == "ringlog" else redis_server(tmp_path)
     with server, Shop(server, tmp_path, request.param, session_timeout=SESSION_S) as made:

@@ -1,4 +1,4 @@
-"""Real prefork Celery workers on a broker that requires keys. Run with `tools/test peers`."""
+"""Real prefork Celery workers on a broker that requires keys."""
 
 import gc
 import os
@@ -16,12 +16,12 @@ from celery.exceptions import TaskRevokedError
 from ringlog.celery import intake, mailboxes
 from ringlog.client import Admin, BatchProducer, DeliveryUnknown, InvalidArgument
 from ringlog.testing import LocalBroker
+from tests.celery_transport.celery_shop import Shop
 from tests.compat.test_mixed_versions import python, release  # noqa: F401 a fixture
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
-from tests.peers.celery_shop import Shop
 
-pytestmark = [pytest.mark.peers, pytest.mark.cluster]
+pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture

@@ -8,9 +8,9 @@ import sys
 from contextlib import contextmanager, suppress
 
 from ringlog.celery.hub import Hub
+from tests.celery_transport.celery_app import make_app
 from tests.fixtures.paths import ROOT
 from tests.fixtures.waiting import until
-from tests.peers.celery_app import make_app
 
 CELERY = (sys.executable, "-m", "celery")
 
@@ -62,7 +62,7 @@ class Shop:
         }
         process = subprocess.Popen(
             [*program, "-A", "celery_app", "worker", "-c2", "-n", f"{name}@test", *options],
-            cwd=ROOT / "tests/peers",
+            cwd=ROOT / "tests/celery_transport",
             env=os.environ | variables,
             start_new_session=True,
         )

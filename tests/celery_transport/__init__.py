@@ -1,0 +1,1 @@
+"""Tests of the Celery transport, with real workers."""
