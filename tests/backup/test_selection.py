@@ -11,6 +11,15 @@ from tests.backup.workloads import committed
 from tests.fixtures.clients import fill, make_topic
 
 
+def test_a_mistyped_cluster_does_not_restore_another_one(site):
+    with site.source() as source:
+        make_topic(source.address, "t", 1)
+        cluster = site.now(source)["cluster_id"]
+    with site.target() as target, Admin(target.address) as admin:
+        assert cluster in site.restore(target, "--cluster", "another", code=3)
+        assert admin.list_topics() == []
+
+
 def test_the_targets_own_backup_is_a_choice_once_it_has_had_a_topic(site):
     with site.source() as source:
         make_topic(source.address, "t", 1)

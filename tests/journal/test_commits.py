@@ -77,7 +77,6 @@ def life_of_a_journal(bench, acked):
     bench.stop()
 
 
-@pytest.mark.long
 @pytest.mark.usefixtures("rare_health_checks")
 def test_a_power_cut_at_any_disk_call_and_another_during_recovery_lose_nothing():
     for call in range(1, 10_000):
@@ -98,6 +97,26 @@ def test_a_power_cut_at_any_disk_call_and_another_during_recovery_lose_nothing()
             assert values_of(after, partition)[: len(values)] == values, call
     assert call > 100
     assert not bench.disk.directory().exists("journal")
+
+
+@pytest.mark.usefixtures("rare_health_checks")
+def test_a_power_cut_while_a_half_is_erased_loses_nothing():
+    values = [b"a", b"b", b"c", b"d"]
+    for call in range(1, 1_000):
+        bench = journaling()
+        write(bench, *values)
+        bench.hold_calls = True  # the old half is released only after a write to the new one
+        bench.advance(CHECKPOINT_INTERVAL_MS + 100)
+        write(bench, b"e")
+        bench.hold_calls = False
+        bench.disk.crash_at(bench.disk.call_count + call, after=True)
+        with suppress(SimulatedCrash):
+            bench.settle()
+            break
+        disk = bench.disk.crash(random.Random(call), CrashMode.LOSE_ALL)
+        after = bench.restart_on(disk)
+        assert values_of(after) == [*values, b"e"]
+    assert call > 5
 
 
 @pytest.mark.usefixtures("rare_health_checks")

@@ -47,6 +47,23 @@ def admin(broker):
         yield client
 
 
+def test_a_lock_expires_after_a_restart_while_its_holder_stays_in_the_group(tmp_path):
+    with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
+        broker.create_topic("t")
+        fill(wire, 1)
+        configure(wire, lock_ms=3_000)
+        hung = ShareMember(wire)
+        hung.take(1)
+    with KafkaBroker(tmp_path) as broker, broker.wire() as hung.wire:
+        other = ShareMember(hung.wire)
+
+        def fetch():
+            hung.heartbeat()
+            return other.fetch()
+
+        assert until(fetch, timeout_s=20) == [(0, 2)]
+
+
 def test_locks_and_delivery_counts_survive_a_restart(tmp_path):
     with KafkaBroker(tmp_path) as broker, broker.wire() as wire:
         broker.create_topic("t")
