@@ -37,14 +37,15 @@ from tests.metrics.scraping import get
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(400)]
 
 ROOT = Path(__file__).resolve().parents[2]
-COMMITS = {"0.1.0": "42502f6", "0.2.0": "ed08206a", "0.3.0": "537fc51f"}
+COMMITS = {"0.1.0": "42502f6", "0.2.0": "ed08206a", "0.3.0": "537fc51f", "0.4.0": "abc1e572"}
 only_0_1_0 = pytest.mark.parametrize("release", ["0.1.0"], indirect=True)
 RUN_CLI = "from ringlog.tools.cli import main; sys.exit(main())"
-# This broker has two more features, which need levels 3 and 4.
+# This broker has three more features, which need levels 3, 4 and 5.
 RUN_WITH_FEATURES = (
     "from ringlog.registry.features import TOPIC_FEATURES, Feature; "
     "TOPIC_FEATURES['retention.ms=333333'] = Feature(3, 'test'); "
-    f"TOPIC_FEATURES['retention.ms=444444'] = Feature(4, 'test'); {RUN_CLI}"
+    "TOPIC_FEATURES['retention.ms=444444'] = Feature(4, 'test'); "
+    f"TOPIC_FEATURES['retention.ms=555555'] = Feature(5, 'test'); {RUN_CLI}"
 )
 RUN_SAMPLE = f"import runpy; runpy.run_path({sample_data.__file__!r}, run_name='__main__')"
 
@@ -204,7 +205,7 @@ def test_mixed_cluster_stores_each_dead_letter_once(release, zookeeper, tmp_path
         assert admin.cluster_status().feature_level == 1
 
 
-@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
+@pytest.mark.parametrize("release", ["0.3.0", "0.4.0"], indirect=True)
 def test_transactions_and_scheduled_records_span_a_rolling_upgrade(links, zookeeper, tmp_path):
     programs = {broker_id: python(link, RUN_CLI) for broker_id, link in links.items()}
     options = {"transactional_id": "id", "transaction_timeout_ms": 120_000}
@@ -330,6 +331,7 @@ def test_old_client_gets_an_error_at_the_first_gap(release, tmp_path, group_id):
         ("0.1.0", 1, {}, gaps.COMPACT),
         ("0.2.0", 2, gaps.COMPACT, {"retention.ms": 333333}),
         ("0.3.0", 3, {"segment.ms": 500}, {"retention.ms": 444444}),
+        ("0.4.0", 4, {"retention.ms": 444444}, {"retention.ms": 555555}),
     ],
     indirect=["release"],
 )
@@ -377,8 +379,10 @@ def test_release_runs_until_a_newer_feature_is_used(
         create_standalone(python(release, RUN_CLI), "refused", {})
 
 
-@pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
-def test_a_backup_continues_through_an_upgrade_and_a_rollback(release, tmp_path, capfd):
+@pytest.mark.parametrize(
+    ("release", "warns"), [("0.3.0", True), ("0.4.0", False)], indirect=["release"]
+)
+def test_a_backup_continues_through_an_upgrade_and_a_rollback(release, warns, tmp_path, capfd):
     site = Site(tmp_path, capfd)
     for number, root in enumerate([release, ROOT, release, ROOT]):
         options = ("--object-store", site.url)
@@ -394,7 +398,7 @@ def test_a_backup_continues_through_an_upgrade_and_a_rollback(release, tmp_path,
     broker = BrokerProcess(tmp_path / "old", program=python(release, RUN_CLI))
     broker.start()
     try:
-        assert "for new queues" in site.restore(broker)
+        assert ("for new queues" in site.restore(broker)) == warns
         assert (contents(broker)[1], len(site.packs())) == ([(0, 4)], 4)
     finally:
         broker.stop()
@@ -434,6 +438,7 @@ def test_an_upgraded_broker_becomes_ready_among_older_ones(release, zookeeper, t
             assert b"upgrade" in asked.stdout + asked.stderr
 
 
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0", "0.3.0"], indirect=True)
 @pytest.mark.parametrize("replayed_by", ["broker", "repair"])
 def test_a_release_refuses_a_journal_until_it_is_replayed(release, replayed_by, tmp_path):
     journal_files.copy_while_running(tmp_path)
