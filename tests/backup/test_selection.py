@@ -5,6 +5,7 @@ import re
 
 from ringlog.client import Admin
 from ringlog.copying.archive import Archive
+from ringlog.copying.target import ImportRefused, Target
 from tests.backup.conftest import contents
 from tests.backup.test_restore import work
 from tests.backup.workloads import committed
@@ -87,3 +88,22 @@ def test_an_earlier_topic_of_the_same_name_is_pointed_to(site):
         assert advice in site.restore(target, "--dry-run")
         site.restore(target, *advice.split())
         assert contents(target)[1] == [(0, 5)]
+
+
+def test_a_partly_restored_topic_is_never_chosen(site, monkeypatch):
+    with site.source() as source:
+        make_topic(source.address, "t", 2)
+        work(source, 1)
+        site.now(source)
+
+    def refuse(*_):
+        raise ImportRefused("interrupted")
+
+    with type(source)(site.folder / "new", object_store=site.url) as new:
+        with monkeypatch.context() as patch:
+            patch.setattr(Target, "write_groups", refuse)
+            site.restore(new, code=3)
+        partial = site.now(new)["cluster_id"]
+    with site.target() as target, Admin(target.address) as admin:
+        site.restore(target, "--cluster", partial, "--topics", "t", code=3)
+        assert admin.list_topics() == []
