@@ -2,7 +2,7 @@
 
 Raft needs no help: each partition still has a majority, and keeps its leader. But a coordinator on
 one broker needs the leaders on the other, for end offsets, transaction markers, dead letters and
-scheduled records. So while gossip has no link to a registered broker:
+scheduled records. So while gossip's link to a registered broker is broken:
 
 - The internal client sends its requests for that broker to a third one, which passes them on. Each
   attempt takes the next such relay, since some may have no link either. A relay makes one direct
@@ -19,7 +19,7 @@ import msgspec
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.network.internal_client import own_address
-from ringlog.broker.peers.gossip import Gossip
+from ringlog.broker.peers.gossip import Gossip, Link
 from ringlog.broker.runtime.interface import Handler, Reply
 from ringlog.client.errors import BrokerError, InvalidRequest, LeaderNotAvailable, RequestTimedOut
 from ringlog.client.network.paths import Paths
@@ -58,6 +58,9 @@ class Relay:
         me = self._context.broker_id
         others = {one.broker_id: one for one in self._routing.brokers() if one.broker_id != me}
         linked = {key for key in others if self._gossip.is_connected(key)}
+        # A link that is still connecting does not count. Cutting a broker off closes the client's
+        # connection to it, which may be up first, and the outcome of its requests is then unknown.
+        broken = {key for key, one in others.items() if self._gossip.link(one) is Link.BROKEN}
         capable = {key for key, one in others.items() if _serves_peer_requests(one)}
         relays = tuple(sorted(linked & capable))
         addresses = {
@@ -66,7 +69,7 @@ class Relay:
         }
         paths = Paths(
             addresses={**addresses, me: self._own_address},
-            cut_off=frozenset(others.keys() - linked if relays else ()),
+            cut_off=frozenset(broken if relays else ()),
             relays=relays,
         )
         if paths != self._paths:

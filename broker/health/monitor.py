@@ -16,6 +16,7 @@ from ringlog.broker.groups.health import group_health
 from ringlog.broker.health.progress import LeaderProgress
 from ringlog.broker.health.reports import ProblemReports
 from ringlog.broker.health.wording import some_partitions
+from ringlog.broker.peers.gossip import Link
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.slots import ReplicaSlot
@@ -32,8 +33,8 @@ PAUSE_MS = 10
 
 STUCK_MS = 10_000
 """Work that has waited this long is stuck. A failover takes less."""
-CONNECT_MS = 2_000
-"""The time that a new broker gets to connect, before the others hear of a missing link."""
+LINK_DOWN_MS = 2_000
+"""A link that is down for less than this, as while a broker stops, is not reported."""
 GROUP_PASSES = 5
 """Groups that were not stuck are checked only in one of this many passes."""
 
@@ -196,11 +197,11 @@ class HealthMonitor:
                     yield problem("group_stuck", text)
 
     def _links(self) -> Iterator[Problem]:
-        routing = self._cluster.routing
-        for broker in routing.brokers():
-            if routing.is_connected(broker.broker_id):
+        for broker in self._cluster.routing.brokers():
+            link = self._cluster.gossip.link(broker)
+            if link is Link.UP:
                 continue
-            if self._has_lasted(("link", broker.boot_id, broker.broker_id), CONNECT_MS):
+            if self._has_lasted(("link", broker.broker_id), LINK_DOWN_MS) and link is Link.BROKEN:
                 yield broken_link(self._context.broker_id, broker.broker_id)
 
     def _scheduled_records(self) -> Iterator[Problem]:

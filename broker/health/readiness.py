@@ -12,6 +12,7 @@ from functools import partial
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.health.wording import some_partitions
+from ringlog.broker.peers.gossip import CONNECT_MS
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.slots import ReplicaSlot
 from ringlog.client.network.requests import AtBroker, Response
@@ -25,8 +26,6 @@ from ringlog.client.protocol.messages import (
 
 ROUND_MS = 500
 TIMEOUT_MS = 3_000
-CONNECT_MS = 5_000
-"""Without ZooKeeper, only the links show which brokers are alive, and they need time to come up."""
 
 
 class Readiness:
@@ -46,6 +45,7 @@ class Readiness:
     def obstacle(self) -> str:
         """Return why the broker is not ready, or ""."""
         members = self._context.registry.membership()
+        # Without ZooKeeper, only the links show which brokers are alive, once they have come up.
         is_known = members.connected or self._runtime.monotonic_ms() > self._started_ms + CONNECT_MS
         live = {one for one in self._routing.known_brokers if self._routing.is_alive(one, members)}
         live.add(self._context.broker_id)

@@ -10,6 +10,7 @@ which identifies their sender and forwards them to the Raft transport.
   the digest differs, a message is missing, or the sender has been silent for too long. The states
   therefore converge within a few intervals after any loss, duplication or reordering.
 - When a link goes down, that broker's states are kept, but `is_connected` returns False.
+- A new link has `CONNECT_MS` to come up before `link` calls it broken.
 - When a broker leaves the registry, its links are closed and its states are dropped.
 
 An incoming connection is trusted only after a Hello from this cluster, and can only change the
@@ -24,6 +25,7 @@ lists it or the current one has gone silent.
 """
 
 import collections
+import enum
 import logging
 from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
@@ -251,8 +253,21 @@ RESEND_AFTER_INTERVALS = 2
 SILENT_INTERVALS = 3
 """Digest intervals of silence after which a broker no longer counts as connected."""
 
+CONNECT_MS = 5_000
+"""The time that a link gets to come up, after either of its brokers has started."""
+
 RAFT_FIRST_BYTE = b"\x92"
 """First byte of Raft traffic: a MessagePack array of two items, where gossip has three."""
+
+
+class Link(enum.Enum):
+    """The state of the link to another broker."""
+
+    CONNECTING = enum.auto()
+    """It is new, and has not been up yet. Nothing suggests that the broker is unreachable."""
+    UP = enum.auto()
+    BROKEN = enum.auto()
+    """It went down or silent, or did not come up within `CONNECT_MS`."""
 
 
 class PeerIdentity(msgspec.Struct, frozen=True):
@@ -269,6 +284,7 @@ class _Peer:
     """The gossip state for one other registered broker."""
 
     __slots__ = (
+        "connect_timer",
         "handshake",
         "heard_ms",
         "inbox",
@@ -296,7 +312,15 @@ class _Peer:
         self.heard_ms = now_ms
         self.round_ms = now_ms
         self.round_timer: Timer | None = None
+        self.connect_timer: Timer | None = None
+        """Set while the link is `Link.CONNECTING`."""
         self.incarnations = Incarnations()
+
+    def end_connecting(self) -> None:
+        """From now on, the link is broken whenever it is not up."""
+        if self.connect_timer is not None:
+            self.connect_timer.cancel()
+            self.connect_timer = None
 
 
 class Gossip:
@@ -372,12 +396,15 @@ class Gossip:
                 self._add(info)
                 continue
             moved = peer.info.peer_endpoint != info.peer_endpoint
+            restarted = peer.info.boot_id != info.boot_id
             peer.info = info
             if moved:
                 self._links.disconnect(broker_id)
                 self._mark_down(peer)
                 peer.handshake.on_bulk_down()
                 self._links.connect(broker_id, info.peer_endpoint)
+            if (moved or restarted) and not self.is_connected(broker_id):
+                self._begin_connecting(peer)
 
     def set_state(self, state: ReplicaState) -> None:
         """Set and announce this broker's state for a partition."""
@@ -436,6 +463,8 @@ class Gossip:
         for timer in (self._tick_timer, self._flush_timer, self._change_timer):
             if timer is not None:
                 timer.cancel()
+        for peer in self._peers.values():
+            peer.end_connecting()
 
     # -- queries from the core ---------------------------------------------------------------
 
@@ -449,6 +478,16 @@ class Gossip:
             return True
         peer = self._peers.get(broker_id)
         return peer is not None and peer.up and peer.inbox.confirmed
+
+    def link(self, broker: BrokerInfo) -> Link:
+        """Return the state of the link to a registered broker."""
+        if self.is_connected(broker.broker_id):
+            return Link.UP
+        peer = self._peers.get(broker.broker_id)
+        if peer is None:
+            # The registry changes on another thread, so the caller can be ahead of `set_peers`.
+            return Link.CONNECTING if broker.peer_endpoint else Link.BROKEN
+        return Link.BROKEN if peer.connect_timer is None else Link.CONNECTING
 
     def states_of(self, topic_uuid: bytes) -> Mapping[int, Mapping[int, ReplicaState]]:
         """Return a live view of a topic's replica states, by partition and then by broker ID.
@@ -576,6 +615,8 @@ class Gossip:
                 self._soon(partial(self._on_topics_requested, names))
         if inbox.lost and not inbox.resend_requested and isinstance(message, Announce | Digest):
             self._request_resend(peer)
+        if peer.up and inbox.confirmed:
+            peer.end_connecting()
         if changed:
             self._schedule_on_change()
 
@@ -664,11 +705,21 @@ class Gossip:
         )
         peer = _Peer(info, handshake, inbox, outbox, self._monotonic_ms())
         self._peers[info.broker_id] = peer
+        self._begin_connecting(peer)
         self._links.connect(info.broker_id, info.peer_endpoint)
+
+    def _begin_connecting(self, peer: _Peer) -> None:
+        def time_out() -> None:
+            peer.connect_timer = None
+            self._schedule_on_change()
+
+        peer.end_connecting()
+        peer.connect_timer = self._call_at(self._monotonic_ms() + CONNECT_MS, time_out)
 
     def _remove(self, broker_id: int) -> None:
         self._links.disconnect(broker_id)
         peer = self._peers.pop(broker_id)
+        peer.end_connecting()
         self._mark_down(peer)
         peer.handshake.on_bulk_down()
         self._table.forget(broker_id)

@@ -115,7 +115,7 @@ class Bench:
             directory, BrokerInfo(broker_id, "127.0.0.1:5555")
         )
         self.marks = DurableMarks.open(directory)
-        context = Context(
+        self.context = Context(
             config=config,
             runtime=self,
             registry=self.registry,
@@ -132,7 +132,7 @@ class Bench:
             links=links or NoPeers(),
             internal_client=courier or NullInternalClient(self),
         )
-        self.core = BrokerCore(context)
+        self.core = BrokerCore(self.context)
         if getattr(courier, "carries_watches", False):
             self.core._groups._ends.local_leaders.clear()
         self.handlers = self.core.handlers()
