@@ -10,7 +10,7 @@ permissions:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 60
     strategy:
       fail-fast: false
       matrix:
@@ -25,7 +25,6 @@ jobs:
       # As root, tools/test installs the system packages that it needs.
       - run: sudo RINGLOG_PYTHON="$(command -v python)" tools/test
       - run: sudo tools/test full
-        if: matrix.python == '3.11'
 
   wheels:
     runs-on: ${{ matrix.runner }}
