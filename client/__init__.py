@@ -96,6 +96,7 @@ if TYPE_CHECKING:
     from ringlog.client.health import Health
     from ringlog.client.metrics import ConsumerMetrics, ProducerMetrics
     from ringlog.client.producer.delivery import Delivery, RecordMetadata, ScheduledDelivery
+    from ringlog.client.producer.serializers import JsonSerializer
     from ringlog.client.producer.sync import BatchProducer, Transaction
     from ringlog.client.record import Record
     from ringlog.client.runtime.credentials import Credentials
@@ -149,6 +150,7 @@ __all__ = [
     "InvalidRequest",
     "InvalidTimestamp",
     "InvalidTopicName",
+    "JsonSerializer",
     "LeaderNotAvailable",
     "LimitExceeded",
     "LogDiverged",
@@ -219,6 +221,7 @@ _MODULES = {
     "ScheduledRecord": "admin.scheduled",
     "TransactionInfo": "admin.transactions",
     "Health": "health",
+    "JsonSerializer": "producer.serializers",
     "ProducerMetrics": "metrics",
     "Record": "record",
     "RecordMetadata": "producer.delivery",

@@ -17,12 +17,14 @@ import msgspec
 from ringlog.client.errors import DeserializationFailed, InvalidArgument, SerializationFailed
 from ringlog.client.producer.serializers import Headers, to_headers
 from ringlog.client.record import Record
-from ringlog.client.runtime.typed_values import convert, json_decoder, with_checked_objects
+from ringlog.client.runtime.json_writer import SHARED_WRITER, JsonWriter
+from ringlog.client.runtime.typed_values import convert, json_decoder
 
 _SPEC_VERSION = "1.0"
 _REQUIRED = ("ce_specversion", "ce_id", "ce_source", "ce_type")
 _RESERVED = frozenset({*_REQUIRED, "ce_time", "ce_dataversion"})
 _CONTENT_TYPE, _JSON, _BINARY = "content-type", "application/json", "application/octet-stream"
+_CHECKING_WRITER = JsonWriter(check_every_value=True)
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 _END_OF_9999_MS = 253_402_300_800_000
@@ -104,8 +106,11 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
                 "source and type are required, and headers is a dict",
             ) from None
 
-    def to_message(self) -> Message:
+    def to_message(self, *, check_every_value: bool = False) -> Message:
         """Encode the envelope as a record's `value` and `headers`.
+
+        Args:
+            check_every_value: Refuse an object in the payload that does not read back equal.
 
         Raises:
             InvalidArgument: A header has an unsupported type, or the name of an attribute.
@@ -117,12 +122,10 @@ class Envelope(msgspec.Struct, frozen=True, kw_only=True):
                 hint="set the corresponding field of the envelope instead",
             )
         is_binary = isinstance(self.payload, bytes | bytearray | memoryview)
+        writer = _CHECKING_WRITER if check_every_value else SHARED_WRITER
         try:
-            if is_binary:
-                value = bytes(self.payload)
-            else:
-                value = msgspec.json.encode(with_checked_objects(self.payload))
-        except (TypeError, ValueError) as error:
+            value = bytes(self.payload) if is_binary else writer.write(self.payload)
+        except (TypeError, ValueError, RecursionError) as error:
             raise SerializationFailed(
                 f"the payload cannot be encoded as JSON: {error}",
                 hint="use dicts, lists, strings, numbers, dataclasses and models, or pass bytes",

@@ -17,6 +17,7 @@ while a batch is decoded or a deserializer runs.
   call, its result is discarded.
 - A record that its deserializer postpones stays where it is, and uses up no attempt.
 - Once the time of a `take` is up, no further record is deserialized, but at least one always is.
+  JSON that needs no application code is parsed a batch at a time.
 
 `buffer_memory` counts batches at their stored size, so decoded data has its own limits:
 
@@ -46,6 +47,7 @@ from ringlog.client.fetch.deserializing import (
     Postponed,
     from_json,
     may_postpone,
+    with_parsed_values,
 )
 from ringlog.client.fetch.fetcher import Fetcher, Lost
 from ringlog.client.fetch.partition_state import CORRUPT_HINT, NO_OFFSET, Chunk
@@ -383,6 +385,8 @@ class RecordDecoder:
             return _Deserialized([], len(records), [(one, "") for one in records], None)
         if self._key is None and self._value is None:
             return _Deserialized(records, len(records), [], None)
+        if self._key is None and (parsed := with_parsed_values(records, self._value)):
+            return _Deserialized(parsed, len(records), [], None)
         shown, token = self._deserializing, may_postpone.set(True)
         try:
             return self._deserialize_each(chunk, records, until_ms)

@@ -6,11 +6,15 @@ The call is published with a single assignment, so reading and writing it needs 
 import json
 from collections.abc import Callable
 from contextvars import ContextVar
-from typing import Literal, NamedTuple
+from typing import Any, Literal, NamedTuple
+
+import msgspec
+from msgspec.structs import replace
 
 from ringlog.client.health import Health
 from ringlog.client.network.requests import LEADER_CHECK_MS
 from ringlog.client.record import Record
+from ringlog.client.runtime.typed_values import PureDeserializer
 
 DESERIALIZE_SLICE_MS = 250
 """Maximum time spent deserializing before the finished records are delivered.
@@ -40,13 +44,42 @@ MarkInFlight = Callable[[Record], list[Record]]
 """Marks the records up to a given one as in flight, without passing them to the application."""
 
 
-DeserializeFunction = Callable[[bytes | None], object]
+DeserializeFunction = Callable[[Any], object]
+"""It gets bytes, or None for a tombstone or a missing key. Many topics have neither."""
 Deserializer = DeserializeFunction | Literal["json"]
+
+_parse_json = msgspec.json.Decoder().decode
 
 
 def from_json(data: bytes | None) -> object:
     """The "json" deserializer. A tombstone or a missing key stays None."""
-    return None if data is None else json.loads(data)
+    if data is None:
+        return None
+    try:
+        return _parse_json(data)
+    except (ValueError, msgspec.DecodeError):
+        pass
+    return json.loads(data)  # it also reads NaN, lone surrogates, a byte order mark and UTF-16
+
+
+def with_parsed_values(
+    records: list[Record], deserializer: DeserializeFunction | None
+) -> list[Record] | None:
+    """Deserialize the values of one batch at once, or return None if each needs its own call.
+
+    That is so for application code, which must be watched, and after any error or tombstone.
+    """
+    parse: Callable[[bytes], object]
+    if deserializer is from_json:
+        parse = _parse_json
+    elif isinstance(deserializer, PureDeserializer):
+        parse = deserializer.parse
+    else:
+        return None
+    try:
+        return [replace(record, value=parse(record.value)) for record in records]
+    except Exception:  # noqa: BLE001 the call for that record reports it
+        return None
 
 
 class DeserializerCall(NamedTuple):

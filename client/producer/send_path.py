@@ -48,14 +48,16 @@ from ringlog.client.producer.partitioners import partitioner as chosen_partition
 from ringlog.client.producer.serializers import (
     HeadersLike,
     Serializer,
+    key_function,
     to_bytes,
     to_headers,
-    to_json,
+    value_function,
+    with_serializers,
 )
 from ringlog.client.producer.topic_lookup import TopicLookups
 from ringlog.client.protocol.messages import MetadataResponse
 from ringlog.client.runtime.arguments import MIN_TIMESTAMP_MS, is_too_early, topic_name
-from ringlog.client.runtime.config import as_int, check_number, function_or_json
+from ringlog.client.runtime.config import as_int, check_number
 from ringlog.client.runtime.io_log import log
 from ringlog.storage.records.batch import HEADER_SIZE
 from ringlog.storage.records.codec import (
@@ -143,8 +145,8 @@ class SendPath:
         value_serializer: Serializer | None,
     ) -> None:
         """Create the agent and the accumulator. The caller must attach the agent to `client`."""
-        self._key_serializer = function_or_json("key_serializer", key_serializer, to_json)
-        self._value_serializer = function_or_json("value_serializer", value_serializer, to_json)
+        self._key_serializer = key_function(key_serializer)
+        self._value_serializer = value_function(value_serializer)
         self.partitioner = chosen_partitioner(partitioner)
         self.topics: dict[str, Topic] = {}
         self.agent = ProducerAgent(client, config, self.topics, rng, wall_ms)
@@ -169,7 +171,7 @@ class SendPath:
         self._config = config
         self._has_warned_of_timestamp = False
         self._append = self._make_appender()
-        self.append = self._append if plain else None
+        self.append = with_serializers(self._append, key_serializer, value_serializer)
         """The compiled `try_append`, if it can be used. It returns None instead of a `Record`."""
         client.attach(PartitionWatch(client))
 

@@ -5,34 +5,120 @@ The results are exact `bytes` or `str` objects, never subclasses, so that no app
 when the I/O thread encodes a batch.
 """
 
-import json
 from collections.abc import Callable, Iterable, Mapping
-from typing import Literal
+from functools import partial
+from typing import Any, Literal, TypeVar
 
 from ringlog.client.errors import InvalidArgument, SerializationFailed
-from ringlog.client.runtime.config import check_callback_result
-from ringlog.client.runtime.typed_values import to_checked_builtins
+from ringlog.client.runtime.config import check_callback_result, function_or_json
+from ringlog.client.runtime.json_writer import SHARED_WRITER, JsonWriter, NotFinite, encode_plain
+from ringlog.client.runtime.plain_values import is_plain
 
-SerializeFunction = Callable[[object], bytes | str | None]
+T = TypeVar("T")
+
+SerializeFunction = Callable[[Any], bytes | bytearray | memoryview | str | None]
 Serializer = SerializeFunction | Literal["json"]
 
 HeaderValue = bytes | str | None
 HeadersLike = Mapping[str, HeaderValue] | Iterable[tuple[str, HeaderValue]]
 Headers = tuple[tuple[str, bytes | None], ...]
 
+Appender = Callable[[str, object, object, object, object, object], T | None]
 
-_JSON = json.JSONEncoder(allow_nan=False, default=to_checked_builtins)
+_BINARY = (bytes, bytearray, memoryview)
+_NAN_HINT = "to send NaN as null, use JsonSerializer(nan_as_null=True)"
 
 
-def to_json(value: object) -> str | None:
-    """The "json" serializer. None stays None, because `null` would not be a tombstone."""
-    if isinstance(value, (bytes, bytearray, memoryview)):
-        # They are probably encoded already, and would be encoded again as base64.
-        raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
+class JsonSerializer:
+    """The "json" serializer, with options. Pass it as `value_serializer` or `key_serializer`."""
+
+    def __init__(self, *, check_every_value: bool = False, nan_as_null: bool = False) -> None:
+        """Create a serializer. Without options it behaves like "json".
+
+        Args:
+            check_every_value: Read each object back with its own class, and refuse it unless it is
+                equal. By default the first of each class is read back, and only logs a warning.
+            nan_as_null: Send NaN as null instead of refusing it. pandas uses it for missing values.
+        """
+        self._writer = JsonWriter(check_every_value=check_every_value, nan_as_null=nan_as_null)
+
+    def __call__(self, value: object) -> bytes | None:
+        """Encode a value. None stays None, because `null` would not be a tombstone."""
+        return _json_value(self._writer, value)
+
+
+def _json_value(writer: JsonWriter, value: object) -> bytes | None:
+    if value is None:
+        return None
+    if issubclass(type(value), _BINARY):
+        raise _already_encoded(value)
     try:
-        return None if value is None else _JSON.encode(value)
-    except TypeError:  # `default` is not called for dict keys, such as UUIDs
-        return _JSON.encode(to_checked_builtins(value))
+        return writer.write(value)
+    except (UnicodeEncodeError, RecursionError):
+        return writer.write_standard(value).encode()  # it escapes lone surrogates, and nests deeper
+    except NotFinite as error:
+        raise ValueError(f"{error}; {_NAN_HINT}" if error.is_nan else str(error)) from None
+
+
+def to_json(key: object, writer: JsonWriter = SHARED_WRITER) -> str | None:
+    """Encode a key. Its bytes decide its partition and its compaction, so they must not change."""
+    if isinstance(key, _BINARY):
+        raise _already_encoded(key)
+    return None if key is None else writer.write_standard(key)
+
+
+def _already_encoded(value: object) -> TypeError:
+    """Bytes are probably JSON already, and would be encoded again as base64."""
+    return TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
+
+
+def _writer_of(given: Serializer | None) -> JsonWriter | None:
+    if type(given) is JsonSerializer:
+        return given._writer  # noqa: SLF001 the class is in this module
+    return SHARED_WRITER if given == "json" else None
+
+
+def key_function(given: Serializer | None) -> SerializeFunction | None:
+    """Validate a `key_serializer`, and return its function."""
+    if type(given) is JsonSerializer:
+        return partial(to_json, writer=given._writer)  # noqa: SLF001 the class is in this module
+    for_json: SerializeFunction = to_json
+    return function_or_json("key_serializer", given, for_json)
+
+
+def value_function(given: Serializer | None) -> SerializeFunction | None:
+    """Validate a `value_serializer`, and return its function."""
+    return function_or_json("value_serializer", given, partial(_json_value, SHARED_WRITER))
+
+
+def with_serializers(
+    append: Appender[T] | None, for_keys: Serializer | None, for_values: Serializer | None
+) -> Appender[T] | None:
+    """Make the compiled appender take unserialized records, or return None if it cannot.
+
+    When it declines a record, `send` serializes that again. So it takes only plain values, whose
+    encoding calls no serializer of the application.
+    """
+    if append is None or for_keys is not None:
+        return None
+    if for_values is None:
+        return append
+    if (writer := _writer_of(for_values)) is None:
+        return None
+    attributes_of = writer.attributes_of
+
+    def append_json(
+        topic: str, value: object, key: object, headers: object, partition: object, time: object
+    ) -> T | None:
+        try:
+            if value is None or type(value) is bytes or not is_plain(value, attributes_of):
+                return None
+            data = encode_plain(value)
+        except Exception:  # noqa: BLE001 `send` encodes it in another way, or raises the error
+            return None
+        return append(topic, data, key, headers, partition, time)
+
+    return append_json
 
 
 def to_bytes(what: str, value: object, serializer: SerializeFunction | None) -> bytes | None:

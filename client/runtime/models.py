@@ -3,14 +3,15 @@
 
 import dataclasses
 import json
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
+from enum import Enum
 from functools import lru_cache, partial
 from typing import Any
 
 from msgspec import inspect
 
 from ringlog.client.runtime import value_types as vt
-from ringlog.client.runtime.value_comparison import fields_of
+from ringlog.client.runtime.value_comparison import MAX_CLASSES, field_names, fields_of
 
 _MASK = "**********"
 """What pydantic writes to JSON instead of a secret."""
@@ -39,11 +40,16 @@ class Converter:
             )
         return fields
 
+    def plain_to_json(self, value: object) -> bytes:
+        """Encode a value that is plain by `attributes_in_model`. Raises ValueError."""
+        return self._adapter.serializer.to_json(value, by_alias=True, round_trip=True)
+
     def from_json(self, data: bytes | str) -> object:
         """Parse and validate JSON. Raises ValueError."""
         if self._renames:
             data = json.dumps(_renamed(json.loads(data), self._info))
-        return self._with_valid_rows(self._adapter.validate_json(data))
+        value = self._adapter.validator.validate_json(data)
+        return self._with_valid_rows(value) if self._has_rows else value
 
     def from_python(self, value: object) -> object:
         """Validate a value that is already parsed. Raises ValueError."""
@@ -70,6 +76,21 @@ class Converter:
 def converter(kind: Any) -> Converter:
     """Return the converter of a type."""
     return Converter(kind)
+
+
+@lru_cache(maxsize=MAX_CLASSES)
+def attributes_in_model(cls: Any) -> tuple[str, ...] | None:
+    """For `is_plain`: accept what pydantic can encode without the checks of `Converter.dump`."""
+    if vt.is_row(cls):
+        return field_names(cls)  # reading them loads what a commit has expired
+    if hasattr(cls, "__pydantic_extra__"):
+        return "__dict__", "__pydantic_extra__"
+    if issubclass(cls, Enum):
+        return ("_value_",)
+    if hasattr(cls, "get_secret_value"):
+        return None
+    may_hold_nan = issubclass(cls, float | Iterable) and not issubclass(cls, str | bytes)
+    return field_names(cls) or (None if may_hold_nan else ())
 
 
 def _is_masked(original: object, dumped: object) -> bool:

@@ -5,12 +5,12 @@ left to pydantic, which is imported only after the application has passed one of
 """
 
 import json
-import logging
-import math
 from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from enum import Enum
 from functools import lru_cache, partial
 from types import CoroutineType
-from typing import Any
+from typing import Any, get_origin
 
 import msgspec
 import msgspec.inspect
@@ -18,88 +18,55 @@ import msgspec.inspect
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.invalid_fields import raise_if_several
 from ringlog.client.runtime.models import converter
-from ringlog.client.runtime.value_comparison import check_equal, field_names
+from ringlog.client.runtime.numpy_values import is_numpy_or_pandas, to_standard
 from ringlog.client.runtime.value_types import is_pydantic, names_pydantic, parts
 
 Decode = Callable[[bytes | None], object]
 
-log = logging.getLogger("ringlog.client")
+
+@dataclass(frozen=True)
+class PureDeserializer:
+    """A deserializer that runs no application code, so it cannot hang and is safe to repeat."""
+
+    decode: Decode
+    parse: Callable[[bytes], object]
+    """Faster, and gives the same result unless it raises."""
+
+    def __call__(self, data: bytes | None) -> object:
+        """Decode a key or value."""
+        return self.decode(data)
 
 
-def dump_model(value: object) -> object:
-    """The `enc_hook` for msgspec. Return a pydantic model's fields as JSON types."""
+def dump_other(value: object) -> object:
+    """The `enc_hook` for msgspec. Convert an object of a class that it does not know."""
     cls: type = type(value)
-    if not is_pydantic(cls):
-        raise TypeError(f"Object of type {type(value).__name__} is not JSON serializable")
-    return converter(cls).dump(value)
+    if is_pydantic(cls):
+        return converter(cls).dump(value)
+    if is_numpy_or_pandas(value):
+        return to_standard(value)
+    if isinstance(value, msgspec.Raw):
+        return msgspec.json.decode(value)
+    # The `json` module writes a subclass as its base, whatever methods it overrides.
+    if isinstance(value, str):
+        return str.__str__(value)
+    if isinstance(value, int):
+        return int.__int__(value)
+    if isinstance(value, float):
+        return float.__float__(value)
+    raise TypeError(f"Object of type {cls.__name__} is not JSON serializable")
 
 
 def to_builtins(value: object, kind: object = None) -> object:
     """Convert a value, which will be read as `kind`, to the dicts, lists and scalars of JSON."""
     if is_pydantic(type(value)):
-        return dump_model(value)  # msgspec would take a pydantic dataclass for a plain one
+        return dump_other(value)  # msgspec would take a pydantic dataclass for a plain one
     if kind is not None and names_pydantic(kind) and not is_pydantic(kind):
         return converter(kind).dump(value)
-    return msgspec.to_builtins(value, str_keys=True, enc_hook=dump_model)
-
-
-def to_checked_builtins(value: object) -> object:
-    """Like `to_builtins`, but raise ValueError if an object's own class would read it changed."""
-    cls: type = type(value)
-    if field_names(cls) is not None:
-        return _checked_object(value)
-    return to_builtins(with_checked_objects(value))
-
-
-def with_checked_objects(value: object) -> object:
-    """Replace each object that has fields with its JSON form, after reading that back."""
-    if isinstance(value, float) and not math.isfinite(value):
-        raise ValueError(f"JSON cannot represent {value}")  # msgspec would write null
-    if value is None or isinstance(value, str | int | float):
-        return value
-    if isinstance(value, dict):
-        return {key: with_checked_objects(item) for key, item in value.items()}
-    if isinstance(value, list | tuple | set | frozenset):
-        return [with_checked_objects(item) for item in value]
-    cls: type = type(value)
-    return value if field_names(cls) is None else _checked_object(value)
-
-
-def _checked_object(value: object) -> object:
-    plain = to_builtins(value)
-    cls: object = getattr(value, "__orig_class__", type(value))  # with its type arguments
-    if (decode := _own_decoder(cls)) is None:
-        return plain
-    try:
-        received = decode(msgspec.json.encode(plain))
-    except Exception:  # noqa: BLE001 a validator or __post_init__ can raise anything
-        # Many classes are only ever written, and their consumers read dicts or other classes.
-        # One that does use this class gets an error, never a changed value.
-        with_checked_objects(plain)  # NaN would be lost for all of them
-        _warn_unreadable(type(value).__qualname__)
-        return plain
-    try:
-        check_equal(value, received)
-    except ValueError as error:
-        raise ValueError(
-            f"{type(value).__name__} cannot be read back from its JSON: {error}; correct the "
-            "value or the field's type, or send a dict"
-        ) from error
-    return plain
+    return msgspec.to_builtins(value, str_keys=True, enc_hook=dump_other)
 
 
 @lru_cache(maxsize=256)
-def _warn_unreadable(name: str) -> None:
-    """Warn once for each class. The cause is left out, because it may quote a secret."""
-    log.warning(
-        "sending a %s that its own class rejects, so a consumer with that value_type will fail; "
-        "check that its fields have the declared types",
-        name,
-    )
-
-
-@lru_cache(maxsize=256)
-def _own_decoder(cls: object) -> Callable[[bytes], object] | None:
+def own_decoder(cls: object) -> Callable[[bytes], object] | None:
     """Return None for a class that does not say how a consumer would read it."""
     try:
         if getattr(cls, "__parameters__", ()) or any(_unknown_classes(cls)):
@@ -151,13 +118,34 @@ def typed_deserializer(kind: object, deserializer: Decode | str | None) -> Decod
             return partial(_decode, bytes.decode, kind)
         for unknown in _unknown_classes(kind):
             raise TypeError(f"{unknown!r} cannot be read from JSON")
-        return partial(_decode, json_decoder(kind), kind)
+        parse = json_decoder(kind)
+        decode = partial(_decode, parse, kind)
+        return decode if _runs_application_code(kind) else PureDeserializer(decode, parse)
     except (TypeError, NameError) as error:
         raise InvalidArgument(
             f"unsupported value_type {kind!r}: {error}",
             hint="use a dataclass, a msgspec struct, a pydantic 2 model or a type such as "
             "list[int], or set value_deserializer to a function",
         ) from error
+
+
+def _runs_application_code(kind: object) -> bool:
+    """Return whether decoding a type can call a validator, a hook or a default factory."""
+    if names_pydantic(kind):
+        return True
+    for part in parts(msgspec.inspect.type_info(kind), set()):
+        cls: Any = getattr(part, "cls", None)
+        if isinstance(part, msgspec.inspect.Field):
+            if part.default_factory not in (msgspec.NODEFAULT, list, dict, set):
+                return True
+        elif isinstance(part, msgspec.inspect.EnumType):
+            if any("_missing_" in vars(base) for base in cls.__mro__ if base is not Enum):
+                return True
+        elif isinstance(part, msgspec.inspect.CustomType) or any(
+            hasattr(get_origin(cls) or cls, name) for name in ("__post_init__", "__attrs_attrs__")
+        ):
+            return True
+    return False
 
 
 def _decode(decode: Callable[[bytes], object], kind: object, data: bytes | None) -> object:

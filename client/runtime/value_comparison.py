@@ -1,9 +1,10 @@
-"""Compares a value with what a consumer would get, so that a send can refuse to change it."""
+"""Compares a value with what a consumer would get, so that a send can report a change."""
 # ruff: noqa: ANN401  values can be anything
 
 import dataclasses
 import json
 import logging
+import re
 from collections.abc import Callable, Mapping
 from datetime import date, datetime
 from decimal import Decimal
@@ -14,6 +15,10 @@ from uuid import UUID
 import msgspec
 
 from ringlog.client.runtime import value_types as vt
+from ringlog.client.runtime.numpy_values import is_numpy_or_pandas, to_standard
+
+MAX_CLASSES = 4096
+"""How many classes are remembered. Some programs create a class for each value."""
 
 _SCALARS = frozenset({str, int, float, bool, bytes, type(None), date, datetime, UUID})
 
@@ -43,6 +48,66 @@ def fields_of(value: Any) -> dict[str, Any] | None:
     return fields | (getattr(value, "__pydantic_extra__", None) or {})
 
 
+class Changed(ValueError):
+    """A value would not arrive equal. The message names the field, and quotes no value."""
+
+
+class ReadBack:
+    """Checks sent values. It warns once for each class, or with `every_value` refuses the value."""
+
+    def __init__(self, *, every_value: bool, refuses_unreadable: bool = True) -> None:
+        self.every_value = every_value
+        self._refuses_unreadable = every_value and refuses_unreadable
+        self._checked: set[type] = set()
+        self._warned: set[str] = set()
+
+    def is_due(self, value: object) -> bool:
+        """Return whether a value is the first of its class, or all are checked."""
+        return self.every_value or type(value) not in self._checked
+
+    def check(self, sent: object, read: Callable[[], object], **options: Any) -> None:
+        """Compare a value with the result of `read`. `options` are those of `check_equal`."""
+        if len(self._checked) >= MAX_CLASSES:
+            self._checked.clear()
+            self._warned.clear()
+        self._checked.add(type(sent))
+        name = type(sent).__qualname__
+        try:
+            check_equal(sent, read(), **options)
+        except Changed as error:
+            if self.every_value:
+                raise ValueError(
+                    f"{type(sent).__name__} does not read back equal: {error}; correct the value "
+                    "or the field's type, or turn off check_every_value"
+                ) from error
+            self._warn(name, f"does not read back equal: {error}")
+        except Exception as error:  # a validator or __post_init__ can raise anything
+            if self._refuses_unreadable:
+                raise
+            problem = f"its own class rejects at `{_place_of(error)}`"
+            self._warn(name, f"{problem}, so a consumer with that type will fail")
+
+    def _warn(self, name: str, problem: str) -> None:
+        if name not in self._warned:
+            self._warned.add(name)
+            hint = "unless that is intended, correct the value or the field's type"
+            log.warning("sending a %s that %s; %s", name, problem, hint)
+
+
+def is_stand_in(value: object, kind: object) -> bool:
+    """Return whether a value is sent as a class with fields that is not its own."""
+    return isinstance(kind, type) and field_names(kind) is not None and type(value) is not kind
+
+
+def _place_of(error: BaseException) -> str:
+    """Return the field that a validation error names. The rest of it may quote a secret."""
+    cause: Any = error.__cause__ or error
+    if type(cause).__module__.startswith("pydantic_core") and hasattr(cause, "errors"):
+        return ".".join(["$", *map(str, cause.errors()[0]["loc"])])
+    found = re.search(r"at `(\$[^`]*)`", str(error))
+    return found[1] if found else "$"
+
+
 def check_equal(
     sent: Any,
     received: Any,
@@ -52,7 +117,7 @@ def check_equal(
     skip: Callable[[object], bool] | None = None,
     field: tuple[type, str] | None = None,
 ) -> None:
-    """Raise ValueError, which names the field, unless the values are equal.
+    """Raise Changed, which names the field, unless the values are equal.
 
     Objects are compared by their fields, since a class need not define `==`. A tuple equals a list,
     and NaN equals NaN. With `shared_fields_only`, objects may be of different classes. `skip`
@@ -60,6 +125,8 @@ def check_equal(
     """
     if (type(sent) in _SCALARS and sent == received) or (skip and skip(sent)):
         return
+    if is_numpy_or_pandas(sent):
+        return  # it is meant to arrive as a standard type, and its `==` need not give a bool
     ours = sent if isinstance(sent, Mapping) else fields_of(sent)
     theirs = received if isinstance(received, Mapping) else fields_of(received)
     if ours is not None and theirs is not None:
@@ -81,7 +148,7 @@ def check_equal(
             return
         # The values are left out, because they may be secret.
         how = "changed" if type(sent) is type(received) else f"as {type(received).__name__}"
-        raise ValueError(f"the {type(sent).__name__} would arrive {how} - at `{path}`")
+        raise Changed(f"the {type(sent).__name__} would arrive {how} - at `{path}`")
     for key, one, other in pairs:
         if type(one) not in _SCALARS or one != other:
             check_equal(
@@ -121,6 +188,8 @@ def _is_as_declared(sent: object, received: object, field: tuple[type, str] | No
 
 def _as_json(value: object) -> object:
     def dump(one: Any) -> object:
+        if is_numpy_or_pandas(one):
+            return to_standard(one)
         if not vt.is_pydantic(type(one)):
             raise TypeError(type(one))
         return vt.adapter(Any).dump_python(one, mode="json", by_alias=True, round_trip=True)

@@ -49,6 +49,14 @@ def names_pydantic(kind: object) -> bool:
     return is_pydantic(kind) or any(map(names_pydantic, get_args(kind)))
 
 
+def is_model_of(value: object, kind: object) -> bool:
+    """Return True if pydantic has validated a value as `kind`, or as a member of that union."""
+    if is_pydantic(kind):
+        return kind in type(value).__mro__
+    is_choice = get_origin(kind) in {Union, UnionType, Annotated}
+    return is_choice and any(is_model_of(value, one) for one in get_args(kind))
+
+
 def is_row(cls: object) -> bool:
     """Return True for an SQLModel table."""
     return is_pydantic(cls) and hasattr(cls, "__table__")

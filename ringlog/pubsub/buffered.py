@@ -64,7 +64,11 @@ class Publisher(_Pump[T]):
         **options: Any,
     ) -> None:
         super().__init__(backend, topic, schema, max_size, drain_timeout)
-        self._codec = Codec(schema)
+        self._codec = Codec(
+            schema,
+            convert_text=options.get("convert_text", False),
+            check_every_value=options.get("check_every_value", False),
+        )
         self._options = options
         self._buffer: asyncio.Queue[tuple[str | None, bytes]] = asyncio.Queue()
         self._room = asyncio.Semaphore(max_size)

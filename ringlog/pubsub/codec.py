@@ -10,9 +10,11 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from ringlog.client.runtime.typed_values import dump_model, json_decoder, load_model, to_builtins
-from ringlog.client.runtime.value_comparison import check_equal
-from ringlog.client.runtime.value_types import names_pydantic
+from ringlog.client.runtime.models import attributes_in_model, converter
+from ringlog.client.runtime.plain_values import ALWAYS_PLAIN, is_plain
+from ringlog.client.runtime.typed_values import dump_other, json_decoder, load_model, to_builtins
+from ringlog.client.runtime.value_comparison import ReadBack, is_stand_in
+from ringlog.client.runtime.value_types import is_model_of, names_pydantic
 from ringlog.pubsub.errors import SchemaError
 
 T = TypeVar("T")
@@ -27,7 +29,11 @@ class Codec(Generic[T]):
     checks_types = True
     """If False, a field can hold None or any other value, whatever its declared type."""
 
-    def __init__(self, schema: type[T], *, convert_text: bool = False) -> None:
+    def __init__(
+        self, schema: type[T], *, convert_text: bool = False, check_every_value: bool = False
+    ) -> None:
+        self._read_back = ReadBack(every_value=check_every_value)
+        self._is_pydantic = names_pydantic(schema)
         self._convert_text = convert_text
         self.schema = schema
         self._name = getattr(schema, "__name__", repr(schema))
@@ -37,25 +43,46 @@ class Codec(Generic[T]):
             raise TypeError(f"{self._name} cannot be used as a schema: {error}") from error
 
     def encode(self, message: T) -> bytes:
-        """Check a message against the schema and encode it. It must read back equal."""
+        """Check a message against the schema and encode it."""
         try:
-            if names_pydantic(self.schema):
-                data: Any = to_builtins(message, self.schema)
-            else:
-                data = _to_builtins(message, "$", convert_text=self._convert_text)
-                checked = _restore_none(data, self.schema)
-                msgspec.convert(
-                    checked, self.schema, builtin_types=_BINARY, str_keys=True, dec_hook=load_model
+            body = (
+                self._with_pydantic(message) if self._is_pydantic else self._with_msgspec(message)
+            )
+            if self.schema is not bytes and self._read_back.is_due(message):
+                self._read_back.check(
+                    message,
+                    lambda: self.decode(body),
+                    shared_fields_only=is_stand_in(message, self.schema),
+                    skip=self._is_replaced,
                 )
-            if self.schema is bytes:
-                return bytes(data)
-            body = msgspec.json.encode(data)
-            received = self.decode(body)
-            is_stand_in = type(received) is self.schema and type(message) is not self.schema
-            check_equal(message, received, shared_fields_only=is_stand_in, skip=self._is_replaced)
         except (msgspec.MsgspecError, TypeError, NameError, ValueError, RecursionError) as error:
             raise SchemaError(f"Cannot send the message as {self._name}: {error}") from error
         return body
+
+    def _with_pydantic(self, message: T) -> bytes:
+        schema: object = self.schema
+        cls: type = type(message)
+        is_valid = is_model_of(message, schema)
+        if is_valid and is_plain(message, attributes_in_model):
+            return converter(cls).plain_to_json(message)
+        data = _to_builtins(to_builtins(message, schema), "$", convert_text=False)
+        body = msgspec.json.encode(data)
+        if not is_valid:
+            self.decode(body)
+        return body
+
+    def _with_msgspec(self, message: T) -> bytes:
+        data = _to_builtins(message, "$", convert_text=self._convert_text)
+        try:
+            self._validate(data)
+        except msgspec.ValidationError:
+            self._validate(_restore_none(data, self.schema))
+        return bytes(data) if self.schema is bytes else msgspec.json.encode(data)
+
+    def _validate(self, data: object) -> None:
+        msgspec.convert(
+            data, self.schema, builtin_types=_BINARY, str_keys=True, dec_hook=load_model
+        )
 
     def _is_replaced(self, value: object) -> bool:
         """None can stand for a default, and `convert_text` asks for a conversion."""
@@ -83,9 +110,9 @@ class Encoded(Codec[Any]):
         return message
 
 
-def codec_for(schema: type[T] | Codec[T], *, convert_text: bool = False) -> Codec[T]:
+def codec_for(schema: type[T] | Codec[T], **options: bool) -> Codec[T]:
     """Return the codec of a schema. The TrustGraph adapter passes a codec of its own instead."""
-    return schema if isinstance(schema, Codec) else Codec(schema, convert_text=convert_text)
+    return schema if isinstance(schema, Codec) else Codec(schema, **options)
 
 
 def _to_builtins(value: Any, path: str, *, convert_text: bool) -> Any:
@@ -103,13 +130,17 @@ def _to_builtins(value: Any, path: str, *, convert_text: bool) -> Any:
         }
     convert = functools.partial(_to_builtins, convert_text=convert_text)
     if isinstance(value, Mapping):
-        return {key: convert(item, f"{path}.{key}") for key, item in value.items()}
+        return {
+            key: item if type(item) in ALWAYS_PLAIN else convert(item, f"{path}.{key}")
+            for key, item in value.items()
+        }
     if isinstance(value, list | tuple | set | frozenset):
         return [convert(item, f"{path}[{index}]") for index, item in enumerate(value)]
     try:
-        return msgspec.to_builtins(value, builtin_types=_BINARY, enc_hook=dump_model)
+        converted = msgspec.to_builtins(value, builtin_types=_BINARY, enc_hook=dump_other)
     except TypeError as error:
         raise TypeError(f"{error} - at `{path}`") from error
+    return converted if converted is value else convert(converted, path)  # it may hold NaN
 
 
 def _as_declared(value: object, hint: object) -> object:

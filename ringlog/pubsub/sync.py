@@ -586,6 +586,7 @@ class PubSub(_Closing):
         *,
         send_timeout: float | None = None,
         convert_text: bool = False,
+        check_every_value: bool = False,
         **options: object,
     ) -> Producer[T]:
         """Create the topic if necessary and return a producer.
@@ -595,9 +596,10 @@ class PubSub(_Closing):
             schema: The dataclass of the messages, or `bytes`.
             send_timeout: How many seconds `send` keeps retrying. The default is no limit.
             convert_text: Accept a `str` in a `bytes` field and the reverse, as UTF-8.
+            check_every_value: Refuse a message whose JSON does not read back equal.
             **options: `chunking_enabled=True` allows messages above the broker's size limit.
         """
-        codec = codec_for(schema, convert_text=convert_text)
+        codec = codec_for(schema, convert_text=convert_text, check_every_value=check_every_value)
         with self._connected() as backend:
             producer = Producer(backend, parse_topic(topic), codec, send_timeout, options)
         return self._track(producer)

@@ -133,12 +133,12 @@ def _default(field: inspect.Field) -> object:
 
 
 def scalar(node: Node, value: Any) -> Any:
-    """Convert a value, but not those inside it. Raises ValueError rather than round it."""
+    """Convert a value, but not those inside it. It is rounded to the precision of its type."""
     kind = kind_of(node)
     if kind in _BITS and not -(2 ** (_BITS[kind] - 1)) <= value < 2 ** (_BITS[kind] - 1):
         raise ValueError(f"an Avro {kind} has {_BITS[kind]} bits, and the integer is larger")
-    if kind == "float" and abs(struct.unpack("f", struct.pack("f", value))[0] - value) > 0:
-        raise ValueError("an Avro float would round the number; give the subject a double")
+    if kind == "float":
+        struct.pack("<f", value)  # raises OverflowError for a number that would become infinite
     if kind in TIMESTAMPS:
         return _timestamp(kind, msgspec.convert(value, datetime))
     if kind == "date":
@@ -160,7 +160,4 @@ def _timestamp(kind: str, moment: datetime) -> int:
         moment = moment.replace(tzinfo=UTC)
     if moment.tzinfo is None:
         raise ValueError("an Avro timestamp needs a datetime with a time zone")
-    count, rest = divmod(moment - _EPOCH, TIMESTAMPS[kind])
-    if rest:
-        raise ValueError(f"a {kind} would lose the microseconds; round the time to milliseconds")
-    return count
+    return (moment - _EPOCH) // TIMESTAMPS[kind]

@@ -10,7 +10,7 @@ import msgspec
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.fetch.deserializing import DESERIALIZE_SLICE_MS, Postponed, may_postpone
 from ringlog.client.runtime.typed_values import from_builtins, json_decoder, to_builtins
-from ringlog.client.runtime.value_comparison import check_equal
+from ringlog.client.runtime.value_comparison import ReadBack, is_stand_in
 from ringlog.schemas.derivation import Derivation
 from ringlog.schemas.registry import SchemaRefused, SchemaRegistry, SchemaRegistryUnavailable
 from ringlog.schemas.wire import Reader, Writer, schema_id
@@ -35,6 +35,8 @@ class AvroSerializer(Generic[T]):
         value_type: A dataclass, a msgspec struct, a pydantic model or another type.
         unknown_fields: What to do if a value, such as a dict or an instance of a subclass, has a
             field that the schema lacks: drop it and "warn" once in the log, or raise an "error".
+        check_every_value: Refuse a value that does not read back equal, also if it is only rounded.
+            By default only the first of each class is read back, and only logs a warning.
 
     Raises:
         SchemaRefused: The schema is incompatible with the subject's, or a right is missing.
@@ -48,25 +50,33 @@ class AvroSerializer(Generic[T]):
         value_type: type[T],
         *,
         unknown_fields: Literal["warn", "error"] = "warn",
+        check_every_value: bool = False,
     ) -> None:
         if unknown_fields not in {"warn", "error"}:
             hint = "use 'warn' or 'error'"
             raise InvalidArgument(f"invalid unknown_fields {unknown_fields!r}", hint=hint)
         json_decoder(value_type)  # refuses what cannot be read back, such as `str | bytes`
         self._type = value_type
+        self._read_back = ReadBack(every_value=check_every_value)
         self._unknown_fields = unknown_fields
         self._writer = Writer(_registry(registry), subject, Derivation(value_type))
 
     def __call__(self, value: object) -> bytes | None:
-        """Encode a value. Raises ValueError, which names the field that would not arrive equal."""
+        """Encode a value. Raises ValueError, which names the field that does not fit the schema."""
         if value is None:
             return None
-        data, dropped = self._writer.write(to_builtins(value, self._type))
+        plain = to_builtins(value, self._type)
+        data, dropped = self._writer.write(plain)
         if dropped and self._unknown_fields == "error":
             raise ValueError(f"the schema lacks the field {dropped[0]!r}; add it to the type")
-        received = from_builtins(self._writer.read_back(data), self._type)
-        is_stand_in = type(received) is self._type and type(value) is not self._type
-        check_equal(value, received, shared_fields_only=is_stand_in or bool(dropped))
+        if isinstance(value, dict) and is_stand_in(value, self._type):
+            from_builtins(plain, self._type)  # the class has not validated it yet
+        if self._read_back.is_due(value):
+            self._read_back.check(
+                value,
+                lambda: from_builtins(self._writer.read_back(data), self._type),
+                shared_fields_only=is_stand_in(value, self._type) or bool(dropped),
+            )
         self._writer.warn(dropped)
         return data
 

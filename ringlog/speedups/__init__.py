@@ -19,6 +19,7 @@ if os.environ.get("RINGLOG_PURE_PYTHON", "") in {"", "0"}:
         from ringlog.speedups._c import (
             decode,
             encode,
+            is_plain,
             locate,
             make_ack,
             make_appender,
@@ -40,12 +41,14 @@ if not EXTENSION_LOADED:
         return None
 
     decode = encode = locate = make_ack = make_appender = send = survey = total_size = _decline
+    is_plain = _decline
 
 __all__ = [
     "EXTENSION_LOADED",
     "decode",
     "describe",
     "encode",
+    "is_plain",
     "locate",
     "make_ack",
     "make_appender",

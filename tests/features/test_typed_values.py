@@ -16,9 +16,8 @@ import msgspec
 import pydantic
 import pytest
 
-from ringlog.client import AsyncConsumer, BatchProducer, Consumer, Record
+from ringlog.client import AsyncConsumer, BatchProducer, Consumer, JsonSerializer, Record
 from ringlog.client.errors import DeserializationFailed, InvalidArgument, SerializationFailed
-from ringlog.client.producer.serializers import to_json
 from ringlog.client.runtime.typed_values import typed_deserializer
 from ringlog.envelope import Envelope
 from tests.fixtures.broker import InProcessBroker
@@ -62,6 +61,8 @@ class HoldsPlain:
 
 
 MODEL = Model(orderId=UUID(int=7))
+to_json = JsonSerializer()
+to_checked_json = JsonSerializer(check_every_value=True)
 
 
 @pytest.mark.parametrize(
@@ -75,7 +76,8 @@ MODEL = Model(orderId=UUID(int=7))
     ],
 )
 def test_value_survives_json_and_an_envelope(kind, value):
-    assert typed_deserializer(kind, None)(to_json(value).encode()) == value
+    assert to_json(value) == to_json(value)  # only the first is converted in Python
+    assert typed_deserializer(kind, None)(to_json(value)) == value
     message = Envelope(source="shop", type="order", payload=value).to_message()
     assert Envelope.from_record(Record(**message), kind).payload == value
 
@@ -110,13 +112,13 @@ def test_keys_that_release_0_3_0_wrote_are_read():
 )
 def test_a_value_that_loses_nothing_is_sent(hint, value, written):
     for cls in (make_dataclass("A", [("x", hint)]), pydantic.create_model("A", x=(hint, ...))):
-        assert json.loads(to_json(cls(x=value))) == {"x": written}
+        assert json.loads(to_checked_json(cls(x=value))) == {"x": written}
 
 
-def test_a_value_that_would_become_another_valid_one_is_refused():
+def test_a_value_that_would_become_another_valid_one_can_be_refused():
     for hint, value in ((str | Decimal, Decimal(1)), (dict, {1: "a", "1": "b"})):
         with pytest.raises(ValueError, match="would arrive"):
-            to_json(pydantic.create_model("A", x=(hint, ...))(x=value))
+            to_checked_json(pydantic.create_model("A", x=(hint, ...))(x=value))
 
 
 def test_a_class_that_is_only_written_is_sent_with_one_warning(caplog):
@@ -125,19 +127,19 @@ def test_a_class_that_is_only_written_is_sent_with_one_warning(caplog):
         password: str = pydantic.Field(exclude=True)
 
     for _ in range(2):
-        assert to_json(Signup(score=1, password="")) == '{"score": 1.0}'
-    assert caplog.text.count("Signup that its own class rejects") == 1
+        assert to_json(Signup(score=1, password="")) == b'{"score":1.0}'
+    assert caplog.text.count("Signup that its own class rejects at `$.password`") == 1
     with pytest.raises(SerializationFailed, match="nan"):
         Envelope(source="a", type="b", payload=Signup(score="nan", password="")).to_message()
 
 
-def test_a_subclass_that_would_arrive_as_its_base_is_refused():
+def test_a_subclass_that_would_arrive_as_its_base_can_be_refused():
     @dataclass
     class Gift(Order):
         card: str = "hello"
 
     with pytest.raises(ValueError, match=r"Gift would arrive as Order - at `\$\.parent`"):
-        to_json(Order(1, parent=Gift(2)))
+        to_checked_json(Order(1, parent=Gift(2)))
 
 
 def test_sqlmodel_rows_are_loaded_and_validated():
@@ -152,16 +154,13 @@ def test_sqlmodel_rows_are_loaded_and_validated():
     with sqlmodel.Session(engine) as session:
         session.add(row := Row(id=1, total=Decimal("9.5")))
         session.commit()
-        data = to_json([row]).encode()
+        data = to_json([row])
+        session.commit()
+        assert [json.loads(to_json(row))] == json.loads(data)
     engine.dispose()
     assert typed_deserializer(list[Row], None)(data)[0].total == Decimal("9.5")
     with pytest.raises(ValueError, match="total"):
         typed_deserializer(Row, None)(b'{"id": 1}')
-
-
-def test_plain_values_are_encoded_as_by_the_json_module():
-    value = {"é": [1e22, 2**70, (None, True)], 1: "\ud800", None: 0}
-    assert to_json(value) == json.dumps(value)
 
 
 @pytest.mark.parametrize("value", [b"{}", Plain(), [Plain()], Order(float("nan"))])
@@ -183,6 +182,7 @@ def test_secret_is_refused_unless_the_model_reveals_it():
         def reveal(self, token):
             return token.get_secret_value()
 
+    assert to_json(Masked(tokens={}))  # later values are checked too
     for secret in ("hunter2", pydantic.SecretBytes(b"hunter2")):
         masked = Masked(tokens={"mail": [secret]})
         with pytest.raises(ValueError, match="secret in Masked"):
@@ -244,9 +244,12 @@ def test_consumers_validate_values(tmp_path):
 
 TYPED_PROGRAM = """
 from typing import Any, assert_type
-from ringlog.client import AsyncConsumer, Consumer, Record
+from ringlog.client import AsyncConsumer, BatchProducer, Consumer, JsonSerializer, Record
 
 class Order: ...
+
+BatchProducer(key_serializer=str.encode, value_serializer=JsonSerializer())
+Consumer(key_deserializer=bytes.decode, value_deserializer=lambda data: data.decode())
 
 def bare(consumer: Consumer, record: Record) -> None:
     assert_type(record.value, Any)

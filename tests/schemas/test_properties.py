@@ -1,16 +1,16 @@
-"""A value arrives equal or is refused, and a compatible change keeps old records readable."""
+"""Values arrive equal or are reported, and a compatible change keeps old records readable."""
 
 import io
-from datetime import date
+from datetime import UTC, date, datetime
 from random import Random
-from typing import Literal
+from typing import Annotated, Literal
 
 import fastavro
+import pydantic
 import pytest
 
-from ringlog.client import Record
+from ringlog.client import JsonSerializer, Record
 from ringlog.client.errors import SerializationFailed
-from ringlog.client.producer.serializers import to_json
 from ringlog.client.runtime.typed_values import typed_deserializer
 from ringlog.envelope import Envelope
 from ringlog.pubsub import SchemaError
@@ -34,21 +34,58 @@ def run_seeds(check, count):
     return results
 
 
+def formats(cls, registry, **options):
+    """Return the encoder and the decoder of each format."""
+    return {
+        "json": (JsonSerializer(**options), typed_deserializer(cls, None)),
+        "envelope": (
+            lambda one: Envelope(source="a", type="b", payload=one).to_message(**options),
+            lambda message: Envelope.from_record(Record(**message), cls).payload,
+        ),
+        "pub/sub": (Codec(cls, **options).encode, Codec(cls).decode),
+        "avro": (AvroSerializer(registry, "s", cls, **options), AvroDeserializer(registry, cls)),
+    }
+
+
+@pytest.mark.parametrize("name", ["json", "envelope", "pub/sub", "avro"])
+def test_a_serializer_that_rounds_gets_one_warning(name, caplog):
+    class Scored(pydantic.BaseModel):
+        score: Annotated[float, pydantic.PlainSerializer(lambda score: round(score, 2))]
+
+    encode, decode = formats(Scored, LocalRegistry())[name]
+    assert [decode(encode(Scored(score=n / 3))).score for n in (1, 2)] == [0.33, 0.67]
+    (warning,) = caplog.messages
+    assert "would arrive changed - at `$.score`" in warning
+    encode, _ = formats(Scored, LocalRegistry(), check_every_value=True)[name]
+    assert decode(encode(Scored(score=0.5))).score == 0.5
+    with pytest.raises((ValueError, SerializationFailed, SchemaError), match=r"\$\.score"):
+        encode(Scored(score=1 / 3))
+
+
+def test_avro_rounds_as_fastavro_does():
+    hints = {"at": (datetime, REQUIRED), "celsius": (float, REQUIRED)}
+    cls = make_class("dataclass", "Reading", hints)
+    schema = record(
+        "Reading", at={"type": "long", "logicalType": "timestamp-millis"}, celsius="float"
+    )
+    registry = LocalRegistry()
+    registry.register("s", schema)
+    encode = AvroSerializer(registry, "s", cls)
+    for year in (1960, 2026):
+        fields = {"at": datetime(year, 1, 2, 3, 4, 5, 678901, UTC), "celsius": 21.3}
+        fastavro.schemaless_writer(body := io.BytesIO(), schema, fields)
+        assert encode(cls(**fields))[5:] == body.getvalue()
+    with pytest.raises(ValueError, match=r"too large.*celsius"):
+        encode(cls(at=fields["at"], celsius=1e300))
+
+
 def send_and_receive(random):
     types = Types(random)
     cls, make = types.record(random.choice(["dataclass", "struct", "model", "validated"]), 2)
     value = make()
     registry = LocalRegistry()
-    formats = {
-        "json": (lambda one: to_json(one).encode(), typed_deserializer(cls, None)),
-        "envelope": (
-            lambda one: Envelope(source="a", type="b", payload=one).to_message(),
-            lambda message: Envelope.from_record(Record(**message), cls).payload,
-        ),
-        "pub/sub": (Codec(cls).encode, Codec(cls).decode),
-        "avro": (AvroSerializer(registry, "s", cls), AvroDeserializer(registry, cls)),
-    }
-    for name, (encode, decode) in formats.items():
+    defaults = formats(cls, registry)
+    for name, (encode, decode) in formats(cls, registry, check_every_value=True).items():
         try:
             data = encode(value)
         except (ValueError, SerializationFailed, SchemaError):
@@ -56,13 +93,16 @@ def send_and_receive(random):
                 raise
         else:
             assert decode(data) == value, name
+            encode_by_default, _ = defaults[name]
+            for _ in range(2):  # the second value takes the fast path
+                assert decode(encode_by_default(value)) == value, name
     AvroSerializer(registry, "s", cls)
     assert len(registry.texts) == 1  # a type fits its own schema
     return types.is_risky
 
 
 @examples
-def test_a_value_arrives_equal_or_is_refused(count):
+def test_a_checked_value_arrives_equal_or_is_refused(count):
     assert sum(run_seeds(send_and_receive, count)) < count / 2
 
 

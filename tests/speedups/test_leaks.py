@@ -10,6 +10,7 @@ from ringlog import speedups
 from ringlog.client import Record as ClientRecord
 from ringlog.storage.records.codec import Record
 from tests.speedups.comparison import damage, random_batch
+from tests.speedups.json_values import ATTRIBUTES_OF, fuzz_is_plain
 from tests.speedups.test_ack import consumer_with_block, fast_ack
 from tests.speedups.test_append import NOW_MS, make_send_path, send
 from tests.speedups.test_method import Producer, accept
@@ -46,6 +47,14 @@ def append(rng):
         send_path.append("t", value, key, headers, rng.choice((None, 0, 9)), NOW_MS)
 
 
+def is_plain(_rng):
+    assert ROUNDS / 5 < fuzz_is_plain(ROUNDS, seed=1) < ROUNDS * 3 / 5
+    for _ in range(ROUNDS):
+        speedups.is_plain({NAME: [None, NAME, Record]}, ATTRIBUTES_OF)
+        with pytest.raises(KeyError):
+            speedups.is_plain({NAME: [VALUE]}, {}.__getitem__)
+
+
 def ack(_rng):
     for _ in range(ROUNDS):
         consumer, _block = consumer_with_block()
@@ -60,7 +69,7 @@ def call_method(_rng):
         speedups.with_fast_path(speedups.send)(accept)
 
 
-@pytest.mark.parametrize("work", [decode, encode, append, ack, call_method])
+@pytest.mark.parametrize("work", [decode, encode, append, is_plain, ack, call_method])
 def test_no_objects_or_references_are_left(work):
     def counts():
         work(random.Random(1))

@@ -48,6 +48,7 @@ from ringlog.tools.bench.scenarios import (
     services,
     small_requests,
     start,
+    values,
 )
 from ringlog.tools.bench.watch import abort_handler
 from ringlog.tools.cli.exits import exit_of, one_line
@@ -668,6 +669,13 @@ def _delivery(data_dir: Path | None, **sizes: int) -> Outcome:
 def _idle_member(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure the CPU use of an idle group member with many partitions, and of its broker."""
     return of_grids(services.measure_idle_member(data_dir, **sizes))
+
+
+@scenario("values", _count("--records", 100_000, "Objects per run with `send`."), _runs)
+def _values(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Compare sending models, dataclasses and structs with encoding them yourself."""
+    require_extra("this benchmark", "bench", "pydantic")
+    return of_grids(values.measure(data_dir, **sizes))
 
 
 @scenario(

@@ -107,7 +107,7 @@ are internal** and may change or move in any release.
 
 1. Every name in `ringlog.client.__all__`: the blocking and asyncio clients, `Delivery`,
    `AsyncDelivery`, `RecordMetadata`, `Record`, `TopicPartition`, `Health`, `ProducerMetrics`,
-   `ConsumerMetrics`, `Credentials`, `Quota` and the error classes. The names in
+   `ConsumerMetrics`, `Credentials`, `Quota`, `JsonSerializer` and the error classes. The names in
    `ringlog.client.tracing` are public too, and
    [Operations](../operations/operations.md#tracing) describes them.
 2. The other types that these pages name, imported from the module given in their section. Three
@@ -208,6 +208,7 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         delivery.RecordMetadata,
         client.Transaction,
         metrics.ProducerMetrics,
+        client.JsonSerializer,
     ),
     "Consumer": (
         record.Record,
@@ -364,7 +365,7 @@ def _origin(cls: type) -> list[str]:
 def _result(cls: type) -> list[str]:
     """Render a result type's docstring, fields and methods."""
     node = _node(cls)
-    if cls in {delivery.Delivery, client.Transaction}:  # their fields are internal
+    if cls in {delivery.Delivery, client.Transaction, client.JsonSerializer}:  # no public fields
         return _class(cls)
     lines = [" ".join((ast.get_docstring(node) or "").split()), ""]
     lines += ["| field | type | meaning |", "|---|---|---|"]

@@ -53,6 +53,7 @@ STEPS = {
         "--partitions 3 --megabytes 1",
         limit_s=700,
     ),
+    "values": Step("values", "--records 200 --runs 1"),
     "schemas": Step("schemas", "--schemas 20 --runs 1"),
     "backup": Step("backup", f"{_FEW} --megabytes 1", limit_s=400, takes_logs=True),
     "scheduled": Step("scheduled", "--pending 9 --rate 9 --seconds 1", 400, takes_logs=True),

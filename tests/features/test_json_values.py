@@ -1,0 +1,155 @@
+"""The "json" serializer and deserializer agree with the `json` module, and take NumPy's values."""
+
+import json
+import math
+import random
+from dataclasses import dataclass
+from typing import Any
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+
+from ringlog.client import BatchProducer, Consumer, JsonSerializer, SerializationFailed
+from tests.fixtures.clients import make_topic
+from tests.speedups.json_values import random_value
+
+
+@dataclass
+class Holder:
+    item: Any
+
+
+class Struct(msgspec.Struct):
+    item: float | None
+
+
+class Model(pydantic.BaseModel):
+    item: float | None
+
+
+def stored(broker, **options):
+    with Consumer(bootstrap_servers=broker.address, **options) as consumer:
+        return list(consumer.replay("t"))
+
+
+def test_values_mean_what_the_json_module_writes(broker):
+    make_topic(broker.address, "t")
+    rng = random.Random(1)
+    expected = []
+    with BatchProducer(broker.address, value_serializer="json") as producer:
+        for value in (random_value(rng) for _ in range(3000)):
+            try:
+                expected.append(repr(json.loads(json.dumps(value, allow_nan=False))))
+            except ValueError:
+                with pytest.raises(SerializationFailed, match="JSON cannot represent"):
+                    producer.send("t", value)
+            else:
+                producer.send("t", value)
+    assert [repr(one.value and json.loads(one.value)) for one in stored(broker)] == expected
+    assert [repr(one.value) for one in stored(broker, value_deserializer="json")] == expected
+
+
+@pytest.mark.parametrize("serializer", ["json", JsonSerializer(nan_as_null=True)])
+def test_keys_keep_the_bytes_of_earlier_releases(broker, serializer):
+    make_topic(broker.address, "t")
+    with BatchProducer(broker.address, key_serializer=serializer) as producer:
+        for key in [{"é": [1e22, None]}, Holder("é"), Model(item=1), {UUID(int=1): 2}, None] * 2:
+            producer.send("t", b"", key=key)
+    assert [record.key for record in stored(broker)] == [
+        b'{"\\u00e9": [1e+22, null]}',
+        b'{"item": "\\u00e9"}',
+        b'{"item": 1.0}',
+        b'{"00000000-0000-0000-0000-000000000001": 2}',
+        None,
+    ] * 2
+
+
+def test_what_only_the_json_module_reads_is_still_read(broker):
+    make_topic(broker.address, "t")
+    valid = [b"1", b"NaN", b"1e999", b"\xef\xbb\xbf{}", '"é"'.encode("utf-16"), b'"\\ud800"']
+    with BatchProducer(broker.address) as producer:
+        for data in (*valid, b"{", b"", None):
+            producer.send("t", data)
+    records = stored(broker, value_deserializer="json", deserialization_errors="skip")
+    assert repr([record.value for record in records]) == repr([*map(json.loads, valid), None])
+
+
+def test_application_code_runs_once_for_each_record(broker):
+    written = []
+    read = []
+
+    class Sent(pydantic.BaseModel):
+        item: Any
+
+        @pydantic.field_serializer("item")
+        def note(self, item):
+            written.append(item)
+            return item
+
+    @dataclass
+    class Received:
+        item: int
+
+        def __post_init__(self):
+            read.append(self.item)
+
+    make_topic(broker.address, "t")
+    with BatchProducer(broker.address, value_serializer="json") as producer:
+        for item in (1, 2, "x" * 100_000, 3):
+            producer.send("t", Sent(item=item))
+    stored(broker, value_type=Received, deserialization_errors="skip")
+    assert (len(written), read) == (4, [1, 2, 3])
+
+
+@pytest.mark.parametrize("cls", [dict, Holder, Struct, Model])
+def test_nan_is_refused_in_every_value_unless_it_stands_for_null(cls):
+    refusing = JsonSerializer()
+    lenient = JsonSerializer(nan_as_null=True)
+    for _ in range(2):
+        assert refusing(cls(item=None)) == lenient(cls(item=math.nan)) == b'{"item":null}'
+        with pytest.raises(ValueError, match=r"nan - at `\$\.item`.*nan_as_null"):
+            refusing(cls(item=math.nan))
+        with pytest.raises(ValueError, match="represent inf"):
+            lenient(cls(item=math.inf))
+
+
+def test_a_deep_value_is_sent_and_a_circular_one_is_refused():
+    deep = "[" * 600 + "]" * 600
+    assert JsonSerializer()(json.loads(deep)) == deep.encode()
+    loop = []
+    loop.append(loop)
+    with pytest.raises(RecursionError):
+        JsonSerializer()(loop)
+
+
+def test_numpy_and_pandas_values():
+    import numpy as np  # slow to import
+    import pandas as pd
+
+    missing = (pd.NA, pd.NaT, np.datetime64("NaT", "s"), np.float64("nan"), np.ma.masked)
+    cases = [
+        *((one, None) for one in missing),
+        (np.uint64(2**64 - 1), 2**64 - 1),
+        (np.float32(0.5), 0.5),
+        (np.True_, True),
+        (np.str_("a"), "a"),
+        ({np.int64(1): 2}, {"1": 2}),
+        (np.array([[1, np.nan], [2, 3]]), [[1.0, None], [2.0, 3.0]]),
+        (np.array(["2026-01-31T08:00"], "datetime64[ns]"), ["2026-01-31T08:00:00"]),
+        (np.datetime64("2026-01-31"), "2026-01-31"),
+        (np.datetime64(1, "ns"), "1970-01-01T00:00:00.000000001"),
+        (pd.Timestamp("2026-01-31 08:00", tz="Europe/Berlin"), "2026-01-31T08:00:00+01:00"),
+        (pd.Timestamp(1, tz="UTC"), "1970-01-01T00:00:00.000000001Z"),
+        (pd.Timedelta(minutes=2), "PT120S"),
+        (pd.Timedelta(-1), "-PT0.000000001S"),
+        (pd.Period("2026Q1"), "2026Q1"),
+    ]
+    for serializer in (JsonSerializer(), JsonSerializer(check_every_value=True)):
+        for value, expected in cases:
+            for cls in (dict, Holder):
+                assert repr(json.loads(serializer(cls(item=value)))["item"]) == repr(expected)
+    for value in (np.complex64(1), np.float32("inf"), np.timedelta64(1, "M"), pd.DataFrame()):
+        with pytest.raises((TypeError, ValueError), match="JSON"):
+            JsonSerializer()([value])
