@@ -1,0 +1,294 @@
+"""Convert Arrow rows to JSON, and Arrow columns to keys and timestamps. Needs the extra `arrow`.
+
+Each column is converted as a whole. No value passes through a Python type that would round it, as
+`datetime` does with nanoseconds. docs/guides/ingest.md lists the JSON form of each type.
+"""
+
+import functools
+import math
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from decimal import Decimal
+from itertools import islice
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+from ringlog._extras import install_command
+from ringlog.client.errors import InvalidArgument, RinglogError
+
+try:
+    import pyarrow as pa
+    import pyarrow.compute as pc
+except ModuleNotFoundError as error:
+    raise ModuleNotFoundError(
+        f"tables need pyarrow; run: {install_command('arrow')}", name=error.name
+    ) from error
+
+_FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
+_NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
+_TEXT = (pa.string(), pa.large_string(), pa.string_view())
+_BINARY = (pa.binary(), pa.large_binary(), pa.binary_view())
+_LISTS = (
+    pa.ListType,
+    pa.LargeListType,
+    pa.FixedSizeListType,
+    pa.ListViewType,
+    pa.LargeListViewType,
+)
+
+_encode = msgspec.json.Encoder().encode
+
+
+def json_rows(batch: pa.RecordBatch) -> list[bytes]:
+    """Return each row as a JSON object.
+
+    Raises:
+        InvalidArgument: A column has no JSON form, or two have the same name.
+    """
+    names = tuple(batch.schema.names)
+    columns = []
+    for name, array in zip(names, batch.columns, strict=True):
+        with _converting(f"column {name!r} to JSON", hint="cast the column, or leave it out"):
+            columns.append(_values(array))
+    return list(map(_encode, _objects(names, columns, batch.num_rows)))
+
+
+def key_bytes(array: pa.Array) -> list[bytes | None]:
+    """Return a column as keys: binary as it is, and anything else as its JSON without quotes."""
+    with _converting("the key column", hint="cast it to a string"):
+        array = _decoded(array)
+        if pa.types.is_integer(array.type):
+            array = array.cast(pa.string())
+        if array.type in _TEXT:
+            return _as_list(array.cast(pa.large_binary()))
+        return list(map(_key, _values(array)))
+
+
+def timestamps_ms(array: pa.Array) -> list[int | None]:
+    """Return a column of times, dates or integers as Unix milliseconds. No time zone means UTC."""
+    hint = "it must hold times, dates, Unix milliseconds, or ISO 8601 text with a time zone"
+    with _converting("the timestamp column", hint=hint):
+        array = _decoded(array)
+        if array.type in _TEXT:
+            array = array.cast(pa.string()).cast(pa.timestamp("ns", "UTC"))
+        if pa.types.is_timestamp(array.type) or pa.types.is_date(array.type):
+            in_ms = pc.CastOptions(pa.timestamp("ms", "UTC"), allow_time_truncate=True)
+            array = pc.cast(array, options=in_ms)
+        elif not (pa.types.is_integer(array.type) or pa.types.is_null(array.type)):
+            raise ValueError(f"its type is {array.type}")
+        return _as_list(array.cast(pa.int64()))
+
+
+@contextmanager
+def _converting(what: str, *, hint: str) -> Iterator[None]:
+    try:
+        yield
+    except (pa.ArrowException, ValueError) as error:
+        cause = error.cause if isinstance(error, RinglogError) else error
+        raise InvalidArgument(f"cannot convert {what}: {cause}", hint=hint) from error
+
+
+def _key(value: object) -> bytes | None:
+    if value is None or isinstance(value, bytes):
+        return value
+    return value.encode() if isinstance(value, str) else _encode(value)
+
+
+def _as_list(array: pa.Array) -> list[Any]:
+    values: list[Any] = array.to_pylist()
+    return values
+
+
+def _each(convert: Callable[[Any], object], array: pa.Array) -> list[Any]:
+    return [None if value is None else convert(value) for value in _as_list(array)]
+
+
+def _decoded(array: pa.Array) -> pa.Array:
+    """Undo a dictionary or run-end encoding."""
+    if pa.types.is_run_end_encoded(array.type):
+        return pc.run_end_decode(array)
+    if not pa.types.is_dictionary(array.type):
+        return array
+    values = array.dictionary
+    if pa.types.is_string_view(values.type):  # from Polars; `take` does not support it
+        values = values.cast(pa.large_string())
+    return values.take(array.indices)
+
+
+def _values(array: pa.Array) -> list[Any]:
+    """Return a column as objects that msgspec encodes without loss."""
+    array = _decoded(array)
+    for has_kind, convert in _CONVERSIONS:
+        if has_kind(array.type):
+            return convert(array)
+    raise ValueError(f"the type {array.type} is not supported")
+
+
+# -- Numbers --
+
+
+def _floats(array: pa.Array) -> list[Any]:
+    array = array.cast(pa.float64())
+    if pc.all(pc.is_finite(array)).as_py():
+        return _as_list(array)
+    # JSON has no such numbers, and msgspec would write null.
+    return _each(lambda value: value if math.isfinite(value) else _NOT_FINITE[str(value)], array)
+
+
+def _decimals(array: pa.Array) -> list[Any]:
+    texts = array.cast(pa.string())
+    if pc.any(pc.match_substring(texts, "E")).as_py():
+        return _each(lambda text: f"{Decimal(text):f}", texts)
+    return _as_list(texts)
+
+
+# -- Times --
+
+
+def _iso_texts(array: pa.Array) -> pa.Array:
+    """Format dates, times of day, or timestamps without a time zone."""
+    texts = array.cast(pa.string())
+    if pc.any(pc.starts_with(texts, "<")).as_py():  # Arrow writes "<value out of range: ...>"
+        raise ValueError("a date or time is infinite or out of range")
+    if digits := _FRACTION_DIGITS[getattr(array.type, "unit", "s")]:
+        texts = pc.replace_substring(texts, "." + "0" * digits, "")
+    return pc.replace_substring(texts, " ", "T", max_replacements=1)
+
+
+def _dates_or_times(array: pa.Array) -> list[Any]:
+    return _as_list(_iso_texts(array))
+
+
+def _timestamps(array: pa.Array) -> list[Any]:
+    if array.type.tz is None:
+        return _as_list(_iso_texts(array))
+    utc = array.view(pa.timestamp(array.type.unit))
+    if array.type.tz in {"UTC", "Etc/UTC"}:
+        return _as_list(pc.binary_join_element_wise(_iso_texts(utc), "Z", ""))
+    # An offset in RFC 3339 has no seconds, but many zones' had them a century ago. The local time
+    # is computed from the offset that is written, so that the instant stays exact.
+    minutes = pc.divide(pc.seconds_between(utc, pc.local_timestamp(array)), 60)
+    local = pc.add_checked(utc, pc.multiply(minutes, 60).cast(pa.duration("s")))
+    distinct = minutes.dictionary_encode()
+    offsets = pa.array(_each(_offset, distinct.dictionary), pa.string()).take(distinct.indices)
+    return _as_list(pc.binary_join_element_wise(_iso_texts(local), offsets, ""))
+
+
+def _offset(total_minutes: int) -> str:
+    if total_minutes == 0:
+        return "Z"
+    hours, minutes = divmod(abs(total_minutes), 60)
+    return f"{'-' if total_minutes < 0 else '+'}{hours:02}:{minutes:02}"
+
+
+def _seconds(ticks: int, unit: str) -> str:
+    digits = _FRACTION_DIGITS[unit]
+    whole, fraction = divmod(abs(ticks), 10**digits)
+    text = f"{whole}.{fraction:0{digits}}".rstrip("0") if fraction else str(whole)
+    return f"-{text}" if ticks < 0 else text
+
+
+def _durations(array: pa.Array) -> list[Any]:
+    unit = array.type.unit
+
+    def text(ticks: int) -> str:
+        return f"{'-' if ticks < 0 else ''}PT{_seconds(abs(ticks), unit)}S"
+
+    return _each(text, array.view(pa.int64()))
+
+
+def _intervals(array: pa.Array) -> list[Any]:
+    def text(interval: tuple[int, int, int]) -> str:
+        months, days, nanoseconds = interval
+        prefix = f"P{months}M" if months else "P"
+        return f"{prefix}{days}DT{_seconds(nanoseconds, 'ns')}S"
+
+    return _each(text, array)
+
+
+# -- Nested and extension types --
+
+
+def _objects(names: tuple[str, ...], columns: Sequence[list[Any]], count: int) -> Iterator[object]:
+    return map(_object_maker(names), *columns) if names else ({} for _ in range(count))
+
+
+@functools.lru_cache(maxsize=256)
+def _object_maker(names: tuple[str, ...]) -> Callable[..., object]:
+    """Return a struct class if possible, since structs are built and encoded faster than dicts."""
+    for name, count in Counter(names).items():
+        if count > 1:
+            raise InvalidArgument(
+                f"{count} columns or fields are named {name!r}", hint="rename one"
+            )
+    fields = {f"field_{number}": name for number, name in enumerate(names)}
+    try:
+        return msgspec.defstruct("Row", list(fields), rename=fields, gc=False)
+    except ValueError:  # a name needs escapes in JSON
+        return lambda *values: dict(zip(names, values, strict=True))
+
+
+def _structs(array: pa.Array) -> list[Any]:
+    names = tuple(field.name for field in array.type)
+    objects = _objects(names, [_values(child) for child in array.flatten()], len(array))
+    validity = _as_list(array.is_valid())
+    return [one if is_valid else None for one, is_valid in zip(objects, validity, strict=True)]
+
+
+def _lists(array: pa.Array) -> list[Any]:
+    items = iter(_values(array.flatten()))
+    return _each(lambda length: list(islice(items, length)), pc.list_value_length(array))
+
+
+def _maps(array: pa.Array) -> list[Any]:
+    entry = pa.struct([array.type.key_field, array.type.item_field])
+    lists = array.cast(pa.list_(entry))
+    keys, items = lists.flatten().flatten()
+    entries = zip(map(_member_name, _values(keys)), _values(items), strict=True)
+
+    def next_object(length: int) -> dict[str | bytes, object]:
+        members = dict(islice(entries, length))
+        if len(members) < length:
+            raise ValueError("a map has the same key twice")
+        return members
+
+    return _each(next_object, pc.list_value_length(lists))
+
+
+def _member_name(key: object) -> str | bytes:
+    return key if isinstance(key, str | bytes) else _encode(key).decode()
+
+
+def _extensions(array: pa.Array) -> list[Any]:
+    match array.type.extension_name:
+        case "arrow.uuid":
+            return _each(lambda data: str(UUID(bytes=data)), array.storage)
+        case "arrow.bool8":
+            return _each(bool, array.storage)
+        case "arrow.json" | "arrow.fixed_shape_tensor":
+            return _values(array.storage)
+        case name:  # what it stores, such as the number of a pandas period, would mislead
+            raise ValueError(f"the extension type {name} is not supported")
+
+
+_CONVERSIONS: list[tuple[Callable[[pa.DataType], bool], Callable[[pa.Array], list[Any]]]] = [
+    (lambda kind: isinstance(kind, pa.BaseExtensionType), _extensions),
+    (pa.types.is_integer, _as_list),
+    (pa.types.is_boolean, _as_list),
+    (pa.types.is_null, _as_list),
+    (pa.types.is_fixed_size_binary, _as_list),
+    (lambda kind: kind in _TEXT or kind in _BINARY, _as_list),
+    (pa.types.is_floating, _floats),
+    (pa.types.is_decimal, _decimals),
+    (pa.types.is_timestamp, _timestamps),
+    (pa.types.is_date, _dates_or_times),
+    (pa.types.is_time, _dates_or_times),
+    (pa.types.is_duration, _durations),
+    (pa.types.is_interval, _intervals),
+    (pa.types.is_struct, _structs),
+    (pa.types.is_map, _maps),  # before lists, of which it is a subclass
+    (lambda kind: isinstance(kind, _LISTS), _lists),
+]
