@@ -17,7 +17,6 @@ The logic is in `client.consumer.core`, which `Consumer` shares. This module add
 """
 
 import asyncio
-import os
 import re
 import sys
 import types
@@ -55,9 +54,11 @@ from ringlog.client.network.operations import Operation
 from ringlog.client.producer.topic_lookup import FRESH_MS
 from ringlog.client.protocol.messages import EARLIEST, LATEST
 from ringlog.client.record import Record, V_co
+from ringlog.client.runtime import forks
 from ringlog.client.runtime.arguments import check_timeout
 from ringlog.client.runtime.config import check_function, check_number
 from ringlog.client.runtime.credentials import CredentialsSource
+from ringlog.client.runtime.forks import FORK_MARK
 from ringlog.storage.types import TopicPartition
 
 T = TypeVar("T")
@@ -114,7 +115,7 @@ def _after_fork_in_child() -> None:
 
 
 # This runs after the fork hook of `client.aio.io_loop`, which marks the client as forked.
-os.register_at_fork(after_in_child=_after_fork_in_child)
+forks.in_child(_after_fork_in_child)
 
 
 class AsyncConsumer(ConsumerCore, Generic[V_co]):
@@ -365,6 +366,8 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
             if clock_s() >= next_yield_s:
                 next_yield_s = await self._client.yield_to_loop()
                 continue
+            if not FORK_MARK[0]:
+                forks.notice()
             try:
                 record = pop()
             except IndexError:
@@ -388,6 +391,8 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
                 continue
             if core.has_events:
                 await self._run(self._poller.report())
+            if not FORK_MARK[0]:
+                forks.notice()
             try:
                 record = pop()
             except IndexError:

@@ -26,7 +26,6 @@ belongs to the loop that first uses it::
 
 import asyncio
 import logging
-import os
 import random
 import socket
 import sys
@@ -71,7 +70,9 @@ from ringlog.client.network.probe import (
 from ringlog.client.network.requests import Request, Response, Route
 from ringlog.client.network.zmq_transport import Transport, TransportFactory
 from ringlog.client.protocol.messages import Message
+from ringlog.client.runtime import forks
 from ringlog.client.runtime.config import ClientConfig, split_address
+from ringlog.client.runtime.forks import FORK_MARK
 from ringlog.client.runtime.interpreter import check_not_finalizing
 from ringlog.storage.types import Buffer
 
@@ -141,7 +142,7 @@ def _after_fork_in_child() -> None:
         client.on_forked()
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+forks.in_child(_after_fork_in_child)
 
 
 class AsyncClient(Engine):
@@ -149,8 +150,7 @@ class AsyncClient(Engine):
 
     def __init__(self, config: ClientConfig, rng: random.Random | None = None) -> None:
         super().__init__(config, rng)
-        self.forked = False
-        """True in a forked child, if the parent had already started this client."""
+        self._forked = False
         self.pending_records: Callable[[], int] = int
         """Returns the number of undelivered records. Set by a producer."""
         self.pending_work: Sized = ()
@@ -175,6 +175,13 @@ class AsyncClient(Engine):
         self._calls: set[asyncio.Future[Response]] = set()
         self._call_slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
         _clients.add(self)
+
+    @property
+    def forked(self) -> bool:
+        """True in a forked child if the parent had started this client."""
+        if not FORK_MARK[0]:
+            forks.notice()
+        return self._forked
 
     @property
     def loop(self) -> asyncio.AbstractEventLoop | None:
@@ -335,7 +342,7 @@ class AsyncClient(Engine):
 
     def on_forked(self) -> None:
         """Disable the client in a forked child, unless the parent had not started it yet."""
-        self.forked = self._loop is not None
+        self._forked = self._loop is not None
 
     def _start(self) -> None:
         if self._failure is not None and not self.forked:

@@ -15,7 +15,6 @@ Batching and sending are in `client.producer`, which `BatchProducer` shares.
 
 import asyncio
 import contextlib
-import os
 import sys
 import types
 import weakref
@@ -57,8 +56,10 @@ from ringlog.client.producer.serializers import HeadersLike, Serializer
 from ringlog.client.producer.transaction import OPEN, TransactionCore, refuse_plain_sends
 from ringlog.client.producer.transactional_id import TransactionalId
 from ringlog.client.protocol.scheduled import SUFFIX
+from ringlog.client.runtime import forks
 from ringlog.client.runtime.arguments import check_timeout, existing_topic, optional_timeout
 from ringlog.client.runtime.credentials import CredentialsSource
+from ringlog.client.runtime.forks import FORK_MARK
 from ringlog.client.runtime.no_copy import NotCopyable
 
 BATCHES_A_TURN = 3
@@ -240,6 +241,8 @@ class AsyncBatchProducer(NotCopyable):
 
         If the call raises or is cancelled, the record was not queued.
         """
+        if not FORK_MARK[0]:
+            forks.notice()
         # The arguments are not keyword-only, which would add 40 ns (one sixth) to every call.
         if (
             key is None
@@ -485,10 +488,12 @@ class AsyncBatchProducer(NotCopyable):
         and succeed once it has space. Everything else that is being retried is `waiting`, including
         a broker that is down, so also alert on the age of `since_ms`.
         """
+        forks.notice()
         return self._send_path.state.health()
 
     def metrics(self) -> ProducerMetrics:
         """Return the producer's totals and the use of its buffer. This method never blocks."""
+        forks.notice()
         return self._agent.metrics()
 
     # -- flushing and closing -----------------------------------------------------------------
@@ -546,6 +551,7 @@ class AsyncBatchProducer(NotCopyable):
                 fails with its own error, which is DeliveryUnknown if the record may be stored.
             DeliveryFailed: As for `flush`. The producer is closed nevertheless.
         """
+        forks.notice()
         raised = self._agent.failures.raised
         await self._close(optional_timeout(timeout))
         if not (self._client.forked):
@@ -649,4 +655,4 @@ def _after_fork_in_child() -> None:
 
 
 # This runs after the fork hook of `client.aio.io_loop`, which marks the client as forked.
-os.register_at_fork(after_in_child=_after_fork_in_child)
+forks.in_child(_after_fork_in_child)

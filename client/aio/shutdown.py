@@ -36,6 +36,7 @@ from ringlog.client.aio.waiting import (
 )
 from ringlog.client.errors import RinglogError
 from ringlog.client.network import shutdown
+from ringlog.client.runtime import forks
 
 log = shutdown.log
 
@@ -176,7 +177,7 @@ _hooks: "weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, LoopShutdownHook]"
     weakref.WeakKeyDictionary()
 )
 # The parent's loops do not run in a forked child.
-os.register_at_fork(after_in_child=_hooks.clear)
+forks.in_child(_hooks.clear)
 
 
 def _install_hook(loop: asyncio.AbstractEventLoop) -> _LoopSentinel:

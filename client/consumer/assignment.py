@@ -39,7 +39,8 @@ class Assignment:
         """`awaits` says whether the results of application callbacks are awaited."""
         self._client, self._agent, self._fetcher = parts.client, parts.agent, parts.fetcher
         self._group, self._check_open, self._config = parts.group, parts.check_open, parts.config
-        self._poller, self._prefetched, self._rng = parts.poller, parts.prefetched, parts.rng
+        self._poller = parts.poller
+        self._prefetched = parts.prefetched
         self._lookups, self._positions, self._awaits = lookups, positions, awaits
         self._on_revoke: Callback | None = None
 
@@ -59,7 +60,6 @@ class Assignment:
         if (group := self._group) is None:
             yield from self._assign(found, names, on_assign, on_revoke, pattern)
             return
-        self._rng.seed()  # a C server may fork without Python's hooks, and ids must be unique
         if not (names or pattern) and group.core.member.is_gone:
             raise InvalidRequest("a join request must list the topics to subscribe to")
         uuids, known = self._lookups.topic_uuids, self._lookups.known_topics

@@ -42,6 +42,7 @@ from ringlog.client.network.engine import Driver, forked_error, monotonic_ms
 from ringlog.client.network.operations import Operation, StateCondition, WaitUntil
 from ringlog.client.protocol.groups import NACK, REJECT
 from ringlog.client.record import Record
+from ringlog.client.runtime import forks
 from ringlog.client.runtime.arguments import (
     check_record,
     check_timeout,
@@ -49,6 +50,7 @@ from ringlog.client.runtime.arguments import (
     partition_numbers,
 )
 from ringlog.client.runtime.config import check_functions, check_number, check_text
+from ringlog.client.runtime.forks import FORK_MARK
 from ringlog.client.runtime.no_copy import NotCopyable
 from ringlog.storage.types import TopicPartition
 
@@ -115,15 +117,18 @@ class ConsumerCore(NotCopyable, InFlightOwner):
         group, a pause stays in effect across rebalances. In `shared` mode, the records of paused
         partitions go to other members.
         """
+        forks.notice()
         self._assignment.pause(partitions)
 
     def resume(self, *partitions: TopicPartition) -> None:
         """Resume delivery from `partitions` (default: all) after `pause`."""
+        forks.notice()
         self._assignment.resume(partitions)
 
     @property
     def paused(self) -> set[TopicPartition]:
         """The partitions that are currently paused."""
+        forks.notice()
         return self._assignment.paused
 
     # -- Reading -----------------------------------------------------------------------------
@@ -297,6 +302,8 @@ class ConsumerCore(NotCopyable, InFlightOwner):
         Returns:
             False if the record was already acknowledged or no longer belongs to this consumer.
         """
+        if not FORK_MARK[0]:
+            forks.notice()
         in_flight = self._in_flight
         block = in_flight.last
         try:
@@ -422,6 +429,7 @@ class ConsumerCore(NotCopyable, InFlightOwner):
         - Of several seeks with no record delivered between them, only the last counts.
         - In `shared` mode, seeking raises InvalidArgument.
         """
+        forks.notice()
         if offset is None and not isinstance(topic, str):
             partition, offset = None, partition
         where = named_partition(topic, partition)
@@ -496,6 +504,8 @@ class ConsumerCore(NotCopyable, InFlightOwner):
 
     @property
     def _changed(self) -> StateCondition:
+        if not FORK_MARK[0]:
+            forks.notice()
         return self._agent.changed
 
 

@@ -41,7 +41,7 @@ class ConsumerParts:
         self.client, self.config, self.check_open = client, config, check_open
         io_config = client.config
         # Used only for jitter and member ids, so it need not be cryptographically secure.
-        rng = self.rng = new_rng()
+        rng = new_rng()
         self.fetcher = config.fetcher(io_config, rng)
         self.fetchers = [self.fetcher]
         self.agent = FetchAgent(

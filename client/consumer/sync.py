@@ -8,7 +8,6 @@
   updated. Its acknowledgements are then deferred, and calls that would wait are rejected.
 """
 
-import os
 import re
 import sys
 import threading
@@ -39,9 +38,11 @@ from ringlog.client.network import operations, shutdown
 from ringlog.client.network.io_thread import Client, monotonic_ms
 from ringlog.client.protocol.messages import EARLIEST, LATEST
 from ringlog.client.record import Record, V_co
+from ringlog.client.runtime import forks
 from ringlog.client.runtime.arguments import check_timeout
 from ringlog.client.runtime.config import check_function, check_number
 from ringlog.client.runtime.credentials import CredentialsSource
+from ringlog.client.runtime.forks import FORK_MARK
 from ringlog.client.runtime.green import let_others_run
 from ringlog.client.runtime.signal_safe import Monitor, ReentryGuard
 from ringlog.storage.types import TopicPartition
@@ -56,7 +57,7 @@ def _after_fork_in_child() -> None:
 
 
 # This runs after the fork hook of `client.network.io_thread`, which marks the client as forked.
-os.register_at_fork(after_in_child=_after_fork_in_child)
+forks.in_child(_after_fork_in_child)
 
 
 class Consumer(ConsumerCore, Generic[V_co]):
@@ -254,6 +255,8 @@ class Consumer(ConsumerCore, Generic[V_co]):
     def _iterate(self) -> Iterator[Record[V_co]]:
         pop = self._prefetched.pop
         while not self._closed:
+            if not FORK_MARK[0]:
+                forks.notice()
             try:
                 record = pop()
             except IndexError:
@@ -273,6 +276,8 @@ class Consumer(ConsumerCore, Generic[V_co]):
         while not self._closed:
             if core.has_events:
                 self._run(self._poller.report())
+            if not FORK_MARK[0]:
+                forks.notice()
             try:
                 record = pop()
             except IndexError:

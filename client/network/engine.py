@@ -14,7 +14,6 @@ wait for I/O and resolve host names.
 """
 
 import logging
-import os
 import random
 import time
 import weakref
@@ -43,6 +42,7 @@ from ringlog.client.network.zmq_transport import (
     TransportFactory,
 )
 from ringlog.client.protocol.messages import Message
+from ringlog.client.runtime import forks
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.client.runtime.interpreter import check_runtime
 from ringlog.storage.types import Buffer
@@ -148,7 +148,7 @@ def _after_fork_in_child() -> None:
         rng.seed()
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+forks.in_child(_after_fork_in_child)
 
 
 class Engine:
@@ -161,6 +161,7 @@ class Engine:
 
     def __init__(self, config: ClientConfig, rng: random.Random | None = None) -> None:
         """Create an unconnected engine. `rng` is used for jitter and for choosing brokers."""
+        forks.notice()  # or the hooks would later take this client for the parent's
         check_runtime(supports_gevent=self._supports_gevent)
         self.config = config
         self._rng = rng or new_rng()

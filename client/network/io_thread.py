@@ -15,7 +15,6 @@
 
 import contextlib
 import logging
-import os
 import queue
 import random
 import socket
@@ -50,8 +49,9 @@ from ringlog.client.network.probe import ProbeState, connect_failure_reason, pro
 from ringlog.client.network.requests import Request, Response, Route
 from ringlog.client.network.zmq_transport import Transport
 from ringlog.client.protocol.messages import ApiKey, Message
-from ringlog.client.runtime import signal_safe
+from ringlog.client.runtime import forks, signal_safe
 from ringlog.client.runtime.config import ClientConfig
+from ringlog.client.runtime.forks import FORK_MARK
 from ringlog.client.runtime.future import Completion
 from ringlog.client.runtime.interpreter import check_not_finalizing, check_runtime
 from ringlog.client.runtime.io_log import enter_io_thread
@@ -74,7 +74,7 @@ def _after_fork_in_child() -> None:
         client.on_forked()
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+forks.in_child(_after_fork_in_child)
 
 
 class Client(Engine):
@@ -86,13 +86,19 @@ class Client(Engine):
         super().__init__(config, rng)
         self._asleep = False
         self._stopping = False
-        self.forked = False
-        """True in a forked child if the parent had started this client."""
+        self._forked = False
         self._drain_lock = signal_safe.RLock()
         """Serializes `_drain_inbox`. Reentrant, because callbacks run under it and may post."""
         self._thread: threading.Thread | None = None
         self._joining = ReentryGuard()
         _clients.add(self)
+
+    @property
+    def forked(self) -> bool:
+        """True in a forked child if the parent had started this client."""
+        if not FORK_MARK[0]:
+            forks.notice()
+        return self._forked
 
     # -- Called from any thread -------------------------------------------------------------
 
@@ -191,7 +197,8 @@ class Client(Engine):
     @property
     def is_io_thread(self) -> bool:
         """True if the caller is running on the I/O thread, for example in a callback."""
-        return threading.current_thread() is self._thread
+        # After a fork from C, `threading` can take a new thread for one of the parent's.
+        return threading.current_thread() is self._thread and not self.forked
 
     def check_not_io_thread(self, what: str) -> None:
         """Raise InvalidArgument on the I/O thread, where blocking would deadlock."""
@@ -223,7 +230,7 @@ class Client(Engine):
 
     def on_forked(self) -> None:
         """Disable this client in a forked child, unless the parent never started it."""
-        self.forked = self._thread is not None
+        self._forked = self._thread is not None
 
     def _start(self) -> None:
         """Start the I/O thread if needed, or raise the error that prevents using the client.

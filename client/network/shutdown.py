@@ -17,7 +17,6 @@ import atexit
 import contextlib
 import contextvars
 import functools
-import os
 import sys
 import threading
 import traceback
@@ -30,7 +29,7 @@ from typing import Protocol, TypeVar
 from ringlog.client.errors import DeliveryFailed, RinglogError
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.operations import is_interruption
-from ringlog.client.runtime import io_log
+from ringlog.client.runtime import forks, io_log
 
 log = io_log.log
 """Importing `io_log` first makes its exit hook run after ours, as `atexit` runs hooks in reverse.
@@ -195,6 +194,7 @@ def current_exception(*, of_main: bool = True) -> BaseException | None:
 def close_all() -> None:
     """Close all open consumers and then all open producers. Runs at exit."""
     global _ended_by  # noqa: PLW0603 set once, at exit
+    forks.notice()
     _ended_by = getattr(sys, "last_value", None)
     try:
         _close_within(drain_s(), list(buffers))
@@ -286,4 +286,4 @@ def _register_finalizer(util: types.ModuleType) -> None:
 
 atexit.register(close_all)
 _begin_process()
-os.register_at_fork(after_in_child=_begin_process)
+forks.in_child(_begin_process)

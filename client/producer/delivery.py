@@ -20,6 +20,7 @@ from ringlog.client.errors import DeadlineExceeded, RinglogError, own_copy
 from ringlog.client.network.engine import forked_error, monotonic_ms
 from ringlog.client.producer.batch import NO_OFFSET, Batch
 from ringlog.client.producer.callback_watch import callback_timeout_error
+from ringlog.client.runtime import forks
 from ringlog.client.runtime.arguments import optional_timeout
 from ringlog.client.runtime.config import check_callback_result, check_function
 
@@ -77,6 +78,7 @@ def call_at_end(batch: Batch, callback: Callable[[], object]) -> None:
     Raises:
         ClientForked: The batch belongs to the parent process and will never complete here.
     """
+    forks.notice()
     if (owner := batch.owner) is not None and owner.forked:
         raise forked_error()
     batch.add_callback(callback)
@@ -88,6 +90,7 @@ def _wait(batch: Batch, timeout: float | None) -> None:
         if not batch.wait(timeout):
             raise not_ended(timeout)
         return
+    forks.notice()
     began_ms = monotonic_ms()
     owner.send_now(batch, timeout)
     if batch.done:

@@ -12,7 +12,6 @@ the I/O thread sends and retries the batches.
   of all earlier records have run.
 """
 
-import os
 import sys
 import threading
 import types
@@ -56,10 +55,11 @@ from ringlog.client.producer.transaction import OPEN, TransactionCore, refuse_pl
 from ringlog.client.producer.transactional_id import TransactionalId
 from ringlog.client.protocol.messages import ACKS_ALL
 from ringlog.client.protocol.scheduled import SUFFIX
-from ringlog.client.runtime import signal_safe
+from ringlog.client.runtime import forks, signal_safe
 from ringlog.client.runtime.arguments import check_timeout, existing_topic, optional_timeout
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.client.runtime.credentials import CredentialsSource
+from ringlog.client.runtime.forks import FORK_MARK
 from ringlog.client.runtime.future import Completion
 from ringlog.client.runtime.no_copy import NotCopyable
 
@@ -182,6 +182,7 @@ class BatchProducer(NotCopyable):
         error: BaseException | None,
         traceback: types.TracebackType | None,
     ) -> None:
+        forks.notice()
         with shutdown.leaving_block(error, self) as timeout:
             if shutdown.is_cancellation(error) and not self._client.forked:
                 try:
@@ -227,6 +228,8 @@ class BatchProducer(NotCopyable):
             RecordTooLarge, InvalidArgument, SerializationFailed: The record is invalid.
             ClientClosed: The producer is closed.
         """
+        if not FORK_MARK[0]:
+            forks.notice()
         # Keyword-only arguments would add 40 ns to every call, a sixth of its cost.
         if (
             key is None
@@ -294,6 +297,8 @@ class BatchProducer(NotCopyable):
             DeliveryUnknown: The time ran out, and the record may be stored, now or later.
             RinglogError: Any other error means that the record was not stored.
         """
+        if not FORK_MARK[0]:
+            forks.notice()
         self._client.check_not_io_thread("send_and_wait()")
         until_ms = monotonic_ms() + check_timeout(timeout) * 1000
         record = self._send_path.record_of(topic, value, key, headers)
@@ -368,6 +373,7 @@ class BatchProducer(NotCopyable):
         Raises:
             RinglogError: As for `send`.
         """
+        forks.notice()
         scheduling, send_path = self._scheduling, self._send_path
         draft = scheduling.draft(
             send_path.record_of(topic, value, key, headers), delay_ms, deliver_at, id
@@ -402,6 +408,7 @@ class BatchProducer(NotCopyable):
         Raises:
             RinglogError: As for `send_and_wait`.
         """
+        forks.notice()
         self._client.check_not_io_thread("schedule_and_wait()")
         until_ms = monotonic_ms() + check_timeout(timeout) * 1000
         scheduling = self._scheduling
@@ -434,6 +441,7 @@ class BatchProducer(NotCopyable):
 
         An id that is not pending is ignored.
         """
+        forks.notice()
         record = cancellation(id)
         self._prepare(topic)
         return self._add_to_companion(topic, record)
@@ -489,10 +497,12 @@ class BatchProducer(NotCopyable):
         retried and succeed once space is free. Any other error that is being retried gives
         `waiting`, even an unreachable broker, so also alert when `since_ms` is old.
         """
+        forks.notice()
         return self._send_path.state.health()
 
     def metrics(self) -> ProducerMetrics:
         """Return the producer's totals and the use of its buffer. This method never blocks."""
+        forks.notice()
         return self._agent.metrics()
 
     # -- Flushing and closing --
@@ -511,6 +521,7 @@ class BatchProducer(NotCopyable):
             DeadlineExceeded: Deliveries or callbacks are still pending. The message says how many.
             DeliveryFailed: With `raise_on_failure`, deliveries failed since the last such error.
         """
+        forks.notice()
         raised = self._agent.failures.raised
         self._flush(timeout)
         if not self._closed:  # otherwise `close` raises, after it has released the resources
@@ -563,6 +574,7 @@ class BatchProducer(NotCopyable):
                 they return.
             DeliveryFailed: As for `flush`. The producer is closed nevertheless.
         """
+        forks.notice()
         raised = self._agent.failures.raised
         self._close(optional_timeout(timeout))
         if not (self._client.forked or self._client.is_io_thread):
@@ -744,4 +756,4 @@ def _after_fork_in_child() -> None:
             producer.on_forked()
 
 
-os.register_at_fork(after_in_child=_after_fork_in_child)
+forks.in_child(_after_fork_in_child)

@@ -12,11 +12,11 @@ import atexit
 import contextlib
 import contextvars
 import logging
-import os
 import queue
 import sys
 import threading
 
+from ringlog.client.runtime import forks
 from ringlog.client.runtime.green import is_green
 
 MAX_LINES = 1_000
@@ -110,5 +110,5 @@ def _after_fork_in_child() -> None:
 
 
 log.addFilter(_queue_if_io_thread)
-os.register_at_fork(after_in_child=_after_fork_in_child)
+forks.in_child(_after_fork_in_child)
 atexit.register(flush)

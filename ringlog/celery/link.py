@@ -25,6 +25,7 @@ from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import ANY_BROKER
 from ringlog.client.network.shared_io import SharedIo
 from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse
+from ringlog.client.runtime import forks
 
 CLIENT_ID = "ringlog-kombu"
 REQUEST_TIMEOUT_MS = 5_000
@@ -88,6 +89,7 @@ class Link:
 
     def store(self, topic: str, value: bytes, partition: int | None = None) -> int:
         """Like `send_and_wait`, but wait as `confirm` does, and return the offset."""
+        forks.notice()
         self.connect()  # in an outage the record is not queued, so it certainly is not stored
         timeout_s = min(OUTAGE_WAIT_S, self.options.publish_timeout_s)
         until_ms = monotonic_ms() + timeout_s * 1000

@@ -33,7 +33,9 @@ class Outbox:
         self._draining = False
         self._sent_at = monotonic()
         from ringlog.client.network import shutdown  # it loads ZeroMQ
+        from ringlog.client.runtime import forks
 
+        forks.notice()  # it empties `buffers`
         shutdown.buffers.add(self)
 
     def put(self, body: bytes, properties: Mapping[str, str]) -> None:

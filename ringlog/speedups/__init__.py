@@ -27,6 +27,7 @@ if os.environ.get("RINGLOG_PURE_PYTHON", "") in {"", "0"}:
             send,
             survey,
             total_size,
+            watch_forks,
         )
     except ImportError:
         _reason = "the C extension was not built"
@@ -42,6 +43,7 @@ if not EXTENSION_LOADED:
 
     decode = encode = locate = make_ack = make_appender = send = survey = total_size = _decline
     is_plain = _decline
+    watch_forks = _decline
 
 __all__ = [
     "EXTENSION_LOADED",
@@ -55,6 +57,7 @@ __all__ = [
     "send",
     "survey",
     "total_size",
+    "watch_forks",
     "with_fast_path",
 ]
 

@@ -44,7 +44,8 @@ static inline bool mark(PyObject *block, PyObject *record)
 static PyObject *ack(PyObject *unused, PyObject *const *args, Py_ssize_t nargs, PyObject *keywords)
 {
     (void)unused;
-    if (nargs != 2 || keywords != NULL || !PyObject_TypeCheck(args[0], owners.type))
+    if (nargs != 2 || keywords != NULL || !PyObject_TypeCheck(args[0], owners.type) ||
+        has_unnoticed_fork())
         return decline();
     PyObject *held = *(PyObject **)((char *)args[0] + owners.offsets[0]); /* of a subclass */
     bool is_marked = held != NULL && mark(slot_of(&in_flight, held, 0), args[1]);

@@ -240,7 +240,7 @@ static PyObject *append(PyObject *context, PyObject *const *args, Py_ssize_t nar
 {
     int64_t time;
     if (!check_argument_count(nargs, PARAMETER_COUNT) || !PyUnicode_CheckExact(args[0]) ||
-        (args[4] != Py_None && !PyLong_CheckExact(args[4])))
+        (args[4] != Py_None && !PyLong_CheckExact(args[4])) || has_unnoticed_fork())
         return decline();
     PyObject *timestamp = args[5] == Py_None ? NULL : args[5];
     if (timestamp && !integer_of(timestamp, constant(context, MIN_TIMESTAMP),

@@ -34,6 +34,7 @@ static PyMethodDef functions[] = {
     {"make_appender", ringlog_make_appender, METH_O, "Build a producer's fast path."},
     {"make_ack", FASTCALL(ringlog_make_ack), "Build the fast path of `ConsumerCore.ack`."},
     {"make_method", FASTCALL(ringlog_make_method), "Put a fast path in front of a method."},
+    {"watch_forks", ringlog_watch_forks, METH_O, "Clear a byte in each forked child."},
     {NULL, NULL, 0, NULL},
 };
 

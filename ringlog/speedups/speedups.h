@@ -128,6 +128,13 @@ static inline PyObject *decline(void)
     return Py_NewRef(Py_None);
 }
 
+/* True in a child that still has its parent's state. Only the Python code can replace that. */
+extern char *ringlog_fork_mark;
+static inline bool has_unnoticed_fork(void)
+{
+    return !*ringlog_fork_mark;
+}
+
 static inline bool check_argument_count(Py_ssize_t given, Py_ssize_t wanted)
 {
     if (given != wanted)
@@ -145,5 +152,6 @@ PyObject *ringlog_send(PyObject *module, PyObject *const *args, Py_ssize_t nargs
 PyObject *ringlog_make_appender(PyObject *module, PyObject *context);
 PyObject *ringlog_make_ack(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_make_method(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
+PyObject *ringlog_watch_forks(PyObject *module, PyObject *mark);
 bool ringlog_init_append(void);
 bool ringlog_init_method(void);

@@ -105,6 +105,8 @@ FILE_HOMES = (
 )
 STREAM_HOME = "broker/runtime/stdio.py"
 """The module that writes to stdout and stderr. It uses file calls but opens no files."""
+MEMORY_MAP_HOME = "client/runtime/forks.py"
+"""The module that maps anonymous memory, which is not a file."""
 FILE_MODULES = {"pathlib", "shutil", "tempfile", "mmap", "fcntl", "glob", "io", "fileinput"}
 FILE_CALLS = {
     *("open", "read", "write", "pread", "preadv", "pwrite", "pwritev", "lseek"),
@@ -322,7 +324,7 @@ def library_violations(source: Source) -> list[str]:
 
 def file_violations(source: Source) -> list[str]:
     """Find file system access in a product layer that bypasses `storage/fs`."""
-    if source.folder not in LAYERS or source.path in {*FILE_HOMES, STREAM_HOME}:
+    if source.folder not in LAYERS or source.path in {*FILE_HOMES, STREAM_HOME, MEMORY_MAP_HOME}:
         return []
     calls = {"open", *(f"os.{name}" for name in FILE_CALLS)}
     found = [(line, name) for line, name in _imports(source) if name.split(".")[0] in FILE_MODULES]
