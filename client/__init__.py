@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from ringlog.client.admin.transactions import TransactionInfo
     from ringlog.client.aio.admin import AsyncAdmin
     from ringlog.client.aio.consumer import AsyncConsumer
-    from ringlog.client.aio.delivery import AsyncDelivery, AsyncScheduledDelivery
+    from ringlog.client.aio.delivery import AsyncBulkDelivery, AsyncDelivery, AsyncScheduledDelivery
     from ringlog.client.aio.producer import AsyncBatchProducer, AsyncTransaction
     from ringlog.client.consumer.sync import Consumer
     from ringlog.client.decisions import RejectRecord, RetryLater
@@ -95,6 +95,7 @@ if TYPE_CHECKING:
     )
     from ringlog.client.health import Health
     from ringlog.client.metrics import ConsumerMetrics, ProducerMetrics
+    from ringlog.client.producer.bulk import BulkDelivery
     from ringlog.client.producer.delivery import Delivery, RecordMetadata, ScheduledDelivery
     from ringlog.client.producer.serializers import JsonSerializer
     from ringlog.client.producer.sync import BatchProducer, Transaction
@@ -106,6 +107,7 @@ __all__ = [
     "Admin",
     "AsyncAdmin",
     "AsyncBatchProducer",
+    "AsyncBulkDelivery",
     "AsyncConsumer",
     "AsyncDelivery",
     "AsyncScheduledDelivery",
@@ -116,6 +118,7 @@ __all__ = [
     "BrokerError",
     "BrokerStopping",
     "BufferFull",
+    "BulkDelivery",
     "Busy",
     "ClientClosed",
     "ClientError",
@@ -208,6 +211,7 @@ _MODULES = {
     "AsyncAdmin": "aio.admin",
     "AsyncBatchProducer": "aio.producer",
     "AsyncConsumer": "aio.consumer",
+    "AsyncBulkDelivery": "aio.delivery",
     "AsyncDelivery": "aio.delivery",
     "AsyncScheduledDelivery": "aio.delivery",
     "AsyncTransaction": "aio.producer",
@@ -216,6 +220,7 @@ _MODULES = {
     "Consumer": "consumer.sync",
     "ConsumerMetrics": "metrics",
     "Credentials": "runtime.credentials",
+    "BulkDelivery": "producer.bulk",
     "Delivery": "producer.delivery",
     "ScheduledDelivery": "producer.delivery",
     "ScheduledRecord": "admin.scheduled",

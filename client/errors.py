@@ -14,7 +14,7 @@ import copy
 import enum
 import functools
 from collections.abc import Sequence
-from typing import ClassVar, TypeVar
+from typing import Any, ClassVar, TypeVar
 
 import msgspec
 
@@ -101,10 +101,12 @@ class RinglogError(Exception):
         retriable: True if the same call may succeed later without action by the user.
         cause: A sentence that says what went wrong.
         hint: The suggested next step, as a sentence or a command. May be empty.
+        accepted: From `send_many` and `send_table`, the delivery of the records before the error.
     """
 
     code: str = "ERROR"
     retriable: bool = False
+    accepted: Any = None
 
     def __init__(self, cause: str, *, hint: str = "") -> None:
         super().__init__(f"{cause} ({hint})" if hint else cause)
@@ -508,9 +510,10 @@ class DeliveryUnknown(DeadlineExceeded, retriable=False):
 
 
 class DeliveryFailed(ClientError):
-    """Deliveries failed in a producer with `raise_on_failure`. `__cause__` is the latest error.
+    """Deliveries failed in a producer with `raise_on_failure`, or in a `BulkDelivery`.
 
-    Check each `Delivery` to learn which records failed, and whether they may still be stored.
+    `__cause__` is one of their errors. Check each `Delivery`, or `BulkDelivery.failures`, to learn
+    which records failed, and whether they may still be stored.
     """
 
 

@@ -14,6 +14,7 @@ from ringlog.client.aio.shutdown import run_callback
 from ringlog.client.aio.waiting import wait_for_completion
 from ringlog.client.errors import RinglogError
 from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.bulk import BulkDeliveryCore
 from ringlog.client.producer.delivery import (
     RecordMetadata,
     call_at_end,
@@ -97,3 +98,21 @@ class AsyncScheduledDelivery(AsyncDelivery, gc=False, eq=False):
 
     id: str
     """The id with which the record can be replaced or cancelled."""
+
+
+class AsyncBulkDelivery(BulkDeliveryCore):
+    """The asyncio form of `BulkDelivery`. Awaiting it is the same as awaiting `result()`."""
+
+    def __await__(self) -> Generator[object, None, int]:
+        return self.result().__await__()
+
+    async def result(self, timeout: float | None = None) -> int:
+        """See `BulkDelivery.result`."""
+        return self._count_or_raise(await self.failures(timeout))
+
+    async def failures(self, timeout: float | None = None) -> dict[int, RinglogError]:
+        """See `BulkDelivery.failures`."""
+        for batch, left_s in self._outcomes.waits(timeout):
+            if not await wait_for_completion(batch, left_s, tell=False):
+                raise not_ended(timeout)
+        return self._outcomes.failures()

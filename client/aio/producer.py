@@ -18,13 +18,15 @@ import contextlib
 import sys
 import types
 import weakref
-from collections.abc import Callable, Sequence
+from asyncio import _get_running_loop
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence, Sized
 from datetime import datetime
+from functools import partial
 from typing import Self
 
 from ringlog.client.aio import operations
 from ringlog.client.aio import shutdown as at_loop_end
-from ringlog.client.aio.delivery import AsyncDelivery, AsyncScheduledDelivery
+from ringlog.client.aio.delivery import AsyncBulkDelivery, AsyncDelivery, AsyncScheduledDelivery
 from ringlog.client.aio.io_loop import AsyncClient
 from ringlog.client.aio.waiting import (
     YIELD_INTERVAL_S,
@@ -41,6 +43,16 @@ from ringlog.client.network.engine import forked_error, monotonic_ms, new_rng, w
 from ringlog.client.producer.accumulator import Record, Topic
 from ringlog.client.producer.batch import NO_BATCH
 from ringlog.client.producer.buffer_pool import Ticket
+from ringlog.client.producer.bulk import (
+    RUN_RECORDS,
+    ArrowStream,
+    ManyHeaders,
+    Outcomes,
+    Row,
+    Timestamps,
+    reporting_accepted,
+    rows_of,
+)
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
 from ringlog.client.producer.delivery import Delivery, RecordMetadata, outcome
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
@@ -71,6 +83,9 @@ broker 50% more.
 
 RECORDS_A_TURN = 4096
 """Limit on the records between two yields, which bounds the delay at about 0.3 us per record."""
+
+LAZY_RUN_RECORDS = 8
+"""The records between two looks at the clock in `send_many`, if each may take long to produce."""
 
 
 class AsyncBatchProducer(NotCopyable):
@@ -134,6 +149,7 @@ class AsyncBatchProducer(NotCopyable):
             partitioner=partitioner,
             key_serializer=key_serializer,
             value_serializer=value_serializer,
+            delivery_class=AsyncDelivery,
         )
         self._assemble(send_path, batch_size)
         if transactional_id is not None:
@@ -147,6 +163,7 @@ class AsyncBatchProducer(NotCopyable):
         # Cached so that the fast path needs only one attribute lookup for each.
         self._sticky = self._accumulator.sticky
         self._plain_type: type | None = send_path.plain_type
+        self._append: Callable[..., AsyncDelivery | None] | None = send_path.append
         self._next_yield_s = 0.0
         """The `clock_s` time at which `send` next considers yielding to the event loop."""
         self._sender: Callable[[], object] = lambda: None
@@ -211,7 +228,7 @@ class AsyncBatchProducer(NotCopyable):
         key: object = None,
         headers: HeadersLike | None = None,
         partition: int | None = None,
-        timestamp_ms: int | None = None,
+        timestamp_ms: int | datetime | None = None,
     ) -> AsyncDelivery:
         """Queue one record and return its delivery. Waits only for buffer space or metadata.
 
@@ -228,9 +245,7 @@ class AsyncBatchProducer(NotCopyable):
             headers: A mapping, or (name, value) pairs.
             partition: The partition number. By default it is chosen from the key, or once per batch
                 for records without a key.
-            timestamp_ms: Unix milliseconds. The default is the time at which the batch is sent, at
-                most `linger_ms` later unless deliveries are delayed. If it is more than an hour
-                ahead of the broker's clock, only this record fails, with `InvalidTimestamp`.
+            timestamp_ms: As for `BatchProducer.send`.
 
         Raises:
             BufferFull: No buffer space became free within `max_block_ms`.
@@ -241,8 +256,6 @@ class AsyncBatchProducer(NotCopyable):
 
         If the call raises or is cancelled, the record was not queued.
         """
-        if not FORK_MARK[0]:
-            forks.notice()
         # The arguments are not keyword-only, which would add 40 ns (one sixth) to every call.
         if (
             key is None
@@ -250,6 +263,7 @@ class AsyncBatchProducer(NotCopyable):
             and partition is None
             and timestamp_ms is None
             and type(value) is self._plain_type
+            and FORK_MARK[0]  # otherwise `_send` notices the fork
         ):
             # `client.producer.batch` describes how to claim and write a slot. No other thread can
             # interleave here.
@@ -263,6 +277,14 @@ class AsyncBatchProducer(NotCopyable):
                     if not index & 7 and clock_s() >= self._next_yield_s:
                         self._plain_type = None  # the next send takes the slow path and may yield
                     return AsyncDelivery(batch, index)
+        elif (
+            (append := self._append) is not None
+            and self._plain_type is not None
+            and _get_running_loop() is self._client.own_loop
+            and clock_s() < self._next_yield_s
+            and (delivery := append(topic, value, key, headers, partition, timestamp_ms))
+        ):
+            return delivery
         return await self._send(topic, value, key, headers, partition, timestamp_ms)
 
     async def _send(
@@ -272,7 +294,7 @@ class AsyncBatchProducer(NotCopyable):
         key: object,
         headers: HeadersLike | None,
         partition: int | None,
-        timestamp_ms: int | None,
+        timestamp_ms: int | datetime | None,
     ) -> AsyncDelivery:
         send_path = self._send_path
         self._client.check_loop()
@@ -303,6 +325,34 @@ class AsyncBatchProducer(NotCopyable):
             self._opened = self._opened + 1 if self._opener() is task else 1
             self._opener = weakref.ref(task)
         return AsyncDelivery(delivery.batch, delivery.index)
+
+    async def send_many(
+        self,
+        topic: str,
+        values: Iterable[object],
+        keys: Iterable[object] | None = None,
+        headers: ManyHeaders | None = None,
+        *,
+        partition: int | None = None,
+        timestamps: Timestamps | None = None,
+    ) -> AsyncBulkDelivery:
+        """See `BatchProducer.send_many`. It yields to the event loop as a loop of `send` does.
+
+        If it is cancelled, the records that it has accepted are still delivered.
+        """
+        self._plain_type = None  # the next `send` checks the loop and the clock
+        rows = partial(rows_of, topic, values, keys, headers, partition, timestamps)
+        columns = (values, keys, headers, timestamps)
+        is_in_memory = all(one is None or isinstance(one, Sized) for one in columns)
+        run = RUN_RECORDS if is_in_memory else LAZY_RUN_RECORDS
+        return await _send_rows(self.send, self._append, rows, run)
+
+    async def send_table(
+        self, topic: str, table: ArrowStream, key: str | None = None, timestamp: str | None = None
+    ) -> AsyncBulkDelivery:
+        """See `BatchProducer.send_table`. The table's batches are read on another thread."""
+        self._client.check_loop()
+        return await _send_table(self.send, self._send_path, topic, table, key, timestamp)
 
     async def send_and_wait(
         self,
@@ -610,7 +660,7 @@ class AsyncTransaction(TransactionCore):
         key: object = None,
         headers: HeadersLike | None = None,
         partition: int | None = None,
-        timestamp_ms: int | None = None,
+        timestamp_ms: int | datetime | None = None,
     ) -> AsyncDelivery:
         """See `Transaction.send`."""
         if self._state is not OPEN or self._permit.error is not None:
@@ -630,6 +680,27 @@ class AsyncTransaction(TransactionCore):
         self._sent.append(delivery)
         return delivery
 
+    async def send_many(
+        self,
+        topic: str,
+        values: Iterable[object],
+        keys: Iterable[object] | None = None,
+        headers: ManyHeaders | None = None,
+        *,
+        partition: int | None = None,
+        timestamps: Timestamps | None = None,
+    ) -> AsyncBulkDelivery:
+        """See `Transaction.send_many`."""
+        rows = partial(rows_of, topic, values, keys, headers, partition, timestamps)
+        return await _send_rows(self.send, None, rows)
+
+    async def send_table(
+        self, topic: str, table: ArrowStream, key: str | None = None, timestamp: str | None = None
+    ) -> AsyncBulkDelivery:
+        """See `Transaction.send_table`."""
+        send_path = self._producer._send_path  # noqa: SLF001 the same module
+        return await _send_table(self.send, send_path, topic, table, key, timestamp)
+
     def _runner(self) -> object:
         return asyncio.current_task(self._client.loop)
 
@@ -646,6 +717,53 @@ class AsyncTransaction(TransactionCore):
 
     async def _flush(self, timeout: float) -> None:
         await self._producer.flush(timeout)
+
+
+_OWN_SEND = AsyncBatchProducer.send
+
+
+def _may_bypass(send: object) -> bool:
+    """Return False for the `send` of a subclass or a transaction, which must see every record."""
+    return getattr(send, "__func__", None) is _OWN_SEND
+
+
+async def _send_rows(
+    send: Callable[..., Awaitable[AsyncDelivery]],
+    append: Callable[..., object] | None,
+    make_rows: Callable[[], Iterator[Row]],
+    run: int = RUN_RECORDS,
+) -> AsyncBulkDelivery:
+    outcomes = Outcomes()
+    delivery = AsyncBulkDelivery(outcomes)
+    with reporting_accepted(delivery):
+        # The first record goes to `send`, so that a series of short calls also yields in time.
+        rows = make_rows()
+        if first := next(rows, None):
+            outcomes.add(await send(*first))
+        for row in outcomes.left_over(rows, append if _may_bypass(send) else None, run):
+            outcomes.add(await send(*row))
+    return delivery
+
+
+async def _send_table(
+    send: Callable[..., Awaitable[AsyncDelivery]],
+    send_path: SendPath,
+    topic: str,
+    table: ArrowStream,
+    key: str | None,
+    timestamp: str | None,
+) -> AsyncBulkDelivery:
+    from ringlog.client.producer.tables import TableReader  # it needs pyarrow
+
+    append = send_path.append_serialized if _may_bypass(send) else None
+    outcomes = Outcomes()
+    delivery = AsyncBulkDelivery(outcomes)
+    with reporting_accepted(delivery):
+        reader = await asyncio.to_thread(TableReader, send_path, topic, table, key, timestamp)
+        while rows := await asyncio.to_thread(reader.next_rows):
+            for row in outcomes.left_over(rows, append):
+                outcomes.add(await send(*reader.for_send(row)))
+    return delivery
 
 
 def _after_fork_in_child() -> None:

@@ -84,7 +84,7 @@ def call_at_end(batch: Batch, callback: Callable[[], object]) -> None:
     batch.add_callback(callback)
 
 
-def _wait(batch: Batch, timeout: float | None) -> None:
+def wait_for(batch: Batch, timeout: float | None) -> None:
     """Block until the batch completes, or raise `DeadlineExceeded`."""
     if (owner := batch.owner) is None:
         if not batch.wait(timeout):
@@ -132,7 +132,7 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
         """
         batch = self.batch
         if not batch.done:
-            _wait(batch, optional_timeout(timeout))
+            wait_for(batch, optional_timeout(timeout))
         return outcome(batch, self.index)
 
     def exception(self, timeout: float | None = None) -> RinglogError | None:
@@ -142,7 +142,7 @@ class Delivery(msgspec.Struct, gc=False, eq=False):
             DeadlineExceeded: The wait timed out and the delivery is still pending.
         """
         if not self.batch.done:
-            _wait(self.batch, optional_timeout(timeout))
+            wait_for(self.batch, optional_timeout(timeout))
         return failure(self.batch, self.index)
 
     def add_done_callback(self, callback: Callable[["Delivery"], object]) -> None:

@@ -14,7 +14,8 @@ A record is serialized, checked for size and assigned a partition. The caller do
 
 import random
 from collections.abc import Callable
-from typing import NoReturn
+from datetime import UTC, datetime, timedelta
+from typing import Any, NoReturn
 
 from ringlog import speedups
 from ringlog.client.errors import (
@@ -69,6 +70,17 @@ from ringlog.storage.records.codec import (
 from ringlog.storage.types import NO_TIMESTAMP
 
 _COMPILED_PARTITIONERS: dict[Partitioner, int] = {crc32_partition: 1, murmur2_partition: 2}
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND = timedelta(milliseconds=1)
+
+
+class Serialized:
+    """A value that bypasses the serializer. It is not a struct, which "json" would encode."""
+
+    __slots__ = ("data",)
+
+    def __init__(self, data: bytes) -> None:
+        self.data = data
 
 
 class _Never:
@@ -143,6 +155,7 @@ class SendPath:
         partitioner: PartitionerName | Partitioner,
         key_serializer: Serializer | None,
         value_serializer: Serializer | None,
+        delivery_class: type = Delivery,
     ) -> None:
         """Create the agent and the accumulator. The caller must attach the agent to `client`."""
         self._key_serializer = key_function(key_serializer)
@@ -170,29 +183,34 @@ class SendPath:
         self.lookups = self.state.lookups
         self._config = config
         self._has_warned_of_timestamp = False
-        self._append = self._make_appender()
-        self.append = with_serializers(self._append, key_serializer, value_serializer)
+        self._append: Callable[..., Delivery | None] | None = self._make_appender(Delivery)
+        append = self._make_appender(delivery_class)
+        self.append = with_serializers(append, key_serializer, value_serializer)
         """The compiled `try_append`, if it can be used. It returns None instead of a `Record`."""
+        self.has_key_serializer = key_serializer is not None
+        self.has_value_serializer = value_serializer is not None
+        self.append_serialized = None if self.has_key_serializer else append
+        """Like `append`, for values that need no serializer."""
         client.attach(PartitionWatch(client))
 
-    def _make_appender(self) -> Callable[..., Delivery | None] | None:
+    def _make_appender(self, result: type) -> Callable[..., Any] | None:
         """Build the function in `ringlog/speedups/append.c`, which defines this tuple's layout."""
         kind = _COMPILED_PARTITIONERS.get(self.partitioner, 0)
         return speedups.make_appender(
             (
-                *(self.topics, self.accumulator, self.accumulator.sticky, Topic, Batch, Delivery),
+                *(self.topics, self.accumulator, self.accumulator.sticky, Topic, Batch, result),
                 *(kind, PACKED_BYTES, TIMESTAMP_BYTES, MIN_TIMESTAMP_MS, MAX_TIMESTAMP),
             )
         )
 
-    def try_append(
+    def try_append(  # noqa: C901 a helper would add a call for every record
         self,
         topic: str,
         value: object,
         key: object,
         headers: HeadersLike | None,
         partition: int | None,
-        timestamp_ms: int | None,
+        timestamp_ms: int | datetime | None,
     ) -> Delivery | Record:
         """Serialize a record and try to put it into a free slot of an open batch.
 
@@ -200,9 +218,14 @@ class SendPath:
             The delivery, or if no suitable slot is free, a record to pass to `Accumulator.add`.
         """
         if type(value) is not bytes or self._value_serializer is not None:
-            value = to_bytes("value", value, self._value_serializer)
+            serializer = self._value_serializer
+            value = (
+                value.data if type(value) is Serialized else to_bytes("value", value, serializer)
+            )
         if (key is not None and type(key) is not bytes) or self._key_serializer is not None:
             key = to_bytes("key", key, self._key_serializer)
+        if timestamp_ms is not None and isinstance(timestamp_ms, datetime):
+            timestamp_ms = _unix_ms(timestamp_ms)
         append = self._append
         if append and (delivery := append(topic, value, key, headers, partition, timestamp_ms)):
             return delivery
@@ -315,6 +338,18 @@ class SendPath:
                 hint="raise max.message.bytes of the topic and max_message_bytes of the brokers, "
                 "or store the value elsewhere and send a reference",
             )
+
+
+def _unix_ms(time: datetime) -> int:
+    if time.tzinfo is None or time.utcoffset() is None:
+        raise InvalidArgument(
+            f"the timestamp {time} has no time zone", hint="pass tzinfo=UTC, or call astimezone()"
+        )
+    if time < _EPOCH:
+        raise InvalidArgument(
+            f"the timestamp {time} is before 1970", hint="keep such a time in the value instead"
+        )
+    return (time - _EPOCH) // _MILLISECOND
 
 
 def _size_above(limit_bytes: int, record: Record) -> int:

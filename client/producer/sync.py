@@ -15,7 +15,7 @@ the I/O thread sends and retries the batches.
 import sys
 import threading
 import types
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Self
@@ -37,6 +37,16 @@ from ringlog.client.network.engine import new_rng, wall_ms
 from ringlog.client.network.io_thread import Client, forked_error, monotonic_ms
 from ringlog.client.producer.accumulator import Record, Topic
 from ringlog.client.producer.batch import NO_BATCH, Batch
+from ringlog.client.producer.bulk import (
+    ArrowStream,
+    BulkDelivery,
+    ManyHeaders,
+    Outcomes,
+    Row,
+    Timestamps,
+    reporting_accepted,
+    rows_of,
+)
 from ringlog.client.producer.callback_watch import POLL_INTERVAL_MS, callback_timeout_error
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
 from ringlog.client.producer.delivery import Delivery, RecordMetadata, ScheduledDelivery
@@ -202,7 +212,7 @@ class BatchProducer(NotCopyable):
         key: object = None,
         headers: HeadersLike | None = None,
         partition: int | None = None,
-        timestamp_ms: int | None = None,
+        timestamp_ms: int | datetime | None = None,
     ) -> Delivery:
         """Add a record to a batch and return its `Delivery`, without waiting for the broker.
 
@@ -216,9 +226,9 @@ class BatchProducer(NotCopyable):
             headers: A mapping or (name, value) pairs.
             partition: The partition number. By default the partitioner chooses it from the key, and
                 records without a key go to the current sticky partition.
-            timestamp_ms: Milliseconds since the Unix epoch. The default is the time when the batch
-                is sent, normally within `linger_ms`. A timestamp more than an hour ahead of the
-                broker's clock fails this record's delivery with `InvalidTimestamp`.
+            timestamp_ms: Milliseconds since the Unix epoch, or a `datetime` with a time zone. The
+                default is the time when the batch is sent, normally within `linger_ms`. More than
+                an hour ahead of the broker's clock, this record fails with `InvalidTimestamp`.
 
         Raises:
             BufferFull: No buffer space became free within `max_block_ms`.
@@ -261,7 +271,7 @@ class BatchProducer(NotCopyable):
         key: object,
         headers: HeadersLike | None,
         partition: int | None,
-        timestamp_ms: int | None,
+        timestamp_ms: int | datetime | None,
     ) -> Delivery:
         send_path = self._send_path
         record = send_path.try_append(topic, value, key, headers, partition, timestamp_ms)
@@ -277,6 +287,52 @@ class BatchProducer(NotCopyable):
         return self._accumulator.add(
             cached, send_path.choose_partition(cached, record, partition), record
         )
+
+    def send_many(
+        self,
+        topic: str,
+        values: Iterable[object],
+        keys: Iterable[object] | None = None,
+        headers: ManyHeaders | None = None,
+        *,
+        partition: int | None = None,
+        timestamps: Timestamps | None = None,
+    ) -> BulkDelivery:
+        """Send records as a loop of `send` would, but faster, and return one result for all.
+
+        Args:
+            topic: The topic name.
+            values: A list, or any other iterable of any length.
+            keys: One key for each value.
+            headers: The headers of each value, or one mapping for all.
+            partition: The partition of all records. By default it is chosen for each.
+            timestamps: One `timestamp_ms` for each value.
+
+        Raises:
+            RinglogError: As for `send`. The call stops at that record. The earlier ones are still
+                delivered, and the exception's `accepted` is their `BulkDelivery`.
+        """
+        forks.notice()
+        rows = partial(rows_of, topic, values, keys, headers, partition, timestamps)
+        return _send_rows(self.send, self._append, rows)
+
+    def send_table(
+        self, topic: str, table: ArrowStream, key: str | None = None, timestamp: str | None = None
+    ) -> BulkDelivery:
+        """Send each row of a table as a JSON object, in order. Needs the extra `arrow`.
+
+        Args:
+            topic: The topic name.
+            table: Anything with Arrow's stream interface, as in pandas, Polars, DuckDB and pyarrow.
+                Its rows do not pass through `value_serializer`.
+            key: The column with the keys. Without a `key_serializer`, numbers are sent as text.
+            timestamp: The column with the records' times. Times without a zone count as UTC.
+
+        Raises:
+            RinglogError: As for `send_many`.
+        """
+        forks.notice()
+        return _send_table(self.send, self._send_path, topic, table, key, timestamp)
 
     def send_and_wait(
         self,
@@ -689,7 +745,7 @@ class Transaction(TransactionCore):
         key: object = None,
         headers: HeadersLike | None = None,
         partition: int | None = None,
-        timestamp_ms: int | None = None,
+        timestamp_ms: int | datetime | None = None,
     ) -> Delivery:
         """Send a record like `BatchProducer.send`. Readers get it only if the transaction commits.
 
@@ -719,6 +775,27 @@ class Transaction(TransactionCore):
         self._sent.append(delivery)
         return delivery
 
+    def send_many(
+        self,
+        topic: str,
+        values: Iterable[object],
+        keys: Iterable[object] | None = None,
+        headers: ManyHeaders | None = None,
+        *,
+        partition: int | None = None,
+        timestamps: Timestamps | None = None,
+    ) -> BulkDelivery:
+        """Like `BatchProducer.send_many`, with this transaction's `send` for each record."""
+        rows = partial(rows_of, topic, values, keys, headers, partition, timestamps)
+        return _send_rows(self.send, None, rows)
+
+    def send_table(
+        self, topic: str, table: ArrowStream, key: str | None = None, timestamp: str | None = None
+    ) -> BulkDelivery:
+        """Like `BatchProducer.send_table`, with this transaction's `send` for each row."""
+        send_path = self._producer._send_path  # noqa: SLF001 the same module
+        return _send_table(self.send, send_path, topic, table, key, timestamp)
+
     def _runner(self) -> object:
         return threading.current_thread()
 
@@ -734,6 +811,48 @@ class Transaction(TransactionCore):
 
     def _flush(self, timeout: float) -> None:
         self._producer.flush(timeout)
+
+
+_OWN_SEND = vars(BatchProducer)["send"]
+
+
+def _may_bypass(send: object) -> bool:
+    """Return False for the `send` of a subclass or a transaction, which must see every record."""
+    return getattr(send, "__func__", None) is _OWN_SEND
+
+
+def _send_rows(
+    send: Callable[..., Delivery],
+    append: Callable[..., object] | None,
+    make_rows: Callable[[], Iterator[Row]],
+) -> BulkDelivery:
+    outcomes = Outcomes()
+    delivery = BulkDelivery(outcomes)
+    with reporting_accepted(delivery):
+        for row in outcomes.left_over(make_rows(), append if _may_bypass(send) else None):
+            outcomes.add(send(*row))
+    return delivery
+
+
+def _send_table(
+    send: Callable[..., Delivery],
+    send_path: SendPath,
+    topic: str,
+    table: ArrowStream,
+    key: str | None,
+    timestamp: str | None,
+) -> BulkDelivery:
+    from ringlog.client.producer.tables import TableReader  # it needs pyarrow
+
+    append = send_path.append_serialized if _may_bypass(send) else None
+    outcomes = Outcomes()
+    delivery = BulkDelivery(outcomes)
+    with reporting_accepted(delivery):
+        reader = TableReader(send_path, topic, table, key, timestamp)
+        while rows := reader.next_rows():
+            for row in outcomes.left_over(rows, append):
+                outcomes.add(send(*reader.for_send(row)))
+    return delivery
 
 
 def _aborted_error(open_records: int, timeout: float | None) -> DeadlineExceeded:

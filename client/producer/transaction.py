@@ -351,7 +351,14 @@ def _still_running(what: str) -> DeadlineExceeded:
 
 def refuse_plain_sends(producer: object) -> None:
     """Hide the methods of a transactional producer that send. Other producers need no check."""
-    for name in ("send", "send_and_wait", "schedule", "cancel_scheduled"):
+    for name in (
+        "send",
+        "send_many",
+        "send_table",
+        "send_and_wait",
+        "schedule",
+        "cancel_scheduled",
+    ):
         setattr(producer, name, _refuse_plain_send)
 
 

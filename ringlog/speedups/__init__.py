@@ -17,6 +17,7 @@ EXTENSION_LOADED = False
 if os.environ.get("RINGLOG_PURE_PYTHON", "") in {"", "0"}:
     try:
         from ringlog.speedups._c import (
+            append_rows,
             decode,
             encode,
             is_plain,
@@ -42,11 +43,11 @@ if not EXTENSION_LOADED:
         return None
 
     decode = encode = locate = make_ack = make_appender = send = survey = total_size = _decline
-    is_plain = _decline
-    watch_forks = _decline
+    append_rows = is_plain = watch_forks = _decline
 
 __all__ = [
     "EXTENSION_LOADED",
+    "append_rows",
     "decode",
     "describe",
     "encode",

@@ -21,10 +21,11 @@ enum { OPEN, PARTITIONS };
 enum { PACKED, TIMESTAMPS, VALUES, SLOTS, SLOT_BYTES };
 static Layout topics, batches;
 
-/* The parameters of `send`, and then two attributes. */
-enum { PARAMETER_COUNT = 6, CLOSED_ERROR = PARAMETER_COUNT, APPEND, NAMES };
+/* The parameters of `send`, and then some attributes. */
+enum { PARAMETER_COUNT = 6, CLOSED_ERROR = PARAMETER_COUNT, APPEND, BATCH, INDEX, NAMES };
 static const char *const spellings[NAMES] = {
     "topic", "value", "key", "headers", "partition", "timestamp_ms", "closed_error", "_append",
+    "batch", "index",
 };
 static PyObject *names[NAMES];
 
@@ -235,35 +236,102 @@ static inline PyObject *put(PyObject *context, PyObject *batch, const Record *re
     return index;
 }
 
-/* append(topic, value, key, headers, partition, timestamp_ms) -> Delivery or None */
-static PyObject *append(PyObject *context, PyObject *const *args, Py_ssize_t nargs)
+/* Put a record, given as the arguments of `send`, into a slot. Return the slot's index and set
+ * `batch`, or return NULL. The caller releases both. */
+static inline PyObject *place_record(PyObject *context, PyObject *const *args, PyObject **batch)
 {
     int64_t time;
-    if (!check_argument_count(nargs, PARAMETER_COUNT) || !PyUnicode_CheckExact(args[0]) ||
-        (args[4] != Py_None && !PyLong_CheckExact(args[4])) || has_unnoticed_fork())
-        return decline();
+    if (!PyUnicode_CheckExact(args[0]) || (args[4] != Py_None && !PyLong_CheckExact(args[4])) ||
+        has_unnoticed_fork())
+        return NULL;
     PyObject *timestamp = args[5] == Py_None ? NULL : args[5];
     if (timestamp && !integer_of(timestamp, constant(context, MIN_TIMESTAMP),
                                  constant(context, MAX_TIMESTAMP), &time))
-        return decline();
+        return NULL;
     Record record;
     record.header_count = record.copy_count = 0;
-    PyObject *batch = NULL, *index = NULL, *delivery = NULL;
+    PyObject *index = NULL;
     if (read_content(&record, args[1], &record.value) &&
         borrow_content(&record, args[2], &record.key) && read_headers(&record, args[3]) &&
-        (batch = find_batch(context, args[0], record.key, args[4])) != NULL) {
+        (*batch = find_batch(context, args[0], record.key, args[4])) != NULL) {
         PyObject *value = PyUnicode_CheckExact(args[1]) ? record.copies[0] : args[1];
-        index = put(context, batch, &record, value, timestamp);
+        index = put(context, *batch, &record, value, timestamp);
     }
+    while (record.copy_count > 0)
+        Py_DECREF(record.copies[--record.copy_count]);
+    return index;
+}
+
+/* append(topic, value, key, headers, partition, timestamp_ms) -> Delivery or None */
+static PyObject *append(PyObject *context, PyObject *const *args, Py_ssize_t nargs)
+{
+    if (!check_argument_count(nargs, PARAMETER_COUNT))
+        return NULL;
+    PyObject *batch = NULL, *delivery = NULL;
+    PyObject *index = place_record(context, args, &batch);
     if (index != NULL) {
         PyObject *type = PyTuple_GetItem(context, DELIVERY_CLASS);
         delivery = PyObject_Vectorcall(type, (PyObject *[]){batch, index}, 2, NULL);
     }
-    while (record.copy_count > 0)
-        Py_DECREF(record.copies[--record.copy_count]);
     Py_XDECREF(batch);
     Py_XDECREF(index);
     return delivery ? delivery : decline();
+}
+
+static PyMethodDef append_definition = {"append", FASTCALL(append), NULL};
+
+/* Like `place_record`, for a Python function that wraps `append`. */
+static PyObject *place_through(PyObject *function, PyObject *const *args, PyObject **batch)
+{
+    PyObject *delivery = PyObject_Vectorcall(function, args, PARAMETER_COUNT, NULL), *index = NULL;
+    if (delivery != NULL && delivery != Py_None &&
+        (*batch = PyObject_GetAttr(delivery, names[BATCH])) != NULL)
+        index = PyObject_GetAttr(delivery, names[INDEX]);
+    Py_XDECREF(delivery);
+    return index;
+}
+
+/* append_rows(append, rows, batches, slots, most) -> row or None
+ *
+ * Call `append(*row)` for up to `most` rows, and add each batch and slot to the two lists. Return
+ * the first row that was not appended, or None at the end of the iterator. The iterator may run any
+ * Python code, so nothing about a batch is remembered from one row to the next. */
+PyObject *ringlog_append_rows(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
+{
+    (void)module;
+    int64_t left;
+    if (!check_argument_count(nargs, 5))
+        return NULL;
+    PyObject *function = args[0], *rows = args[1], *batch_list = args[2], *slot_list = args[3];
+    if (!PyIter_Check(rows) || !PyList_CheckExact(batch_list) || !PyList_CheckExact(slot_list) ||
+        !integer_of(args[4], 0, INT32_MAX, &left))
+        return PyErr_Format(PyExc_TypeError, "invalid arguments for append_rows");
+    bool is_compiled = PyCFunction_Check(function) &&
+                       PyCFunction_GetFunction(function) == append_definition.ml_meth;
+    PyObject *context = is_compiled ? PyCFunction_GetSelf(function) : NULL;
+    PyObject *row;
+    while ((row = PyIter_Next(rows)) != NULL) {
+        if (left-- == 0 || !PyTuple_CheckExact(row) || Py_SIZE(row) != PARAMETER_COUNT)
+            return row;
+        PyObject *given[PARAMETER_COUNT], *batch = NULL;
+        for (int i = 0; i < PARAMETER_COUNT; i++)
+            given[i] = PyTuple_GetItem(row, i);
+        PyObject *index = is_compiled ? place_record(context, given, &batch)
+                                      : place_through(function, given, &batch);
+        bool is_added = index != NULL && PyList_Append(batch_list, batch) == 0 &&
+                        PyList_Append(slot_list, index) == 0;
+        Py_XDECREF(batch);
+        Py_XDECREF(index);
+        if (!is_added) {
+            PyObject *none = decline();
+            if (none == NULL)
+                Py_CLEAR(row);
+            Py_XDECREF(none);
+            return row;
+        }
+        Py_DECREF(row);
+    }
+    return PyErr_Occurred() ? NULL : Py_NewRef(Py_None);
 }
 
 /* send(producer, topic, value, key=None, ...): call the producer's `_append`, if it has one. */
@@ -293,7 +361,6 @@ PyObject *ringlog_send(PyObject *module, PyObject *const *args, Py_ssize_t nargs
 
 PyObject *ringlog_make_appender(PyObject *module, PyObject *context)
 {
-    static PyMethodDef definition = {"append", FASTCALL(append), NULL};
     (void)module;
     bool is_valid = PyTuple_CheckExact(context) && Py_SIZE(context) == CONTEXT_SIZE &&
                     PyDict_CheckExact(PyTuple_GetItem(context, TOPICS)) &&
@@ -307,5 +374,5 @@ PyObject *ringlog_make_appender(PyObject *module, PyObject *context)
         !FIND_SLOTS(&batches, PyTuple_GetItem(context, BATCH_CLASS), "packed", "timestamps",
                     "values", "slots", "slot_bytes"))
         return NULL;
-    return PyCFunction_NewEx(&definition, context, NULL);
+    return PyCFunction_NewEx(&append_definition, context, NULL);
 }

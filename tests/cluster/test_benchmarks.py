@@ -15,6 +15,7 @@ from ringlog.tools.bench.scenarios import (
     produce,
     record_shapes,
     replay,
+    sends,
 )
 
 SIZES = {"records": 4096, "value_bytes": 100, "runs": 1}
@@ -57,6 +58,13 @@ def test_every_record_shape_is_produced_and_consumed(tmp_path: Path) -> None:
     found = record_shapes.measure(tmp_path, **SIZES)
     assert names_of(found["produce"]) == names_of(found["consume"]) == list(record_shapes.KINDS)
     assert not list(tmp_path.iterdir())
+
+
+def test_sends_benchmark_has_every_way_of_sending(tmp_path: Path) -> None:
+    found = sends.measure(tmp_path, records=500, logs=None, runs=1)
+    ways = ["send", "send, asyncio", "send_many"]
+    assert [side.name for side in found["bytes"].sides] == ways
+    assert [side.name for side in found["json"].sides] == [*ways, "send_table"]
 
 
 def test_ingest_benchmark_compares_with_baseline(tmp_path: Path) -> None:

@@ -75,6 +75,7 @@ def producer():
     used.send("t", "parent", "key")  # the open batch now has slots for both fast paths
     in_child(partial(used.send, "t", b"plain"), used.flush)
     in_child(partial(used.send, "t", b"keyed", b"key"), used.close)
+    in_child(partial(used.send_many, "t", [b"many"] * 2), used.flush)
     in_child(partial(in_child, partial(store, "grandchild")))
     for call in (from_threads, nothing_is_pending, used.flush, used.close):
         in_child(call)
@@ -82,7 +83,7 @@ def producer():
     used.close()
     with client.Consumer() as consumer:
         stored = sorted(record.value.decode() for record in consumer.replay("t"))
-    expected = ["parent"] * 5 + ["thread"] * 4 + ["waited", "unused"] * 2
+    expected = ["parent"] * 5 + ["thread"] * 4 + ["waited", "unused", "many"] * 2
     assert stored == sorted([*expected, "plain", "keyed", "grandchild"]), stored
 
 

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.cluster
 EXPECTED = {
     "envelope.py": "bookings: [('anna', 1250)]\n",
     "group_worker.py": "shipped the piano on attempt 2\ndead letters: 1\n",
-    "ingest.py": "partition 3: stored",
+    "ingest.py": "stored 20000 records",
     "replay.py": "minutes:\n  offset 3: 20 minutes ago\n  offset 4: 10 minutes ago\n",
     "test_worker.py": "1 passed",
 }

@@ -1,6 +1,8 @@
 """The producer's compiled fast path fills batches exactly as the Python code does."""
 
 import random
+from contextlib import suppress
+from functools import partial
 from unittest import mock
 
 import pytest
@@ -17,6 +19,7 @@ from ringlog.client.producer.send_path import SendPath, closed_error
 from ringlog.client.runtime.config import ClientConfig
 
 NOW_MS = 1_700_000_000_000
+OPENING = [("t", b"v", b"k", {"a": "b"}, number, NOW_MS) for number in range(3)]
 ODD_HEADERS = [["ab"], 7, [["a", "b"]], [("a", "b")] * 32, [("a", "b")] * 33]
 
 texts = st.text(st.characters(), max_size=6)  # includes lone surrogates
@@ -67,7 +70,7 @@ def send(send_path, *arguments):
 def run(partitioner, calls):
     """Return the outcome of each call, the batches' contents and the memory charged."""
     send_path, outcomes = make_send_path(partitioner, batch_size=8, batch_bytes=4000), []
-    for call in [("t", b"v", b"k", {"a": "b"}, number, NOW_MS) for number in range(3)] + calls:
+    for call in OPENING + calls:
         try:
             delivery = (send_path.append and send_path.append(*call)) or send(send_path, *call)
             outcomes.append((delivery.batch.partition, delivery.index))
@@ -85,6 +88,23 @@ def test_both_paths_fill_the_same_batches(partitioner, calls):
     with mock.patch.multiple(speedups, make_appender=lambda _: None, total_size=lambda *_: None):
         expected = run(partitioner, calls)
     assert run(partitioner, calls) == expected
+
+
+@given(st.lists(sends, max_size=25), st.integers(0, 9), st.booleans())
+def test_compiled_loop_fills_the_same_batches(calls, most, is_wrapped):
+    send_path = make_send_path(batch_size=8, batch_bytes=4000)
+    append = partial(send_path.append) if is_wrapped else send_path.append
+    rows = iter(OPENING + calls)
+    batches, slots = [], []
+    while row := speedups.append_rows(append, rows, batches, slots, most):
+        with suppress(RinglogError):
+            delivery = send(send_path, *row)
+            batches.append(delivery.batch)
+            slots.append(delivery.index)
+    outcomes, contents, _ = run("crc32", calls)
+    places = [(batch.partition, slot) for batch, slot in zip(batches, slots, strict=True)]
+    assert places == [one for one in outcomes if isinstance(one, tuple)]
+    assert [batch.values for batch in send_path.accumulator.live] == [one[0] for one in contents]
 
 
 @pytest.mark.parametrize("partitioner", ["crc32", "murmur2"])

@@ -55,6 +55,15 @@ def is_plain(_rng):
             speedups.is_plain({NAME: [VALUE]}, {}.__getitem__)
 
 
+def append_rows(rng):
+    send_path = make_send_path()
+    send(send_path, "t", VALUE, VALUE, None, 0, None)
+    for function in (send_path.append, lambda *row: send_path.append(*row[:5], None)) * ROUNDS:
+        values = rng.choices((None, VALUE, NAME, "\ud800", 7), k=3)
+        rows = (("t", value, NAME, None, 0, None) for value in values)
+        speedups.append_rows(function, rows, [], [], rng.randrange(5))
+
+
 def ack(_rng):
     for _ in range(ROUNDS):
         consumer, _block = consumer_with_block()
@@ -69,7 +78,7 @@ def call_method(_rng):
         speedups.with_fast_path(speedups.send)(accept)
 
 
-@pytest.mark.parametrize("work", [decode, encode, append, is_plain, ack, call_method])
+@pytest.mark.parametrize("work", [decode, encode, append, append_rows, is_plain, ack, call_method])
 def test_no_objects_or_references_are_left(work):
     def counts():
         work(random.Random(1))

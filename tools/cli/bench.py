@@ -45,6 +45,7 @@ from ringlog.tools.bench.scenarios import (
     scale,
     scheduled,
     schemas,
+    sends,
     services,
     small_requests,
     start,
@@ -406,6 +407,12 @@ def _metrics(data_dir: Path | None, **sizes: int) -> Outcome:
 def _kinds(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure throughput with mixed lengths, text, keys and headers."""
     return of_comparisons(record_shapes.measure(data_dir, **sizes))
+
+
+@scenario("sends", _records(300_000), _logs, _runs)
+def _sends(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
+    """Compare send, asyncio, send_many and send_table, for bytes and JSON."""
+    return of_comparisons(sends.measure(data_dir, logs=logs, **sizes))
 
 
 @scenario("keys", _records(200_000), _logs, _runs)

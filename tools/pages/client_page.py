@@ -205,6 +205,7 @@ _RESULTS: dict[str, tuple[type, ...]] = {
     ),
     "BatchProducer": (
         delivery.Delivery,
+        client.BulkDelivery,
         delivery.RecordMetadata,
         client.Transaction,
         metrics.ProducerMetrics,
@@ -365,7 +366,8 @@ def _origin(cls: type) -> list[str]:
 def _result(cls: type) -> list[str]:
     """Render a result type's docstring, fields and methods."""
     node = _node(cls)
-    if cls in {delivery.Delivery, client.Transaction, client.JsonSerializer}:  # no public fields
+    # These have no public fields.
+    if cls in {delivery.Delivery, client.BulkDelivery, client.Transaction, client.JsonSerializer}:
         return _class(cls)
     lines = [" ".join((ast.get_docstring(node) or "").split()), ""]
     lines += ["| field | type | meaning |", "|---|---|---|"]
@@ -383,6 +385,7 @@ def _asyncio() -> list[str]:
     for cls in (
         client.AsyncAdmin,
         client.AsyncBatchProducer,
+        client.AsyncBulkDelivery,
         client.AsyncConsumer,
         client.AsyncDelivery,
         client.AsyncTransaction,

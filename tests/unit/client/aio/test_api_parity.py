@@ -5,7 +5,15 @@ import re
 
 import pytest
 
-from ringlog.client import Admin, BatchProducer, Consumer, Delivery, Transaction
+from ringlog.client import (
+    Admin,
+    AsyncBulkDelivery,
+    BatchProducer,
+    BulkDelivery,
+    Consumer,
+    Delivery,
+    Transaction,
+)
 from ringlog.client.aio.admin import AsyncAdmin
 from ringlog.client.aio.consumer import AsyncConsumer
 from ringlog.client.aio.delivery import AsyncDelivery
@@ -14,6 +22,7 @@ from ringlog.client.aio.producer import AsyncBatchProducer, AsyncTransaction
 CLASS_PAIRS: list[tuple[type, type]] = [
     (Admin, AsyncAdmin),
     (BatchProducer, AsyncBatchProducer),
+    (BulkDelivery, AsyncBulkDelivery),
     (Delivery, AsyncDelivery),
     (Consumer, AsyncConsumer),
     (Transaction, AsyncTransaction),
@@ -26,6 +35,7 @@ PROTOCOLS = {
 """Special methods and their async equivalents."""
 
 NEVER_AWAITED: dict[type, set[str]] = {
+    AsyncBulkDelivery: {"done"},
     AsyncDelivery: {"done", "add_done_callback"},
     AsyncBatchProducer: {"health", "metrics", "transaction"},
     AsyncTransaction: {"ack"},
@@ -37,7 +47,7 @@ NEVER_AWAITED: dict[type, set[str]] = {
 }
 """Methods that never wait, and so are not coroutines in the asyncio class."""
 
-NAMES = re.compile(r"\b(Delivery|BatchProducer|Consumer|Admin|Iterator|Transaction)\b")
+NAMES = re.compile(r"\b(BulkDelivery|Delivery|BatchProducer|Consumer|Admin|Iterator|Transaction)\b")
 
 
 def surface(cls: type) -> dict[str, object]:

@@ -20,6 +20,7 @@ OTHERS = {
     "topics": "t",
     "group_id": "g",
     "value": b"",
+    "values": [b""],
     "to": "earliest",
     "timeout": 1,
 }
