@@ -196,6 +196,7 @@ class BulkDeliveryCore:
     """The base class of the blocking and asyncio results."""
 
     def __init__(self, outcomes: Outcomes) -> None:
+        """Call `send_many` or `send_table` instead."""
         self._outcomes = outcomes
 
     def __len__(self) -> int:

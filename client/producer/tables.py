@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from itertools import repeat
 
 from ringlog.client.errors import InvalidArgument, some_of
-from ringlog.client.producer import arrow_rows
 from ringlog.client.producer.bulk import ArrowStream, Row
 from ringlog.client.producer.send_path import SendPath, Serialized
+from ringlog.client.runtime import arrow_rows
 
 # isort: split
 import pyarrow as pa  # after `arrow_rows`, which says how to install it
@@ -31,7 +31,7 @@ class TableReader:
         self._columns = _data_columns(reader.schema)
         names = [reader.schema.field(number).name for number in self._columns]
         for argument, name in (("key", key), ("timestamp", timestamp)):
-            if name is not None and not (isinstance(name, str) and name in names):
+            if name is not None and (str(name) not in names):
                 raise InvalidArgument(
                     f"{argument}={name!r} is not the name of a column",
                     hint=f"the columns are {some_of(names)}",
@@ -39,8 +39,8 @@ class TableReader:
         self._slices = _slices(reader)
         self._send_path = send_path
         self._topic = topic
-        self._key = key
-        self._timestamp = timestamp
+        self._key = None if key is None else str(key)  # Arrow would take a number for a position
+        self._timestamp = None if timestamp is None else str(timestamp)
 
     def next_rows(self) -> Iterator[Row] | None:
         """Return the records of the next slice, or None at the end. This may run a query."""

@@ -88,8 +88,30 @@ def test_decoders_agree_on_damaged_batches():
     assert 1_000 < fuzz(10_000, seed=1) < 9_000
 
 
+# It imports the extension before pytest puts the source tree first on the path.
+PYTEST_WITH_THIS_BUILD = """
+import os, pytest, ringlog.speedups._c as extension
+assert extension.__file__.startswith(os.getcwd())
+raise SystemExit(pytest.main())
+"""
+
+
 @pytest.mark.long
-def test_decoder_passes_fuzzing_under_address_sanitizer(tmp_path):
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["-m", "tests.speedups.comparison", "300000"],
+        [
+            "-c",
+            PYTEST_WITH_THIS_BUILD,
+            "-s",
+            "--assert=plain",
+            ROOT / "tests/speedups/test_append.py",
+        ],
+    ],
+    ids=["decoder", "appender"],
+)
+def test_extension_passes_fuzzing_under_address_sanitizer(tmp_path, command):
     shutil.copytree(ROOT / "ringlog", tmp_path / "ringlog")
     folder = tmp_path / "ringlog/speedups"
     flags = ("-shared", "-fPIC", "-g", "-O1", "-Wall", "-Wextra", "-Werror")
@@ -104,7 +126,7 @@ def test_decoder_passes_fuzzing_under_address_sanitizer(tmp_path):
         "PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}",
     }
     done = subprocess.run(
-        [sys.executable, "-m", "tests.speedups.comparison", "300000"],
+        [sys.executable, *command],
         cwd=tmp_path,
         env=os.environ | variables,
         capture_output=True,

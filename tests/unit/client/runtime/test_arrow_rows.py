@@ -9,7 +9,7 @@ import pyarrow as pa
 import pytest
 
 from ringlog.client import InvalidArgument
-from ringlog.client.producer.arrow_rows import json_rows, key_bytes, timestamps_ms
+from ringlog.client.runtime.arrow_rows import json_rows, key_bytes, timestamps_ms
 
 NOON = datetime(2024, 7, 1, 12, tzinfo=UTC)
 NOON_MS = 1_719_835_200_000
