@@ -60,8 +60,9 @@ class GroupConfig:
     pause_on: Sequence[type[BaseException]] | None = None
     """With a list of exception classes, even an empty one, the exception decides about a pause.
 
-    These classes, connection errors and timeouts pause at once. Errors that point to bad data never
-    do. Others do after `pause_after_failures` different records, which must be set too.
+    These classes pause at once, and errors that point to bad data never do. Connection errors and
+    timeouts pause only while no other record succeeds. Other errors pause when they hit
+    `pause_after_failures` different records in a row, so that setting is needed too.
     """
     max_pause_ms: int = MAX_PAUSE_MS
     """The longest pause. After it, failures count again and no pause starts until the next ack."""

@@ -12,6 +12,9 @@ class Cause(enum.Enum):
     """What an exception points to."""
 
     OUTAGE = enum.auto()
+    """One of the classes that the application has named in `pause_on`."""
+    UNREACHABLE = enum.auto()
+    """A connection error or a timeout, which may concern every record or only this one."""
     BAD_DATA = enum.auto()
     DECISION = enum.auto()
     """The handler raised `RetryLater` or `RejectRecord`."""
@@ -71,12 +74,14 @@ def _is_data_error(reason: object) -> bool:
 def _classify(error: object, pause_on: ErrorClasses, depth: int) -> Cause:
     if not isinstance(error, BaseException) or not depth:
         return Cause.UNKNOWN
-    if isinstance(error, pause_on) or (isinstance(error, OSError) and error.errno in _UNREACHABLE):
+    if isinstance(error, pause_on):
         return Cause.OUTAGE
+    if isinstance(error, OSError) and error.errno in _UNREACHABLE:
+        return Cause.UNREACHABLE
     for kind in type(error).__mro__:  # the most specific class decides
         package = str(kind.__module__).partition(".")[0]
         if kind.__name__ in _OUTAGES.get(package, ()):
-            return Cause.OUTAGE
+            return Cause.UNREACHABLE
         if kind.__name__ in _DATABASE_DATA_ERRORS:
             return Cause.BAD_DATA
     if _is_data_error(error):
@@ -84,6 +89,8 @@ def _classify(error: object, pause_on: ErrorClasses, depth: int) -> Cause:
     causes = {_classify(one, pause_on, depth - 1) for one in _wrapped_by(error)}
     if Cause.OUTAGE in causes:
         return Cause.OUTAGE
+    if Cause.UNREACHABLE in causes:
+        return Cause.UNREACHABLE
     return Cause.BAD_DATA if causes == {Cause.BAD_DATA} else Cause.UNKNOWN
 
 

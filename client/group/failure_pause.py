@@ -10,12 +10,20 @@ This is a circuit breaker. It is guarded by the consumer's lock and does no I/O.
 Without `counts_retries`, the nacks must be of different records. A quiet topic has too few of them,
 so a record's last attempt starts a pause too, unless there is a sign that the record is at fault.
 
-With `pause_on`, the exception decides (`failure_causes`). An outage pauses at once. Bad data
-never pauses, and always uses an attempt. Other failures pause if they are of `after` different
-records. A record whose own dependency is gone for good, such as a webhook's host, must still end as
-a dead letter while other records succeed. So its outage errors are free only for `max_ms`.
+With `pause_on`, the exception decides (`failure_causes`):
+
+- Bad data never pauses, and always uses an attempt.
+- A connection error or a timeout is an outage only while nothing else succeeds. It pauses when it
+  hits `after` different records in a row, or a record's retry. Once another record has succeeded
+  since a record first failed, that record's own dependency is taken to be down, and it starts no
+  pause. During a pause it uses no attempts either, because the success may have been that of a
+  handler which was finishing as the outage began.
+- The classes in `pause_on` pause at once. They use no attempts for `max_ms`, whatever succeeds.
+- Other failures pause if they are of `after` different records.
+- With one attempt, a call must not be repeated, so only the classes in `pause_on` use none.
+
 On a quiet topic, no ack may come between one outage and the next. So a new record's outage error
-starts a new pause in any state, if there has been no such error for `max_ms`.
+can start a pause in any state, if there has been no such error for `max_ms`.
 """
 
 import logging
@@ -61,11 +69,11 @@ class FailurePause:
         self._failures = self._interval_ms = 0
         self._counts_retries = counts_retries
         self._series = 0
-        """Grows with each ack that follows a failure."""
+        """Grows with each collection of acks."""
         self._failed: dict[tuple[str, int, int], tuple[int, int]] = {}
         """The series of each record's first and latest failure, unless `counts_retries`."""
         self._outages: dict[tuple[str, int, int], int] = {}
-        """When each record first failed with an outage error."""
+        """When each record first failed with one of the classes in `pause_on`."""
         self._last_outage_ms: int | None = None
         self._probe_ms: int | None = None
         self._has_opened = False
@@ -86,22 +94,48 @@ class FailurePause:
                 self._probe_ms = now_ms
             return None
         assert self.after is not None
-        if cause is Cause.OUTAGE and not has_delay:
+        if cause in {Cause.OUTAGE, Cause.UNREACHABLE} and not has_delay:
             if self._is_new_outage(record, now_ms):
-                self._start(f"paused after an outage error: {sendable(reason)}", settings, now_ms)
+                self._begin_outage(reason, settings, now_ms)
             self._last_outage_ms = now_ms
         if not self.why and (has_delay or self._failures >= self.after):
             return None  # a postponed record is no sign of an outage, or the pause has expired
         if cause is Cause.OUTAGE:
             return self._on_outage(record, reason, settings, now_ms)
-        if not self.why and (why := self._count(record, settings, cause)):
+        if cause is Cause.UNREACHABLE:
+            self._on_unreachable(record, reason, settings, now_ms)
+        elif not self.why and (why := self._count(record, settings, cause)):
             self._start(why + (reason and f", the last: {sendable(reason)}"), settings, now_ms)
-        return _backoff_ms(now_ms - self.since_ms, settings) if self.why else None
+        if not self.why or (settings.max_attempts == 1 and self.pause_on is not None):
+            return None
+        return _backoff_ms(now_ms - self.since_ms, settings)
 
     def _is_new_outage(self, record: Record, now_ms: int) -> bool:
-        if (record.topic, record.partition, record.offset) in self._outages:
+        place = (record.topic, record.partition, record.offset)
+        if place in self._outages or place in self._failed:
             return False
         return self._last_outage_ms is None or now_ms - self._last_outage_ms >= self._max_ms
+
+    def _begin_outage(self, reason: str, settings: GroupSettings, now_ms: int) -> None:
+        """Give a new outage the whole of `max_ms`, even if an earlier pause has used it up."""
+        if self.why:
+            self._start(f"paused after an outage error: {sendable(reason)}", settings, now_ms)
+        else:
+            self._failures = 0
+
+    def _on_unreachable(
+        self, record: Record, reason: str, settings: GroupSettings, now_ms: int
+    ) -> None:
+        is_new_to_series, has_seen_success = self._note(record)
+        if has_seen_success:
+            if self.why:  # it was likely to fail, so the next probe need not wait
+                self._probe_ms = now_ms
+        elif not self.why:
+            self._failures += 1
+            # In `shared` mode, the earlier attempts may have been another member's.
+            is_last_retry = 1 < (settings.max_attempts or 0) <= record.attempt
+            if self._failures == self.after or not is_new_to_series or is_last_retry:
+                self._start(f"paused after an outage error: {sendable(reason)}", settings, now_ms)
 
     def _on_outage(
         self, record: Record, reason: str, settings: GroupSettings, now_ms: int
@@ -151,7 +185,7 @@ class FailurePause:
 
     def on_success(self) -> None:
         """Note an ack, which ends the series of failures and any pause."""
-        self._series += self._failures > 0
+        self._series += 1
         self._failures = 0
         if self.why:
             log.info("a record succeeded, so this consumer resumes")

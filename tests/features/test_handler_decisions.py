@@ -102,22 +102,63 @@ def test_outage_uses_no_attempts(broker, caplog, error, count):
         if len(calls) <= 2 * count + 1:
             raise error
 
-    settings = {"max_attempts": 1} if count == 1 else {"max_attempts": 3}
+    settings = {"max_attempts": 1 if error is GatewayDown else 3}
     work_off(broker, [b"good"] * count, handle, PAUSING | settings)
     assert dead_letters(broker) == []
     assert "has paused" in caplog.text
 
 
-def test_record_whose_own_host_is_gone_is_dead_lettered_while_others_succeed(broker, caplog):
+@pytest.mark.parametrize("error", [TimeoutError, Declined])
+def test_with_one_attempt_no_call_is_repeated(broker, caplog, error):
+    calls = []
+
+    def handle(record):
+        calls.append(record.offset)
+        raise error
+
+    work_off(broker, [b"payout"] * 5, handle, PAUSING | {"max_attempts": 1})
+    assert calls == list(range(5))
+    assert len(dead_letters(broker)) == 5
+    assert "has paused" in caplog.text
+
+
+def test_dead_hosts_among_good_ones_get_their_attempts_and_pause_nothing(broker, caplog):
+    failures = []
+
     def handle(record):
         if record.value == b"gone":
+            failures.append(record.offset)
             raise ConnectionError
+
+    settings = PAUSING | {"max_attempts": 3, "retry_backoff_ms": 500, "retry_backoff_max_ms": 500}
+    work_off(broker, [b"gone", b"good"] * 10, handle, settings)
+    assert (len(failures), len(dead_letters(broker))) == (30, 10)
+    assert "has paused" not in caplog.text
+
+
+def test_success_as_an_outage_begins_costs_no_dead_letter(broker):
+    calls = []
+
+    def handle(record):
+        calls.append(record.value)
+        if record.value != b"finishing" and calls.count(b"first") <= 4:
+            raise ConnectionError
+
+    settings = PAUSING | {"max_attempts": 3, "retry_backoff_ms": 100, "retry_backoff_max_ms": 100}
+    work_off(broker, [b"first", b"finishing", *[b"later"] * 3], handle, settings)
+    assert dead_letters(broker) == []
+
+
+def test_named_outage_of_one_record_ends_in_a_dead_letter(broker, caplog):
+    def handle(record):
+        if record.value == b"gone":
+            raise GatewayDown
 
     make_topic(broker.address, "t")
     send(broker, b"gone", b"good")
     with running(consumer_of(broker.address, "t", **PAUSING, max_pause_ms=700), handle):
         (letter,) = until(lambda: send(broker, b"good") or dead_letters(broker))
-    assert letter.reason == "ConnectionError"
+    assert letter.reason.endswith("GatewayDown")
     assert caplog.text.count("has paused") == 1
 
 
@@ -152,7 +193,7 @@ def test_errors_of_real_libraries_are_classified():
         for link in ("__cause__", "__context__"):
             wrapper = Declined()
             setattr(wrapper, link, raised.value)
-            assert cause_of(raised.value, ()) is cause_of(wrapper, ()) is Cause.OUTAGE
+            assert cause_of(raised.value, ()) is cause_of(wrapper, ()) is Cause.UNREACHABLE
     assert cause_of(sqlite3.IntegrityError(), ()) is Cause.BAD_DATA
     assert cause_of(FileNotFoundError(), ()) is Cause.UNKNOWN
 

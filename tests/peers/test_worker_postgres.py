@@ -77,7 +77,7 @@ def test_restart_costs_no_dead_letter(tmp_path, broker, postgres, arguments, job
     with (tmp_path / "shop.py").open("a") as module:
         module.write(f"URL = {url!r}\n{FUNCTIONS}")
     shop.send(0)
-    with shop.worker(*arguments, "--max-attempts", "1"), BatchProducer(shop.address) as producer:
+    with shop.worker(*arguments), BatchProducer(shop.address) as producer:
         until(lambda: shop.lines("done"))
         control("stop")
         for number in range(jobs):
