@@ -81,6 +81,7 @@ def dies(order: Order):
 def sleeps(order: Order):
     begin(order)
     time.sleep(order.total)
+async def sleeps_async(order: Order): await asyncio.to_thread(sleeps, order)
 def leave(order): sys.exit(0)
 async def leave_async(order): sys.exit(0)
 def untyped(value): return value
@@ -473,15 +474,16 @@ def test_new_settings_apply_beside_old_workers_and_outlast_their_restarts(shop):
 @pytest.mark.parametrize(
     ("function", "started"),
     [
-        pytest.param("charge", 5, marks=pytest.mark.long),
-        ("charge_async", 5),
+        pytest.param("charge", 6, marks=pytest.mark.long),
+        ("charge_async", 6),
         pytest.param("blocks_loop", 1, marks=pytest.mark.long),
     ],
 )
 def test_worker_that_can_start_no_job_fails_its_health_check_and_exits(shop, function, started):
     shop.send(*[{"total": 1}] * 9)
     (shop.folder / "hold").touch()
-    with shop.worker(function, "--max-processing=1", "--metrics-listen=127.0.0.1:0") as process:
+    options = ("--concurrency=2", "--max-processing=1", "--metrics-listen=127.0.0.1:0")
+    with shop.worker(function, *options) as process:
         port = int(logged(process, r":(\d+)/metrics")[1])
 
         def status():
@@ -494,6 +496,20 @@ def test_worker_that_can_start_no_job_fails_its_health_check_and_exits(shop, fun
         logged(process, "exiting, because")
         assert process.wait(WAIT_TIMEOUT_S) == 1
     assert len(shop.lines("started")) == started
+
+
+@pytest.mark.parametrize(
+    ("function", "more"), [("sleeps", []), ("sleeps_async", ["--processes=1"])]
+)
+def test_one_call_at_a_time_restarts_instead_of_overlapping(shop, function, more):
+    shop.send({"total": 3600}, {"total": 0})
+    options = ("--max-processing=3", "--max-attempts=3", "--lifespan=shop:lifespan")
+    with shop.worker(function, *options, "--retry-backoff=1h", *more) as process:
+        until(lambda: "0" in shop.lines("totals"))
+        assert shop.lines("done") == ["opened", "closed", "opened"]
+        assert shop.lines("totals") == ["3600", "0"]
+        process.terminate()
+        assert process.wait(WAIT_TIMEOUT_S) == 0
 
 
 def test_call_that_holds_the_gil_ends_the_process(shop):

@@ -22,6 +22,7 @@ from ringlog.tools.cli.options import (
 )
 from ringlog.tools.cli.worker.function import load, load_exception
 from ringlog.tools.cli.worker.lifespan import load_lifespan
+from ringlog.tools.cli.worker.restart import Restart
 from ringlog.tools.cli.worker.running import Worker
 from ringlog.tools.cli.worker.supervisor import supervise
 from ringlog.tools.cli.worker.values import value_settings
@@ -79,7 +80,7 @@ GROUP_OPTIONS = ("mode", "max_attempts", *GROUP_DURATIONS)
     "--pause-on",
     multiple=True,
     metavar="MODULE:CLASS",
-    help="An exception that means an outage, besides connection errors and timeouts. Repeatable.",
+    help="An exception that always means an outage, and so uses no attempt. Repeatable.",
 )
 @click.option(
     "--max-pause",
@@ -121,6 +122,7 @@ GROUP_OPTIONS = ("mode", "max_attempts", *GROUP_DURATIONS)
     help="Brokers of the standby site, where the worker continues after a failover.",
 )
 @click.option("--joined-fd", type=int, hidden=True, help="The pipe to the parent process.")
+@click.option("--has-time-limit", is_flag=True, hidden=True, help="--max-processing was given.")
 @default_schema_registry_option
 @bootstrap_option
 def command(**options: Any) -> int:  # noqa: ANN401 click has converted them
@@ -137,10 +139,10 @@ def command(**options: Any) -> int:  # noqa: ANN401 click has converted them
     endpoints = _metrics_endpoints(options["metrics_listen"], options["processes"] or 1)
     logging.getLogger("ringlog.client").handlers.clear()  # they would omit tracebacks
     logging.getLogger("ringlog.worker").setLevel(logging.INFO)
+    options["has_time_limit"] |= options["max_processing"] is not None
     if options["processes"]:
         _log_to_stderr()
-        if url := options.pop("schema_registry"):
-            os.environ[SCHEMA_REGISTRY_VARIABLE] = url  # keeps its password off the command lines
+        os.environ.update(_child_variables(options))
         commands = [_child_arguments(options | {"metrics_listen": one}) for one in endpoints]
         return supervise(
             commands,
@@ -165,6 +167,7 @@ def _log_to_stderr() -> None:
 
 
 def _worker(options: dict[str, Any]) -> Worker:
+    restart = Restart(_child_arguments(options), os.environ | _child_variables(options))
     function = load(options["function"])
     settings = {
         "bootstrap_servers": options["bootstrap_servers"],
@@ -201,6 +204,8 @@ def _worker(options: dict[str, Any]) -> Worker:
         shutdown_timeout_s=options["shutdown_timeout"],
         lifespan=nullcontext if options["lifespan"] is None else load_lifespan(options["lifespan"]),
         on_joined=partial(_tell_supervisor, options["joined_fd"]),
+        restart=restart,
+        has_time_limit=options["has_time_limit"],
     )
 
 
@@ -227,12 +232,29 @@ def _metrics_endpoints(listen: str | None, count: int) -> list[Endpoint | None]:
     return [Endpoint(first.host, first.port and first.port + index) for index in range(count)]
 
 
+def _child_variables(options: dict[str, Any]) -> dict[str, str]:
+    """Return the schema registry's URL as a variable, to keep its password off command lines."""
+    url = options["schema_registry"]
+    return {SCHEMA_REGISTRY_VARIABLE: url} if url else {}
+
+
 def _child_arguments(options: dict[str, Any]) -> list[str]:
     """Return the command line of one child. It inherits `--credentials` in its environment."""
     arguments = [f"--topic={topic}" for topic in options["topics"]]
     arguments += [f"--pause-on={name}" for name in options["pause_on"]]
     arguments += ["--until-end"] if options["until_end"] else []
-    special = {"function", "topics", "pause_on", "until_end", "processes", *GROUP_OPTIONS}
+    arguments += ["--has-time-limit"] if options["has_time_limit"] else []
+    special = {
+        "function",
+        "topics",
+        "pause_on",
+        "until_end",
+        "has_time_limit",
+        "processes",
+        "schema_registry",
+        "joined_fd",
+        *GROUP_OPTIONS,
+    }
     arguments += _flags(options, (name for name in options if name not in special))
     return [*arguments, "--", options["function"]]
 

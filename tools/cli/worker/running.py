@@ -6,28 +6,31 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from queue import SimpleQueue
 from typing import Any
 
-from ringlog.client import AsyncConsumer, Consumer
+from ringlog.client import AsyncConsumer, Consumer, RetryLater
 from ringlog.client.errors import (
     ClientError,
     DeadlineExceeded,
     NoBrokerReachable,
     UnknownTopic,
 )
+from ringlog.client.group.processing_limits import MAX_PROCESSING_MS
 from ringlog.tools.cli.worker.function import Function
 from ringlog.tools.cli.worker.lifespan import Lifespan, opened, opened_async
+from ringlog.tools.cli.worker.restart import Restart
 from ringlog.tools.cli.worker.unfinished import UnfinishedCalls
 from ringlog.tools.cli.worker.watchdog import Watchdog
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
 
 RETRY_S = 1.0
+RESTART_CLOSE_S = 4.0
 MIN_SPARE_HANDLERS = 4
-"""As many hung calls as `concurrency` can be replaced, and at least this many."""
+"""As many hung calls as `concurrency` can be replaced, and at least this many, unless it is 1."""
 
 log = logging.getLogger("ringlog.worker")
 
@@ -45,15 +48,21 @@ class Worker:
     shutdown_timeout_s: float
     lifespan: Lifespan
     on_joined: Callable[[], None]
-    watchdog: Watchdog = field(default_factory=Watchdog, init=False)
+    restart: Restart
+    has_time_limit: bool
+    """Whether `--max-processing` was given."""
+    watchdog: Watchdog = field(init=False)
     consumer: Consumer | AsyncConsumer | None = field(default=None, init=False)
     """Set once it has joined the group."""
     _unfinished: UnfinishedCalls = field(default_factory=UnfinishedCalls, init=False)
     _waits_for: type | None = field(default=None, init=False)
 
+    def __post_init__(self) -> None:
+        self.watchdog = Watchdog(self._is_hung)
+
     @property
     def _spares(self) -> int:
-        return max(MIN_SPARE_HANDLERS, self.concurrency)
+        return 0 if self.concurrency == 1 else max(MIN_SPARE_HANDLERS, self.concurrency)
 
     def run(self) -> None:
         """Return when the worker has left its group."""
@@ -61,7 +70,7 @@ class Worker:
             if self.function.is_async:
                 asyncio.run(self._run_async())
             else:
-                with self._unfinished.limiting_exit(), opened(self.lifespan):
+                with self._ending(), opened(self.lifespan):
                     self._run_blocking()
         except SystemExit as error:  # `main` would take it for success
             raise ClientError(
@@ -71,7 +80,8 @@ class Worker:
 
     def _run_blocking(self) -> None:
         consumer: Consumer = Consumer(**self.settings)
-        ended: Future[None] = Future()
+        ended: SimpleQueue[BaseException | None] = SimpleQueue()
+        restart = self._restarter(partial(ended.put, None))
 
         def consume() -> None:
             try:
@@ -86,20 +96,21 @@ class Worker:
                     handler, self.concurrency, until_end=self.until_end, spare_handlers=self._spares
                 )
             except BaseException as error:  # noqa: BLE001 raised again on the main thread
-                ended.set_exception(error)
+                ended.put(error)
             else:
-                ended.set_result(None)
+                ended.put(None)
 
         # `run` waits for its handlers even after `close`, so it must not hold up the exit.
         try:
-            with suppress(KeyboardInterrupt), self.watchdog.watching(consumer):
+            with suppress(KeyboardInterrupt), self.watchdog.watching(consumer, restart):
                 threading.Thread(target=consume, name="ringlog-worker", daemon=True).start()
-                ended.result()
+                if (failure := ended.get()) is not None:
+                    raise failure
         finally:
-            consumer.close(self._begin_shutdown())
+            consumer.close(self._begin_shutdown(consumer))
 
     async def _run_async(self) -> None:
-        with self._unfinished.limiting_exit():
+        with self._ending():
             async with opened_async(self.lifespan):
                 await self._consume_async()
 
@@ -128,10 +139,10 @@ class Worker:
         request_stop = partial(loop.call_soon_threadsafe, stop.set)
         with interrupted_by(signal.SIGINT, *TERMINATION_SIGNALS, hear=request_stop):
             task = asyncio.create_task(consume())
-            with self.watchdog.watching(consumer, loop):
+            with self.watchdog.watching(consumer, self._restarter(request_stop), loop):
                 await stop.wait()
             error = task.result() if task.done() else None
-            await consumer.close(self._begin_shutdown())
+            await consumer.close(self._begin_shutdown(consumer))
         if error is not None:
             raise error
 
@@ -159,7 +170,47 @@ class Worker:
                 stored.get("max_processing_ms"),
             )
 
-    def _begin_shutdown(self) -> float:
+    def _is_hung(self) -> bool:
+        """Return False if the only call may go on, although it is late.
+
+        A restart ends the call. So if nobody has chosen a time limit, a slow call runs until its
+        record is dead-lettered, as it does with more concurrency.
+        """
+        call = self._unfinished.latest
+        if self.concurrency > 1 or call is None or self.consumer is None:
+            return True
+        stored: dict[str, Any] = self.consumer.group_settings()
+        limit_ms: int = stored["max_processing_ms"]
+        if limit_ms == MAX_PROCESSING_MS and not self.has_time_limit:
+            limit_ms *= stored["max_attempts"]
+        return 1000 * (time.monotonic() - call.began_s) >= limit_ms
+
+    def _restarter(self, stop: Callable[[], object]) -> Callable[[], None] | None:
+        """Return the function that restarts a worker whose only call hangs."""
+
+        def restart() -> None:
+            self.restart.begin()
+            stop()
+
+        return restart if self.concurrency == 1 else None
+
+    @contextmanager
+    def _ending(self) -> Iterator[None]:
+        """Restart or exit after the block, without waiting for calls that hang."""
+        with self._unfinished.limiting_exit():
+            try:
+                yield
+            finally:
+                self.restart.finish()
+
+    def _begin_shutdown(self, consumer: Consumer | AsyncConsumer) -> float:
         """Return the timeout for `close`, which gives half of it to the handlers."""
+        if self.restart.has_begun:
+            # The hung call may just have returned, and the next record is not to blame.
+            call = self._unfinished.latest
+            if call is not None and self._is_hung():
+                reason = RetryLater("the call took longer than --max-processing")
+                consumer.nack(call.record, reason=reason)
+            return RESTART_CLOSE_S
         log.info("stopping; running calls have %g s to finish", self.shutdown_timeout_s)
         return 2 * self.shutdown_timeout_s

@@ -10,9 +10,11 @@ import logging
 import os
 import sys
 import threading
+import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from types import CoroutineType
+from typing import NamedTuple
 
 from ringlog.client import Record
 from ringlog.tools.cli.exits import Exit
@@ -24,17 +26,26 @@ Handler = Callable[[Record], object]
 log = logging.getLogger("ringlog.worker")
 
 
+class Call(NamedTuple):
+    """One call of the function."""
+
+    record: Record
+    began_s: float
+
+
 class UnfinishedCalls:
     """Knows whether a call is still running, or was cancelled."""
 
     def __init__(self) -> None:
         self._running_threads: set[int] = set()
         self._was_cancelled = False
+        self.latest: Call | None = None
 
     def tracking(self, handler: Handler) -> Handler:
         """Wrap a blocking handler."""
 
         def handle(record: Record) -> object:
+            self.latest = Call(record, time.monotonic())
             self._running_threads.add(threading.get_ident())
             try:
                 return handler(record)
@@ -54,6 +65,7 @@ class UnfinishedCalls:
                 raise
 
         def handle(record: Record) -> object:
+            self.latest = Call(record, time.monotonic())
             result = handler(record)
             return finish(result) if isinstance(result, CoroutineType) else result
 

@@ -3,6 +3,9 @@
 A hung call gets a spare handler in its place. This is for when those have run out too, or when an
 async function blocks its event loop. Neither can be interrupted from outside, so the process exits
 without cleaning up. The group treats that as a crash, and finds a record that always causes one.
+
+A worker that makes one call at a time has no spares. It knows which record hangs, so it is left to
+fail that record and restart itself.
 """
 
 import asyncio
@@ -11,7 +14,7 @@ import logging
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from ringlog.client import AsyncConsumer, Consumer
@@ -28,7 +31,9 @@ log = logging.getLogger("ringlog.worker")
 class Watchdog:
     """Watches one consumer from a thread of its own."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_hung: Callable[[], bool]) -> None:
+        """`is_hung` says whether handlers that are all late have run for too long."""
+        self._is_hung = is_hung
         self.problem = ""
         """Why the worker is stuck, or empty."""
         self._stopped = threading.Event()
@@ -37,12 +42,15 @@ class Watchdog:
 
     @contextmanager
     def watching(
-        self, consumer: Consumer | AsyncConsumer, loop: asyncio.AbstractEventLoop | None = None
+        self,
+        consumer: Consumer | AsyncConsumer,
+        restart: Callable[[], None] | None,
+        loop: asyncio.AbstractEventLoop | None = None,
     ) -> Iterator[None]:
-        """Watch while the block runs."""
+        """Watch while the block runs. If the handlers hang, call `restart`, or else exit."""
         self._note_loop()
         thread = threading.Thread(
-            target=self._watch, args=(consumer, loop), name="ringlog-watchdog", daemon=True
+            target=self._watch, args=(consumer, restart, loop), name="ringlog-watchdog", daemon=True
         )
         thread.start()
         try:
@@ -65,22 +73,32 @@ class Watchdog:
                 faulthandler.dump_traceback_later(limit_ms / 1000 + GRACE_S, file=2, exit=True)
 
     def _watch(
-        self, consumer: Consumer | AsyncConsumer, loop: asyncio.AbstractEventLoop | None
+        self,
+        consumer: Consumer | AsyncConsumer,
+        restart: Callable[[], None] | None,
+        loop: asyncio.AbstractEventLoop | None,
     ) -> None:
         # Checks are counted, not timed, so that a process that was suspended gets its grace too.
         failed_checks = 0
         while not self._stopped.wait(CHECK_S):
             self.postpone_hard_exit(consumer)
-            self.problem = self._find_problem(consumer, loop)
+            blocked = self._find_blocked_loop(consumer, loop)
+            self.problem = blocked or self._find_hung_handlers(consumer)
             failed_checks = failed_checks + 1 if self.problem else 0
-            if failed_checks * CHECK_S > GRACE_S:
-                log.critical(
-                    "exiting, because %s; give the function's calls timeouts", self.problem
-                )
-                faulthandler.dump_traceback(2)
+            if failed_checks * CHECK_S <= GRACE_S:
+                continue
+            if restart is None or blocked:
+                self._report("exiting")
                 os._exit(Exit.FAILED)
+            self._report("restarting")
+            restart()
+            return
 
-    def _find_problem(
+    def _report(self, action: str) -> None:
+        log.critical("%s, because %s; give the function's calls timeouts", action, self.problem)
+        faulthandler.dump_traceback(2)
+
+    def _find_blocked_loop(
         self, consumer: Consumer | AsyncConsumer, loop: asyncio.AbstractEventLoop | None
     ) -> str:
         if loop is not None:
@@ -89,8 +107,11 @@ class Watchdog:
             blocked_ms = 1000 * (time.monotonic() - self._loop_ran_s - CHECK_S)
             if isinstance(limit_ms, int) and blocked_ms > limit_ms:
                 return f"the event loop has been blocked for more than {limit_ms} ms"
+        return ""
+
+    def _find_hung_handlers(self, consumer: Consumer | AsyncConsumer) -> str:
         health = consumer.health()
-        return health.why if health.hint == processing_limits.HINT else ""
+        return health.why if health.hint == processing_limits.HINT and self._is_hung() else ""
 
     def _note_loop(self) -> None:
         self._loop_ran_s = time.monotonic()
