@@ -46,6 +46,7 @@ class TransactionGate:
                 continue  # the partition reports an invalid batch
             writer = partition.writers.get(header.producer_id)
             if writer and (writer.producer_epoch, writer.user) == (producer[1], call.user):
+                writer.has_written = True
                 continue
             batch.refusal = call.refused_producers.get(producer)
             if batch.refusal is None:

@@ -218,9 +218,10 @@ class HealthMonitor:
 
     def _transactions(self) -> Iterator[Problem]:
         held: dict[tuple[str, str], list[str]] = {}
-        for partition, (offset, transaction) in self._partitions.blocked.items():
+        for partition, (offset, transaction, is_writing) in self._partitions.blocked.items():
             if partition.closed_by is None and partition.stable_end == offset:
-                is_stuck = self._has_lasted(("transaction", partition, offset), STUCK_MS)
+                key = ("transaction", partition, offset)
+                is_stuck = not is_writing and self._has_lasted(key, STUCK_MS)
                 kind = "transaction_stuck" if is_stuck else "transaction_open"
                 held.setdefault((kind, transaction), []).append(str(partition.key))
         for (kind, transaction), names in held.items():

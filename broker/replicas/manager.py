@@ -97,8 +97,8 @@ class PartitionManager:
         """Locally led `__groups` partitions that could not be replayed, with their errors."""
         self.active: dict[ReplicaSlot, None] = {}
         """The replicas that have been awake since the health monitor last emptied this."""
-        self.blocked: dict[Partition, tuple[Offset, str]] = {}
-        """The first offset and a description of a long transaction that holds up readers."""
+        self.blocked: dict[Partition, tuple[Offset, str, bool]] = {}
+        """A long transaction's first offset, its description, and whether it is still writing."""
         self.readers: ByteWaits[Any, WaitingFetch] = ByteWaits()
         """The waiting readers of each partition and of each fetch session."""
         self.step_downs = 0
@@ -334,9 +334,9 @@ class PartitionManager:
 
     # -- transactions that hold up readers
 
-    def set_blocked(self, partition: Partition, description: str) -> None:
+    def set_blocked(self, partition: Partition, description: str, *, is_writing: bool) -> None:
         """Note that the transaction at the last stable offset is long, and tell the readers."""
-        self.blocked[partition] = partition.stable_end, description
+        self.blocked[partition] = partition.stable_end, description, is_writing
         self._wake_readers(partition)  # a fetch session reports only partitions that are woken
 
     def blocked_by(self, partition: Partition) -> str:

@@ -110,7 +110,7 @@ class Produced(msgspec.Struct, frozen=True):
     """Whether the batch has a producer id that the partition did not know."""
 
 
-class Writer(msgspec.Struct, frozen=True):
+class Writer(msgspec.Struct):
     """A producer whose transaction includes this partition, as its coordinator has confirmed."""
 
     producer_epoch: int
@@ -118,6 +118,8 @@ class Writer(msgspec.Struct, frozen=True):
     number: int
     """The coordinator's number for the transaction."""
     transactional_id: str
+    has_written: bool = True
+    """Whether it has sent records since the coordinator was last asked about it."""
 
 
 class Partition:

@@ -87,6 +87,8 @@ class TransactionCoordinator:
         self._inherited = {name: self._stored.ids[name].number for name in self._stored.unfinished}
         self._opened_by = dict.fromkeys(self._inherited, next(serials))
         """The serial of the newest connection that has added to each unfinished transaction."""
+        self._written_ms: dict[str, int] = {}
+        """When a participant last reported new records of each unfinished transaction."""
         self._caught_up_ms = context.runtime.monotonic_ms() + CATCH_UP_MS
         self._watch()
         for name in self._inherited:
@@ -286,7 +288,11 @@ class TransactionCoordinator:
             if not is_in or self._stored.ids[name].producer_id != request.producer_id:
                 return wire.TransactionStatus(EMPTY)
             state = self._stored.ids[name]
-            return wire.TransactionStatus(state.state, state.number, name)
+            now_ms = self.context.runtime.monotonic_ms()
+            if request.has_written:
+                self._written_ms[name] = now_ms
+            idle_ms = now_ms - self._written_ms[name] if name in self._written_ms else -1
+            return wire.TransactionStatus(state.state, state.number, name, idle_ms)
 
         return await self._confirmed(find)
 
@@ -461,6 +467,7 @@ class TransactionCoordinator:
                     state = replace(self._stored.ids[name], state=COMMITTED if commit else ABORTED)
                     self._change(name, state)
                     self._opened_by.pop(name, None)
+                    self._written_ms.pop(name, None)
                     break
             await self._calls.sleep(pause_ms)
             pause_ms = min(2 * pause_ms, MAX_RETRY_MS)

@@ -21,6 +21,7 @@ from ringlog.client.protocol.transactions import (
     CheckTransactionRequest,
     JoinTransactionRequest,
     Participant,
+    TransactionStatus,
     WriteMarkerRequest,
 )
 from ringlog.registry.model import is_internal_name
@@ -114,15 +115,18 @@ class Leaders:
             lambda done: partition.await_commit(end, _Wait(self.partitions, done))
         )
 
-    async def _ask(self, partition: Partition, producer_id: int) -> str | None:
-        """End a transaction as its coordinator says. Return its id if it is still open."""
+    async def _ask(self, partition: Partition, producer_id: int) -> TransactionStatus | None:
+        """End a transaction as its coordinator says. Return its status if it is still open."""
         asked, term = _open_in(partition)[producer_id], partition.leader_epoch
         request = CheckTransactionRequest(producer_id, _participant(partition))
+        if (writer := partition.writers.get(producer_id)) is not None:
+            request.has_written = writer.has_written
+            writer.has_written = False
         status = await self._calls.to_coordinator(request)
         if partition.leader_epoch != term or _open_in(partition).get(producer_id) != asked:
             return None
         if status.state == OPEN:
-            return status.transactional_id
+            return status
         self._append_marker(partition, producer_id, commits=status.state == COMMITTING)
         return None
 
@@ -151,17 +155,21 @@ class Leaders:
             if not before and not partition.writers and log.knows_producers:
                 break
             await self._calls.sleep(OVERDUE_MS)
-            names: dict[int, str | None] = {}
+            answers: dict[int, TransactionStatus | None] = {}
             for producer_id, opened in before.items():
                 with suppress(BrokerError):
                     if _open_in(partition).get(producer_id) == opened:
-                        names[producer_id] = None
-                        names[producer_id] = await self._ask(partition, producer_id)
+                        answers[producer_id] = None
+                        answers[producer_id] = await self._ask(partition, producer_id)
             blocked.pop(partition, None)
-            for producer_id, name in names.items():
+            for producer_id, status in answers.items():
                 if before[producer_id][0] == partition.stable_end:
-                    whose = repr(name) if name else f"producer {producer_id}"
-                    self.partitions.set_blocked(partition, f"the transaction of {whose}")
+                    whose = repr(status.transactional_id) if status else f"producer {producer_id}"
+                    # It may be writing to other partitions, which report once in `OVERDUE_MS`.
+                    is_writing = status is not None and 0 <= status.idle_ms < 2 * OVERDUE_MS
+                    self.partitions.set_blocked(
+                        partition, f"the transaction of {whose}", is_writing=is_writing
+                    )
         blocked.pop(partition, None)
         self._watched.discard(partition)
 

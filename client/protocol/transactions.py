@@ -172,6 +172,8 @@ class CheckTransactionRequest(Message):
 
     producer_id: Int64
     participant: Participant
+    has_written: bool = False
+    """Whether the producer has sent records to the participant since it last asked."""
 
 
 class TransactionStatus(Message):
@@ -181,6 +183,8 @@ class TransactionStatus(Message):
     """`open`, `committing` or `aborting`, or `empty` if there is no such transaction."""
     number: Int64 = -1
     transactional_id: str = ""
+    idle_ms: Int64 = -1
+    """The time since any participant last reported records, or -1 if that is unknown."""
 
 
 class WriteMarkerRequest(Message):
