@@ -19,6 +19,7 @@ from ringlog.celery.hub import Hub
 from ringlog.celery.intake import Intake
 from ringlog.celery.options import Options
 from ringlog.celery.payload import MALFORMED, Payload, decode, due_time, encode, priority_step
+from ringlog.celery.revocations import note_send_time
 from ringlog.celery.waker import Waker
 from ringlog.client import ClientClosed, DeadlineExceeded, NoBrokerReachable, UnknownTopic
 
@@ -188,6 +189,7 @@ class Channel(virtual.Channel):
     @for_kombu
     def _publish(self, message: Payload, exchange: str, key: str) -> None:
         hub = self._hub
+        note_send_time(message)
         value = encode(message)
         if exchange:
             queues, is_transient = self._route(exchange, key, is_task="task" in message["headers"])
@@ -321,7 +323,7 @@ class Channel(virtual.Channel):
                 tag = payload["properties"]["delivery_tag"] = self._next_delivery_tag()
                 payload["properties"]["delivery_info"]["redelivered"] = record.attempt > 1
                 headers = payload.get("headers") or {}
-                if self.on_revoked and hub.revocations.covers(headers, record.timestamp):
+                if self.on_revoked and hub.revocations.covers(payload, record.timestamp):
                     headers["expires"] = None  # so that Celery gives the true reason
                     self.on_revoked(headers["id"])
             except MALFORMED as error:

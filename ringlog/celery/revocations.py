@@ -30,6 +30,13 @@ SEARCH_WAIT_S = 1
 DUE_SOON_S = 5
 """A task that is due this soon is not replaced, as both it and its copy might be delivered."""
 EXPIRED = "2000-01-01T00:00:00+00:00"
+SENT_PROPERTY = "ringlog_sent_ms"
+
+
+def note_send_time(message: Payload) -> None:
+    """Add the time to a task with an ETA, whose record gets the timestamp of its delivery."""
+    if message["headers"].get("eta"):
+        message["properties"][SENT_PROPERTY] = int(time.time() * 1000)
 
 
 class Revocations:
@@ -47,15 +54,19 @@ class Revocations:
         """Read the revocations that have been stored since the last call."""
         self._entries = self._table.read()
 
-    def covers(self, headers: Payload, sent_ms: int) -> bool:
+    def covers(self, message: Payload, timestamp_ms: int) -> bool:
         """Return True if a task was revoked before the last `refresh`, or is an expired copy."""
+        headers = message.get("headers") or {}
         if headers.get("expires") == EXPIRED:
             return True
         revoked_ms = self._entries.get(str(headers.get("id")).encode(), b"")
         if not revoked_ms.isdigit():
             return False
-        # The timestamp of a task with an ETA is that of its delivery.
-        return bool(headers.get("eta")) or sent_ms <= int(revoked_ms) + LATER_TASKS_MS
+        sent_ms = timestamp_ms
+        if headers.get("eta"):
+            # Publishers before 0.5.0 add no time, so their task may be the one that was revoked.
+            sent_ms = message["properties"].get(SENT_PROPERTY, 0)
+        return sent_ms <= int(revoked_ms) + LATER_TASKS_MS
 
     def add(self, task_ids: Collection[str]) -> None:
         """Store revocations, and cancel their tasks. A long search goes on in the background."""

@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 import weakref
+from types import SimpleNamespace
 
 import kombu
 import pytest
@@ -144,6 +145,18 @@ def test_revoking_needs_no_worker_and_cancels_a_scheduled_task(shop):
             with pytest.raises(TaskRevokedError, match="revoked"):
                 result.get(WAIT_TIMEOUT_S)
     assert not shop.runs("revoked")
+
+
+def test_a_revoked_id_can_be_used_again_after_three_hours(shop, monkeypatch):
+    for task_id, hours in (("forgotten", 4), ("remembered", 2)):
+        with monkeypatch.context() as patch:
+            earlier = SimpleNamespace(time=lambda hours=hours: time.time() - hours * 3600)
+            patch.setattr("ringlog.celery.revocations.time", earlier)
+            shop.app.control.revoke(task_id)
+    with shop.worker():
+        assert shop.send("add", 1, 2, task_id="forgotten", countdown=1).get(WAIT_TIMEOUT_S) == 3
+        with pytest.raises(TaskRevokedError):
+            shop.send("add", 1, 2, task_id="remembered", countdown=1).get(WAIT_TIMEOUT_S)
 
 
 def test_stored_bindings_are_followed_until_they_are_removed(shop):
