@@ -1,0 +1,67 @@
+"""Run a release's own tests of the clients, values, worker and commands against today's code.
+
+The API snapshots notice a changed signature. These tests notice changed behaviour.
+"""
+
+import os
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+from tests.compat.test_mixed_versions import COMMITS
+from tests.fixtures.paths import ROOT
+from tests.fixtures.tiers import is_listed
+
+pytestmark = [pytest.mark.peers, pytest.mark.timeout(3600)]
+
+PUBLIC_TESTS = (
+    "tests/features/test_*.py",
+    "tests/kit/test_*.py",
+    "tests/schemas/test_avro.py",
+    "tests/cluster/test_cli_*.py",
+)
+MAY_FAIL = tomllib.loads(Path(__file__).with_name("released_tests.toml").read_text())
+RELEASE = os.environ.get("TEST_RELEASE", list(COMMITS)[-1])
+
+
+def check_out_tests(folder):
+    """Unpack the release without its source, so that only today's code can be imported."""
+    names = ("tests", "docs", "examples", "README.md", "setup.cfg", "pyproject.toml")
+    archive = subprocess.check_output(["git", "archive", COMMITS[RELEASE], *names], cwd=ROOT)
+    subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+    for path in ROOT.iterdir():
+        if (path / "__init__.py").exists() and path.name not in names:
+            (folder / path.name).symlink_to(path)
+
+
+def read_report(path):
+    """Return the number of tests that passed, and the error of each that failed, by its id."""
+    passed = 0
+    failed = {}
+    for test in ElementTree.parse(path).iter("testcase"):
+        for problem in [*test.iter("failure"), *test.iter("error")]:
+            failed[f"{test.get('file')}::{test.get('name')}"] = problem.get("message")
+        passed += len(test) == 0
+    return passed, failed
+
+
+def test_only_the_listed_tests_of_the_release_fail(tmp_path):
+    check_out_tests(tmp_path)
+    command = [sys.executable, "-m", "pytest", "-q", "-n", "3", "-m", "not long and not peers"]
+    command += ["--continue-on-collection-errors", "--tb=short"]
+    command += ["--junitxml=report.xml", "-o", "junit_family=xunit1"]
+    for pattern in PUBLIC_TESTS:
+        files = sorted(tmp_path.glob(pattern))
+        assert files, f"release {RELEASE} has no {pattern}"
+        command += files
+    done = subprocess.run(command, cwd=tmp_path, check=False)
+    assert done.returncode in {pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED}
+
+    passed, failed = read_report(tmp_path / "report.xml")
+    reasons = MAY_FAIL[RELEASE]
+    assert passed > 10 * len(reasons)
+    assert {name: error for name, error in failed.items() if not is_listed(name, reasons)} == {}
