@@ -251,7 +251,7 @@ class KafkaListener:
         max_logins = min(MAX_LOGINS, self._max_connections // 2)
         if self._logins and (len(self._logins) >= max_logins or is_full()):
             self._refuse(next(iter(self._logins)), "too many connections were waiting to log in")
-        if is_full():
+        if is_full() and not self._reactor.connections.close_optional():
             text = "refused a Kafka connection from %s: the limit is %d (max_connections)"
             self._warn("refused connections", text, host, self._max_connections)
             link.close()

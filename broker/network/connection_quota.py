@@ -23,6 +23,7 @@ class ConnectionQuota:
         self._connections = connections
         self._clock = clock
         connections.on_closed = quotas.disconnect
+        quotas.make_room = self._make_room
 
     def admit(self, user: str, peer: bytes) -> BrokerError | None:
         """Return the error for a request that arrived on a connection over the quota."""
@@ -33,6 +34,11 @@ class ConnectionQuota:
             due_ms = self._clock.monotonic_ms() + CLOSE_AFTER_MS
             self._clock.call_at(due_ms, partial(self._close, peer))
         return refusal
+
+    def _make_room(self, user: str, newcomer: bytes) -> bool:
+        if self._connections.is_optional(newcomer):
+            return False
+        return self._connections.close_optional(lambda peer: self._quotas.user_of(peer) == user)
 
     def _close(self, peer: bytes) -> None:
         if (descriptor := self._connections.descriptor_of(peer)) is not None:

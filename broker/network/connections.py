@@ -9,6 +9,8 @@ descriptors, the original is used directly, since that is when closing connectio
   of connected clients would stall. A connection over the limit is provisional: it holds a spare
   slot until its first request identifies it, `IDENTIFY_TIMEOUT_MS` passes, or a newer connection
   needs the slot.
+- A client's second connection says in its handshake that it is optional. At the limit, it is closed
+  to make room for any connection that is not.
 - A connection that sends nothing for `silent_ms` is closed. ZeroMQ's heartbeat timeout is
   unsuitable: it only counts complete frames, so it would cut a slow connection in the middle of a
   large frame. It also misses HTTP and similar clients, which ZeroMQ takes for ZMTP/1.0 peers
@@ -104,9 +106,10 @@ class Connections:
         """The deadline of each provisional connection, oldest first."""
         self._coordinators: set[int] = set()
         """The connections in spare slots that have identified themselves as coordinators."""
+        self._optional: set[int] = set()
         self._limited = LimitedLog(_log)
         self.on_closed: Callable[[bytes], None] = lambda _peer: None
-        """Called with each routing ID of a connection that has closed."""
+        """Called with each routing ID of a connection that has closed, possibly twice."""
         self.handshakes = FailedHandshakes(self._address_of)
         self._clock: Clock | None = None
         self._new_timeout_ms = 0
@@ -114,7 +117,7 @@ class Connections:
         self._new: dict[int, int] = {}
         """The deadline of each new connection, oldest first."""
         self._closing: set[int] = set()
-        """New connections that were closed, but not yet reported by ZeroMQ. They hold no slot."""
+        """New or optional connections that were closed, but not yet reported. They hold no slot."""
 
     def __len__(self) -> int:
         """Return the number of connections, including closed ones not yet reported by ZeroMQ."""
@@ -178,14 +181,35 @@ class Connections:
             self._limited.log("new connections", logging.WARNING, now_ms, text, port, why)
 
     def check_first_message(self, descriptor: int, header: memoryview, now_ms: int) -> None:
-        """Close a provisional connection unless its first message identifies a coordinator."""
+        """Close a provisional connection, unless it is a coordinator's or room can be made."""
+        handshake = _handshake_in(header)
+        is_optional = handshake is not None and handshake.is_optional
         if descriptor not in self._provisional:
-            return
-        if identifies_as_coordinator(header):
+            if is_optional and descriptor in self._open:
+                self._optional.add(descriptor)
+        elif identifies_as_coordinator(header):
             del self._provisional[descriptor]
             self._coordinators.add(descriptor)
+        elif not is_optional and self.close_optional():
+            del self._provisional[descriptor]
         else:
             self._refuse(descriptor, now_ms)
+
+    def is_optional(self, peer: bytes) -> bool:
+        """Return True if `peer` belongs to a connection that its client can do without."""
+        return self._descriptors.get(peer) in self._optional
+
+    def close_optional(self, is_wanted: Callable[[bytes], bool] = lambda _peer: True) -> bool:
+        """Close an optional connection whose routing ID `is_wanted`. Return False if none is."""
+        for descriptor in self._optional:
+            if any(map(is_wanted, self._open[descriptor])):
+                self._optional.remove(descriptor)
+                self._closing.add(descriptor)
+                self._shut_down(descriptor)
+                for peer in self._open[descriptor]:
+                    self.on_closed(peer)  # its user's quota has room at once
+                return True
+        return False
 
     def close_provisional(self, now_ms: int, *, at_once: bool = False) -> None:
         """Close the provisional connections whose deadline has passed, or all with `at_once`."""
@@ -212,6 +236,7 @@ class Connections:
         self._coordinators.discard(descriptor)
         self._new.pop(descriptor, None)
         self._closing.discard(descriptor)
+        self._optional.discard(descriptor)
         for peer in self._open.pop(descriptor, ()):
             del self._descriptors[peer]
             self._external.discard(peer)
@@ -387,11 +412,16 @@ class Connections:
 
 def identifies_as_coordinator(header: memoryview) -> bool:
     """Return True if a request header is the handshake of a broker's internal client."""
+    handshake = _handshake_in(header)
+    return handshake is not None and handshake.client_name == COORDINATOR_ID
+
+
+def _handshake_in(header: memoryview) -> VersionsRequest | None:
     with contextlib.suppress(MalformedFrame):
         request = decode_request(header)
         if request.api_key == ApiKey.VERSIONS:
-            return decode_body(request.body, _versions_decoder).client_name == COORDINATOR_ID
-    return False
+            return decode_body(request.body, _versions_decoder)
+    return None
 
 
 def _borrow_socket(descriptor: int, stack: contextlib.ExitStack) -> socket.socket:

@@ -148,6 +148,8 @@ class Quotas:
         self.connections: Counter[str] = Counter()
         self.refused_connections: Counter[str] = Counter()
         self._clock = clock
+        self.make_room: Callable[[str, bytes], bool] = lambda _user, _sender: False
+        """Closes one of a user's optional connections for a new one, or returns False."""
         self._users: dict[bytes, str] = {}
 
     @property
@@ -172,7 +174,9 @@ class Quotas:
         """Count a connection, or return the error with which to refuse it. Idempotent."""
         if sender in self._users:
             return None
-        if 0 < (limit := self.quota_of(user).connections) <= self.connections[user]:
+        while 0 < (limit := self.quota_of(user).connections) <= self.connections[user]:
+            if self.make_room(user, sender):
+                continue
             self.refused_connections[user] += 1
             return LimitExceeded(
                 f"user {user} has reached the quota of {limit} connections to this broker",
@@ -181,6 +185,10 @@ class Quotas:
         self._users[sender] = user
         self.connections[user] += 1
         return None
+
+    def user_of(self, sender: bytes) -> str | None:
+        """Return the user for whom a connection is counted."""
+        return self._users.get(sender)
 
     def disconnect(self, sender: bytes) -> None:
         """Stop counting a connection. Does nothing if it is not counted."""

@@ -168,10 +168,15 @@ class Connection:
         return self.broker_id >= 0 and self.attempts == 1
 
     def handshake_request(
-        self, client_id: str, client_version: str, *, follows_primary: bool = False
+        self,
+        client_id: str,
+        client_version: str,
+        *,
+        follows_primary: bool = False,
+        is_optional: bool = False,
     ) -> bytes:
         """Return the encoded handshake request."""
-        body = VersionsRequest(client_id, client_version, follows_primary)
+        body = VersionsRequest(client_id, client_version, follows_primary, is_optional)
         version = APIS[ApiKey.VERSIONS].max_version
         return add_checksum(encode_request(ApiKey.VERSIONS, version, HANDSHAKE_ID, body), ())
 

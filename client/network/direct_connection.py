@@ -158,14 +158,16 @@ class EncryptedConnection(DirectConnection):
 
 
 class PlainConnection(DirectConnection):
-    """A non-blocking TCP socket. It is ready once the broker has sent READY."""
+    """A non-blocking TCP socket. It is ready once the broker has answered `handshake`."""
 
-    def __init__(self, version: int, endpoint: str) -> None:
+    def __init__(self, version: int, endpoint: str, handshake: bytes) -> None:
         """Start connecting to `tcp://IP:PORT`. Raises OSError."""
         super().__init__(version)
         host, _, port = endpoint.removeprefix("tcp://").rpartition(":")
         self._received = b""
+        self._handshake = handshake
         self._has_greeted = False
+        self._is_ready = False
         self._is_accepted = False
         self._socket = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET)
         self._socket.settimeout(0)
@@ -185,8 +187,10 @@ class PlainConnection(DirectConnection):
                 self._socket.send(_GREETING + _command(_READY))
                 self._has_greeted = True
         if self._receive(0) is not None:
-            raise OSError(errno.EPROTO, "a response has no request")
-        return self._is_accepted
+            if self._is_ready:
+                raise OSError(errno.EPROTO, "a response has no request")
+            self._is_ready = True  # the usual connection has checked the same response
+        return self._is_ready
 
     def _send(self, header: bytes, payload: bytes) -> None:
         first = _LONG_PREFIX.pack(_LONG | _MORE, len(header))
@@ -206,6 +210,9 @@ class PlainConnection(DirectConnection):
                 if not body.startswith(b"\x05READY"):
                     raise _closed()
                 self._is_accepted = True
+                self._socket.sendall(
+                    _LONG_PREFIX.pack(_LONG, len(self._handshake)) + self._handshake
+                )
             elif not flags & _COMMAND:
                 response = body
             elif body.startswith(_PING):

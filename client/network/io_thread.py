@@ -286,13 +286,13 @@ class Client(Engine):
         if transport.keys and usual.may_limit_connections:
             return None  # it could lock out another client of the same user
         version = usual.version_of(ApiKey.PRODUCE, __version__)
+        handshake = usual.handshake_request(self.config.client_id, __version__, is_optional=True)
         try:
             if not transport.keys:
-                return PlainConnection(version, transport.endpoint)
+                return PlainConnection(version, transport.endpoint, handshake)
             second = self._transport_factory.connect(transport.endpoint, transport.keys)
         except OSError:
             return None
-        handshake = usual.handshake_request(self.config.client_id, __version__)
         return EncryptedConnection(version, second, handshake)
 
     def _run(self, wake_in: socket.socket, wake_out: socket.socket, begun: Completion) -> None:

@@ -138,6 +138,8 @@ class VersionsRequest(Message):
     client_version: str
     follows_primary: bool = False
     """Serve this connection only while the site is the primary, in the epoch of the response."""
+    is_optional: bool = False
+    """The client has another connection, so the broker may close this one to make room."""
 
 
 class ApiVersions(Message):

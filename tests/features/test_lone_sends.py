@@ -11,6 +11,7 @@ from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.errors import BatchTooLarge, ClientForked, DeadlineExceeded, DeliveryUnknown
 from ringlog.client.network import direct_connection
 from ringlog.client.producer import lone_sender
+from ringlog.storage.types import Quota
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.cutting_proxy import TO_CLIENT, CuttingProxy
 from tests.fixtures.secured import SecuredBroker
@@ -218,6 +219,32 @@ def test_the_connection_is_closed_when_it_is_unused(service):
     service.direct[-1].expires_ms = 0
     service.send()
     until(lambda: service.proxy.connections == 1)
+
+
+def test_the_connection_makes_room_for_another_client(service):
+    reactor = service.broker.server._reactor
+    until(lambda: len(reactor.connections) == 2)
+    reactor.limit_connections(2)
+    with Admin(service.broker.address, credentials=service.key) as admin:
+        for _ in range(20):
+            assert "t" in admin.list_topics()
+            service.store()
+    reactor.limit_connections(10)
+    service.check()
+
+
+@pytest.mark.parametrize("service", ["keys"], indirect=True)
+def test_the_connection_makes_room_under_a_quota_that_is_set_later(service):
+    key = service.broker.add_user("shop", topic="t")
+    with BatchProducer(service.broker.address, credentials=key) as service.producer:
+        service.warm_up()
+        with service.broker.admin() as admin:
+            admin.alter_user("shop", quota=Quota(connections=2))
+        with Admin(service.broker.address, credentials=key) as other:
+            for _ in range(20):
+                assert "t" in other.list_topics()
+                service.store()
+        service.check()
 
 
 def test_a_signal_handler_can_close_the_producer_during_the_request(service, monkeypatch):
