@@ -21,7 +21,7 @@ _MAX_DEPTH = 64
 """Ends the walk through a value that contains itself."""
 
 
-def is_plain_in_python(value: Any, attributes_of: AttributesOf, depth: int = 0) -> bool:  # noqa: ANN401
+def is_plain_in_python(value: Any, attributes_of: AttributesOf, depth: int = 0) -> bool:  # noqa: ANN401 any value
     """Return whether a value holds only finite floats, JSON's other types and accepted classes.
 
     Subclasses do not count as their base.

@@ -74,7 +74,7 @@ LIBRARY_HOMES = {
     ),
     "lz4": ("storage/", "tools/stubs/", "tests/"),
     "cramjam": ("storage/", "tests/"),
-    "backports": ("storage/", "tests/"),
+    "backports": ("storage/", "tools/cli/records/", "tests/"),
     "crc32c": (
         "storage/",
         "client/protocol/framing.py",

@@ -57,6 +57,7 @@ from ringlog.tools.cli.options import Amount, json_option, require_extra
 from ringlog.tools.cli.output import counted, print_json, print_table, say, show_info_messages
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.peer_servers import find
+from ringlog.tools.launch.repeated_options import CommaList, LastFile
 from ringlog.tools.launch.signals import children_tied, force_exit, is_interrupted
 
 Option = Callable[[Callable[..., None]], Callable[..., None]]
@@ -120,6 +121,7 @@ _REQUESTS = 20_000
 _RATES = (_value_bytes, _runs)
 _logs = click.option(
     "--logs",
+    cls=LastFile,
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="Take the values from the *.log files in this directory. Default: generated log lines.",
 )
@@ -225,6 +227,7 @@ def _chosen(text: str, known: Collection[str], noun: str, option: str) -> list[s
 )
 @click.option(
     "--only",
+    cls=CommaList,
     metavar="NAME,...",
     default=",".join(report_run.DEFAULT_STEPS),
     show_default=True,
@@ -443,6 +446,7 @@ def _is_given(name: str) -> bool:
     _records(200_000),
     click.option(
         "--brokers",
+        cls=CommaList,
         metavar="NAME,...",
         default=",".join(list(peer_brokers.BROKERS)[1:]),
         show_default=True,
@@ -462,6 +466,7 @@ def _is_given(name: str) -> bool:
     ),
     click.option(
         "--only",
+        cls=CommaList,
         metavar="PART,...",
         default="bulk,latency",
         show_default=True,

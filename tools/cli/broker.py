@@ -13,6 +13,7 @@ from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.broker.config.sources import build_config
 from ringlog.broker.server import run
 from ringlog.tools.cli.output import say
+from ringlog.tools.launch.repeated_options import LastFile, ZooKeeperHosts
 
 MAX_CONFIG_BYTES = 1 << 20
 
@@ -86,6 +87,7 @@ Add a standalone broker to a cluster, keeping its topics:
 @click.option(
     "--config",
     "config_file",
+    cls=LastFile,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="TOML settings file of at most 1 MiB (see docs/reference/settings.md). Environment "
     "variables and flags override it.",
@@ -93,6 +95,7 @@ Add a standalone broker to a cluster, keeping its topics:
 @click.option("--id", "broker_id", type=int, metavar="N", help="Broker ID, unique in the cluster.")
 @click.option(
     "--zookeeper",
+    cls=ZooKeeperHosts,
     metavar="HOSTS",
     help="Join the cluster at HOST:PORT,HOST:PORT[/CHROOT]. Default: run standalone.",
 )

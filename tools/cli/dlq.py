@@ -28,6 +28,7 @@ from ringlog.tools.cli.output import (
     say,
     time_text,
 )
+from ringlog.tools.launch.repeated_options import AnyPattern
 
 _SHOWN_BYTES = 80
 """Maximum bytes of a key or value shown in a table. `--json` does not truncate."""
@@ -186,7 +187,12 @@ def _print_dead_letters(letters: list[DeadLetter]) -> None:
 @command.command()
 @click.argument("topic")
 @click.argument("group_id", required=False)
-@click.option("--match", metavar="REGEX", help="Redrive only records whose failure reason matches.")
+@click.option(
+    "--match",
+    cls=AnyPattern,
+    metavar="REGEX",
+    help="Redrive only records whose failure reason matches.",
+)
 @click.option("--rate", type=FiniteRange(min=0, min_open=True), help="Maximum records per second.")
 @click.option("--dry-run", is_flag=True, help="Count the records without sending them.")
 @click.option(

@@ -13,6 +13,7 @@ import click
 from ringlog._extras import install_command
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.units import Quantity, parse_time
+from ringlog.tools.launch.repeated_options import CommaList
 
 if TYPE_CHECKING:
     from ringlog.client import Admin
@@ -103,6 +104,7 @@ def bootstrap_option(command: Callable[P, R]) -> Callable[P, R]:
     return click.option(
         "-b",
         "--bootstrap-servers",
+        cls=CommaList,
         metavar="HOST:PORT[,...]",
         help="Broker addresses. Default: $RINGLOG_BOOTSTRAP_SERVERS or 127.0.0.1:5555.",
     )(command)

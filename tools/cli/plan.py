@@ -32,6 +32,7 @@ from ringlog.tools.cli.output import (
     say,
     time_text,
 )
+from ringlog.tools.launch.repeated_options import OnlyOne
 
 SHOWN_MOVES = 20
 """Maximum rows in the table of moves. `--json` lists all of them."""
@@ -55,7 +56,9 @@ def group() -> None:
 
 
 @group.command()
-@click.option("--broker", "broker_id", type=int, required=True, help="ID of the new broker.")
+@click.option(
+    "--broker", "broker_id", cls=OnlyOne, type=int, required=True, help="ID of the new broker."
+)
 @bootstrap_option
 @json_option
 def join(broker_id: int, bootstrap_servers: str | None, *, as_json: bool) -> None:
@@ -68,7 +71,14 @@ def join(broker_id: int, bootstrap_servers: str | None, *, as_json: bool) -> Non
 
 
 @group.command()
-@click.option("--broker", "broker_id", type=int, required=True, help="ID of the broker to remove.")
+@click.option(
+    "--broker",
+    "broker_id",
+    cls=OnlyOne,
+    type=int,
+    required=True,
+    help="ID of the broker to remove.",
+)
 @bootstrap_option
 @json_option
 def decommission(broker_id: int, bootstrap_servers: str | None, *, as_json: bool) -> None:
@@ -81,8 +91,15 @@ def decommission(broker_id: int, bootstrap_servers: str | None, *, as_json: bool
 
 
 @group.command()
-@click.option("--broker", "broker_id", type=int, required=True, help="ID of the broker to replace.")
-@click.option("--by", type=int, required=True, help="ID of the replacement broker.")
+@click.option(
+    "--broker",
+    "broker_id",
+    cls=OnlyOne,
+    type=int,
+    required=True,
+    help="ID of the broker to replace.",
+)
+@click.option("--by", cls=OnlyOne, type=int, required=True, help="ID of the replacement broker.")
 @bootstrap_option
 @json_option
 def replace(broker_id: int, by: int, bootstrap_servers: str | None, *, as_json: bool) -> None:
@@ -95,7 +112,14 @@ def replace(broker_id: int, by: int, bootstrap_servers: str | None, *, as_json: 
 
 
 @group.command()
-@click.option("--broker", "broker_id", type=int, required=True, help="ID of the broker to change.")
+@click.option(
+    "--broker",
+    "broker_id",
+    cls=OnlyOne,
+    type=int,
+    required=True,
+    help="ID of the broker to change.",
+)
 @click.option(
     "--weight", "new_weight", type=int, required=True, help="New relative weight; 1 is normal."
 )

@@ -96,13 +96,19 @@ class RemainingReplicas(msgspec.Struct):
 
 @click.command()
 @click.argument("topic", required=False)
-@click.option("--partition", type=int, help="Recover only this partition of TOPIC.")
+@click.option(
+    "--partition",
+    "partitions",
+    type=int,
+    multiple=True,
+    help="Recover only this partition of TOPIC. Repeatable.",
+)
 @click.option("--unsafe", is_flag=True, help="Perform the recovery, after confirmation.")
 @click.option("--yes", is_flag=True, help="With --unsafe: do not ask for confirmation.")
 @bootstrap_option
 def recover(
     topic: str | None,
-    partition: int | None,
+    partitions: tuple[int, ...],
     bootstrap_servers: str | None,
     *,
     unsafe: bool,
@@ -124,7 +130,7 @@ def recover(
 
     Example: ringlog cluster recover orders --unsafe
     """
-    if partition is not None and topic is None:
+    if partitions and topic is None:
         raise click.UsageError("--partition requires a TOPIC")
     if yes and not unsafe:
         raise click.UsageError("--yes requires --unsafe")
@@ -133,7 +139,7 @@ def recover(
         bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
         request_timeout_ms=REQUEST_TIMEOUT_MS,
     ) as admin:
-        rows, warnings = _find_leaderless(admin, topic, partition)
+        rows, warnings = _find_leaderless(admin, topic, partitions)
         with ThreadPoolExecutor(
             MAX_PARALLEL_REQUESTS
         ) as pool:  # in parallel, since requests may time out
@@ -170,7 +176,7 @@ def _print(found: list[RemainingReplicas], warnings: list[str]) -> None:
 
 
 def _find_leaderless(
-    admin: Admin, topic: str | None, partition: int | None
+    admin: Admin, topic: str | None, partitions: tuple[int, ...]
 ) -> tuple[list[tuple[str, PartitionInfo]], list[str]]:
     """Poll until the set of leaderless partitions is stable.
 
@@ -183,7 +189,7 @@ def _find_leaderless(
         rows = [
             (name, row)
             for name in names
-            for row in chosen_partitions(admin.describe_topic(name), partition)
+            for row in chosen_partitions(admin.describe_topic(name), partitions)
         ]
         found = [(name, row) for name, row in rows if row.leader == NO_BROKER]
         warnings = [

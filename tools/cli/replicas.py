@@ -24,11 +24,17 @@ MAX_SHOWN_DIFFERENCES = 20
 
 @click.command()
 @click.argument("topic")
-@click.option("--partition", type=int, help="Compare only this partition.")
+@click.option(
+    "--partition",
+    "partitions",
+    type=int,
+    multiple=True,
+    help="Compare only this partition. Repeatable.",
+)
 @bootstrap_option
 @json_option
 def compare(
-    topic: str, partition: int | None, bootstrap_servers: str | None, *, as_json: bool
+    topic: str, partitions: Sequence[int], bootstrap_servers: str | None, *, as_json: bool
 ) -> int:
     """Compare the replicas of TOPIC on a running cluster.
 
@@ -42,7 +48,7 @@ def compare(
     Example: ringlog cluster compare orders --partition 3
     """
     with open_admin(bootstrap_servers) as admin:
-        chosen = chosen_partitions(admin.describe_topic(topic), partition)
+        chosen = chosen_partitions(admin.describe_topic(topic), partitions)
         found = [(row, _compare(admin, topic, row)) for row in chosen]
     if as_json:
         print_json([_as_json(topic, row, one) for row, one in found])
@@ -54,14 +60,13 @@ def compare(
     return Exit.FAILED if any(one.missing for _, one in found) else Exit.DONE
 
 
-def chosen_partitions(topic: TopicInfo, partition: int | None) -> Sequence[PartitionInfo]:
-    """Return the given partition, or all if it is None. Raises InvalidArgument if out of range."""
+def chosen_partitions(topic: TopicInfo, partitions: Sequence[int]) -> Sequence[PartitionInfo]:
+    """Return the given partitions, or all without any. Raises InvalidArgument if out of range."""
     rows = topic.partitions
-    if partition is None:
-        return rows
-    if not 0 <= partition < len(rows):
-        raise InvalidArgument(f"{topic.name} has partitions 0 to {len(rows) - 1}, not {partition}")
-    return rows[partition : partition + 1]
+    for number in partitions:
+        if not 0 <= number < len(rows):
+            raise InvalidArgument(f"{topic.name} has partitions 0 to {len(rows) - 1}, not {number}")
+    return [rows[number] for number in sorted(set(partitions))] or rows
 
 
 def _compare(admin: Admin, topic: str, row: PartitionInfo) -> Comparison:

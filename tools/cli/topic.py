@@ -244,21 +244,35 @@ def add_partitions(name: str, total: int, bootstrap_servers: str | None) -> None
 
 @command.command(name="delete-records")
 @click.argument("name")
-@click.option("--partition", type=int, required=True, help="Partition to delete from.")
+@click.option(
+    "--partition",
+    "partitions",
+    type=int,
+    multiple=True,
+    required=True,
+    help="Partition to delete from. Repeatable.",
+)
 @click.option(
     "--before-offset",
+    "offsets",
     type=int,
+    multiple=True,
     required=True,
-    help="First offset to keep, or -1 to delete all records.",
+    help="First offset to keep, or -1 to delete all records. Give it once, or for each partition.",
 )
 @bootstrap_option
 def delete_records(
-    name: str, partition: int, before_offset: int, bootstrap_servers: str | None
+    name: str, partitions: tuple[int, ...], offsets: tuple[int, ...], bootstrap_servers: str | None
 ) -> None:
-    """Delete a partition's records before an offset."""
+    """Delete the records of partitions before an offset."""
+    if len(offsets) == 1 or len(partitions) == 1:
+        offsets = offsets[-1:] * len(partitions)
+    if len(offsets) != len(partitions):
+        raise click.UsageError("give --before-offset once, or once for each --partition")
     with open_admin(bootstrap_servers) as admin:
-        log_start = admin.delete_records(name, partition, before_offset)
-    say(f"{name}-{partition} now starts at offset {log_start}")
+        for partition, offset in dict(zip(partitions, offsets, strict=True)).items():
+            log_start = admin.delete_records(name, partition, offset)
+            say(f"{name}-{partition} now starts at offset {log_start}")
 
 
 @command.command()

@@ -10,6 +10,7 @@ import click
 
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.local_cluster import PORTS_PER_BROKER, LocalBroker, LocalCluster
+from ringlog.tools.launch.repeated_options import ZooKeeperHosts
 from ringlog.tools.launch.signals import interruptible
 from ringlog.tools.launch.zookeeper_server import ZooKeeperServer
 
@@ -44,7 +45,10 @@ _POLL_INTERVAL_S = 0.25
     help="Directory for data and logs. A later run continues with the same data.",
 )
 @click.option(
-    "--zookeeper", metavar="HOSTS", help="Use this running ZooKeeper instead of starting one."
+    "--zookeeper",
+    cls=ZooKeeperHosts,
+    metavar="HOSTS",
+    help="Use this running ZooKeeper instead of starting one.",
 )
 @click.option(
     "--broker-key",

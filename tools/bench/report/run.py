@@ -77,7 +77,7 @@ STEPS = {
 DEFAULT_STEPS = [
     one
     for one in STEPS
-    if one not in {"secured", "replicated-requests", "recovery", "share-groups"}
+    if one not in {"secured", "replicated-requests", "recovery", "share-groups", "values"}
 ]
 """The default of `--only`, which stays as it was released."""
 

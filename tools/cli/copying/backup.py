@@ -42,6 +42,7 @@ from ringlog.tools.cli.output import (
     print_table,
     say,
 )
+from ringlog.tools.launch.repeated_options import AnyPattern, OnlyOne
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -52,7 +53,11 @@ DEFAULT_INTERVAL_MS = 300_000
 """Assumed for the checkpoints of release 0.3.0, which do not state their interval."""
 
 _store_option = click.option(
-    "--from", "url", metavar="URL", help="The store. Default: that of the cluster at -b."
+    "--from",
+    "url",
+    cls=OnlyOne,
+    metavar="URL",
+    help="The store. Default: that of the cluster at -b.",
 )
 _timeout_option = click.option(
     "--timeout",
@@ -184,7 +189,10 @@ def checkpoint_options(function: Callable[P, R]) -> Callable[P, R]:
     """Add the options that choose a checkpoint and its topics, except for the store."""
     for option in (
         click.option(
-            "--cluster", metavar="ID", help="The cluster to use, if the store holds several."
+            "--cluster",
+            cls=OnlyOne,
+            metavar="ID",
+            help="The cluster to use, if the store holds several.",
         ),
         click.option(
             "--at",
@@ -194,6 +202,7 @@ def checkpoint_options(function: Callable[P, R]) -> Callable[P, R]:
         ),
         click.option(
             "--topics",
+            cls=AnyPattern,
             type=pattern,
             metavar="PATTERN",
             help="Only the topics whose whole name matches this regular expression, each from "
@@ -271,7 +280,12 @@ def verify(
 
 @command.command(name="list")
 @_store_option
-@click.option("--cluster", metavar="ID", help="List this cluster's topics, also the deleted ones.")
+@click.option(
+    "--cluster",
+    cls=OnlyOne,
+    metavar="ID",
+    help="List this cluster's topics, also the deleted ones.",
+)
 @bootstrap_option
 @json_option
 def list_backups(
@@ -336,7 +350,9 @@ def _topic_rows(archive: Archive) -> list[dict[str, Any]]:
 
 @command.command()
 @_store_option
-@click.option("--cluster", required=True, metavar="ID", help="The cluster that is gone.")
+@click.option(
+    "--cluster", cls=OnlyOne, required=True, metavar="ID", help="The cluster that is gone."
+)
 @click.option("--force", is_flag=True, help="Delete it even if it has a recent checkpoint.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @bootstrap_option

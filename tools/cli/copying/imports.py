@@ -20,6 +20,7 @@ from ringlog.tools.cli.copying.import_schemas import Schemas
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, json_option, pattern, require_extra
 from ringlog.tools.cli.output import print_json, print_table, say
+from ringlog.tools.launch.repeated_options import AnyPattern, CommaList, LastFile
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
 
 if TYPE_CHECKING:
@@ -37,12 +38,23 @@ def command() -> None:
 
 
 @command.command()
-@click.option("--source", required=True, metavar=_ADDRESSES, help="Kafka's bootstrap addresses.")
 @click.option(
-    "--target", required=True, metavar=_ADDRESSES, help="ringlog's addresses, as for -b elsewhere."
+    "--source",
+    cls=CommaList,
+    required=True,
+    metavar=_ADDRESSES,
+    help="Kafka's bootstrap addresses.",
+)
+@click.option(
+    "--target",
+    cls=CommaList,
+    required=True,
+    metavar=_ADDRESSES,
+    help="ringlog's addresses, as for -b elsewhere.",
 )
 @click.option(
     "--source-config",
+    cls=LastFile,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="A Java or librdkafka client's properties file, for TLS (with PEM files) and SASL.",
 )
@@ -51,6 +63,7 @@ def command() -> None:
 )
 @click.option(
     "--topics",
+    cls=AnyPattern,
     default=".*",
     metavar="PATTERN",
     type=pattern,
@@ -58,6 +71,7 @@ def command() -> None:
 )
 @click.option(
     "--groups",
+    cls=AnyPattern,
     default=".*",
     metavar="PATTERN",
     type=pattern,

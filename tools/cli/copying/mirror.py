@@ -30,13 +30,18 @@ from ringlog.services.mirror.topics import check_pattern
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, Amount, FiniteRange, json_option
 from ringlog.tools.cli.output import escape_text, print_json, print_table, say, without_warnings
+from ringlog.tools.launch.repeated_options import AnyPattern, CommaList, ZooKeeperHosts
 
 F = TypeVar("F", bound=Callable[..., Any])
 
 _ADDRESSES = "HOST:PORT[,...]"
 
 _target_option = click.option(
-    "--target", required=True, metavar=_ADDRESSES, help="Broker addresses of the standby site."
+    "--target",
+    cls=CommaList,
+    required=True,
+    metavar=_ADDRESSES,
+    help="Broker addresses of the standby site.",
 )
 
 
@@ -76,17 +81,23 @@ def command() -> None:
 
 @command.command()
 @click.option(
-    "--source", required=True, metavar=_ADDRESSES, help="Broker addresses of the primary site."
+    "--source",
+    cls=CommaList,
+    required=True,
+    metavar=_ADDRESSES,
+    help="Broker addresses of the primary site.",
 )
 @_target_option
 @click.option(
     "--topics",
+    cls=AnyPattern,
     metavar="PATTERN",
     help="Mirror the topics whose whole name matches this regular expression, and the topics "
     "that they own. Default: as in the last run, at first all topics.",
 )
 @click.option(
     "--arbiter",
+    cls=ZooKeeperHosts,
     metavar="ZOOKEEPER",
     help="Fail over automatically, with this ZooKeeper (HOST:PORT,.../CHROOT) as the arbiter. "
     "`none` turns that off. Default: as in the last run, at first none.",
@@ -230,6 +241,7 @@ _STATES = {
 @_target_option
 @click.option(
     "--source",
+    cls=CommaList,
     metavar=_ADDRESSES,
     help="Broker addresses of the primary site. Default: those that the mirror used.",
 )

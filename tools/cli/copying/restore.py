@@ -10,12 +10,19 @@ from ringlog.tools.cli.copying.backup import checkpoint_options, client_config, 
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import json_option, parse_settings
 from ringlog.tools.cli.output import counted, print_json, print_table, say
+from ringlog.tools.launch.repeated_options import CommaList, OnlyOne
 
 
 @click.command(name="restore")
-@click.option("--from", "url", required=True, metavar="URL", help="The brokers' `object_store`.")
 @click.option(
-    "--target", required=True, metavar="HOST:PORT[,...]", help="The brokers to restore onto."
+    "--from", "url", cls=OnlyOne, required=True, metavar="URL", help="The brokers' `object_store`."
+)
+@click.option(
+    "--target",
+    cls=CommaList,
+    required=True,
+    metavar="HOST:PORT[,...]",
+    help="The brokers to restore onto.",
 )
 @click.option(
     "--credentials", metavar="FILE", help="Key file for the target. Default: $RINGLOG_CREDENTIALS."

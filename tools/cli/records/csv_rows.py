@@ -41,9 +41,10 @@ class Row(NamedTuple):
 
 @dataclasses.dataclass(kw_only=True, slots=True)
 class CsvReader:
-    """Reads one input. Call `rows` once, and `key_and_value` with the rows to send."""
+    """Reads one input. Call `rows` once, and `parse` with the rows to send."""
 
     key_field: str | None
+    time_field: str | None
     separator: str | None
     has_quotes: bool
     allows_short_rows: bool
@@ -56,6 +57,7 @@ class CsvReader:
     """The header's cells up to the last one that is not empty."""
     _width: int = 0
     _key_column: int | None = None
+    _time_column: int | None = None
     _may_be_title: bool = False
     """True if the first row has one name, and no option confirms that it is the header."""
     _has_sent: bool = False
@@ -95,24 +97,23 @@ class CsvReader:
             else:
                 yield row
 
-    def key_and_value(self, row: Row) -> tuple[bytes | None, bytes]:
-        """Return a row's key, if it has a key column, and its value. Raises InvalidArgument."""
+    def parse(self, row: Row) -> tuple[str, bytes, str]:
+        """Return a row's key, value and time. A missing cell is empty. Raises InvalidArgument."""
         if self._may_be_title:
             self._check_for_title(row)
         if len(row.cells) != len(self._names):
             self._check_width(row)
         if row.cells[0].strip().casefold() in _TOTALS:
             self.warn("total", f"line {row.number} looks like a row of totals, and is sent too")
-        key = None
-        if (column := self._key_column) is not None:
-            key = "".join(row.cells[column : column + 1]).strip().encode()
-            if not key:
-                problem = f"has nothing in the column {self._names[column]!r}"
-                raise line_error(row.number, problem, "every row needs a key")
-        if not self.as_json:
-            return key, row.text
-        fields = zip_longest(self._names, row.cells[: len(self._names)])
-        return key, msgspec.json.encode(dict(fields))
+        value = row.text
+        if self.as_json:
+            fields = zip_longest(self._names, row.cells[: len(self._names)])
+            value = msgspec.json.encode(dict(fields))
+        return _cell(row, self._key_column), value, _cell(row, self._time_column)
+
+    def columns(self) -> tuple[str, ...]:
+        """Return the names in the header row, without regard to case."""
+        return tuple(name.casefold() for name in self._names)
 
     def _detect_separator(self, header: Line) -> str:
         """Return the most frequent separator of those that yield the key column, or else of all."""
@@ -168,8 +169,10 @@ class CsvReader:
         self._may_be_title &= len(names) == 1
         if self.as_json:
             self._check_json_names(header)
+        if self.time_field is not None:
+            self._time_column = _column(header.number, names, self.time_field, "--timestamp-field")
         if self.key_field is not None:
-            self._key_column = _column(header.number, names, self.key_field)
+            self._key_column = _column(header.number, names, self.key_field, "--key-field")
         elif "" in names[1:]:
             self.warn(
                 "unnamed",
@@ -229,6 +232,10 @@ class CsvReader:
             )
 
 
+def _cell(row: Row, column: int | None) -> str:
+    return "" if column is None or column >= len(row.cells) else row.cells[column].strip()
+
+
 def _trimmed(cells: list[str]) -> list[str]:
     names = [cell.strip() for cell in cells]
     while not names[-1]:
@@ -240,7 +247,7 @@ def _normalized(cells: list[str]) -> list[str]:
     return [name.casefold() for name in _trimmed(cells)]
 
 
-def _column(number: int, names: list[str], name: str) -> int:
+def _column(number: int, names: list[str], name: str, option: str) -> int:
     found = [place for place, each in enumerate(names) if each == name] or [
         place for place, each in enumerate(names) if each.casefold() == name.casefold()
     ]
@@ -248,6 +255,6 @@ def _column(number: int, names: list[str], name: str) -> int:
         raise line_error(
             number,
             f"has {len(found) or 'no'} columns named {name!r}",
-            f"it has {listed(names)}; check --key-field and --csv-separator, and {_HEADER_HINT}",
+            f"it has {listed(names)}; check {option} and --csv-separator, and {_HEADER_HINT}",
         )
     return found[0]

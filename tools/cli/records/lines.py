@@ -78,10 +78,12 @@ def as_utf8(chunks: Iterator[bytes], encoding: str | None, delimiter: bytes) -> 
     # NUL bytes reveal UTF-16 without a BOM, unless they are the delimiter.
     encoding = encoding or json.detect_encoding(head[:4].replace(delimiter, b" " * len(delimiter)))
     decoder = codecs.getincrementaldecoder(encoding)("surrogateescape")
+    # In UTF-8 they stay as they are. Those of another encoding could then form valid UTF-8.
+    errors = "surrogateescape" if "utf-8" in codecs.lookup(encoding).name else "surrogatepass"
     try:
         for chunk in chain([head], chunks):
-            yield decoder.decode(chunk).encode(errors="surrogatepass")
-        yield decoder.decode(b"", final=True).encode(errors="surrogatepass")
+            yield decoder.decode(chunk).encode(errors=errors)
+        yield decoder.decode(b"", final=True).encode(errors=errors)
     except UnicodeError as error:
         raise InvalidArgument(
             f"the input is not valid {encoding}: {getattr(error, 'reason', error)}",

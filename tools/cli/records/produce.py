@@ -1,33 +1,35 @@
-"""`ringlog produce`: send a file or standard input to a topic, one record per line.
+"""`ringlog produce`: send files or standard input to a topic, one record per line or row.
 
-- The exit code is 0 only if every record was acknowledged (with `--acks 0`: accepted).
+- The exit code is 0 only if every record was acknowledged (with `--acks 0`: accepted), or set
+  aside by `--bad-rows`.
 - If the command ends early, it reports the first record that is not known to be stored, whether
   that record may have been stored, and how many later records were. It does so even if a second
   signal interrupts the wait for in-flight records.
 - A failed delivery is noticed when the next record is sent, not only at the end of the input.
 """
 
+import dataclasses
 import os
-import stat
 import sys
 import time
-from collections import deque
-from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable
+from contextlib import closing, nullcontext, suppress
 from functools import cache, partial
+from itertools import starmap
 from pathlib import Path
-from typing import Any, BinaryIO, Literal
+from typing import Any, Literal
 
 import click
 
 from ringlog import __version__
-from ringlog.client import BatchProducer, Delivery
+from ringlog.client import BatchProducer
 from ringlog.client.errors import (
     DeadlineExceeded,
-    DeliveryUnknown,
     InvalidArgument,
     InvalidRecord,
+    RecordTooLarge,
     RinglogError,
+    reworded,
 )
 from ringlog.client.network import operations
 from ringlog.client.network.requests import ANY_BROKER
@@ -41,92 +43,35 @@ from ringlog.tools.cli.options import (
     parse_separator,
     parse_settings,
 )
-from ringlog.tools.cli.output import bar, counted, say, without_warnings
-from ringlog.tools.cli.records.input_formats import InputFormat
-from ringlog.tools.cli.records.lines import chunks_of
-from ringlog.tools.cli.records.tombstones import watch_tombstones
+from ringlog.tools.cli.output import counted, say, without_warnings
+from ringlog.tools.cli.records.bad_rows import BadRows, InputRow
+from ringlog.tools.cli.records.deliveries import ROW_ERRORS, DeliveryTracker, Refused
+from ringlog.tools.cli.records.input_files import InputFiles
+from ringlog.tools.cli.records.input_formats import InputFormat, Rows
+from ringlog.tools.cli.records.tombstones import warn_about_tombstones
 from ringlog.tools.cli.waiting import report_stalls
 from ringlog.tools.launch.signals import on_forced_exit
-
-WINDOW = 200_000
-"""Maximum number of deliveries tracked at once."""
 
 INTERRUPTED_TIMEOUT_S = 5.0
 """Seconds to wait for in-flight records after Ctrl-C."""
 
-_NOT_AWAITED = DeliveryUnknown("stopped waiting for the acknowledgement")
-
-
-class DeliveryTracker:
-    """Tracks delivery results in input order, so that a failed run can say where to resume."""
-
-    def __init__(self, *, is_confirmed: bool = True, skipped: int = 0) -> None:
-        self.skipped = skipped
-        """Number of records at the start of the input that `--skip` left out."""
-        self.is_confirmed = is_confirmed
-        """False with `--acks 0`, where "stored" means only that the leader accepted a record."""
-        self.sent = 0
-        self.stored = 0
-        """Number of consecutive records after the skipped ones that are known to be stored."""
-        self.stored_after_failure = 0
-        """Number of stored records after the first failure. Final once `finish` has returned."""
-        self.failed: RinglogError | None = None
-        """The error of the first record that failed."""
-        self.unknown = False
-        """True if a record that is not counted as stored may have been stored anyway."""
-        self._pending: deque[Delivery] = deque()
-
-    def add(self, delivery: Delivery) -> None:
-        """Track a new delivery and count the completed ones, so that failures show up early."""
-        self.sent += 1
-        waiting = self._pending
-        waiting.append(delivery)
-        while waiting and (len(waiting) >= WINDOW or waiting[0].done()):
-            self._account(waiting[0].exception())
-            waiting.popleft()
-
-    def oldest_pending(self) -> Delivery | None:
-        """Return the oldest tracked delivery if it is still pending, else None. Thread-safe."""
-        with suppress(IndexError):  # the queue is empty
-            oldest = self._pending[0]
-            return None if oldest.done() else oldest
-        return None
-
-    def finish(self) -> None:
-        """Wait for all pending deliveries. Safe to call again after an interrupt."""
-        while self._pending:
-            self._account(self._pending[0].exception())
-            self._pending.popleft()
-
-    def abandon(self) -> None:
-        """Count the remaining deliveries without waiting. Pending ones have an unknown outcome."""
-        while self._pending:
-            delivery = self._pending.popleft()
-            self._account(delivery.exception() if delivery.done() else _NOT_AWAITED)
-
-    def _account(self, error: RinglogError | None) -> None:
-        if error is None:
-            if self.failed is None:
-                self.stored += 1
-            else:
-                self.stored_after_failure += 1
-            return
-        self.unknown = self.unknown or isinstance(error, DeliveryUnknown)
-        if self.failed is None:
-            self.failed = error
-
+_BAD_ROWS_HINT = "--bad-rows FILE sets bad rows aside and continues"
 
 ACKS: dict[str, Acks] = {"all": "all", "1": 1, "0": 0}
 
 
 @click.command(name="produce")
 @click.argument("topic")
+@click.argument("files", nargs=-1, type=click.Path(allow_dash=True))
 @click.option(
     "--file",
-    "path",
+    "paths",
+    multiple=True,
     type=click.Path(allow_dash=True),
-    help="File to read, or - for standard input. Default: standard input. gzip is decompressed if "
-    "the name ends in .gz, or with --text.",
+    help="File to read before FILES, or - for standard input. Repeatable.",
+)
+@click.option(
+    "--raw", is_flag=True, help="Split the input as it is, even if it is compressed or binary."
 )
 @click.option(
     "--format",
@@ -141,7 +86,7 @@ ACKS: dict[str, Acks] = {"all": "all", "1": 1, "0": 0}
     "--text",
     is_flag=True,
     help="Remove a BOM, convert UTF-16 to UTF-8, strip CR from line ends and skip blank lines. "
-    "Implied by --encoding, --key-field, and --format json or csv.",
+    "Implied by --encoding, --key-field, --timestamp-field, and --format json or csv.",
 )
 @click.option("--encoding", metavar="NAME", help="Convert from this encoding, such as cp1252.")
 @click.option("--key", help="Key for all records.")
@@ -149,7 +94,32 @@ ACKS: dict[str, Acks] = {"all": "all", "1": 1, "0": 0}
     "--key-field",
     metavar="NAME",
     help="Take the key from this field of each JSON line (a.b for a nested field), or from this "
-    "column with --format csv. The whole line is the value.",
+    "column of CSV or Parquet. The whole row is the value.",
+)
+@click.option(
+    "--allow-null-keys",
+    is_flag=True,
+    help="Send a row without a key if its --key-field is null, blank or missing.",
+)
+@click.option(
+    "--timestamp-field",
+    metavar="NAME",
+    help="Take the timestamp from this field or column: ISO 8601, or Unix milliseconds.",
+)
+@click.option(
+    "--timestamp-format",
+    metavar="FORMAT",
+    help="Unit of a Unix time (s, ms, us or ns), or a strptime pattern such as '%d.%m.%Y %H:%M'.",
+)
+@click.option(
+    "--timestamp-zone",
+    metavar="NAME",
+    help="Time zone for times without one, such as Europe/Berlin. Default: UTC, with a warning.",
+)
+@click.option(
+    "--bad-rows",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Append rows that are invalid or too large to this file, with the reason, and continue.",
 )
 @click.option(
     "--csv-as-json",
@@ -184,7 +154,7 @@ ACKS: dict[str, Acks] = {"all": "all", "1": 1, "0": 0}
     type=click.IntRange(0, sys.maxsize),
     default=0,
     metavar="N",
-    help="Skip the first N records of the input, to resume after a failure.",
+    help="Skip the first N records of all inputs together, to resume after a failure.",
 )
 @click.option("--delimiter", default="\\n", show_default=True, help="Text that separates records.")
 @click.option(
@@ -220,10 +190,12 @@ ACKS: dict[str, Acks] = {"all": "all", "1": 1, "0": 0}
 )
 @click.option("--quiet", is_flag=True, help="Print only errors.")
 @bootstrap_option
-def command(
+def command(  # noqa: PLR0913  one for each option
     *,
     topic: str,
-    path: str | None,
+    files: tuple[str, ...],
+    paths: tuple[str, ...],
+    bad_rows: Path | None,
     headers: tuple[str, ...],
     compression: Literal["none", "gzip", "snappy", "lz4", "zstd"],
     partitioner: PartitionerName,
@@ -233,20 +205,23 @@ def command(
     quiet: bool,
     **reading: Any,  # noqa: ANN401  the fields of `InputFormat`
 ) -> int:
-    """Send each line of a file or standard input to TOPIC.
+    """Send each line or row of FILES, or of standard input, to TOPIC.
 
-    Bytes are sent unchanged unless --text is given or implied. If nothing is acknowledged for three
-    seconds, the command prints the reason on standard error and keeps trying.
+    gzip, bzip2, xz, zstd and Parquet are recognized by their content. A Parquet row is sent as a
+    JSON object, and a line unchanged unless --text is given or implied. If nothing is acknowledged
+    for three seconds, the command prints the reason on standard error and keeps trying.
 
     Example: ringlog produce orders --file orders.log --key-separator :
     """
-    source = _input_format(quiet=quiet, is_named_gz=(path or "").lower().endswith(".gz"), **reading)
-    added, start = tuple(map(_header, headers)), time.monotonic()
-    tracker = DeliveryTracker(is_confirmed=ACKS[acks] != 0, skipped=source.skip)
-    problem: RinglogError | KeyboardInterrupt | None = None
+    source = _input_format(quiet=quiet, **reading)
+    added = tuple(map(_header, headers))
+    inputs = InputFiles(paths + files, source)
+    advice = inputs.resume_advice()
+    start = time.monotonic()
+    problem: RinglogError | OSError | KeyboardInterrupt | None = None
     with (
         without_warnings(),
-        _opened(path) as stream,
+        closing(BadRows(bad_rows, inputs.paths)) if bad_rows else nullcontext() as aside,
         BatchProducer(
             bootstrap_servers,
             client_id="ringlog-produce",
@@ -257,29 +232,76 @@ def command(
         ) as producer,
     ):
         source.size_limit = cache(partial(_size_limit, producer))
-        stall_reports = report_stalls(tracker.oldest_pending, partial(_stall_reason, producer))
+        tracker = DeliveryTracker(is_confirmed=ACKS[acks] != 0, skipped=source.skip, bad_rows=aside)
         try:
-            with (
-                nullcontext() if quiet else stall_reports,
-                bar("sending", _size_of(stream)) as advance,
-            ):
-                try:
-                    records = watch_tombstones(source.records(chunks_of(stream, advance)))
-                    for key, value, own, time_ms in records:
-                        tracker.add(
-                            producer.send(
-                                topic, value, key, own + added or None, partition, time_ms
-                            )
-                        )
-                        if tracker.failed is not None:
-                            break
-                except RinglogError as error:
-                    problem = error
-                tracker.finish()
+            problem = _Sender(producer, tracker, topic, added, partition).run(inputs, quiet=quiet)
         except KeyboardInterrupt as error:
             problem = error
-            _drain_after_interrupt(producer, tracker, quiet=quiet)
-    return _report(tracker, problem, time.monotonic() - start, topic, quiet=quiet)
+            _drain_after_interrupt(producer, tracker, advice, quiet=quiet)
+    if problem is None and tracker.failed is None:
+        return _report_end(tracker, time.monotonic() - start, topic, quiet=quiet)
+    return _report_failure(tracker, problem, advice)
+
+
+@dataclasses.dataclass(slots=True)
+class _Sender:
+    """Sends the rows of all inputs, until one fails."""
+
+    producer: BatchProducer
+    tracker: DeliveryTracker
+    topic: str
+    headers: tuple[tuple[str, bytes], ...]
+    partition: int | None
+    has_sent_tombstone: bool = False
+
+    def run(self, inputs: InputFiles, *, quiet: bool) -> RinglogError | OSError | None:
+        """Return the error that ended the reading, if any, once all deliveries have ended."""
+        tracker = self.tracker
+        problem: RinglogError | OSError | None = None
+        stall_reports = report_stalls(tracker.oldest_pending, partial(_stall_reason, self.producer))
+        with (
+            nullcontext() if quiet else stall_reports,
+            inputs.progress(lambda: tracker.sent, quiet=quiet) as advance,
+        ):
+            try:
+                for path, rows in inputs.read(advance):
+                    self._send_rows(path, rows)
+                    if tracker.failed is not None:
+                        break
+            except (InvalidArgument, RecordTooLarge) as error:
+                problem = inputs.located(error)
+            except (RinglogError, OSError) as error:
+                problem = error
+            tracker.finish()
+        return problem
+
+    def _send_rows(self, path: str, rows: Rows) -> None:
+        tracker = self.tracker
+        send = self.producer.send
+        for entry in rows.entries:
+            row = InputRow(path, entry[0], entry[1]) if tracker.bad_rows else None
+            try:
+                key, value, own, time_ms = rows.parse(entry)
+            except (InvalidArgument, RecordTooLarge) as error:
+                self._refuse(row, error)
+            else:
+                headers = own + self.headers or None
+                arguments = (self.topic, value, key, headers, self.partition, time_ms)
+                try:
+                    tracker.add_next(starmap(send, (arguments,)), row)
+                except RecordTooLarge as error:
+                    self._refuse(row, error)
+                if value is None and not self.has_sent_tombstone:
+                    self.has_sent_tombstone = True
+                    warn_about_tombstones()
+            if tracker.failed is not None:
+                return
+
+    def _refuse(self, row: InputRow | None, error: RinglogError) -> None:
+        if row is None:
+            raise reworded(error, hint=f"{error.hint}; {_BAD_ROWS_HINT}") from None
+        # A new error, since the traceback of this one holds the parsed row.
+        self.tracker.add(Refused(InvalidArgument(error.cause, hint=error.hint)), row)
 
 
 def _input_format(
@@ -320,13 +342,13 @@ def _header(pair: str) -> tuple[str, bytes]:
 
 
 def _drain_after_interrupt(
-    producer: BatchProducer, tracker: DeliveryTracker, *, quiet: bool
+    producer: BatchProducer, tracker: DeliveryTracker, advice: Callable[[int], str], *, quiet: bool
 ) -> None:
     """Wait briefly for in-flight records after an interrupt. A second signal exits at once."""
 
     def break_off() -> None:
         tracker.abandon()
-        _report_early_end("interrupted", tracker)
+        _report_early_end("interrupted", tracker, advice)
 
     if not quiet and tracker.oldest_pending() is not None:
         why = producer.health().why
@@ -347,54 +369,40 @@ def _stall_reason(producer: BatchProducer) -> str:
     return f"{why}; {health.hint}" if health.hint else why
 
 
-@contextmanager
-def _opened(path: str | None) -> Iterator[BinaryIO]:
-    if path is None or path == "-":
-        if sys.stdin is None:
-            raise InvalidArgument(
-                "standard input is closed", hint="use --file, or pipe records to the command"
-            )
-        yield sys.stdin.buffer
-        return
-    with Path(path).open("rb") as stream:
-        yield stream
+def _report_end(tracker: DeliveryTracker, seconds: float, topic: str, *, quiet: bool) -> int:
+    stored = tracker.stored - tracker.set_aside
+    if not quiet:
+        rate = stored / seconds if seconds else 0.0
+        say(f"sent {counted(stored, 'record')} to {topic} in {seconds:.2f} s ({rate:,.0f}/s)")
+    if tracker.bad_rows and tracker.set_aside:
+        say(f"set {counted(tracker.set_aside, 'bad row')} aside in {tracker.bad_rows.path}")
+        if not stored and not tracker.skipped:
+            raise InvalidArgument("no row could be sent", hint="see the reasons in that file")
+    return Exit.DONE
 
 
-def _size_of(stream: BinaryIO) -> int | None:
-    """Return the size of a regular file in bytes, or None for a pipe or terminal."""
-    status = os.fstat(stream.fileno())
-    return status.st_size if stat.S_ISREG(status.st_mode) else None
-
-
-def _report(
-    tracker: DeliveryTracker,
-    problem: RinglogError | KeyboardInterrupt | None,
-    seconds: float,
-    topic: str,
-    *,
-    quiet: bool,
+def _report_failure(
+    tracker: DeliveryTracker, problem: BaseException | None, advice: Callable[[int], str]
 ) -> int:
-    interrupted = isinstance(problem, KeyboardInterrupt)
-    error = problem if interrupted else tracker.failed or problem
-    if error is None:
-        if not quiet:
-            rate = tracker.stored / seconds if seconds else 0.0
-            records = counted(tracker.stored, "record")
-            say(f"sent {records} to {topic} in {seconds:.2f} s ({rate:,.0f}/s)")
-        return Exit.DONE
-    if not tracker.sent and not interrupted:
-        raise error
-    _report_early_end("interrupted" if interrupted else one_line(error), tracker)
-    if interrupted:
+    if isinstance(problem, KeyboardInterrupt):
+        _report_early_end("interrupted", tracker, advice)
         return Exit.INTERRUPTED
+    error = tracker.failed or problem
+    assert error is not None
+    if not tracker.sent:
+        raise error
+    hint = f"; {_BAD_ROWS_HINT}" if isinstance(tracker.failed, ROW_ERRORS) else ""
+    _report_early_end(one_line(error) + hint, tracker, advice)
     return Exit.UNKNOWN if tracker.unknown else exit_of(error)
 
 
-def _report_early_end(why: str, tracker: DeliveryTracker) -> None:
+def _report_early_end(why: str, tracker: DeliveryTracker, resume: Callable[[int], str]) -> None:
     """Report why the command ended early, where to resume and what would be duplicated."""
     are = "are stored" if tracker.is_confirmed else "were accepted by a broker"
     done = tracker.skipped + tracker.stored
     were = f"were skipped or {are}" if tracker.skipped else are
+    if tracker.set_aside:
+        were += f", except {tracker.set_aside} set aside"
     text = f"the first {done} records {were}; resume at record {done + 1}"
     if tracker.unknown:
         text += "; that record and later ones may already be stored"
@@ -403,7 +411,7 @@ def _report_early_end(why: str, tracker: DeliveryTracker) -> None:
             f"; {tracker.stored_after_failure} of the later records {are} too "
             "and would be duplicated"
         )
-    advice = f"to resume, send the same input with --skip {done}"
+    advice = resume(done)
     if isinstance(tracker.failed, InvalidRecord):  # the same input would be refused again
         advice = "set keys with --key, --key-separator or --key-field, or with `key` in JSON input"
         advice += f", and resume with --skip {done}" if done else ""

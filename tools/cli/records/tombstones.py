@@ -1,8 +1,6 @@
 """The warning of `ringlog produce` about tombstones that may go to the wrong partition."""
 
-from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import TypeVar
 
 import click
 from click.core import ParameterSource
@@ -11,23 +9,13 @@ from ringlog.client.errors import RinglogError
 from ringlog.tools.cli.options import open_admin
 from ringlog.tools.cli.output import say
 
-_Record = TypeVar("_Record", bound=tuple[object, ...])
 
-
-def watch_tombstones(records: Iterable[_Record]) -> Iterator[_Record]:
-    """Pass on (key, value, ...) records, and warn at the first tombstone if it may go astray.
-
-    There is no warning if the command's options choose the partition or the partitioner.
-    """
-    context, rest = click.get_current_context(), iter(records)
+def warn_about_tombstones() -> None:
+    """Warn if a tombstone may go astray, unless the options choose the partition or partitioner."""
+    context = click.get_current_context()
     sources = {context.get_parameter_source(name) for name in ("partition", "partitioner")}
     if sources == {ParameterSource.DEFAULT} and not context.params["quiet"]:
-        for record in rest:
-            yield record
-            if record[1] is None:
-                _warn(context.params["topic"], context.params["bootstrap_servers"])
-                break
-    yield from rest
+        _warn(context.params["topic"], context.params["bootstrap_servers"])
 
 
 def _warn(topic: str, bootstrap_servers: str | None) -> None:

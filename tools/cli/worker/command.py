@@ -26,6 +26,7 @@ from ringlog.tools.cli.worker.restart import Restart
 from ringlog.tools.cli.worker.running import Worker
 from ringlog.tools.cli.worker.supervisor import supervise
 from ringlog.tools.cli.worker.values import value_settings
+from ringlog.tools.launch.repeated_options import CommaList
 
 PAUSE_AFTER_FAILURES = 3
 MAX_PORT = 65_535
@@ -118,6 +119,7 @@ GROUP_OPTIONS = ("mode", "max_attempts", *GROUP_DURATIONS)
 )
 @click.option(
     "--standby-servers",
+    cls=CommaList,
     metavar="HOST:PORT,...",
     help="Brokers of the standby site, where the worker continues after a failover.",
 )

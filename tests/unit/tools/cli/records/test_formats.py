@@ -85,7 +85,6 @@ def test_text_gives_the_same_records_however_it_was_saved(shell, monkeypatch, co
         ("a\n".encode("utf-16") + b"\n", "UTF-16"),
         (b"a\r\nb\r\n", "CRLF"),
         (b"a\n\n\n", "blank lines"),
-        (gzip.compress(b"a", mtime=0) + b"\n", "gzip"),
     ],
 )
 def test_bytes_are_kept_with_one_warning(shell, content, observation):

@@ -2,6 +2,8 @@
 
 import contextlib
 import io
+import itertools
+import sys
 from collections.abc import Callable
 from pathlib import Path
 from typing import ClassVar, Self, cast
@@ -20,8 +22,8 @@ from ringlog.client.errors import (
 from ringlog.client.health import Health
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.records import produce
-from ringlog.tools.cli.records.produce import DeliveryTracker
+from ringlog.tools.cli.records import deliveries, produce
+from ringlog.tools.cli.records.deliveries import DeliveryTracker
 
 Send = Callable[..., tuple[int, str]]
 """(content, *options) -> (exit code, standard error)."""
@@ -91,7 +93,7 @@ def test_interrupt_message_includes_the_stall_reason(capsys: pytest.CaptureFixtu
     made = Producer("h:1")
     made.state = Health("waiting", 0, "t-0: the disk is full", "free some space")
     tracker = tracker_of(Outcome(FULL, ended=False))
-    produce._drain_after_interrupt(cast("BatchProducer", made), tracker, quiet=False)
+    produce._drain_after_interrupt(cast("BatchProducer", made), tracker, str, quiet=False)
     assert (
         "in-flight records (t-0: the disk is full); interrupt again to exit immediately"
         in capsys.readouterr().err
@@ -126,7 +128,7 @@ def test_one_unknown_outcome_sets_the_unknown_flag(
 
 
 def test_window_limits_the_tracked_deliveries(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(produce, "WINDOW", 3)
+    monkeypatch.setattr(deliveries, "WINDOW", 3)
     outcomes = [Outcome(ended=False) for _ in range(5)]
     tracker_of(*outcomes)
     assert [outcome.waited for outcome in outcomes] == [True, True, True, False, False]
@@ -145,6 +147,26 @@ def test_interrupt_while_waiting_keeps_the_counts() -> None:
         ledger.finish()
     ledger.finish()
     assert ledger.stored == 2
+
+
+def test_interrupt_between_any_two_lines_never_counts_a_record_twice() -> None:
+    def interrupt(_frame, _event, _argument):
+        if next(steps) == 0:
+            raise KeyboardInterrupt
+        return interrupt
+
+    for step in range(50):
+        tracker = tracker_of(Outcome(ended=False), Outcome())
+        steps = itertools.count(-step)
+        before = sys.gettrace()
+        with contextlib.suppress(KeyboardInterrupt):
+            try:
+                sys.settrace(interrupt)
+                tracker.finish()
+            finally:
+                sys.settrace(before)
+        tracker.finish()
+        assert tracker.stored == 2
 
 
 def test_abandoned_deliveries_have_an_unknown_outcome() -> None:
@@ -208,7 +230,7 @@ def send(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> Send:
         out, err = capsys.readouterr()
         assert out == ""
         assert err.count("\n") <= 1 + err.startswith("warning: ")
-        return code, err
+        return code, err.replace(str(path), "input")
 
     return run
 
@@ -246,7 +268,7 @@ def test_failure_stops_immediately_and_reports_where_to_resume(
     assert code == Exit.FAILED
     assert err == (
         "ringlog produce: the disk is full; the first 1 records are stored; resume at record 2; "
-        "to resume, send the same input with --skip 1\n"
+        "to resume, run: ringlog produce orders input --skip 1\n"
     )
 
 
@@ -258,7 +280,7 @@ def test_records_stored_after_a_failure_are_reported_as_duplicates(
     assert code == Exit.FAILED
     assert err.endswith(
         "resume at record 2; 2 of the later records are stored too and would be duplicated; "
-        "to resume, send the same input with --skip 1\n"
+        "to resume, run: ringlog produce orders input --skip 1\n"
     )
 
 
@@ -304,7 +326,7 @@ def test_ctrl_c_waits_for_in_flight_records_and_reports_where_to_resume(
     assert code == Exit.INTERRUPTED
     assert err == (
         "ringlog produce: interrupted; the first 2 records are stored; resume at record 3; "
-        "to resume, send the same input with --skip 2\n"
+        "to resume, run: ringlog produce orders input --skip 2\n"
     )
     assert producer.made[0].closed_within[0] == produce.INTERRUPTED_TIMEOUT_S
 
@@ -326,7 +348,7 @@ def test_ctrl_c_after_an_error_reports_where_to_resume(
     assert code == Exit.INTERRUPTED
     assert err == (
         "ringlog produce: interrupted; the first 1 records are stored; resume at record 2; "
-        "to resume, send the same input with --skip 1\n"
+        "to resume, run: ringlog produce orders input --key-separator : --quiet --skip 1\n"
     )
 
 

@@ -1,0 +1,89 @@
+"""Convert the text in the field that `ringlog produce --timestamp-field` names."""
+
+import re
+import time
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
+
+from ringlog.client.errors import InvalidArgument
+from ringlog.client.runtime.arguments import MIN_TIMESTAMP_MS
+
+_UNITS_MS = {"s": Decimal(1000), "ms": Decimal(1), "us": Decimal("1e-3"), "ns": Decimal("1e-6")}
+_NUMBER = re.compile(r"[-+]?\d{1,30}(\.\d*)?([eE][-+]?\d\d?)?")
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MILLISECOND = timedelta(milliseconds=1)
+_YEAR_2500_MS = 16_725_225_600_000
+"""A larger number is in another unit, or is a date such as 20260131080000."""
+_FORMAT_HINT = (
+    "give --timestamp-format, which is s, ms, us, ns or a pattern such as '%d.%m.%Y %H:%M'"
+)
+
+
+class TimeParser:
+    """Reads ISO 8601 and Unix milliseconds, or else the unit or `strptime` pattern in `form`."""
+
+    def __init__(
+        self, form: str | None, zone: str | None, warn: Callable[[str, str], object]
+    ) -> None:
+        """`warn` takes the kind of a warning and its text. Raises InvalidArgument."""
+        self._form = form
+        self._pattern = None if form in _UNITS_MS else form
+        self._warn = warn
+        if self._pattern is not None:
+            _check_pattern(self._pattern)
+        try:
+            self._zone = None if zone is None else UTC if zone == "UTC" else ZoneInfo(zone)
+        except (ZoneInfoNotFoundError, ValueError, OSError):
+            hint = "for example UTC or Europe/Berlin"
+            raise InvalidArgument(f"unknown --timestamp-zone {zone!r}", hint=hint) from None
+
+    def parse(self, text: str) -> int:
+        """Return Unix milliseconds. Raises ValueError, whose text says what to do."""
+        text = text.strip()
+        if not text:
+            raise ValueError("every row needs a time")
+        if self._pattern is None and _NUMBER.fullmatch(text):
+            time_ms = int(Decimal(text) * _UNITS_MS[self._form or "ms"])
+            if not (0 if self._form else MIN_TIMESTAMP_MS) <= time_ms < _YEAR_2500_MS:
+                unit = self._form or "ms"
+                raise ValueError(f"that is not a likely Unix time in {unit}, so {_FORMAT_HINT}")
+            return time_ms
+        moment = self._moment(text)
+        if moment.tzinfo is None:
+            moment = self._with_zone(moment)
+        if moment < _EPOCH:
+            raise ValueError("a record's time cannot be before 1970")
+        return (moment - _EPOCH) // _MILLISECOND
+
+    def _moment(self, text: str) -> datetime:
+        try:
+            if self._pattern is not None:
+                return datetime.strptime(text, self._pattern)  # noqa: DTZ007 the caller adds a zone
+            return datetime.fromisoformat(text.upper().replace(" UTC", "Z"))
+        except ValueError:
+            if self._pattern is not None:
+                raise ValueError(f"--timestamp-format is {self._pattern!r}") from None
+            raise ValueError(f"for a time that is not ISO 8601, {_FORMAT_HINT}") from None
+
+    def _with_zone(self, local: datetime) -> datetime:
+        if self._zone is None:
+            self._warn("zone", "times without a zone count as UTC unless you give --timestamp-zone")
+            return local.replace(tzinfo=UTC)
+        moment = local.replace(tzinfo=self._zone)
+        if moment.utcoffset() != moment.replace(fold=1).utcoffset():
+            self._warn("fold", f"{local} is in a clock change, and gets the offset from before it")
+        return moment
+
+
+def _check_pattern(pattern: str) -> None:
+    sample = datetime(2026, 1, 31, tzinfo=UTC)
+    try:
+        has_year = time.strptime(sample.strftime(pattern), pattern).tm_year == sample.year
+    except (ValueError, re.error):
+        has_year = False
+    if not has_year:
+        raise InvalidArgument(
+            f"{pattern!r} is neither a unit nor a valid pattern with a year", hint=_FORMAT_HINT
+        )
