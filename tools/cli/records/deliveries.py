@@ -1,13 +1,12 @@
 """Counts the results of `ringlog produce` in input order, so that it can say where to resume.
 
-Ctrl-C can arrive between any two steps. Each delivery therefore carries its position in the input:
-counting one twice must not move the place to resume past a record that was never sent.
+Ctrl-C can arrive after any call. A delivery therefore leaves the queue just before it counts as
+stored: counting one twice would move the place to resume past a record that was never sent.
 """
 
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
-from itertools import count
 from typing import NamedTuple
 
 from ringlog.client import Delivery
@@ -61,8 +60,9 @@ class DeliveryTracker:
         """The error of the first record that failed."""
         self.unknown = False
         """True if a record that is not counted as stored may have been stored anyway."""
-        self._pending: deque[tuple[Delivery | Refused, int, InputRow | None]] = deque()
-        self._positions = count(1)
+        self._pending: deque[Delivery | Refused] = deque()
+        self._rows: deque[InputRow] = deque()
+        """With `bad_rows`, the row of each pending delivery, and maybe that of the next."""
         self._rows_bytes = 0
 
     @property
@@ -70,67 +70,70 @@ class DeliveryTracker:
         """Number of rows that this run has written to `bad_rows`."""
         return self.bad_rows.count if self.bad_rows else 0
 
-    def add(self, delivery: Delivery | Refused, row: InputRow | None = None) -> None:
-        """Track a delivery. With its `row`, one that fails by its own fault is set aside."""
-        self.add_next((delivery,), row)
+    def keep(self, row: InputRow) -> None:
+        """Hold the row of the next delivery, in case it must be set aside."""
+        self._rows.append(row)
+        self._rows_bytes += len(row.data) + _ROW_OVERHEAD_BYTES
 
-    def add_next(self, sending: Iterable[Delivery | Refused], row: InputRow | None) -> None:
-        """Like `add`, for an iterator that sends one record. Ctrl-C cannot come between the two.
+    def add(self, delivery: Delivery | Refused) -> None:
+        """Track one delivery."""
+        self.add_all((delivery,))
 
-        It also counts the completed deliveries, so that failures show up early.
-        """
+    def add_all(self, deliveries: Iterable[Delivery | Refused]) -> None:
+        """Track deliveries as they are made, and count the completed ones. Stop at a failure."""
         waiting = self._pending
-        waiting.extend(zip(sending, self._positions, (row,)))  # noqa: B905 a keyword is slow
-        self.sent += 1
-        if row is not None:
-            self._rows_bytes += len(row.data) + _ROW_OVERHEAD_BYTES
-        while waiting and (
-            waiting[0][0].done() or len(waiting) >= WINDOW or self._rows_bytes > ROWS_BYTES
-        ):
-            self._count_oldest(waiting[0][0].exception())
+        for _ in map(waiting.append, deliveries):  # Ctrl-C cannot come between making and adding
+            self.sent += 1
+            while waiting and (
+                waiting[0].done() or len(waiting) >= WINDOW or self._rows_bytes > ROWS_BYTES
+            ):
+                self._count_oldest(waiting[0].exception())
+            if self.failed is not None:
+                return
 
     def oldest_pending(self) -> Delivery | Refused | None:
         """Return the oldest tracked delivery if it is still pending, else None. Thread-safe."""
         with suppress(IndexError):  # the queue is empty
-            oldest = self._pending[0][0]
+            oldest = self._pending[0]
             return None if oldest.done() else oldest
         return None
 
     def finish(self) -> None:
         """Wait for all pending deliveries. Safe to call again after an interrupt."""
         while self._pending:
-            self._count_oldest(self._pending[0][0].exception())
+            self._count_oldest(self._pending[0].exception())
 
     def abandon(self) -> None:
         """Count the remaining deliveries without waiting. Pending ones have an unknown outcome."""
         while self._pending:
-            delivery = self._pending[0][0]
+            delivery = self._pending[0]
             self._count_oldest(delivery.exception() if delivery.done() else _NOT_AWAITED)
 
     def _count_oldest(self, error: RinglogError | OSError | None) -> None:
-        delivery, position, row = self._pending[0]
-        if row is not None:
-            self._rows_bytes -= len(row.data) + _ROW_OVERHEAD_BYTES
-            if isinstance(delivery, Refused):
-                error = self._try_to_set_aside(row, delivery.error)
-            elif isinstance(error, ROW_ERRORS):
-                error = self._try_to_set_aside(row, error)
+        if error is not None:
+            error = self._after_setting_aside(error)
         if error is not None:
             self.unknown = self.unknown or isinstance(error, DeliveryUnknown)
             self.failed = self.failed or error
-        elif self.failed is None:
-            self.stored = position
-        else:
+        if self._rows:
+            self._rows_bytes -= len(self._rows[0].data) + _ROW_OVERHEAD_BYTES
+            del self._rows[0]
+        del self._pending[0]  # not `popleft`, because Python handles signals after a call
+        if self.failed is None:
+            self.stored += 1
+        elif error is None:
             self.stored_after_failure += 1
-        self._pending.popleft()
 
-    def _try_to_set_aside(
-        self, row: InputRow, error: RinglogError
-    ) -> RinglogError | OSError | None:
+    def _after_setting_aside(self, error: RinglogError | OSError) -> RinglogError | OSError | None:
+        """Set the oldest row aside if it is at fault. Return the error that remains."""
         if self.bad_rows is None or self.failed is not None:
             return error  # a resumed run reads this row again
+        if isinstance(oldest := self._pending[0], Refused):
+            error = oldest.error
+        elif not isinstance(error, ROW_ERRORS):
+            return error
         try:
-            self.bad_rows.add(row, error)
+            self.bad_rows.add(self._rows[0], error)
         except OSError as failure:
             return failure
         return None

@@ -9,10 +9,11 @@
 """
 
 import dataclasses
+import inspect
 import os
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from contextlib import closing, nullcontext, suppress
 from functools import cache, partial
 from itertools import starmap
@@ -276,32 +277,41 @@ class _Sender:
         return problem
 
     def _send_rows(self, path: str, rows: Rows) -> None:
-        tracker = self.tracker
-        send = self.producer.send
-        for entry in rows.entries:
-            row = InputRow(path, entry[0], entry[1]) if tracker.bad_rows else None
+        arguments = self._arguments(path, rows)
+        while self.tracker.failed is None:
             try:
-                key, value, own, time_ms = rows.parse(entry)
-            except (InvalidArgument, RecordTooLarge) as error:
-                self._refuse(row, error)
+                self.tracker.add_all(starmap(self.producer.send, arguments))
+            except RecordTooLarge as error:
+                if inspect.getgeneratorstate(arguments) == inspect.GEN_CLOSED:
+                    raise  # it came from reading, which cannot continue, and not from `send`
+                self._refuse(error)
             else:
-                headers = own + self.headers or None
-                arguments = (self.topic, value, key, headers, self.partition, time_ms)
-                try:
-                    tracker.add_next(starmap(send, (arguments,)), row)
-                except RecordTooLarge as error:
-                    self._refuse(row, error)
-                if value is None and not self.has_sent_tombstone:
-                    self.has_sent_tombstone = True
-                    warn_about_tombstones()
-            if tracker.failed is not None:
                 return
 
-    def _refuse(self, row: InputRow | None, error: RinglogError) -> None:
-        if row is None:
+    def _arguments(self, path: str, rows: Rows) -> Generator[tuple[Any, ...], None, None]:
+        """Yield the arguments of `send` for each valid row."""
+        tracker = self.tracker
+        parse = rows.parse
+        for entry in rows.entries:
+            if tracker.bad_rows is not None:
+                tracker.keep(InputRow(path, entry[0], entry[1]))
+            try:
+                key, value, own, time_ms = parse(entry)
+            except (InvalidArgument, RecordTooLarge) as error:
+                self._refuse(error)
+                if tracker.failed is not None:
+                    return
+                continue
+            yield self.topic, value, key, own + self.headers or None, self.partition, time_ms
+            if value is None and not self.has_sent_tombstone:
+                self.has_sent_tombstone = True
+                warn_about_tombstones()
+
+    def _refuse(self, error: RinglogError) -> None:
+        if self.tracker.bad_rows is None:
             raise reworded(error, hint=f"{error.hint}; {_BAD_ROWS_HINT}") from None
         # A new error, since the traceback of this one holds the parsed row.
-        self.tracker.add(Refused(InvalidArgument(error.cause, hint=error.hint)), row)
+        self.tracker.add(Refused(InvalidArgument(error.cause, hint=error.hint)))
 
 
 def _input_format(

@@ -193,6 +193,13 @@ def test_bad_rows_are_set_aside(shell):
     assert "not valid JSON" in rows[0]["error"]
 
 
+def test_a_row_above_the_brokers_limit_is_set_aside_if_its_end_is_known(shell):
+    huge = b"x" * (11 << 20)
+    assert "set 1 bad row" in shell.produce(b"a\n" + huge + b"\nb", "--bad-rows", "bad")
+    shell.produce(b'id\n"' + huge + b"\nc", "--format=csv", "--bad-rows=bad", code=Exit.FAILED)
+    assert shell.stored() == b">a|>b|"
+
+
 def test_bad_rows_never_spoil_another_file(shell):
     assert "also an input" in shell.produce(b"a", "--bad-rows", "input", code=Exit.USAGE)
     assert "other data" in shell.produce(b"a", "--bad-rows", saved("b", b"b"), code=Exit.USAGE)

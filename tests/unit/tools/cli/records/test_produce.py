@@ -149,22 +149,18 @@ def test_interrupt_while_waiting_keeps_the_counts() -> None:
     assert ledger.stored == 2
 
 
-def test_interrupt_between_any_two_lines_never_counts_a_record_twice() -> None:
+def test_interrupt_at_any_call_never_counts_a_record_twice() -> None:
     def interrupt(_frame, _event, _argument):
         if next(steps) == 0:
             raise KeyboardInterrupt
-        return interrupt
 
     for step in range(50):
         tracker = tracker_of(Outcome(ended=False), Outcome())
         steps = itertools.count(-step)
-        before = sys.gettrace()
         with contextlib.suppress(KeyboardInterrupt):
-            try:
-                sys.settrace(interrupt)
-                tracker.finish()
-            finally:
-                sys.settrace(before)
+            sys.setprofile(interrupt)
+            tracker.finish()
+            sys.setprofile(None)  # an exception has the same effect
         tracker.finish()
         assert tracker.stored == 2
 
