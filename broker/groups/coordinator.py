@@ -153,6 +153,9 @@ class GroupCoordinator:
             return
         if not is_leaving:
             self.context.check_writable(request.group_id, group, request.topics or ())
+        if request.member_epoch == JOINING and request.settings and group and group.awaits_settings:
+            first = AlterGroupRequest(request.group_id, request.settings)
+            self.context.change(request.group_id, alter(self.context, first, group))
         if request.topics:
             self.check_dead_letter_topics(request, group)
         if request.member_epoch == JOINING:

@@ -10,6 +10,7 @@ from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import TypeAlias
 
+from ringlog.client.consumer.dead_letters import becomes_visible
 from ringlog.client.errors import (
     InvalidArgument,
     OffsetOutOfRange,
@@ -22,7 +23,13 @@ from ringlog.client.errors import (
 from ringlog.client.group.config import group_settings
 from ringlog.client.group_info import NO_END_HINT, GroupInfo, GroupListing, behind_end
 from ringlog.client.network.operations import SendRequests, Steps, send_request
-from ringlog.client.network.requests import ANY_BROKER, ATTEMPTS_PER_TIMEOUT, AtLeader, Response
+from ringlog.client.network.requests import (
+    ANY_BROKER,
+    AT_CONTROLLER,
+    ATTEMPTS_PER_TIMEOUT,
+    AtLeader,
+    Response,
+)
 from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,
     DeleteGroupRequest,
@@ -34,7 +41,13 @@ from ringlog.client.protocol.group_admin import (
     ResetGroupRequest,
     ResetPartition,
 )
-from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC, coordinator_partition
+from ringlog.client.protocol.groups import (
+    GROUP_PARTITIONS,
+    GROUPS_TOPIC,
+    PrepareGroupRequest,
+    PrepareGroupResponse,
+    coordinator_partition,
+)
 from ringlog.client.protocol.messages import (
     EARLIEST,
     LATEST,
@@ -56,6 +69,10 @@ ResetTarget: TypeAlias = str | int | datetime | Mapping[int, int]
 """`earliest`, `latest`, a time (datetime or Unix milliseconds), or offsets by partition."""
 
 NAMED_TARGETS = {"earliest": EARLIEST, "latest": LATEST}
+NEW_GROUP_HINT = (
+    "to set where a new group starts, pass create=True (--create); list the groups with "
+    "ringlog group list"
+)
 
 
 class GroupAdminCalls:
@@ -142,6 +159,7 @@ class GroupAdminCalls:
         *,
         force: bool = False,
         dry_run: bool = False,
+        create: bool = False,
     ) -> Steps[dict[int, int]]:
         """Implement `Admin.reset_group`."""
         _check_target(to)
@@ -155,10 +173,15 @@ class GroupAdminCalls:
             response = yield from self._ask_coordinator(group_id, DescribeGroupRequest(group_id))
             read = {row.topic for row in response.expect(DescribeGroupResponse).partitions}
         except UnknownGroup as error:
-            raise UnknownGroup(error.cause, hint=_new_group_hint(group_id, topic, to)) from None
-        if dry_run:
+            if not create:
+                raise UnknownGroup(error.cause, hint=NEW_GROUP_HINT) from None
+            read = None
+        if dry_run or read is None:  # an invalid reset must create no group
             _check_not_past_end(topic, offsets, (yield from self._list_offsets(found, [LATEST])))
+        if dry_run:
             return offsets
+        if read is None:
+            yield from self._create_group(group_id)
         body = ResetGroupRequest(
             group_id,
             topic,
@@ -173,7 +196,7 @@ class GroupAdminCalls:
                 hint=f"check with ringlog group describe {group_id} before you retry",
             )
         response.expect(Done)
-        if topic not in read:
+        if read is not None and topic not in read:
             # This is allowed: it sets the start position in a topic that the group will read later.
             log.warning(
                 "group %s had never read %s (its topics: %s); it will start at the new "
@@ -185,6 +208,14 @@ class GroupAdminCalls:
         return offsets
 
     # -- helpers ----------------------------------------------------------------------------
+
+    def _create_group(self, group_id: str) -> Steps[None]:
+        prepare = PrepareGroupRequest(group_id, [], "", self._timeout_ms)
+        response = yield from send_request(AT_CONTROLLER, prepare, timeout_ms=self._timeout_ms)
+        response.expect(PrepareGroupResponse)
+        yield from becomes_visible(GROUPS_TOPIC, self._timeout_ms)
+        body = AlterGroupRequest(group_id, group_settings({}), create=True)
+        (yield from self._ask_coordinator(group_id, body)).expect(Done)
 
     def _ask_coordinator(self, group_id: str, body: Message) -> Steps[Response]:
         check_text("group_id", group_id)
@@ -305,19 +336,6 @@ def _check_target(to: object) -> None:
             f"to is {to}, which as milliseconds is a time before 1974",
             hint="pass Unix milliseconds, a datetime, or offsets as {partition: offset}",
         )
-
-
-def _new_group_hint(group_id: str, topic: str, to: ResetTarget) -> str:
-    """Return a hint on how to start a group that does not exist yet at the position `to`.
-
-    A reset does not create a group, because the first member to join sets the group's settings.
-    """
-    member = f"a group is created by its first consumer: Consumer({topic!r}, group_id={group_id!r}"
-    if isinstance(to, str):
-        advice = f"{member}, auto_offset_reset={to!r}) starts at that position"
-    else:
-        advice = f"{member}, auto_offset_reset='latest').close(), then reset it"
-    return f"{advice}; list the groups with ringlog group list"
 
 
 def _check_not_past_end(topic: str, offsets: Mapping[int, int], ends: Mapping[int, int]) -> None:

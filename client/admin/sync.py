@@ -467,6 +467,7 @@ class Admin(NotCopyable):
         *,
         force: bool = False,
         dry_run: bool = False,
+        create: bool = False,
     ) -> dict[int, int]:
         """Reset a group's offsets in a topic, discarding its acks in the affected partitions.
 
@@ -482,6 +483,7 @@ class Admin(NotCopyable):
                 heartbeat. In `shared` mode, records that they ack during the reset may not be
                 redelivered.
             dry_run: Only return the offsets. This also works while the group has members.
+            create: Create the group if it does not exist, so that its first consumer starts there.
 
         Returns:
             The new offset of each partition.
@@ -491,7 +493,11 @@ class Admin(NotCopyable):
             UnknownGroup, UnknownTopic, UnknownPartition, GroupNotEmpty.
             InvalidArgument, OutcomeUnknown.
         """
-        return self._run(self._calls.reset_group(group_id, topic, to, force=force, dry_run=dry_run))
+        return self._run(
+            self._calls.reset_group(
+                group_id, topic, to, force=force, dry_run=dry_run, create=create
+            )
+        )
 
     def delete_group(self, group_id: str) -> None:
         """Delete a consumer group that has no members, together with its offsets.

@@ -424,8 +424,8 @@ class ConsumerCore(NotCopyable, InFlightOwner):
 
         - Seeking to before the committed offset moves the committed offset back. The records from
           there on are processed again, with retries and dead letters as usual.
-        - Seeking forward acknowledges nothing. Also `commit` the offset, or the next owner of the
-          partition receives the skipped records.
+        - Seeking forward acknowledges nothing until the next `commit()`, which commits the new
+          position. Without it, the next owner of the partition receives the skipped records.
         - Of several seeks with no record delivered between them, only the last counts.
         - In `shared` mode, seeking raises InvalidArgument.
         """

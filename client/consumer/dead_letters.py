@@ -62,11 +62,11 @@ def create_if_dead_letter_topic(name: str, timeout_ms: int) -> Steps[bool]:
         setting = group.settings.dead_letter_topic or ""
         if topic in read and setting in {AUTO, name}:
             yield from prepare_dead_letter_topic(topic, group_id, setting, timeout_ms)
-            return (yield from _becomes_visible(name, timeout_ms))
+            return (yield from becomes_visible(name, timeout_ms))
     return False
 
 
-def _becomes_visible(name: str, timeout_ms: int) -> Steps[bool]:
+def becomes_visible(name: str, timeout_ms: int) -> Steps[bool]:
     """Wait for a new topic's metadata, which reaches other brokers just after the controller."""
     body = MetadataRequest([name], for_use=True)
     for _ in range(VISIBILITY_CHECKS):

@@ -41,9 +41,11 @@ from ringlog.client.consumer.poller import Poller
 from ringlog.client.consumer.scheduler import serving
 from ringlog.client.errors import (
     DeadlineExceeded,
+    FencedMember,
     InvalidArgument,
     NoBrokerReachable,
     RinglogError,
+    UnknownMember,
     UnknownPartition,
     error_from,
     reworded,
@@ -255,7 +257,8 @@ class Group:
         self.apply_deferred_acks()
         self.apply_aborts()
         until_ms = monotonic_ms() + self._client.config.request_timeout_ms
-        if offsets is None:
+        acks_all = offsets is None and not self._may_have_failed()
+        if acks_all:
             self._ack_for_commit()
         with self._agent.changed:
             if wanted := self.core.flush(monotonic_ms()):
@@ -278,17 +281,39 @@ class Group:
                 yield from self._commit_at(offsets, metadata)
             finally:
                 self.wake()  # the committed records may have been blocking others
+        elif acks_all:
+            yield from self._commit_skips(metadata)
         with self._agent.changed:
             lost, self.core.uncommitted = self.core.uncommitted, set()
         return sorted(lost)
 
-    def _ack_for_commit(self) -> None:
-        """Ack the delivered records for `commit()`, except those that may have failed."""
+    def _commit_skips(self, metadata: str) -> Operation[None]:
+        """Commit the offsets of forward seeks. A lost partition is reported, and is no error."""
+        with self._agent.changed:
+            skips = {
+                one: offset
+                for one in self.core.partitions.values()
+                if one.uncommitted_skip and (offset := one.skip_to_commit) is not None
+            }
+        if not skips:
+            return
+        try:
+            yield from self._commit_at({one.partition: at for one, at in skips.items()}, metadata)
+        except (FencedMember, UnknownMember):
+            with self._agent.changed:
+                self.core.uncommitted.update(one.partition for one in skips if one.uncommitted_skip)
+        finally:
+            self.wake()
+
+    def _may_have_failed(self) -> bool:
+        """Return True if `commit()` runs because of an error, and so must finish no record."""
         is_handling_error = (
             sys.exception() is not None and sys.exception() is not self._error_at_creation
         )
-        if self._leaves_failing or (self.acks_after and is_handling_error):
-            return
+        return self._leaves_failing or (self.acks_after and is_handling_error)
+
+    def _ack_for_commit(self) -> None:
+        """Ack the delivered records for `commit()`."""
         with self._agent.changed:
             in_flight = self.core.in_flight
             older = (
@@ -322,6 +347,7 @@ class Group:
                 named.append((self.core.assigned_partition(TopicPartition(*place)), offset))
                 named[-1][0].check_commit(offset)
             rows = [one.commit_entry(offset, metadata) for one, offset in named]
+            skips = {one: one.uncommitted_skip for one, _ in named}
         refusal = None
         for part in chunk_slices(rows):
             body = CommitOffsetsRequest(member.group_id, member.member_id, member.epoch, rows[part])
@@ -339,6 +365,8 @@ class Group:
                             self.core.pause.on_success()
                         self.core.marks.touch(one.partition)
                         one.on_committed(row, result.ledger, monotonic_ms())
+                        if one.uncommitted_skip == skips[one]:  # no thread has sought meanwhile
+                            one.uncommitted_skip = range(0)
         if refusal is not None:
             raise refusal
 

@@ -56,6 +56,10 @@ class AssignedPartition:
     """The offset of the outstanding explicit commit. Records below it are skipped, not lost."""
     _skipped_by_seek = range(0)
     """The offsets that the last forward seek or backward commit left before the fetch position."""
+    uncommitted_skip = range(0)
+    """The offsets that forward seeks have passed over, which the next `commit()` finishes."""
+    _seek_origin = 0
+    """The position from which the last seek started."""
     is_initialized = False
     """Whether the group has a committed offset for this partition."""
     is_committing_start = False
@@ -416,6 +420,8 @@ class AssignedPartition:
         """Mark `records` as in flight. Those in `undecodable` failed to deserialize."""
         self._in_flight.add_records(self.deliveries, records)
         self._committed_before_seek = NO_OFFSET
+        if records and records[0].offset < self.uncommitted_skip.stop:
+            self.uncommitted_skip = range(0)  # the seek was beyond the log, and has been reset
         self.redeliveries.note_delivered(records)
         for record, why in undecodable:
             self._in_flight.discard_undecodable(record, why)
@@ -474,6 +480,23 @@ class AssignedPartition:
                 if offset >= self.fetch_state.position:
                     self.redeliveries.schedule(Redelivery(offset, offset + 1, attempt))
             self.deliveries.forget(self.fetch_state.position, sys.maxsize)
+            self._note_skip(self.fetch_state.position)
+
+    def _note_skip(self, target: int) -> None:
+        """Extend `uncommitted_skip` to a forward seek's target, or cut it at a backward one's."""
+        skip = self.uncommitted_skip
+        if target > self._seek_origin:
+            self.uncommitted_skip = range(skip.start if skip else self._seek_origin, target)
+        else:
+            self.uncommitted_skip = range(skip.start, min(skip.stop, target))
+
+    @property
+    def skip_to_commit(self) -> int | None:
+        """The offset of a forward seek that is ahead of the committed offset, or None."""
+        skip = self.uncommitted_skip
+        if not skip or self.fetch_state is None:
+            return None
+        return skip.stop if self.committed < skip.stop <= self.fetch_state.position else None
 
     @property
     def start_offset(self) -> int:
@@ -521,7 +544,10 @@ class AssignedPartition:
         `unseen` holds the offsets of the prefetched first deliveries that the seek discards.
         """
         here = 0 if self.fetch_state is None else self.fetch_state.position
-        self._skipped_by_seek = range(min([here, *unseen, *self._skipped_by_seek[:1]]), sys.maxsize)
+        self._seek_origin = min([here, *unseen])
+        self._skipped_by_seek = range(
+            min([self._seek_origin, *self._skipped_by_seek[:1]]), sys.maxsize
+        )
         self.is_seeking = True
         self._in_flight.request_step(sends_acks=True)
         self.suspend()

@@ -106,9 +106,9 @@ def test_health_reports_offsets_left_unacked_by_a_seek_or_commit(tmp_path: Path)
         consumer.ack(consumer.poll(60, max_records=1)[0])
         consumer.seek(*ZERO, 3)
         assert take(consumer, 1)[0].offset == 3
-        consumer.commit()
+        consumer.commit({})  # only waits until the ack is stored
         assert "skipped offset 1," in consumer.health().why
-        consumer.commit({ZERO: 3})
+        consumer.commit()
         assert (consumer.committed(*ZERO), consumer.health().state) == (4, "ok")
         consumer.commit({ZERO: 2})
         assert "skipped offset 2," in consumer.health().why

@@ -164,6 +164,7 @@ def describe(
 )
 @click.option("--force", is_flag=True, help="Reset even if the group has members.")
 @click.option("--dry-run", is_flag=True, help="Show the new offsets without applying them.")
+@click.option("--create", is_flag=True, help="Create the group if needed, to set where it starts.")
 @bootstrap_option
 def reset(
     group_id: str,
@@ -174,6 +175,7 @@ def reset(
     *,
     force: bool,
     dry_run: bool,
+    create: bool,
 ) -> None:
     """Reset the offsets of GROUP_ID for TOPIC.
 
@@ -199,7 +201,9 @@ def reset(
             before = admin.describe_group(group_id)
         except UnknownGroup:
             before = None  # `reset_group` reports an unknown group, with a hint
-        moved = admin.reset_group(group_id, topic, target, force=force, dry_run=dry_run)
+        moved = admin.reset_group(
+            group_id, topic, target, force=force, dry_run=dry_run, create=create
+        )
     rows = before.partitions if before else ()
     old = {
         row.partition: row.committed for row in rows if row.topic == topic and row.committed >= 0

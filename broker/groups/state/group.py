@@ -150,6 +150,12 @@ class Group:
         unused = sorted({key[0] for key in gone} - in_use)
         return [*commands, *(TopicForgotten(one, self.topics.get(one, "")) for one in unused)]
 
+    @property
+    def awaits_settings(self) -> bool:
+        """Whether the group was only given offsets, so that its first member sets the settings."""
+        has_had_members = len(self.membership) > 0 or self.last_protocol is not None
+        return not (has_had_members or self.is_mirrored) and self.settings == Settings()
+
     def apply(self, command: Command) -> None:
         """Apply a command to the group."""
         match command:

@@ -2,7 +2,9 @@
 
 - A commit is checked against the member's generation or epoch. A client that is no member, such as
   one that assigns itself partitions, may commit only while the group is empty.
-- An offset may be beyond the end of its partition. A negative offset deletes the committed one.
+- An offset may be beyond the end of its partition.
+- Tools reset a group by committing -2, Kafka's number for "earliest", which is stored as the
+  partition's log start. Any other negative offset deletes the committed one.
 - A transaction's offsets are held until its marker. Its client need not name a member (KIP-447).
 - A committed leader epoch is returned unless a client would take it for truncation (see
   `broker.groups.admin`). The coordinator itself rewinds after real truncation.
@@ -32,10 +34,19 @@ from ringlog.broker.kafka.messages import groups as kafka
 from ringlog.broker.kafka.messages import transactions as txn
 from ringlog.broker.transactions.calls import spawn
 from ringlog.client.errors import BrokerError, Busy, ErrorCode
+from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol import groups as native
 from ringlog.client.protocol.groups import MAX_METADATA_BYTES, NO_OFFSET
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
+from ringlog.client.protocol.messages import (
+    EARLIEST,
+    ListOffsetsPartition,
+    ListOffsetsRequest,
+    ListOffsetsResponse,
+)
 from ringlog.registry.access import Operation
+
+LOOKUP_TIMEOUT_MS = 5_000
 
 PARTITION_CODES: Codes = {
     **GROUP_CODES,
@@ -71,6 +82,9 @@ async def offset_commit(
     try:
         coordinator = coordinator_of(call, request.group_id)
         if rows := _valid_rows(request, call, coordinator.context.topics(), results):
+            if resets := [row for row in rows if row.offset == EARLIEST]:
+                await _move_to_log_starts(call, resets)
+                coordinator = coordinator_of(call, request.group_id)  # it may have moved meanwhile
             results |= await _commit(coordinator, call, request, rows)
     except (BrokerError, Refused) as error:
         others = group_code(error)
@@ -198,6 +212,22 @@ def _valid_rows(
                     topic.name, *key, row.committed_offset, epoch, metadata, is_seek=True
                 )
     return list(rows.values())
+
+
+async def _move_to_log_starts(call: Call, rows: list[native.CommitPartition]) -> None:
+    """Set each row's offset to its log start. Offset 0 could be out of range, and so skip all."""
+    for row in rows:
+        asked = ListOffsetsPartition(row.topic, row.topic_uuid, row.partition, EARLIEST)
+        route = AtLeader(row.topic, row.partition)
+        request = ListOffsetsRequest([asked], uncommitted=True)
+        try:
+            response = await call.forward(route, request, ListOffsetsResponse, LOOKUP_TIMEOUT_MS)
+        except BrokerError as error:
+            raise Refused(Code.COORDINATOR_LOAD_IN_PROGRESS) from error  # clients retry this
+        if response.results[0].error is not None:
+            raise Refused(Code.COORDINATOR_LOAD_IN_PROGRESS)
+        row.offset = response.results[0].offset
+        row.leader_epoch = NO_EPOCH
 
 
 async def _commit(

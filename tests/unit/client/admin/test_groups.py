@@ -192,10 +192,8 @@ def test_reset_dry_run_returns_offsets_and_changes_nothing() -> None:
 
 def test_reset_of_an_unknown_group_explains_how_to_create_it() -> None:
     harness, _ = with_group()
-    with pytest.raises(UnknownGroup, match=r"group_id='new', auto_offset_reset='latest'\) starts"):
+    with pytest.raises(UnknownGroup, match="pass create=True"):
         harness.run(harness.calls.reset_group("new", TOPIC, "latest", force=False))
-    with pytest.raises(UnknownGroup, match="then reset it"):
-        harness.run(harness.calls.reset_group("new", TOPIC, {0: 1}, force=False))
 
 
 @pytest.mark.parametrize("reader", ["its own", "another group's", "none"])

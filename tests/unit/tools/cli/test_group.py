@@ -58,8 +58,9 @@ class Admin:
         return FOUND
 
     def reset_group(
-        self, group_id: str, topic: str, to: object, *, force: bool, dry_run: bool
+        self, group_id: str, topic: str, to: object, *, force: bool, dry_run: bool, create: bool
     ) -> dict[int, int]:
+        assert not create
         self._call("look" if dry_run else "reset", group_id, topic, to, force)
         return {0: 7, 1: 8}
 

@@ -1,0 +1,1 @@
+"""Replay as records, tables and files."""

@@ -1,0 +1,78 @@
+"""Seeks, resets and starting positions leave a group where they say."""
+
+import pytest
+
+from ringlog.broker.kafka.messages import groups as kafka
+from ringlog.client import Admin, GroupSettingsDiffer, TopicPartition
+from tests.fixtures.clients import make_topic, read
+from tests.fixtures.waiting import until
+from tests.kafka.wire import KafkaBroker
+
+
+def member_after_one_record(site, **settings):
+    site.send(range(20))
+    consumer = site.consumer("t", group_id="g", **settings)
+    (record,) = until(lambda: consumer.poll(0.1, 1))
+    return consumer, record
+
+
+@pytest.mark.parametrize(
+    ("seeks", "committed"), [([10], 10), ([15, 5], 5), ([5, 15], 15), ([15, 0], 0), ([0, 20], 20)]
+)
+def test_commit_stores_the_position_of_the_last_seek(site, seeks, committed):
+    consumer, _ = member_after_one_record(site, ack_policy="commit")
+    for offset in seeks:
+        consumer.seek("t", 0, offset)
+    assert consumer.commit() == []
+    assert consumer.committed("t", 0) == committed
+    site.send([20])
+    assert [one.offset for one in read(consumer, 21 - committed)] == list(range(committed, 21))
+    consumer.commit()
+    assert consumer.committed("t", 0) == 21
+
+
+def test_commit_does_not_pass_a_failure_after_the_seek(site):
+    consumer, _ = member_after_one_record(site)
+    consumer.seek("t", 0, 10)
+    consumer.nack(read(consumer, 10)[2], delay_ms=600_000)
+    consumer.seek("t", 0, 15)  # backwards
+    consumer.commit()
+    assert consumer.committed("t", 0) == 12
+
+
+def test_an_explicit_offset_replaces_the_seek(site):
+    consumer, _ = member_after_one_record(site)
+    consumer.seek_to_end()
+    consumer.commit({TopicPartition("t", 0): 5})
+    consumer.commit()
+    assert consumer.committed("t", 0) == 5
+
+
+def test_a_start_is_set_before_the_first_consumer_which_still_chooses_the_settings(site):
+    site.send(range(5))
+    reset = ("group", "reset", "g", "t")
+    site.run(*reset, "--offset=0=3", code=3)
+    assert "--create" in site.err
+    site.run(*reset, "--offset=0=3", "--create", "--dry-run")
+    site.run(*reset, "--offset=0=6", "--create", code=3)
+    assert site.admin.list_groups() == []
+    site.run(*reset, "--offset=0=3", "--create")
+    consumer = site.consumer("t", group_id="g", group_mode="shared", max_attempts=2)
+    assert [one.offset for one in read(consumer, 2)] == [3, 4]
+    assert consumer.group_settings()["max_attempts"] == 2
+
+    site.admin.reset_group("other", "t", "latest", create=True)
+    site.consumer("t", group_id="other").close()
+    with pytest.raises(GroupSettingsDiffer):
+        site.consumer("t", group_id="other", max_attempts=2)
+
+
+def test_a_kafka_commit_of_earliest_rewinds_to_the_log_start(tmp_path):
+    with KafkaBroker(tmp_path) as broker, broker.wire() as wire, Admin(broker.address) as admin:
+        make_topic(broker.address, "t", 10)
+        admin.delete_records("t", 0, 3)
+        admin.reset_group("g", "t", {0: 7}, create=True)
+        topic = kafka.OffsetCommitRequestTopic("t", [kafka.OffsetCommitRequestPartition(0, -2)])
+        request = kafka.OffsetCommitRequest("g", topics=[topic])
+        assert wire.ask(request, kafka.OffsetCommitResponse).topics[0].partitions[0].error_code == 0
+        assert admin.describe_group("g").partitions[0].committed == 3
