@@ -11,7 +11,8 @@
   disks delay it, the client gets an error but the deletion continues. It cannot be rejected in
   advance, because caught-up followers can store it even when they are full.
 - DeleteRecords waits for the transactions in its range, and deletes nothing if one does not end.
-- A request occupies a worker for at most `SEARCHES_PER_JOB` timestamp lookups at a time.
+- A request occupies a worker for at most `SEARCHES_PER_JOB` timestamp lookups at a time. A
+  search for late records stops after `MAX_LATE_BYTES`, and the client continues it.
 
 See KIP-207 (OFFSET_NOT_AVAILABLE), section 8 of the Raft paper and section 6.4 of the Raft thesis.
 """
@@ -51,11 +52,14 @@ from ringlog.client.protocol.messages import (
 )
 from ringlog.client.protocol.transactions import BLOCKED_HINT
 from ringlog.storage.errors import StorageError
+from ringlog.storage.log.late_records import LateSearch
+from ringlog.storage.log.time_lookup import TimeSearch
 from ringlog.storage.types import NO_TIMESTAMP, Offset
 
 MAX_TIMEOUT_MS = 600_000
 MAX_SEARCHES = 4
 SEARCHES_PER_JOB = 16
+MAX_LATE_BYTES = 32 << 20
 TRANSACTION_POLL_MS = 20
 _SPECIAL = frozenset({EARLIEST, LATEST, MAX_TIMESTAMP, COMPACTED, HORIZON})
 
@@ -100,7 +104,8 @@ class ListOffsetsHandler:
             elif target.timestamp_ms == LATEST:
                 latest.setdefault(partition, []).append(index)
             else:
-                lookups.append(_Lookup(index, partition, target.timestamp_ms, end_of(partition)))
+                end = end_of(partition)
+                lookups.append(_Lookup(index, partition, target.timestamp_ms, end, request))
         # All LATEST entries of a partition share one confirmation.
         for partition, indexes in latest.items():
             if request.skips_open and partition.held_back:
@@ -161,6 +166,7 @@ class _Lookup(NamedTuple):
     partition: Partition
     timestamp_ms: int
     end: Offset
+    request: ListOffsetsRequest
 
 
 class _PendingResponse:
@@ -375,6 +381,8 @@ def _look_up(lookup: _Lookup) -> tuple[_Lookup, ListOffsetsResult | Exception]:
     log = lookup.partition.log
     changes, searched = log.changes, log.plan_search(end=lookup.end)
     try:
+        if lookup.request.late_from >= 0:
+            return lookup, _find_late(lookup, searched)
         is_largest = lookup.timestamp_ms == MAX_TIMESTAMP
         found = searched.search_largest() if is_largest else searched.search(lookup.timestamp_ms)
     except StorageError as error:
@@ -390,6 +398,15 @@ def _look_up(lookup: _Lookup) -> tuple[_Lookup, ListOffsetsResult | Exception]:
     if found is None:
         return lookup, ListOffsetsResult(-1, NO_TIMESTAMP)
     return lookup, ListOffsetsResult(*found)
+
+
+def _find_late(lookup: _Lookup, log: TimeSearch) -> ListOffsetsResult:
+    request = lookup.request
+    max_bytes = max(1, min(request.late_max_bytes, MAX_LATE_BYTES) // len(request.partitions))
+    late = LateSearch(log, request.late_from, lookup.timestamp_ms, max_bytes).run()
+    return ListOffsetsResult(
+        late.end, NO_TIMESTAMP, searched_to=late.searched_to, seems_unordered=late.seems_unordered
+    )
 
 
 def _failed(error: BrokerError) -> ListOffsetsResult:

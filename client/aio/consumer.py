@@ -20,10 +20,19 @@ import asyncio
 import re
 import sys
 import types
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from contextlib import aclosing
 from datetime import datetime
 from functools import partial
-from typing import Generic, Self, TypeVar, cast
+from typing import TYPE_CHECKING, Generic, Self, TypeVar, cast
 
 from ringlog.client.aio import operations as loop_waits
 from ringlog.client.aio import shutdown as at_loop_end
@@ -40,7 +49,8 @@ from ringlog.client.consumer.config import (
 )
 from ringlog.client.consumer.core import CLOSE_TIMEOUT_S, ConsumerCore
 from ringlog.client.consumer.iterations import Iteration
-from ringlog.client.consumer.replay import Replay
+from ringlog.client.consumer.replay import Bound, Replay
+from ringlog.client.consumer.tables import table_for
 from ringlog.client.consumer.topic_watcher import Topics, subscription
 from ringlog.client.errors import RinglogError, own_copy
 from ringlog.client.fetch.fetcher import Lost
@@ -60,6 +70,11 @@ from ringlog.client.runtime.config import check_function, check_number
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.runtime.forks import FORK_MARK
 from ringlog.storage.types import TopicPartition
+
+if TYPE_CHECKING:
+    import pyarrow
+
+    from ringlog.client.consumer.tables.batches import Table
 
 T = TypeVar("T")
 
@@ -417,11 +432,63 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         topic: str,
         start: Mapping[int, int] | int | datetime | None = None,
         end: Mapping[int, int] | int | datetime | None = None,
+        *,
+        exact: bool = False,
+        include_redriven: bool = False,
     ) -> AsyncIterator[Record[V_co]]:
         """See `Consumer.replay`. Use the result in `async for`."""
+        return self._replay(
+            self._plan_replay(topic, start, end, exact=exact, include_redriven=include_redriven)
+        )
+
+    def replay_arrow(
+        self,
+        topic: str,
+        start: Mapping[int, int] | int | datetime | None = None,
+        end: Mapping[int, int] | int | datetime | None = None,
+        *,
+        fields: "bool | pyarrow.Schema" = False,
+        include_redriven: bool = False,
+    ) -> "AsyncIterator[pyarrow.RecordBatch]":
+        """See `Consumer.replay_arrow`. Use the result in `async for`.
+
+        An empty range gives one empty batch, which has the schema. With `fields`, the values are
+        parsed on another thread.
+        """
+        replay = self._plan_replay(topic, start, end, exact=True, include_redriven=include_redriven)
+        return self._replay_arrow(replay, table_for(replay.topic, fields, self._config))
+
+    def _plan_replay(self, topic: str, start: Bound, end: Bound, **options: bool) -> Replay:
         self._check_open()
         timeout_ms = self._client.config.request_timeout_ms
-        return self._replay(Replay(topic, start, end, timeout_ms=timeout_ms))
+        return Replay(topic, start, end, timeout_ms=timeout_ms, **options)
+
+    async def _replay_arrow(
+        self, replay: Replay, table: "Table"
+    ) -> "AsyncIterator[pyarrow.RecordBatch]":
+        if table.needs_survey:
+            async with aclosing(self._replay_batches(replay, table)) as batches:
+                async for raw in batches:
+                    await asyncio.to_thread(table.survey, raw)
+        empty = table.empty_batch()
+        async with aclosing(self._replay_batches(replay, table)) as batches:
+            async for raw in batches:
+                empty = None
+                yield await asyncio.to_thread(table.convert, raw) if table.has_fields else raw
+        if empty is not None:
+            yield empty
+
+    async def _replay_batches(
+        self, replay: Replay, table: "Table"
+    ) -> "AsyncGenerator[pyarrow.RecordBatch, None]":
+        async with self._reader() as reader:
+            run, client = reader._run, reader._client  # noqa: SLF001 same class
+            with self._track_replay(reader):
+                await run(replay.begin(reader, keeps_runs=True))
+                while (runs := await run(replay.next_runs(reader))) is not None:
+                    for batch in table.raw_batches(runs, replay.filter):
+                        yield batch
+                    await client.yield_to_loop()
 
     async def _replay(self, replay: Replay) -> AsyncIterator[Record[V_co]]:
         async with self._reader() as reader:
@@ -430,6 +497,8 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
                 await run(replay.begin(reader))
                 next_yield_s = clock_s() + YIELD_INTERVAL_S
                 while (records := await run(replay.next_records(reader))) is not None:
+                    if not records:  # a filter may drop records for a long time
+                        next_yield_s = await client.yield_to_loop()
                     for record in records:
                         if clock_s() >= next_yield_s:
                             next_yield_s = await client.yield_to_loop()
@@ -489,7 +558,9 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         """See `Consumer.seek_to_end`."""
         await self._run(self._positions.seek_to(partitions, LATEST))
 
-    async def seek_to_timestamp(self, timestamp_ms: int, *partitions: TopicPartition) -> None:
+    async def seek_to_timestamp(
+        self, timestamp_ms: int | datetime, *partitions: TopicPartition
+    ) -> None:
         """See `Consumer.seek_to_timestamp`."""
         await self._run(self._positions.seek_time(timestamp_ms, partitions))
 
@@ -511,7 +582,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         return await self._run(self._lookups.find_each(partitions, target))
 
     async def offsets_for_times(
-        self, times: Mapping[TopicPartition, int]
+        self, times: Mapping[TopicPartition, int | datetime]
     ) -> dict[TopicPartition, int | None]:
         """See `Consumer.offsets_for_times`."""
         return await self._run(self._lookups.find_times(times))

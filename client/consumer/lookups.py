@@ -2,6 +2,7 @@
 
 import logging
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from datetime import MAXYEAR, MINYEAR, datetime
 
 from ringlog.client.consumer.dead_letters import create_if_dead_letter_topic
 from ringlog.client.consumer.parts import ConsumerParts
@@ -10,12 +11,27 @@ from ringlog.client.fetch.offsets import check_partitions_exist, find_offsets, u
 from ringlog.client.network.operations import Operation, send_request
 from ringlog.client.network.requests import ANY_BROKER
 from ringlog.client.protocol.messages import COMPACTED, MetadataRequest, MetadataResponse
-from ringlog.client.runtime.arguments import is_too_early, partition_numbers, several_partitions
+from ringlog.client.runtime.arguments import (
+    check_mapping,
+    is_too_early,
+    partition_numbers,
+    several_partitions,
+)
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
 
 MAX_TIMESTAMP_MS = 2**48 - 1
+
+
+def as_timestamp(time: int | datetime) -> int:
+    """Convert a datetime, which is local if it has no zone, to the millisecond that contains it."""
+    if not isinstance(time, datetime):
+        return time
+    if not MINYEAR < time.year < MAXYEAR:  # these cannot always be converted from local time
+        return 0 if time.year == MINYEAR else MAX_TIMESTAMP_MS
+    seconds = round(time.replace(microsecond=0).timestamp())
+    return max(0, seconds * 1000 + time.microsecond // 1000)
 
 
 class Lookups:
@@ -69,12 +85,14 @@ class Lookups:
         return self._find(dict.fromkeys(several_partitions(partitions), target))
 
     def find_times(
-        self, times: Mapping[TopicPartition, int]
+        self, times: Mapping[TopicPartition, int | datetime]
     ) -> Operation[dict[TopicPartition, int | None]]:
         """Implement `Consumer.offsets_for_times`."""
-        times = partition_numbers("times", times, MAX_TIMESTAMP_MS)
-        self.warn_if_too_early(times.values())
-        found = yield from self._find(times)
+        check_mapping("times", times, example='{TopicPartition("orders", 0): time}')
+        converted = {partition: as_timestamp(time) for partition, time in times.items()}
+        times_ms = partition_numbers("times", converted, MAX_TIMESTAMP_MS)
+        self.warn_if_too_early(time for time in times.values() if isinstance(time, int))
+        found = yield from self._find(times_ms)
         return {partition: None if offset < 0 else offset for partition, offset in found.items()}
 
     def extend_ends(

@@ -26,6 +26,7 @@ from operator import attrgetter
 
 from ringlog.client.consumer.config import Deserializer
 from ringlog.client.consumer.record_decoder import RecordDecoder
+from ringlog.client.consumer.time_range import RecordFilter
 from ringlog.client.errors import InvalidArgument, StaleTopic, UnknownTopic, reworded
 from ringlog.client.fetch.deserializing import DESERIALIZE_SLICE_MS, DeserializerMonitor
 from ringlog.client.fetch.fetcher import BeyondEnd, Fetcher, Lost
@@ -88,6 +89,7 @@ class Poller:
         self.was_slow = False
         """Whether deserialization ran out of time in the last call, so state may have changed."""
         self._interruptions = 0
+        self._is_filtered = False
         self._was_filled_by_retries = False
         """Whether retries filled the last call, so first deliveries go first in the next."""
         self.deserializes = key is not None or value is not None
@@ -152,6 +154,16 @@ class Poller:
         self._sources.insert(0, (ranges, self._make_decoder(ranges)))
         for _, decoder in self._sources:
             decoder.group_id = group_id
+
+    def filter_by(self, wanted: RecordFilter, *, keeps_runs: bool = False) -> None:
+        """Deliver only what a replay selects. See `RecordDecoder` for the arguments.
+
+        A poll then also returns when it has only dropped records, as the replay may be at its end.
+        """
+        ((_, decoder),) = self._sources
+        decoder.filter = wanted
+        decoder.keeps_runs = keeps_runs
+        self._is_filtered = True
 
     def fill(self, until_ms: int, is_over: Callable[[], bool] = never) -> Operation[None]:
         """Wait until the prefetch queue has records, the deadline passes or `is_over()`."""
@@ -219,7 +231,7 @@ class Poller:
             has_passed = self.deserializing.skipped != passed_over
             if count or has_passed:
                 self._on_progress(has_freed_space=self._fetcher.finished != finished)
-            if count is None or count:
+            if count is None or count or (has_passed and self._is_filtered and not self._lost):
                 return
             with self._agent.changed:
                 self._check_open()

@@ -5,8 +5,9 @@ prefetched records. No record from the old position is delivered afterwards.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
+from datetime import datetime
 
-from ringlog.client.consumer.lookups import MAX_TIMESTAMP_MS, Lookups
+from ringlog.client.consumer.lookups import MAX_TIMESTAMP_MS, Lookups, as_timestamp
 from ringlog.client.consumer.parts import ConsumerParts
 from ringlog.client.errors import InvalidArgument, UnknownPartition, reworded
 from ringlog.client.fetch.offsets import await_positions
@@ -116,10 +117,13 @@ class Positions:
             self._on_seeks_resolved([fetch_state])
         self._agent.wake()
 
-    def seek_time(self, timestamp_ms: int, partitions: Sequence[TopicPartition]) -> Operation[None]:
+    def seek_time(
+        self, time: int | datetime, partitions: Sequence[TopicPartition]
+    ) -> Operation[None]:
         """Implement `Consumer.seek_to_timestamp`."""
-        check_number("timestamp_ms", timestamp_ms, 0, MAX_TIMESTAMP_MS)
-        self._lookups.warn_if_too_early([timestamp_ms])
+        timestamp_ms = check_number("timestamp_ms", as_timestamp(time), 0, MAX_TIMESTAMP_MS)
+        if not isinstance(time, datetime):
+            self._lookups.warn_if_too_early([timestamp_ms])
         return self.seek_to(partitions, timestamp_ms)
 
     def seek_to(self, partitions: Sequence[TopicPartition], target_ms: int) -> Operation[None]:

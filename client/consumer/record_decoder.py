@@ -16,6 +16,7 @@ while a batch is decoded or a deserializer runs.
 - Other threads can see which deserializer is running on which record. If they give up on a hung
   call, its result is discarded.
 - A record that its deserializer postpones stays where it is, and uses up no attempt.
+- A replay's filter drops records before they are deserialized.
 - Once the time of a `take` is up, no further record is deserialized, but at least one always is.
   JSON that needs no application code is parsed a batch at a time.
 
@@ -35,11 +36,12 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from functools import partial
 from types import CoroutineType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from msgspec import structs
 
 from ringlog.client.consumer.dead_letters import is_for_other_group
+from ringlog.client.consumer.time_range import RecordFilter
 from ringlog.client.errors import CorruptRecord, DeserializationFailed, InvalidArgument
 from ringlog.client.fetch.deserializing import (
     Deserializer,
@@ -58,20 +60,29 @@ from ringlog.client.record import Record
 from ringlog.client.runtime import invalid_fields
 from ringlog.client.runtime.config import check_callback_result
 from ringlog.storage.errors import CorruptBatch
-from ringlog.storage.records.batch import check_batch
-from ringlog.storage.records.lazy import decode_lazily
+from ringlog.storage.records.batch import BatchHeader, check_batch
+from ringlog.storage.records.lazy import LazyRecords, decode_lazily
+from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
 
 MAX_DECODED_BATCHES = 4
 """Decoded batches can be many times their stored size and do not count towards `buffer_memory`."""
 
+RUN_BYTES = 4 << 20
 UNPACKED_BYTES = 16 << 20
 FEW_RECORDS = 128
 """Batches with more records are not measured, because a typical `take` decodes only a few."""
 
 Sink = Callable[[list[Record]], object]
 """Receives records in partition order, under the lock. It must be a built-in, so it is atomic."""
+
+
+class Run(NamedTuple):
+    """The validated records of one batch, which `take` gives in their place with `keeps_runs`."""
+
+    partition: TopicPartition
+    records: list[Record] | LazyRecords[Record]
 
 
 class _Selection(NamedTuple):
@@ -110,6 +121,10 @@ class RecordDecoder:
         self._lock = lock
         self.group_id = ""
         """The consumer's group, or empty without one."""
+        self.filter: RecordFilter | None = None
+        """The selection of a replay. Only for a consumer without a group."""
+        self.keeps_runs = False
+        """Whether to deliver `Run`s, whose receiver applies the filter's times. Not in a group."""
         self._key = from_json if key == "json" else key
         self._value = from_json if value == "json" else value
         self._fails = fails
@@ -141,6 +156,8 @@ class RecordDecoder:
             )
         self._is_busy = True
         try:
+            if self.keeps_runs:
+                return self._take_runs(max_records, sink)
             return self._take(max_records, sink, until_ms, raises=raises)
         finally:
             self._is_busy = False
@@ -148,16 +165,8 @@ class RecordDecoder:
     def _take(self, max_records: int, sink: Sink, until_ms: int, *, raises: bool) -> int:
         count = passed = self._unpacked_bytes = 0
         while count < max_records and not (passed and self._is_over_budget(until_ms)):
-            chunk = None if self._deserializing.resume_ms else self._next_chunk()
-            if chunk is None:
+            if (chunk := self._chunk_at_record(has_records=count > 0)) is None:
                 break
-            if chunk.gap_end is not None:
-                self._pass_gap(chunk, has_records=count > 0)
-                if chunk.is_lost:
-                    break
-                continue
-            if chunk.index >= len(chunk.batch) and not self._decode_next(chunk):
-                continue
             choice = self._choose(chunk, max_records - count)
             if choice is None:
                 continue
@@ -178,7 +187,40 @@ class RecordDecoder:
                 if raises_error:
                     raise deserialized.error
                 break
+            if chunk.is_filtered or (chunk.is_skipped and self.filter is not None):
+                self._deserializing.skipped += 1
+                break  # or dropping records could go on far beyond the end of the replay
         return count
+
+    def _take_runs(self, max_records: int, sink: Callable[[list[Any]], object]) -> int:
+        """Deliver whole batches. Ctrl-C needs no undoing here, because it ends the replay."""
+        count = size_bytes = 0
+        while count < max_records and size_bytes < RUN_BYTES:
+            if (chunk := self._chunk_at_record(has_records=count > 0)) is None:
+                break
+            batch = chunk.batch
+            with self._lock:
+                if not chunk.is_live or chunk.state.is_blocked:
+                    continue
+                self._advance(chunk, batch)
+                sink([Run(chunk.state.partition, [] if chunk.is_skipped else batch)])
+            count += len(batch)
+            if isinstance(batch, LazyRecords):
+                size_bytes += len(batch.encoded)
+            else:
+                size_bytes += sum(map(stored_bytes, batch))
+        return count
+
+    def _chunk_at_record(self, *, has_records: bool) -> Chunk | None:
+        """Return the next chunk with a decoded record at its position, or None to end the take."""
+        while not self._deserializing.resume_ms and (chunk := self._next_chunk()) is not None:
+            if chunk.gap_end is not None:
+                self._pass_gap(chunk, has_records=has_records)
+                if chunk.is_lost:
+                    break
+            elif chunk.index < len(chunk.batch) or self._decode_next(chunk):
+                return chunk
+        return None
 
     def _is_over_budget(self, until_ms: int) -> bool:
         return self._unpacked_bytes >= UNPACKED_BYTES or monotonic_ms() >= until_ms
@@ -225,6 +267,8 @@ class RecordDecoder:
         """Select the next records of a chunk to deliver, or return None if there are none now."""
         raw = chunk.batch[chunk.index : chunk.index + most]
         gate = chunk.state.gate
+        if chunk.is_filtered and self.filter is not None:
+            return _Selection(raw, self.filter.select(raw), 0)
         if gate is None:
             return _Selection(raw, raw, 0)
         if chunk.gaps_end != NO_OFFSET:
@@ -291,7 +335,7 @@ class RecordDecoder:
         if gate is not None and deserialized.processed:
             gate.mark_delivered(choice.records[: deserialized.processed], deserialized.undecodable)
 
-    def _advance(self, chunk: Chunk, records: list[Record]) -> None:
+    def _advance(self, chunk: Chunk, records: list[Record] | LazyRecords[Record]) -> None:
         index = chunk.index + len(records)
         ends_in_gap = chunk.gaps_end != NO_OFFSET and chunk.batch[-1].offset + 1 < chunk.gaps_end
         if (
@@ -316,6 +360,7 @@ class RecordDecoder:
                 header,
                 from_offset=chunk.offset,
                 leading=fetch_state.partition,
+                always=self.keeps_runs,
             )
         except CorruptBatch as error:
             problem = CorruptRecord(
@@ -324,20 +369,19 @@ class RecordDecoder:
             )
             problem.__cause__ = error
         else:
-            if header.codec and len(batch) < FEW_RECORDS:
+            if header.codec and len(batch) < FEW_RECORDS and not self.keeps_runs:
                 self._unpacked_bytes += sum(map(stored_bytes, batch))
             ask = fetch_state.generation_of
             if ask is not None and (generation := ask(header.leader_epoch, header.base_offset)):
                 batch = [structs.replace(one, generation=generation) for one in batch]
-            batch = batch[:] if header.has_gaps else batch  # it is consumed in many short runs
+            # A batch with gaps is consumed in many short pieces, unless it is delivered whole.
+            batch = batch[:] if header.has_gaps and not self.keeps_runs else batch
             fetch_state.has_passed_gap |= header.has_gaps
             end_bytes = chunk.position_bytes + header.size_bytes
             chunk.batch, chunk.index, chunk.position_bytes = batch, 0, end_bytes
             chunk.gaps_end = header.next_offset if header.has_gaps else NO_OFFSET
             chunk.is_lost = header.is_lost
-            chunk.is_skipped = bool(self.group_id) and is_for_other_group(
-                header, batch, self.group_id
-            )
+            self._mark_unwanted(chunk, header)
             if header.codec:
                 self._note_unpacked(chunk)
             if chunk.batch:
@@ -349,6 +393,14 @@ class RecordDecoder:
                 elif chunk.is_done:
                     self._fetcher.finish(chunk)
         return False
+
+    def _mark_unwanted(self, chunk: Chunk, header: BatchHeader) -> None:
+        """Note whether all or some records of a newly decoded batch are not to be delivered."""
+        wanted = self.filter
+        skips_copies = bool(self.group_id) if wanted is None else not wanted.include_redriven
+        chunk.is_skipped = skips_copies and is_for_other_group(header, chunk.batch, self.group_id)
+        if wanted is not None and not (self.keeps_runs or chunk.is_skipped):
+            chunk.is_filtered = wanted.must_filter(chunk.state.partition, chunk.batch)
 
     def _note_unpacked(self, chunk: Chunk) -> None:
         """Track a newly decompressed batch, and free the oldest idle ones."""

@@ -1,21 +1,25 @@
 """Read a bounded range of one topic through a separate, internal consumer.
 
-Each record with start <= offset < end is returned exactly once, and no others. Without an explicit
-end, a partition ends where it did at the start, unless compaction passes that offset meanwhile. A
-replay never waits for new records, so it fails if none arrives for a whole request timeout. It
-does wait for a transaction that holds up older ones. Its operations are generators
-(see `client.network.operations`).
+The bounds become offsets. Each record with start <= offset < end is returned once, unless the
+replay's filter drops it (see `time_range`).
+
+Without an explicit end, a partition ends where it did at the start, unless compaction passes that
+offset meanwhile. A replay never waits for new records, so it fails if none arrives for a whole
+request timeout. It does wait for a transaction that holds up older ones. Its operations are
+generators (see `client.network.operations`).
 """
 
 # ruff: noqa: SLF001 (a replay uses the consumer's internal operations)
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import datetime
-from typing import cast
+from typing import Any, cast
 
 from ringlog.client.consumer.core import ConsumerCore
-from ringlog.client.consumer.lookups import MAX_TIMESTAMP_MS
+from ringlog.client.consumer.lookups import MAX_TIMESTAMP_MS, as_timestamp
+from ringlog.client.consumer.record_decoder import Run
+from ringlog.client.consumer.time_range import RecordFilter
 from ringlog.client.consumer.transaction_wait import TransactionWait
 from ringlog.client.errors import (
     DeadlineExceeded,
@@ -38,12 +42,25 @@ Bound = Mapping[int, int] | int | datetime | None
 _Resolved = Mapping[int, int] | int | None
 POLL_S = 1.0
 RECORDS = 500
+RUN_RECORDS = 16_384
 
 
 class Replay:
-    """The state of one `Consumer.replay` call."""
+    """The state of one `Consumer.replay` call.
 
-    def __init__(self, topic: str, start: Bound, end: Bound, *, timeout_ms: int) -> None:
+    It can be begun again with a new reader, and then leaves out what was appended meanwhile.
+    """
+
+    def __init__(
+        self,
+        topic: str,
+        start: Bound,
+        end: Bound,
+        *,
+        timeout_ms: int,
+        exact: bool = False,
+        include_redriven: bool = False,
+    ) -> None:
         """Validate and store the bounds. Nothing is read until the first record is requested.
 
         Args:
@@ -51,13 +68,25 @@ class Replay:
             start: The inclusive lower bound, as in `Consumer.replay`.
             end: The exclusive upper bound, as in `Consumer.replay`.
             timeout_ms: How long to wait without progress before failing.
+            exact: As in `Consumer.replay`.
+            include_redriven: As in `Consumer.replay`.
 
         Raises:
             InvalidArgument: A bound is not a mapping, a time or None.
         """
-        self._start = _checked_bound("start", start)
-        self._end = _checked_bound("end", end)
-        self._topic = existing_topic(topic)
+        self._start = _checked_bound("start", start, exact=exact)
+        self._end = _checked_bound("end", end, exact=exact)
+        self.topic = existing_topic(topic)
+        self.filter = RecordFilter(
+            self._start if isinstance(self._start, int) else None,
+            self._end if isinstance(self._end, int) else None,
+            exact=exact,
+            include_redriven=include_redriven,
+        )
+        self.on_progress: Callable[[int, int], object] | None = None
+        """Called after each poll with the number of offsets passed, and the number in the range."""
+        self._timeout_ms = timeout_ms
+        self._starts: dict[TopicPartition, int] = {}
         self._max_empty_polls = max(1, round(timeout_ms / 1000 / POLL_S))
         self._empty_polls = 0
         self._wait = TransactionWait()
@@ -65,32 +94,65 @@ class Replay:
         self._open: dict[TopicPartition, int] = {}
         """The end offsets of the partitions that are not finished yet."""
 
-    def begin(self, reader: ConsumerCore) -> Operation[None]:
-        """Resolve the bounds to offsets and position `reader`, which has no assignment yet."""
+    def begin(self, reader: ConsumerCore, *, keeps_runs: bool = False) -> Operation[None]:
+        """Position `reader`, which has no assignment yet. `keeps_runs` prepares for `next_runs`."""
+        reader._poller.filter_by(self.filter, keeps_runs=keeps_runs)
         # Assign instead of subscribing, since a partition added later has no records in range.
-        partitions = sorted((yield from reader._lookups.partitions_of([self._topic])))
+        partitions = sorted(self._ends or (yield from reader._lookups.partitions_of([self.topic])))
         yield from reader._assignment.assign(partitions)
+        if not self._ends:
+            yield from self._resolve_bounds(reader, partitions)
+        if self._start is not None:
+            for partition, offset in self._starts.items():
+                reader.seek(*partition, offset)
+        self._open = dict(self._ends)
+        yield from self._pause_ended(reader, may_extend=False)
+        self._starts = self._starts or reader._positions.known()
+
+    def _resolve_bounds(
+        self, reader: ConsumerCore, partitions: list[TopicPartition]
+    ) -> Operation[None]:
         self._check_partitions(len(partitions))
         log_ends = yield from reader._lookups.find_each(partitions, COMMITTED_END)
         ends = yield from self._resolve_bound(reader, self._end, partitions, log_ends)
+        if isinstance(self._end, int):
+            ends = yield from self.filter.find_ends(ends, log_ends, self._timeout_ms)
         if self._start is not None:
             log_starts = yield from reader._lookups.find_each(partitions, EARLIEST)
-            starts = yield from self._resolve_bound(
+            self._starts = yield from self._resolve_bound(
                 reader, self._start, partitions, log_ends, log_starts
             )
-            for partition, offset in starts.items():
-                reader.seek(*partition, offset)
         self._ends = {one: min(ends[one], log_ends[one]) for one in partitions}
-        self._open = dict(self._ends)
-        yield from self._pause_ended(reader, may_extend=False)
 
     def next_records(self, reader: ConsumerCore) -> Operation[list[Record] | None]:
         """Return the next records, possibly an empty list, or None when the replay is finished."""
         if not self._open:
             return None
+        records: list[Record] = yield from self._poll(reader, RECORDS)
+        if (yield from self._pause_ended(reader, may_extend=True)):
+            return [one for one in records if one.offset < self._ends[_partition_of(one)]]
+        return records
+
+    def next_runs(self, reader: ConsumerCore) -> Operation[list[tuple[Run, int]] | None]:
+        """Like `next_records`, but return whole batches, each with its partition's end offset.
+
+        The caller drops the records from that offset on, and those outside the filter's times.
+        """
+        if not self._open:
+            return None
+        runs: list[Run] = yield from self._poll(reader, RUN_RECORDS)
+        yield from self._pause_ended(reader, may_extend=True)
+        return [(run, self._ends[run.partition]) for run in runs if run.records]
+
+    def _poll(self, reader: ConsumerCore, most: int) -> Operation[list[Any]]:
         passed_over = reader._skipped_count
-        with self._rewriting_hints(reader):
-            records = yield from reader._do_poll(POLL_S, RECORDS)
+        try:
+            with self._rewriting_hints(reader):
+                records = yield from reader._do_poll(POLL_S, most)
+        except DeserializationFailed as error:
+            if error.record.offset < self._ends[_partition_of(error.record)]:
+                raise
+            return []  # the poll went past the end, since the last offsets had nothing to deliver
         has_progress = bool(records) or reader._skipped_count != passed_over
         is_held_up = not has_progress and reader._positions.waits_for_transaction()
         if is_held_up:
@@ -101,9 +163,13 @@ class Replay:
             raise DeadlineExceeded(
                 f"the replay is making no progress: {why}", hint="retry the replay"
             )
-        if (yield from self._pause_ended(reader, may_extend=True)):
-            return [one for one in records if one.offset < self._ends[_partition_of(one)]]
+        if self.on_progress is not None:
+            total = self._offsets_after(self._starts)
+            self.on_progress(total - self._offsets_after(reader._positions.known()), total)
         return records
+
+    def _offsets_after(self, positions: Mapping[TopicPartition, int]) -> int:
+        return sum(max(0, self._ends[one] - offset) for one, offset in positions.items())
 
     def _pause_ended(self, reader: ConsumerCore, *, may_extend: bool) -> Operation[bool]:
         """Pause the partitions that have reached their end. Return True if any has passed it."""
@@ -170,7 +236,7 @@ class Replay:
             unknown = set(bound).difference(range(count)) if isinstance(bound, Mapping) else ()
             if unknown:
                 raise InvalidArgument(
-                    f"topic {self._topic!r} has {count} partitions, so "
+                    f"topic {self.topic!r} has {count} partitions, so "
                     f"{sorted(unknown)} is out of range",
                     hint="use existing partition numbers as the keys of start and end",
                 )
@@ -197,7 +263,9 @@ class Replay:
         return {one: bound.get(one.partition, rest[one]) for one in partitions}
 
 
-def _checked_bound(name: str, bound: Bound) -> _Resolved:
+def _checked_bound(name: str, bound: Bound, *, exact: bool) -> _Resolved:
+    if isinstance(bound, datetime) and exact:
+        return as_timestamp(bound)
     if isinstance(bound, datetime):
         return min(MAX_TIMESTAMP_MS, max(0, round(bound.timestamp() * 1000)))
     if isinstance(bound, Mapping):

@@ -12,9 +12,10 @@ import re
 import sys
 import threading
 import types
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
+from contextlib import closing
 from datetime import datetime
-from typing import Generic, Self, TypeVar
+from typing import TYPE_CHECKING, Generic, Self, TypeVar
 
 from ringlog.client.consumer.config import (
     GROUP_DEFAULT,
@@ -26,7 +27,8 @@ from ringlog.client.consumer.config import (
 )
 from ringlog.client.consumer.core import CLOSE_TIMEOUT_S, ConsumerCore
 from ringlog.client.consumer.iterations import Iteration
-from ringlog.client.consumer.replay import Replay
+from ringlog.client.consumer.replay import Bound, Replay
+from ringlog.client.consumer.tables import table_for
 from ringlog.client.consumer.topic_watcher import Topics, subscription
 from ringlog.client.consumer.worker_threads import Workers
 from ringlog.client.errors import InvalidArgument
@@ -46,6 +48,11 @@ from ringlog.client.runtime.forks import FORK_MARK
 from ringlog.client.runtime.green import let_others_run
 from ringlog.client.runtime.signal_safe import Monitor, ReentryGuard
 from ringlog.storage.types import TopicPartition
+
+if TYPE_CHECKING:
+    import pyarrow
+
+    from ringlog.client.consumer.tables.batches import Table
 
 T = TypeVar("T")
 
@@ -298,6 +305,9 @@ class Consumer(ConsumerCore, Generic[V_co]):
         topic: str,
         start: Mapping[int, int] | int | datetime | None = None,
         end: Mapping[int, int] | int | datetime | None = None,
+        *,
+        exact: bool = False,
+        include_redriven: bool = False,
     ) -> Iterator[Record[V_co]]:
         """Read a bounded range of `topic` without changing this consumer's positions.
 
@@ -307,17 +317,19 @@ class Consumer(ConsumerCore, Generic[V_co]):
 
         Args:
             topic: The topic name.
-            start: A mapping from partition to first offset, a time (start at the first record at or
-                after it), or None for the earliest offset. A time is a `datetime`, which is local
-                if it has no zone, or Unix milliseconds. A bare number is never an offset, and one
-                before 1974 logs a warning. Partitions omitted from a mapping start at their
-                earliest offset.
+            start: A mapping from partition to first offset, a time, or None for the earliest
+                offset. A time is a `datetime`, which is local if it has no zone, or Unix
+                milliseconds. A bare number is never an offset, and one before 1974 logs a warning.
+                Partitions omitted from a mapping start at their earliest offset.
             end: The exclusive end, in the same forms. None, or omitting a partition, means the end
                 of the log when the replay starts. If compaction passes that offset meanwhile, the
                 replay reads as far as compaction has come, so that it misses no key. Partitions
-                added later are not read. A timestamp is a position, not a filter: a partition ends
-                at its first record at or after that time. If records before the end are behind an
-                unfinished transaction, the replay waits for it, and logs a warning that names it.
+                added later are not read. If records before the end are behind an unfinished
+                transaction, the replay waits for it, and logs a warning that names it.
+            exact: Return every record whose time is in the range, and no other. Without it, a time
+                is a position: each partition starts or ends at its first record at or after that
+                time, and a warning is logged if the timestamps are seen to be out of order.
+            include_redriven: Also return the copies that were redriven for one group.
 
         Raises:
             OffsetOutOfRange: An offset in `start` is before the log start, or records were deleted
@@ -325,9 +337,63 @@ class Consumer(ConsumerCore, Generic[V_co]):
                 to damage. A `start` at or beyond the end is not an error, and gives an empty range.
             ClientClosed: This consumer was closed. Up to 500 more records may be yielded first.
         """
+        return self._replay(
+            self._plan_replay(topic, start, end, exact=exact, include_redriven=include_redriven)
+        )
+
+    def replay_arrow(
+        self,
+        topic: str,
+        start: Mapping[int, int] | int | datetime | None = None,
+        end: Mapping[int, int] | int | datetime | None = None,
+        *,
+        fields: "bool | pyarrow.Schema" = False,
+        include_redriven: bool = False,
+    ) -> "pyarrow.RecordBatchReader":
+        """Like `replay` with `exact=True`, but stream Arrow batches. Needs the extra `arrow`.
+
+        The columns are `partition`, `offset`, `timestamp`, `key`, `headers` and `value`. Keys and
+        values are bytes. Read the result before closing the consumer.
+
+        Args:
+            topic: The topic name.
+            start: As in `replay`.
+            end: As in `replay`.
+            fields: True makes a column of each field of the values, in place of `value`, and puts
+                `_` before the other columns' names. Values are JSON, or what `value_deserializer`
+                reads, such as Avro. The call first reads the whole range to find the fields and
+                their types. A `pyarrow.Schema` selects the fields and types, and saves that pass.
+            include_redriven: As in `replay`.
+
+        Raises:
+            DeserializationFailed: With `fields`, a value cannot be parsed or does not fit the
+                schema, and `deserialization_errors` is `"fail"`.
+            InvalidArgument: pyarrow is not installed, or the values have over 2,000 fields.
+            OffsetOutOfRange, ClientClosed: As in `replay`.
+        """
+        replay = self._plan_replay(topic, start, end, exact=True, include_redriven=include_redriven)
+        return self._replay_arrow(replay, table_for(replay.topic, fields, self._config))
+
+    def _plan_replay(self, topic: str, start: Bound, end: Bound, **options: bool) -> Replay:
         self._check_open()
         timeout_ms = self._client.config.request_timeout_ms
-        return self._replay(Replay(topic, start, end, timeout_ms=timeout_ms))
+        return Replay(topic, start, end, timeout_ms=timeout_ms, **options)
+
+    def _replay_arrow(self, replay: Replay, table: "Table") -> "pyarrow.RecordBatchReader":
+        if table.needs_survey:
+            with closing(self._replay_batches(replay, table)) as batches:
+                for batch in batches:
+                    table.survey(batch)
+        return table.reader(self._replay_batches(replay, table))
+
+    def _replay_batches(
+        self, replay: Replay, table: "Table"
+    ) -> "Generator[pyarrow.RecordBatch, None, None]":
+        with self._reader() as reader, self._track_replay(reader):
+            run = reader._run  # noqa: SLF001 an instance of this class
+            run(replay.begin(reader, keeps_runs=True))
+            while (runs := run(replay.next_runs(reader))) is not None:
+                yield from table.raw_batches(runs, replay.filter)
 
     def _replay(self, replay: Replay) -> Iterator[Record[V_co]]:
         with self._reader() as reader, self._track_replay(reader):
@@ -412,10 +478,11 @@ class Consumer(ConsumerCore, Generic[V_co]):
         """Seek to the end of `partitions` (default: all, as in `seek_to_beginning`)."""
         self._run(self._positions.seek_to(partitions, LATEST))
 
-    def seek_to_timestamp(self, timestamp_ms: int, *partitions: TopicPartition) -> None:
+    def seek_to_timestamp(self, timestamp_ms: int | datetime, *partitions: TopicPartition) -> None:
         """Seek to the first record at or after `timestamp_ms`, or to the end if there is none.
 
-        A timestamp before 1974 is probably in seconds or an offset, and logs a warning once.
+        A `datetime` is local if it has no zone. A number before 1974 is probably in seconds or an
+        offset, and logs a warning once.
         """
         self._run(self._positions.seek_time(timestamp_ms, partitions))
 
@@ -439,9 +506,9 @@ class Consumer(ConsumerCore, Generic[V_co]):
         return self._run(self._lookups.find_each(partitions, target))
 
     def offsets_for_times(
-        self, times: Mapping[TopicPartition, int]
+        self, times: Mapping[TopicPartition, int | datetime]
     ) -> dict[TopicPartition, int | None]:
-        """Return each partition's first offset at or after its timestamp (ms), or None."""
+        """Return each partition's first offset at or after its time (ms or `datetime`), or None."""
         return self._run(self._lookups.find_times(times))
 
     def lag(self) -> dict[TopicPartition, int]:
@@ -471,7 +538,8 @@ class Consumer(ConsumerCore, Generic[V_co]):
         Without `offsets`, every delivered record that is not yet acknowledged is acked. That step
         is skipped in the `on_revoke` of a consumer that is closing because of an error, and with
         `ack_policy="after"` while an exception is being raised or handled. The call returns when
-        all acknowledgements so far are stored.
+        all acknowledgements so far are stored. After a forward seek, that step also commits the
+        offset of the seek, as if it were given in `offsets`.
 
         With `offsets`, all records below each offset are finished, and acknowledgements of later
         records stay valid. An offset before the committed one undoes all acknowledgements from

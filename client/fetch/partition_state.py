@@ -127,6 +127,7 @@ class Chunk:
         "fetched",
         "gaps_end",
         "index",
+        "is_filtered",
         "is_lost",
         "is_skipped",
         "offset",
@@ -147,6 +148,8 @@ class Chunk:
         self.index = 0
         self.is_skipped = False
         """True if `batch` was redriven for another group, so it is acked and not delivered."""
+        self.is_filtered = False
+        """True if `batch` has records outside the time range of a replay."""
         self.gaps_end = NO_OFFSET
         """The end offset of the decoded batch if some of its offsets have no record."""
         self.is_lost = False

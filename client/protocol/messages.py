@@ -472,6 +472,12 @@ class ListOffsetsRequest(Message):
     """Include open transactions. Otherwise the latest offset is the last stable offset."""
     skips_open: bool = False
     """With `uncommitted`, return the last stable offset if only open transactions follow it."""
+    late_from: Int64 = -1
+    """If not -1, look from this offset on for late records: those before `timestamp_ms`. The
+    result's `offset` is shortly after the last one found. Brokers before 0.5.0 ignore this.
+    """
+    late_max_bytes: Int64 = 0
+    """About how much of the log that search may read. The broker has a limit of its own."""
 
 
 class ListOffsetsResult(Message):
@@ -484,6 +490,10 @@ class ListOffsetsResult(Message):
     """The current leader epoch, for latest only."""
     held_back: Int64 = 0
     """For latest, the offsets from `offset` on that wait for an unfinished transaction."""
+    searched_to: Int64 = -1
+    """With `late_from`, the offset at which the search stopped."""
+    seems_unordered: bool = False
+    """With `late_from`, whether the search stopped early and a sample of times is out of order."""
 
 
 class ListOffsetsResponse(Message):

@@ -18,6 +18,7 @@ if os.environ.get("RINGLOG_PURE_PYTHON", "") in {"", "0"}:
     try:
         from ringlog.speedups._c import (
             append_rows,
+            columns,
             decode,
             encode,
             is_plain,
@@ -43,11 +44,12 @@ if not EXTENSION_LOADED:
         return None
 
     decode = encode = locate = make_ack = make_appender = send = survey = total_size = _decline
-    append_rows = is_plain = watch_forks = _decline
+    append_rows = columns = is_plain = watch_forks = _decline
 
 __all__ = [
     "EXTENSION_LOADED",
     "append_rows",
+    "columns",
     "decode",
     "describe",
     "encode",

@@ -18,6 +18,9 @@ def decode(
 def locate(
     data: bytes | memoryview, header: object, from_offset: int, max_headers: int, /
 ) -> bytes | None: ...
+def columns(
+    runs: tuple[tuple[memoryview, int, int, bool, int, int], ...], since_ms: int, until_ms: int, /
+) -> tuple[bytes, ...] | None: ...
 def survey(
     data: bytes | memoryview,
     header: object,

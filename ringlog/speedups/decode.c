@@ -342,3 +342,154 @@ PyObject *ringlog_survey(PyObject *module, PyObject *const *args, Py_ssize_t nar
                          (long long)(decoder.base_timestamp + decoder.max_time),
                          decoder.lacks_key ? Py_False : Py_True);
 }
+
+/* The buffers of one Arrow array. A binary array uses all three, a list has no `data`, and numbers
+ * have no `ends`. Like an `Output`, a column only counts while its buffers are NULL. */
+typedef struct {
+    Output valid, ends, data;
+    int64_t length;
+} Column;
+
+enum { PARTITIONS, OFFSETS, TIMES, KEYS, VALUES, HEADERS, HEADER_NAMES, HEADER_VALUES, COLUMNS };
+
+static inline void put_validity(Column *column, bool is_valid)
+{
+    int64_t index = column->length++;
+    if (index % 8 == 0)
+        put_bytes(&column->valid, (Field){"", 1});
+    if (column->valid.data != NULL)
+        ((uint8_t *)column->valid.data)[index / 8] |= (uint8_t)(is_valid << (index % 8));
+}
+
+static inline void put_int32(Output *out, int64_t number)
+{
+    int32_t narrow = (int32_t)number;
+    put_bytes(out, (Field){(const char *)&narrow, sizeof(narrow)});
+}
+
+static inline void put_int64(Output *out, int64_t number)
+{
+    put_bytes(out, (Field){(const char *)&number, sizeof(number)});
+}
+
+static inline bool copy_field(Input *in, Column *column)
+{
+    Field field;
+    if (!read_field(in, &field))
+        return false;
+    put_validity(column, field.size >= 0);
+    put_bytes(&column->data, field);
+    put_int32(&column->ends, column->data.size);
+    return true;
+}
+
+/* Consecutive records of one batch, and which of them are wanted. */
+typedef struct {
+    Py_buffer data;
+    long long base_offset, base_timestamp, end_offset;
+    int has_append_time, partition;
+} Run;
+
+static inline bool copy_run(const Run *run, int64_t since, int64_t until, Column *columns)
+{
+    Input batch = {run->data.buf, (const char *)run->data.buf + run->data.len};
+    while (batch.next < batch.end) {
+        Field whole;
+        int64_t attributes, time, delta, count;
+        if (!read_field(&batch, &whole) || whole.size < 0)
+            return false;
+        Input in = {whole.data, whole.data + whole.size};
+        if (!read_raw(&in, 1, &attributes) || !read_raw(&in, MAX_TIME_BYTES, &time) ||
+            !read_count(&in, &delta))
+            return false;
+        time = run->base_timestamp + (run->has_append_time ? 0 : unzigzag(time));
+        if (run->base_offset + delta >= run->end_offset || time < since || time >= until)
+            continue;
+        put_int32(&columns[PARTITIONS].data, run->partition);
+        put_int64(&columns[OFFSETS].data, run->base_offset + delta);
+        put_validity(&columns[TIMES], time >= 0);
+        put_int64(&columns[TIMES].data, time);
+        if (!copy_field(&in, &columns[KEYS]) || !copy_field(&in, &columns[VALUES]) ||
+            !read_count(&in, &count))
+            return false;
+        while (count--)
+            if (!copy_field(&in, &columns[HEADER_NAMES]) || !copy_field(&in, &columns[HEADER_VALUES]))
+                return false;
+        put_int32(&columns[HEADERS].ends, columns[HEADER_NAMES].length);
+    }
+    return true;
+}
+
+static bool copy_runs(const Run *runs, Py_ssize_t count, int64_t since, int64_t until,
+                      Column *columns)
+{
+    for (int i = KEYS; i < COLUMNS; i++)
+        put_int32(&columns[i].ends, 0);
+    for (Py_ssize_t i = 0; i < count; i++)
+        if (!copy_run(&runs[i], since, until, columns))
+            return false;
+    return true;
+}
+
+/* Give the columns buffers of the sizes that they have counted, and return those as a tuple. */
+static PyObject *allocate_columns(Column *columns)
+{
+    PyObject *buffers = PyTuple_New(3 * COLUMNS);
+    for (int i = 0; buffers != NULL && i < 3 * COLUMNS; i++) {
+        Column *column = &columns[i / 3];
+        Output *out = i % 3 == 0 ? &column->valid : i % 3 == 1 ? &column->ends : &column->data;
+        PyObject *buffer =
+            out->size > INT32_MAX ? NULL : PyBytes_FromStringAndSize(NULL, (Py_ssize_t)out->size);
+        if (buffer == NULL) {
+            Py_DECREF(buffers);
+            return NULL;
+        }
+        *out = (Output){PyBytes_AsString(buffer), 0};
+        column->length = 0;
+        PyTuple_SetItem(buffers, i, buffer);
+    }
+    return buffers;
+}
+
+static bool read_run(PyObject *item, Run *run)
+{
+    if (!PyTuple_CheckExact(item) ||
+        !PyArg_ParseTuple(item, "y*LLpiL", &run->data, &run->base_offset, &run->base_timestamp,
+                          &run->has_append_time, &run->partition, &run->end_offset))
+        return false;
+    if (-MAX_BASE <= run->base_offset && run->base_offset <= MAX_BASE &&
+        -MAX_BASE <= run->base_timestamp && run->base_timestamp <= MAX_BASE)
+        return true;
+    PyBuffer_Release(&run->data);
+    return false;
+}
+
+/* columns(runs, since_ms, until_ms): copy records that `locate` has validated to Arrow buffers,
+ * three for each column. A run is (data, base_offset, base_timestamp, has_append_time, partition,
+ * end_offset). One pass counts and another copies, so the data must not change during the call. */
+PyObject *ringlog_columns(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
+{
+    (void)module;
+    int64_t since, until;
+    if (!check_argument_count(nargs, 3) || !PyTuple_CheckExact(args[0]) ||
+        !integer_of(args[1], INT64_MIN, INT64_MAX, &since) ||
+        !integer_of(args[2], INT64_MIN, INT64_MAX, &until))
+        return decline();
+    Py_ssize_t count = PyTuple_Size(args[0]), held = 0;
+    Run *runs = PyMem_Calloc((size_t)count + 1, sizeof(Run));
+    if (runs == NULL)
+        return PyErr_NoMemory();
+    while (held < count && read_run(PyTuple_GetItem(args[0], held), &runs[held]))
+        held++;
+    Column columns[COLUMNS];
+    memset(columns, 0, sizeof(columns));
+    PyObject *buffers = NULL;
+    if (held == count && copy_runs(runs, count, since, until, columns))
+        buffers = allocate_columns(columns);
+    if (buffers != NULL)
+        copy_runs(runs, count, since, until, columns);
+    while (held > 0)
+        PyBuffer_Release(&runs[--held].data);
+    PyMem_Free(runs);
+    return buffers ? buffers : decline();
+}

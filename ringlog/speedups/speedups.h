@@ -145,6 +145,7 @@ static inline bool check_argument_count(Py_ssize_t given, Py_ssize_t wanted)
 PyObject *ringlog_encode(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_decode(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_is_plain(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
+PyObject *ringlog_columns(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_locate(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_survey(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_total_size(PyObject *module, PyObject *const *args, Py_ssize_t nargs);

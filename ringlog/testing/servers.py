@@ -216,7 +216,8 @@ class _LocalServers(ABC):
     def records(self, topic: str) -> list[Record]:
         """Return all records of a topic, ordered by partition and offset."""
         with Consumer(bootstrap_servers=self.address, credentials=self.credentials) as consumer:
-            return sorted(consumer.replay(topic), key=lambda one: (one.partition, one.offset))
+            records = consumer.replay(topic, include_redriven=True)
+            return sorted(records, key=lambda one: (one.partition, one.offset))
 
     def _admin(self, address: str) -> Admin:
         return Admin(address, credentials=self.credentials)

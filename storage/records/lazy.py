@@ -5,13 +5,14 @@ before the application reads their records, and again before the records are fre
 """
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Generic, TypeVar, overload
+from typing import Any, Generic, TypeVar, overload
 
 from msgspec import structs
 
 from ringlog import speedups
 from ringlog.storage.records.batch import HEADER_SIZE, BatchHeader
 from ringlog.storage.records.codec import MAX_HEADER_COUNT, decode_as
+from ringlog.storage.records.compression import MAX_DECOMPRESSED_BYTES, decompress
 from ringlog.storage.types import Buffer
 
 R = TypeVar("R")
@@ -28,17 +29,33 @@ def decode_lazily(
     *,
     from_offset: int,
     leading: Sequence[object] = (),
+    always: bool = False,
 ) -> "list[R] | LazyRecords[R]":
     """Like `codec.decode_as`, but postpone the decoding of a large, uncompressed batch.
 
     All records are validated at once, so reading from the result never fails. Only the C extension
-    can do that cheaply. Without it, the result is always a list.
+    can do that cheaply. Without it, the result is always a list. With `always`, small and
+    compressed batches are postponed too.
     """
-    if header.record_count >= MIN_RECORDS and not header.codec:
+    if always or (header.record_count >= MIN_RECORDS and not header.codec):
         data = memoryview(buffer)[position + HEADER_SIZE : position + header.size_bytes]
+        if header.codec:
+            data = memoryview(decompress(header.codec, data, max_bytes=MAX_DECOMPRESSED_BYTES))
         if starts := speedups.locate(data, header, from_offset, MAX_HEADER_COUNT):
             return LazyRecords(make, leading, data, header, memoryview(starts).cast("q"))
     return decode_as(make, buffer, position, header, from_offset=from_offset, leading=leading)
+
+
+def time_bounds_of(records: "list[Any] | LazyRecords[Any]") -> tuple[int, int]:
+    """Return the oldest and newest timestamp in a result of `decode_lazily` that is not empty."""
+    if isinstance(records, LazyRecords):
+        if records.header.has_append_time:
+            return records.header.max_timestamp, records.header.max_timestamp
+        header = structs.replace(records.header, record_count=len(records))
+        if found := speedups.survey(records.encoded, header, 0, MAX_HEADER_COUNT, False):  # noqa: FBT003 in C
+            return found[:2]
+    times = [one.timestamp for one in records]
+    return min(times), max(times)
 
 
 class LazyRecords(Generic[R]):
@@ -57,6 +74,16 @@ class LazyRecords(Generic[R]):
         """`starts` has the position in `data` of each record, and then of the end."""
         self._make, self._leading = make, leading
         self._data, self._header, self._starts = data, header, starts
+
+    @property
+    def header(self) -> BatchHeader:
+        """The header of the whole batch."""
+        return self._header
+
+    @property
+    def encoded(self) -> memoryview:
+        """The bytes of these records, without compression."""
+        return self._data[self._starts[0] :]
 
     def __len__(self) -> int:
         return len(self._starts) - 1

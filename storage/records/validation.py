@@ -102,7 +102,17 @@ def check_some(batches: Sequence[memoryview]) -> list[CheckResult]:
     return results
 
 
-def survey_records(data: bytes | memoryview, header: BatchHeader) -> _Survey:
+def time_bounds(batch: memoryview, header: BatchHeader, from_offset: int) -> tuple[int, int]:
+    """Return the oldest and newest timestamp from an offset on. Raises CorruptBatch."""
+    if header.has_append_time:
+        return header.max_timestamp, header.max_timestamp
+    data = _records(batch, header, MAX_DECOMPRESSED_BYTES)
+    releases_gil = len(data) > QUICK_PYTHON_BYTES
+    survey = speedups.survey(data, header, from_offset, MAX_HEADER_COUNT, releases_gil)
+    return (survey or survey_records(data, header, from_offset))[:2]
+
+
+def survey_records(data: bytes | memoryview, header: BatchHeader, from_offset: int = 0) -> _Survey:
     """Do in Python what `speedups.survey` does. Raises CorruptBatch."""
     oldest, newest, has_keys = 2**63, -(2**63), True
 
@@ -112,7 +122,7 @@ def survey_records(data: bytes | memoryview, header: BatchHeader) -> _Survey:
         has_keys = has_keys and key is not None
 
     try:
-        read_records(bytes(data), note, header, 0, MAX_HEADER_COUNT)
+        read_records(bytes(data), note, header, from_offset, MAX_HEADER_COUNT)
     except IndexError:
         raise CorruptBatch(
             f"the batch ends before the {header.record_count} records that it declares"

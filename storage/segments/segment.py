@@ -73,6 +73,14 @@ class PartitionFiles(msgspec.Struct, frozen=True):
     """Held by workers while they open, remove or replace a segment file, or load an index."""
 
 
+class TimeSpan(msgspec.Struct, frozen=True, gc=False):
+    """The offsets [begin, end), and a time before which they have no record."""
+
+    begin: int
+    end: int
+    oldest_ms: int
+
+
 class Segment:
     """One segment. The reactor updates its metadata, and workers read and write its file."""
 
@@ -86,6 +94,7 @@ class Segment:
         "rolled_ms",
         "sealed_bytes",
         "size_bytes",
+        "time_spans",
         "unchecked",
         "written_crc",
         "written_crc_size",
@@ -114,6 +123,8 @@ class Segment:
         self.written_crc_size = 0
         self.sealed_bytes: ExpectedBytes | None = None
         """The size and CRC recorded when the segment was sealed, or None if it is not sealed."""
+        self.time_spans: tuple[TimeSpan, ...] = ()
+        """What `storage.log.late_records` has read so far, in offset order."""
         self.unchecked: ExpectedBytes | None = None
         """The size and CRC that `check` must verify before data is served, or None if verified."""
 

@@ -101,6 +101,7 @@ raise SystemExit(pytest.main())
     "command",
     [
         ["-m", "tests.speedups.comparison", "300000"],
+        ["-m", "tests.speedups.test_columns", "10000"],
         [
             "-c",
             PYTEST_WITH_THIS_BUILD,
@@ -109,7 +110,7 @@ raise SystemExit(pytest.main())
             ROOT / "tests/speedups/test_append.py",
         ],
     ],
-    ids=["decoder", "appender"],
+    ids=["decoder", "columns", "appender"],
 )
 def test_extension_passes_fuzzing_under_address_sanitizer(tmp_path, command):
     shutil.copytree(ROOT / "ringlog", tmp_path / "ringlog")

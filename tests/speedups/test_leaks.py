@@ -13,6 +13,7 @@ from tests.speedups.comparison import damage, random_batch
 from tests.speedups.json_values import ATTRIBUTES_OF, fuzz_is_plain
 from tests.speedups.test_ack import consumer_with_block, fast_ack
 from tests.speedups.test_append import NOW_MS, make_send_path, send
+from tests.speedups.test_columns import columns_of
 from tests.speedups.test_method import Producer, accept
 
 VALUE, NAME = bytes(20), "näme" * 3
@@ -27,6 +28,7 @@ def decode(rng):
         data, header = damage(rng, batch)
         speedups.decode(data, Record, header, 0, 1000)
         speedups.decode(data, ClientRecord, header, 0, 1000, NAME, 0)
+        columns_of(data, header)
         speedups.locate(data, header, 0, 1000)
         speedups.survey(data, header, 0, 1000, bool(len(data) % 2))
 
@@ -87,4 +89,5 @@ def test_no_objects_or_references_are_left(work):
 
     before, after = counts(), counts()
     # Threads left by other tests may allocate a little. A leak would grow with ROUNDS.
-    assert after == pytest.approx(before, abs=100)
+    assert after[0] <= before[0] + 100
+    assert after[1:] == pytest.approx(before[1:], abs=100)

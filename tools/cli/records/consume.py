@@ -5,7 +5,7 @@
 - `--until-end` stops when every partition reaches the end offset that it had at the start, or the
   offset that compaction has reached since, so that no key is missed.
 - `--since` and `--until` are positions, as in `Consumer.replay`: each partition starts or ends at
-  its first record at or after that time.
+  its first record at or after that time. With `--exact`, they select each record by its time.
 - If one partition fails, the others are read to their end before its error is raised.
 
 Reading with `--group` is implemented in `consume_group`.
@@ -17,6 +17,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from itertools import islice
 from typing import Any
 
@@ -24,6 +25,7 @@ import click
 
 from ringlog.client import Admin, Consumer, Record, TopicPartition
 from ringlog.client.consumer.config import OffsetReset
+from ringlog.client.consumer.time_range import RecordFilter
 from ringlog.client.errors import (
     BrokerError,
     CorruptRecord,
@@ -55,41 +57,46 @@ from ringlog.tools.cli.waiting import report_stalls
 
 POLL_S = 0.5
 POLL_RECORDS = 500
+SEARCH_TIMEOUT_MS = 30_000
 
 PARTITION_ERRORS = (BrokerError, CorruptRecord)
 """Errors that affect a single partition, so that the others can still be read."""
 
 
-@dataclasses.dataclass(frozen=True, kw_only=True, slots=True)
+@dataclasses.dataclass(frozen=True, kw_only=True)
 class _Range:
     """The options that say where reading starts and ends."""
 
-    partition: int | None
+    partition: tuple[int, ...]
     from_beginning: bool
     offset: int | None
     since: int | None
     last: int | None
     until: int | None
     until_end: bool
+    exact: bool
+    include_redriven: bool
 
     def check(self, topics: Sequence[str], group_id: str | None) -> None:
         """Raise InvalidArgument if the options contradict each other."""
-        if self.offset is not None and self.partition is None:
+        if self.offset is not None and not self.partition:
             raise InvalidArgument(
                 "--offset requires --partition", hint="for example --partition 0 --offset 100"
             )
         _reject_together(
             offset=self.offset, since=self.since, last=self.last, from_beginning=self.from_beginning
         )
-        if self.partition is not None and len(topics) > 1:
+        if self.partition and len(topics) > 1:
             raise InvalidArgument("--partition requires a single topic", hint="name only one topic")
         for name in ("partition", "since", "last", "until"):
-            if group_id is not None and getattr(self, name) is not None:
+            if group_id is not None and getattr(self, name) not in {None, ()}:
                 raise InvalidArgument(
                     f"--{name} cannot be combined with --group, because the group assigns the "
                     "partitions and keeps their offsets",
                     hint="omit one of the two options; `ringlog group reset` moves a group",
                 )
+        _reject_together(exact=self.exact, group=group_id)
+        _reject_together(include_redriven=self.include_redriven, group=group_id)
         if self.since is not None and self.until is not None and self.since > self.until:
             raise InvalidArgument("--since is later than --until", hint="swap the two times")
 
@@ -100,6 +107,17 @@ class _Range:
             return "none"  # an explicit offset that is out of range must fail instead
         is_plain = (self.since, self.last, self.until) == (None, None, None)
         return "latest" if is_plain and not self.from_beginning else "earliest"
+
+    @cached_property
+    def filter(self) -> RecordFilter:
+        """The selection of records, which is that of a replay with `--exact`."""
+        return RecordFilter(
+            self.since,
+            self.until,
+            exact=self.exact,
+            include_redriven=self.include_redriven or not self.exact,
+            option="--exact",
+        )
 
     @property
     def is_past(self) -> bool:
@@ -114,7 +132,12 @@ class _Range:
 @click.option(
     "--from-beginning", is_flag=True, help="Start at the earliest offset instead of the end."
 )
-@click.option("--partition", type=click.IntRange(min=0), help="Read only this partition.")
+@click.option(
+    "--partition",
+    type=click.IntRange(min=0),
+    multiple=True,
+    help="Read only this partition. Repeatable.",
+)
 @click.option(
     "--offset", type=click.IntRange(min=0), help="Start at this offset. Requires --partition."
 )
@@ -130,6 +153,13 @@ class _Range:
     metavar="TIME",
     help="Exit at this time. Starts at the beginning unless another option sets the start.",
 )
+@click.option(
+    "--exact",
+    is_flag=True,
+    help="Select each record by its time, even if times are out of order, and leave out copies "
+    "that were redriven for one group. Otherwise --since and --until are positions.",
+)
+@click.option("--include-redriven", is_flag=True, help="With --exact, keep those copies.")
 @click.option(
     "--last",
     type=click.IntRange(1, sys.maxsize),
@@ -266,13 +296,16 @@ def _read_without_group(
 
 
 def _assign_partitions(consumer: Consumer, topics: Sequence[str], span: _Range) -> None:
-    if span.partition is None:
+    if span.exact or span.since is not None:
+        consumer._poller.filter_by(span.filter)  # noqa: SLF001 as in `replay`
+    if not span.partition:
         consumer.subscribe(topics)
     else:
         # Use `assign` instead of `subscribe`, so that damage in other partitions has no effect.
-        consumer.assign([TopicPartition(topics[0], span.partition)])
+        consumer.assign({TopicPartition(topics[0], number) for number in span.partition})
         if span.offset is not None:
-            consumer.seek(topics[0], span.partition, span.offset)
+            for number in span.partition:
+                consumer.seek(topics[0], number, span.offset)
     if span.since is not None:
         consumer.seek_to_timestamp(span.since)
 
@@ -341,7 +374,7 @@ def _copy(
     ends = None
     try:
         if span.last is not None:
-            ends = _end_offsets(consumer, bootstrap_servers, span.until, errors)
+            ends = _end_offsets(consumer, bootstrap_servers, span, errors)
             _seek_to_last(consumer, span.last, ends, errors)
         written = 0
         while not (errors or span.is_past or written == max_records):
@@ -353,7 +386,7 @@ def _copy(
                     written += 1
         if errors or span.is_past:
             if ends is None:
-                ends = _end_offsets(consumer, bootstrap_servers, span.until, errors)
+                ends = _end_offsets(consumer, bootstrap_servers, span, errors)
             most = None if max_records is None else max_records - written
             _write_to_end(consumer, write, most, ends, errors, may_extend=span.until is None)
         if errors:
@@ -423,11 +456,11 @@ def _poll(consumer: Consumer, most: int, errors: list[RinglogError]) -> list[Rec
 
 
 def _end_offsets(
-    consumer: Consumer, bootstrap_servers: str | None, until: int | None, errors: list[RinglogError]
+    consumer: Consumer, bootstrap_servers: str | None, span: _Range, errors: list[RinglogError]
 ) -> dict[TopicPartition, int]:
     """Return the end offset of each assigned partition, waiting briefly for leader elections.
 
-    With `until`, a partition ends at its first record at or after that time.
+    With `--until`, a partition ends where a replay to that time would.
     The errors of partitions whose end offset is unknown are appended to `errors`.
     """
     partitions = consumer.assignment
@@ -444,10 +477,10 @@ def _end_offsets(
                         ends |= consumer.end_offsets([partition], past_transactions=True)
                 else:
                     errors.append(error)
-    if until is not None and ends:
-        for partition, offset in consumer.offsets_for_times(dict.fromkeys(ends, until)).items():
-            if offset is not None:
-                ends[partition] = min(ends[partition], offset)
+    if span.until is not None and ends:
+        found = consumer.offsets_for_times(dict.fromkeys(ends, span.until))
+        positions = ends | {one: offset for one, offset in found.items() if offset is not None}
+        return consumer._run(span.filter.find_ends(positions, ends, SEARCH_TIMEOUT_MS))  # noqa: SLF001 as in `replay`
     return ends
 
 

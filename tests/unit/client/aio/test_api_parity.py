@@ -41,7 +41,18 @@ NEVER_AWAITED: dict[type, set[str]] = {
     AsyncTransaction: {"ack"},
     AsyncConsumer: {
         "group_settings",
-        *("ack", "nack", "reject", "extend", "seek", "pause", "resume", "health", "replay"),
+        *(
+            "ack",
+            "nack",
+            "reject",
+            "extend",
+            "seek",
+            "pause",
+            "resume",
+            "health",
+            "replay",
+            "replay_arrow",
+        ),
         "metrics",
     },
 }
@@ -103,7 +114,10 @@ def test_parameters_defaults_and_return_types_match(sync: type, async_cls: type)
         results = [
             async_annotation(inspect.signature(one).return_annotation) for one in (method, other)
         ]  # type: ignore[arg-type]  # callable
-        assert results[0] == results[1], name
+        # Arrow's own stream type has no asynchronous form.
+        assert (
+            results[0].replace("RecordBatchReader", "AsyncIterator[RecordBatch]") == results[1]
+        ), name
 
 
 @PAIRS

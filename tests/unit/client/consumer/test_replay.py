@@ -18,6 +18,7 @@ from ringlog.client.errors import (
 from ringlog.client.fetch.requests import COMMITTED_END
 from ringlog.client.health import Health
 from ringlog.client.network.operations import Operation, T
+from ringlog.client.network.requests import Response
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 
@@ -32,7 +33,7 @@ class ListReader:
     """The number of records appended after the replay started."""
 
     def __init__(self) -> None:
-        self._lookups = self._positions = self._assignment = self
+        self._lookups = self._positions = self._assignment = self._poller = self
         self.positions = list(self.starts)
         self.paused: set[int] = set()
         self.polls = 0
@@ -49,6 +50,9 @@ class ListReader:
         yield from ()
         assert topics == ["t"]
         return [TopicPartition("t", 1), TopicPartition("t", 0)]
+
+    def filter_by(self, _wanted, *, keeps_runs):
+        assert not keeps_runs
 
     def assign(self, _partitions: object) -> Operation[None]:
         yield from ()
@@ -128,9 +132,10 @@ def drive(replay: Replay, reader: ListReader) -> Generator[Record, None, None]:
 
 
 def done(call: Operation[T]) -> T:
-    """Run an operation that never waits, and return its result."""
+    """Run an operation that never waits, and return its result. Its requests fail."""
     try:
-        next(call)
+        action = next(call)
+        call.send([Response(error=DeadlineExceeded("no leader"))] * len(action.requests))
     except StopIteration as end:
         result: T = end.value
         return result

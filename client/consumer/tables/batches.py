@@ -1,0 +1,211 @@
+"""Build the Arrow record batches of a replay, with raw values or with their fields as columns."""
+
+from collections.abc import Generator, Iterator
+from contextlib import closing
+from functools import cached_property
+
+import pyarrow as pa
+
+from ringlog import speedups
+from ringlog.client.consumer.record_decoder import Run
+from ringlog.client.consumer.tables.arrays import to_columns
+from ringlog.client.consumer.tables.inference import Shape
+from ringlog.client.consumer.tables.rows import Row, RowParser, changed_error, metadata_name
+from ringlog.client.consumer.time_range import RecordFilter
+from ringlog.client.errors import InvalidArgument
+from ringlog.client.record import Record
+from ringlog.storage.records.lazy import LazyRecords
+
+_TIME = pa.timestamp("ms", "UTC")
+_HEADER = pa.struct([("name", pa.string()), ("value", pa.binary())])
+_METADATA = [
+    pa.field("partition", pa.int32()),
+    pa.field("offset", pa.int64()),
+    pa.field("timestamp", _TIME),
+    pa.field("key", pa.binary()),
+    pa.field("headers", pa.list_(_HEADER)),
+]
+RAW_SCHEMA = pa.schema([*_METADATA, pa.field("value", pa.binary())])
+
+PARSED_ROWS = 2_048
+PARSED_BYTES = 1 << 20
+"""How much is parsed at once. Python's objects take many times the size of their JSON."""
+
+Runs = list[tuple[Run, int]]
+
+
+class Table:
+    """The records of a replay, with their values as bytes."""
+
+    has_fields = False
+    needs_survey = False
+    """Whether every raw batch must be given to `survey` before `schema` is used."""
+
+    @cached_property
+    def schema(self) -> pa.Schema:
+        """The schema of the results of `convert`."""
+        return RAW_SCHEMA
+
+    def raw_batches(self, runs: Runs, wanted: RecordFilter) -> Iterator[pa.RecordBatch]:
+        """Yield the wanted records in a result of `Replay.next_runs`, with `RAW_SCHEMA`."""
+        batch = _copied(runs, wanted)
+        if batch is None:
+            batch = _decoded(runs, wanted)
+        if batch.num_rows:
+            yield batch
+
+    def survey(self, raw: pa.RecordBatch) -> None:
+        """Learn the columns that these records need."""
+
+    def convert(self, raw: pa.RecordBatch) -> pa.RecordBatch:
+        """Return the rows for a raw batch."""
+        return raw
+
+    def empty_batch(self) -> pa.RecordBatch:
+        """Return a batch that only has the schema."""
+        return pa.RecordBatch.from_pylist([], self.schema)
+
+    def reader(self, raw: Generator[pa.RecordBatch, None, None]) -> pa.RecordBatchReader:
+        """Return a stream of the converted batches."""
+
+        def batches() -> Iterator[pa.RecordBatch]:
+            with closing(raw):
+                yield from map(self.convert, raw)
+
+        return pa.RecordBatchReader.from_batches(self.schema, batches())
+
+
+class FieldTable(Table):
+    """The records of a replay, with a column for each field of their values."""
+
+    has_fields = True
+
+    def __init__(
+        self, topic: str, parser: RowParser, given: "pa.Schema | None", *, metadata: bool = True
+    ) -> None:
+        """Without a `given` schema, the columns are inferred. `metadata` adds offsets and keys."""
+        if not (given is None or isinstance(given, pa.Schema)):
+            raise InvalidArgument(
+                f"fields is a {type(given).__name__}", hint="pass True, False or a pyarrow.Schema"
+            )
+        self.needs_survey = given is None
+        self._topic = topic
+        self._parser = parser
+        self._given = given
+        self._has_metadata = metadata
+        self._shape = Shape()
+
+    @cached_property
+    def _fields(self) -> list[pa.Field]:
+        if self._given is None:
+            return self._shape.fields()
+        return [one.with_nullable(nullable=True) for one in self._given]  # any may be missing
+
+    @cached_property
+    def _metadata(self) -> list[pa.Field]:
+        # A table without columns could not even tell the number of its rows.
+        return _METADATA if self._has_metadata or not self._fields else []
+
+    @cached_property
+    def schema(self) -> pa.Schema:
+        """The metadata columns, and then the fields."""
+        names = {one.name for one in self._fields}
+        renamed = [one.with_name(metadata_name(one.name, names)) for one in self._metadata]
+        return pa.schema(renamed + self._fields)
+
+    def raw_batches(self, runs: Runs, wanted: RecordFilter) -> Iterator[pa.RecordBatch]:
+        """Yield batches that are small enough to parse at once."""
+        for batch in super().raw_batches(runs, wanted):
+            step = min(PARSED_ROWS, batch.num_rows * PARSED_BYTES // batch.nbytes + 1)
+            yield from (batch.slice(first, step) for first in range(0, batch.num_rows, step))
+
+    def survey(self, raw: pa.RecordBatch) -> None:
+        """Learn the columns that these records need."""
+        self._shape.add(list(self._parse(raw, is_survey=True).values()))
+
+    def convert(self, raw: pa.RecordBatch) -> pa.RecordBatch:
+        """Return the rows for a raw batch, without those that are skipped."""
+        rows = self._parse(raw, is_survey=False)
+        try:
+            columns = to_columns(list(rows.values()), self._fields, selects=not self.needs_survey)
+        except ValueError as error:
+            if self.needs_survey:
+                raise changed_error(self._topic) from error
+            self._drop_misfits(raw, rows, list(rows))
+            columns = to_columns(list(rows.values()), self._fields, selects=True)
+        # `take` copies, so that a kept batch does not hold on to the buffers of a larger one.
+        kept = pa.array(list(rows), pa.int32())
+        metadata = [raw.column(one.name).take(kept) for one in self._metadata]
+        return pa.RecordBatch.from_arrays(metadata + columns, schema=self.schema)
+
+    def _parse(self, raw: pa.RecordBatch, *, is_survey: bool) -> dict[int, Row]:
+        """Return the rows by their index in the batch."""
+        rows = {}
+        for index, row in enumerate(map(self._parser.parse, raw.column("value").to_pylist())):
+            if isinstance(row, dict):
+                rows[index] = row
+            else:
+                self._parser.refuse(self._record(raw, index), row, is_survey=is_survey)
+        return rows
+
+    def _drop_misfits(self, raw: pa.RecordBatch, rows: dict[int, Row], indexes: list[int]) -> None:
+        """Refuse the rows that do not fit the given schema, finding them by bisection."""
+        try:
+            to_columns([rows[index] for index in indexes], self._fields, selects=True)
+        except ValueError as error:
+            cause = error
+        else:
+            return
+        if middle := len(indexes) // 2:
+            self._drop_misfits(raw, rows, indexes[:middle])
+            self._drop_misfits(raw, rows, indexes[middle:])
+        elif indexes:
+            self._parser.refuse(self._record(raw, indexes[0]), cause)
+            del rows[indexes[0]]
+
+    def _record(self, raw: pa.RecordBatch, index: int) -> Record:
+        (row,) = raw.slice(index, 1).to_pylist()
+        time = raw.column("timestamp")[index]
+        row["timestamp"] = time.value if time.is_valid else -1
+        row["headers"] = tuple((one["name"], one["value"]) for one in row["headers"])
+        return Record(self._topic, **row)
+
+
+def _copied(runs: Runs, wanted: RecordFilter) -> "pa.RecordBatch | None":
+    """Do what `_decoded` does without an object for each record, or return None."""
+    encoded = []
+    for (partition, records), end in runs:
+        if not isinstance(records, LazyRecords):
+            return None
+        header = records.header
+        is_fixed = header.has_append_time
+        base_ms = header.max_timestamp if is_fixed else header.base_timestamp
+        number = partition.partition
+        encoded.append((records.encoded, header.base_offset, base_ms, is_fixed, number, end))
+    if (found := speedups.columns(tuple(encoded), wanted.since_ms, wanted.until_ms)) is None:
+        return None
+    # Each column has a validity bitmap, end positions and data. Those that it lacks are empty.
+    partitions, offsets, times, keys, values, headers, names, contents = (
+        [pa.py_buffer(one) for one in found[first : first + 3]] for first in range(0, len(found), 3)
+    )
+    count = offsets[2].size // 8
+    header_count = names[1].size // 4 - 1
+    array = pa.Array.from_buffers
+    pair = [array(pa.string(), header_count, names), array(pa.binary(), header_count, contents)]
+    pairs = array(_HEADER, header_count, [None], children=pair)
+    columns = [
+        array(pa.int32(), count, [None, partitions[2]]),
+        array(pa.int64(), count, [None, offsets[2]]),
+        array(_TIME, count, [times[0], times[2]]),
+        array(pa.binary(), count, keys),
+        array(pa.list_(_HEADER), count, [None, headers[1]], children=[pairs]),
+        array(pa.binary(), count, values),
+    ]
+    return pa.RecordBatch.from_arrays(columns, schema=RAW_SCHEMA)
+
+
+def _decoded(runs: Runs, wanted: RecordFilter) -> pa.RecordBatch:
+    records = wanted.select([one for run, end in runs for one in run.records if one.offset < end])
+    columns = {name: [getattr(one, name) for one in records] for name in RAW_SCHEMA.names}
+    columns["timestamp"] = [None if time < 0 else time for time in columns["timestamp"]]
+    return pa.RecordBatch.from_pydict(columns, RAW_SCHEMA)

@@ -1,0 +1,119 @@
+"""Parse each value into a row: a dict of JSON's types, in which no number has lost a digit."""
+
+import json
+import logging
+from collections.abc import Callable, Container
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+
+from ringlog.client.errors import DeserializationFailed, InvalidArgument, RinglogError
+from ringlog.client.record import Record
+from ringlog.client.runtime.typed_values import dump_other
+
+log = logging.getLogger("ringlog.client")
+
+Row = dict[str, Any]
+
+WHOLE_VALUE = "_value"
+"""The column of values that are not objects, and so have no fields."""
+MAX_COLUMNS = 2_000
+MAX_WARNINGS = 20
+_EXACT_LENGTH = 16
+"""A float keeps 15 digits, so it holds any number of this length with a point and no exponent."""
+
+
+def _number(text: str) -> float | Decimal:
+    """Return a float, or a `Decimal` if the text is not one of the usual ways to print a float."""
+    number = float(text)
+    if (len(text) <= _EXACT_LENGTH and "e" not in text and "E" not in text) or repr(number) == text:
+        return number
+    exact = Decimal(text)
+    return number if exact in {Decimal(repr(number)), Decimal(f"{number:.17g}")} else exact
+
+
+_decode = msgspec.json.Decoder(float_hook=_number).decode
+
+
+def parse_json(data: bytes) -> object:
+    """Parse JSON, which may have Python's NaN and Infinity. Raises ValueError."""
+    try:
+        return _decode(data)
+    except msgspec.DecodeError:
+        value = json.loads(data.decode("utf-8-sig"), parse_float=_number)
+        msgspec.json.encode(value)  # refuses half of a surrogate pair, which no file can hold
+        return value
+
+
+class RowParser:
+    """Parses the values of one replay, and deals with those that it cannot parse."""
+
+    def __init__(
+        self, deserializer: Callable[[bytes], object] | None, *, skips: bool, hint: str
+    ) -> None:
+        """Without `deserializer`, values are JSON. `hint` says how to get past a bad value."""
+        self._deserializer = deserializer
+        self._skips = skips
+        self._hint = hint
+        self.skipped = 0
+
+    def parse(self, data: bytes | None) -> Row | Exception:
+        """Return a value's row, which is empty for a null value, or the reason that it has none."""
+        if data is None:
+            return {}
+        try:
+            if self._deserializer is None:
+                value = parse_json(data)
+            else:
+                value = msgspec.to_builtins(
+                    self._deserializer(data),
+                    builtin_types=(Decimal,),
+                    str_keys=True,
+                    enc_hook=dump_other,
+                )
+        except (RinglogError, ConnectionError):
+            raise  # the schema registry has failed, which is no reason to skip a record
+        except Exception as error:  # noqa: BLE001 a deserializer can raise anything
+            return error
+        return value if isinstance(value, dict) else {WHOLE_VALUE: value}
+
+    def refuse(self, record: Record, cause: Exception, *, is_survey: bool = False) -> None:
+        """Raise for a record that has no row, or count it as skipped unless it will come again."""
+        text = (
+            f"cannot read the fields of {record.topic}-{record.partition} at offset "
+            f"{record.offset}: {str(cause)[:300] or type(cause).__name__}"
+        )
+        if not self._skips:
+            raise DeserializationFailed(text, record=record, hint=self._hint) from cause
+        if not is_survey:
+            self.skipped += 1
+            if self.skipped <= MAX_WARNINGS:
+                more = ", and later ones are not logged" if self.skipped == MAX_WARNINGS else ""
+                log.warning("%s; the record is skipped%s", text, more)
+
+
+def metadata_name(name: str, fields: Container[str]) -> str:
+    """Return the column name for a record's offset, key or the like, beside these fields."""
+    name = f"_{name}"
+    while name in fields:
+        name = f"_{name}"
+    return name
+
+
+def check_width(columns: int) -> None:
+    """Raise InvalidArgument if a table would have too many columns."""
+    if columns > MAX_COLUMNS:
+        raise InvalidArgument(
+            f"the values have more than {MAX_COLUMNS:,} different fields",
+            hint="select some with a schema, read the raw values, or export to JSON Lines",
+        )
+
+
+def changed_error(topic: str) -> RinglogError:
+    """Return the error for a second pass that finds fields which the first did not."""
+    return RinglogError(
+        f"topic {topic!r} was compacted or recreated during the replay, and its newer records do "
+        "not fit the columns",
+        hint="try again",
+    )
