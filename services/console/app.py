@@ -29,6 +29,7 @@ from ringlog.client.errors import NotAuthorized, UnknownPartition
 from ringlog.services.console import (
     charts,
     dead_letters,
+    download,
     groups,
     records,
     schemas,
@@ -78,6 +79,7 @@ _ROUTES: tuple[tuple[str, View, Action | None], ...] = (
     ("/new-topic", topics.create_form, topics.create),
     ("/topics/{topic}", records.listing, None),
     ("/topics/{topic}/records/{partition}/{offset}", records.detail, None),
+    ("/topics/{topic}/download", download.records, None),
     ("/topics/{topic}/tail", records.tail, None),
     ("/topics/{topic}/tail/events", records.tail_events, None),
     ("/topics/{topic}/search", search.form, None),

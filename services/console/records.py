@@ -41,7 +41,7 @@ def listing(visit: Visit) -> Response:
                 consumer,
                 topic.info.name,
                 readable,
-                _starts(visit, consumer, readable) | parse_offsets(visit.text("cursor")),
+                first_offsets(visit, consumer, readable) | parse_offsets(visit.text("cursor")),
                 key=visit.fields.get("key", "").encode() or None,
                 backwards=visit.text("start") in {"", "newest"},
                 readable=visit.clients.readable,
@@ -54,10 +54,12 @@ def listing(visit: Visit) -> Response:
     )
 
 
-def chosen_partitions(text: str, topic: TopicInfo) -> tuple[PartitionInfo, ...]:
+def chosen_partitions(
+    text: str, topic: TopicInfo, most: int = MAX_PARTITIONS
+) -> tuple[PartitionInfo, ...]:
     """Return the partitions named by a number, by a range such as `0-9`, or by nothing."""
     if not text:
-        return topic.partitions[:MAX_PARTITIONS]
+        return topic.partitions[:most]
     first, _, last = text.partition("-")
     start, end = (whole_number(one.strip(), "partition") for one in (first, last or first))
     if not (chosen := topic.partitions[start : end + 1]):
@@ -65,10 +67,12 @@ def chosen_partitions(text: str, topic: TopicInfo) -> tuple[PartitionInfo, ...]:
             f"topic {topic.name} has no partition {text}",
             hint=f"its partitions are 0-{len(topic.partitions) - 1}",
         )
-    return chosen[:MAX_PARTITIONS]
+    return chosen[:most]
 
 
-def _starts(visit: Visit, consumer: Consumer, rows: Sequence[PartitionInfo]) -> dict[int, int]:
+def first_offsets(
+    visit: Visit, consumer: Consumer, rows: Sequence[PartitionInfo]
+) -> dict[int, int]:
     """Return the offset of each partition at which the first page starts."""
     ends = {row.partition: row.high_watermark for row in rows}
     match visit.text("start"):

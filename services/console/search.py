@@ -7,7 +7,7 @@ from contextlib import closing
 from starlette.concurrency import run_in_threadpool
 from starlette.responses import Response
 
-from ringlog.client import Consumer, RinglogError
+from ringlog.client import Consumer, Record, RinglogError
 from ringlog.services.console import browse
 from ringlog.services.console.payloads import unescaped
 from ringlog.services.console.records import chosen_partitions, event_stream
@@ -42,6 +42,12 @@ def events(visit: Visit) -> Response:
     return event_stream(steps())
 
 
+def contains(record: Record, wanted: str) -> bool:
+    """Return True if a record's key or value contains the case-folded text `wanted`."""
+    texts = (one.decode(errors="replace") for one in (record.key, record.value) if one)
+    return any(wanted in form.casefold() for one in texts for form in {one, unescaped(one)})
+
+
 def _search(visit: Visit, consumer: Consumer) -> Generator[dict[str, object], None, None]:
     topic, wanted = described(visit).info, visit.fields.get("text", "").casefold()
     chosen = chosen_partitions(visit.text("partitions"), topic)
@@ -64,8 +70,7 @@ def _search(visit: Visit, consumer: Consumer) -> Generator[dict[str, object], No
     for stored in browse.merged(consumer, topic.name, rows, positions, is_search=True):
         record = visit.clients.readable(stored)
         examined, positions[record.partition] = examined + 1, record.offset
-        texts = (one.decode(errors="replace") for one in (record.key, record.value) if one)
-        if any(wanted in form.casefold() for one in texts for form in {one, unescaped(one)}):
+        if contains(record, wanted):
             matches += 1
             found.append(browse.preview(record))
         now_s = time.monotonic()

@@ -13,6 +13,7 @@ from ringlog.tools.bench.scenarios import (
     latency,
     load,
     produce,
+    reads,
     record_shapes,
     replay,
     sends,
@@ -52,6 +53,12 @@ def test_batch_size_is_reduced_for_large_values(tmp_path: Path) -> None:
     found = produce.measure(tmp_path, records=90, value_bytes=100_000, batch_records=1024, runs=1)
     assert found.records == 90
     assert "batches of 10," in found.what
+
+
+def test_every_way_to_replay_is_measured(tmp_path: Path) -> None:
+    found = reads.measure(tmp_path, records=2_000, runs=1)
+    assert names_of(found["raw"]) == ["replay_arrow", "replay"]
+    assert names_of(found["parsed"])[:2] == ['replay, "json"', "replay, json.loads"]
 
 
 def test_every_record_shape_is_produced_and_consumed(tmp_path: Path) -> None:

@@ -29,6 +29,7 @@ COMMANDS = {
     "cluster": "cluster",
     "produce": "records.produce",
     "consume": "records.consume",
+    "export": "records.export",
     "worker": "worker.command",
     "group": "group",
     "dlq": "dlq",

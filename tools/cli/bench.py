@@ -39,6 +39,7 @@ from ringlog.tools.bench.scenarios import (
     mirror,
     produce,
     queue,
+    reads,
     record_shapes,
     recovery,
     replay,
@@ -301,6 +302,12 @@ def _dead_letters(data_dir: Path | None, **sizes: int) -> Outcome:
     Each rejected record has a different reason.
     """
     return of_comparisons(consume.measure_dead_letters(data_dir, **sizes))
+
+
+@scenario("reads", _records(500_000), _runs)
+def _reads(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Measure replay as records and as Arrow batches, with raw values and with parsed JSON."""
+    return of_comparisons(reads.measure(data_dir, **sizes))
 
 
 @scenario("replay", _records(1_000_000), _batch_records, *_RATES)

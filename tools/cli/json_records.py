@@ -3,11 +3,12 @@
 A key or value that is not valid UTF-8 is base64-encoded, and its field name ends in `_base64`.
 """
 
-import base64
 from collections.abc import Sequence
 
 import msgspec
 from msgspec import UNSET, UnsetType
+
+from ringlog.client.consumer.tables.text import bytes_field
 
 Content = tuple[bytes | None, bytes | None, tuple[tuple[str, bytes | None], ...], int | None]
 """A record's key, value, headers and timestamp."""
@@ -75,16 +76,7 @@ def json_record(
     """Return the JSON fields for a record's content, without its topic, partition or offset."""
     return {
         "timestamp": timestamp_ms,
-        **_field("key", key),
-        **_field("value", value),
-        "headers": [{"name": name, **_field("value", content)} for name, content in headers],
+        **bytes_field("key", key),
+        **bytes_field("value", value),
+        "headers": [{"name": name, **bytes_field("value", content)} for name, content in headers],
     }
-
-
-def _field(name: str, data: bytes | None) -> dict[str, str | None]:
-    if data is None:
-        return {name: None}
-    try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        return {f"{name}_base64": base64.b64encode(data).decode()}

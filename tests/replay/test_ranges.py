@@ -1,0 +1,153 @@
+"""Exact time ranges, the warning about positions, and copies that were redriven."""
+
+import asyncio
+import random
+from datetime import UTC, datetime, timedelta
+
+import pytest
+
+from ringlog.client import AsyncConsumer, TopicPartition
+from ringlog.client.consumer import record_decoder
+from ringlog.client.protocol import messages as m
+from ringlog.storage.log import late_records
+from ringlog.storage.records.codec import encode_batch
+from tests.journal.benches import journaling
+from tests.unit.broker.core_bench import NOW_MS, Bench, ok
+
+START = datetime.fromtimestamp(NOW_MS / 1000, UTC)
+
+
+def at(seconds):
+    return START + timedelta(seconds=seconds)
+
+
+def send_seconds(site, *seconds):
+    site.send(seconds, [NOW_MS + 1000 * one for one in seconds])
+
+
+def values(records):
+    return [int(one.value) for one in records]
+
+
+def test_an_exact_range_ignores_the_order_and_a_position_warns(site, caplog):
+    send_seconds(site, 1, 9, 4, 2, 8, 3, 5)
+    consumer = site.consumer()
+    assert values(consumer.replay("t", at(3), at(5), exact=True)) == [4, 3]
+    assert not caplog.text
+    assert values(consumer.replay("t", end=at(5))) == [1]
+    assert values(consumer.replay("t", start=at(8))) == [9, 4, 2, 8, 3, 5]
+    assert caplog.text.count("use exact=True") == 2
+
+    bounds = ("--since", at(3).isoformat(), "--until", at(5).isoformat())
+    assert site.run("consume", "t", "--exact", *bounds) == "4\n3\n"
+    assert site.run("consume", "t", "--exact", "--last=2", *bounds[2:]) == "2\n3\n"
+    assert site.run("consume", "t", *bounds) == ""
+    assert "use --exact" in site.err
+
+
+def test_disorder_far_beyond_the_end_is_noticed_by_sampling(site, caplog, monkeypatch):
+    monkeypatch.setattr("ringlog.client.consumer.time_range.CHECK_BYTES", 1)
+    consumer = site.consumer()
+    for month in (1, 10, 11, 12, 2, 3):
+        site.send([bytes(100_000)] * 3, [NOW_MS + 1000 * month] * 3)
+        assert len(list(consumer.replay("t", end=at(2)))) == 3
+        assert ("out of order" in caplog.text) == (month in {2, 3})
+
+
+def test_a_value_outside_the_range_is_not_deserialized(site):
+    site.send([1, b"bad", 2, b"bad"], [NOW_MS, NOW_MS + 5000, NOW_MS, NOW_MS + 5000])
+
+    async def replay():
+        async with AsyncConsumer(bootstrap_servers=site.address, value_deserializer="json") as one:
+            return [record.value async for record in one.replay("t", end=at(1), exact=True)]
+
+    assert asyncio.run(replay()) == [1, 2]
+
+
+def count_calls(monkeypatch, module, name):
+    calls = []
+    function = getattr(module, name)
+    monkeypatch.setattr(module, name, lambda *a, **k: calls.append(1) or function(*a, **k))
+    return calls
+
+
+def test_ordered_data_is_searched_once_and_only_the_range_is_read(site, monkeypatch, caplog):
+    site.send([bytes(600_000)] * 30, range(NOW_MS, NOW_MS + 30_000, 1000))
+    consumer = site.consumer()
+    decoded = count_calls(monkeypatch, record_decoder, "check_batch")
+    assert [one.offset for one in consumer.replay("t", at(3), at(5), exact=True)] == [3, 4]
+    assert len(decoded) <= 3
+    searched = count_calls(monkeypatch, late_records, "time_bounds")
+    assert [one.offset for one in consumer.replay("t", at(6), at(8), exact=True)] == [6, 7]
+    assert len(searched) <= 3
+    assert len(list(consumer.replay("t", at(6), at(8)))) == 2
+    assert "out of order" not in caplog.text
+
+
+def test_a_leader_that_cannot_search_is_read_to_its_end(site, monkeypatch):
+    ordinary_result = m.ListOffsetsResult(1, NOW_MS + 9000)
+    monkeypatch.setattr("ringlog.broker.handlers.offsets._find_late", lambda *_: ordinary_result)
+    send_seconds(site, 1, 9, 2)
+    assert values(site.consumer().replay("t", end=at(5), exact=True)) == [1, 2]
+
+
+@pytest.mark.parametrize("is_journaled", [False, True])
+def test_the_leader_finds_the_last_late_record_of_a_growing_log(is_journaled, monkeypatch):
+    monkeypatch.setattr(late_records, "SPAN_BYTES", 300)
+    rng = random.Random(1)
+    bench = journaling() if is_journaled else Bench()
+    bench.create("late")
+    times = []
+    for _ in range(150):
+        new = [NOW_MS + len(times) - rng.choice([0] * 30 + [100]) for _ in range(3)]
+        times += new
+        bench.produce(encode_batch([b"v"] * 3, timestamps=new), topic="late")
+        if not is_journaled and rng.random() < 0.05:
+            bench.partition("late").log.roll(NOW_MS)
+        first = rng.randrange(len(times))
+        row = m.ListOffsetsPartition("late", b"", 0, NOW_MS + first - rng.randrange(60))
+        offset, end = first, -1
+        while offset < len(times):
+            request = m.ListOffsetsRequest([row], late_from=offset, late_max_bytes=9_000)
+            found = ok(
+                bench.request(m.ApiKey.LIST_OFFSETS, request, m.ListOffsetsResponse).results[0]
+            )
+            assert found.searched_to > offset
+            offset, end = found.searched_to, max(end, found.offset)
+        late = [n for n in range(first, len(times)) if times[n] < row.timestamp_ms]
+        assert late[-1] < end <= late[-1] + 12 if late else end == -1
+
+
+def test_lookups_and_seeks_take_a_datetime(site):
+    send_seconds(site, 1, 2, 3)
+    consumer = site.consumer("t")
+    where = TopicPartition("t", 0)
+    local = at(2).astimezone().replace(tzinfo=None)
+    for time, offset in ((at(2), 1), (local, 1), (local.min, 0), (local.max, None)):
+        assert consumer.offsets_for_times({where: time}) == {where: offset}
+    consumer.seek_to_timestamp(at(3))
+    assert consumer.position(where) == 2
+
+
+def test_copies_for_one_group_are_left_out_unless_asked_for(site):
+    site.send([1, 2])
+    member = site.consumer("t", group_id="g")
+    member.run(lambda record: record.offset or member.reject(record), until_end=True)
+    site.admin.redrive("t", "g", only_this_group=True)
+    for options, flags, count in (
+        ({}, [], 2),
+        ({"include_redriven": True}, ["--include-redriven"], 3),
+    ):
+        assert values(member.replay("t", **options)) == [1, 2, 1][:count]
+        assert member.replay_arrow("t", **options).read_all().num_rows == count
+        assert site.export(f"{count}.jsonl", *flags).read_text().count("\n") == count
+        out = site.run("consume", "t", "--exact", "--from-beginning", "--until-end", *flags)
+        assert out.count("\n") == count
+
+
+def test_consume_reads_every_partition_that_it_is_given(site):
+    site.admin.create_topic("t", 3)
+    for number in range(3):
+        site.send([number], partition=number)
+    out = site.run("consume", "t", "--partition=0", "--partition=2", "--offset=0", "--until-end")
+    assert sorted(out.split()) == ["0", "2"]

@@ -1,0 +1,182 @@
+"""The writers of `ringlog export`.
+
+Parquet and CSV name their columns before the first row, so they read the range twice: once to find
+every field, and once to write. No writer keeps more than a row group in memory.
+"""
+
+# ruff: noqa: SLF001 (an export runs one replay twice, through the consumer's internal operations)
+
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, BinaryIO, NamedTuple
+
+from ringlog.client import Consumer, InvalidArgument
+from ringlog.client.consumer.replay import Replay
+from ringlog.client.consumer.tables.rows import (
+    Row,
+    RowParser,
+    changed_error,
+    check_width,
+    metadata_name,
+)
+from ringlog.client.consumer.tables.text import (
+    METADATA_COLUMNS,
+    RECORD_COLUMNS,
+    CsvLines,
+    metadata_row,
+    record_row,
+    to_json,
+)
+from ringlog.client.record import Record
+from ringlog.tools.cli.output import bar_on_demand, say
+
+if TYPE_CHECKING:
+    import pyarrow
+
+ROW_GROUP_BYTES = 32 << 20
+ROW_GROUP_ARRAYS = 20_000
+"""Each array costs memory beside its data, so many small batches also end a row group."""
+PROGRESS_LINE_S = 10.0
+
+
+class Layout(NamedTuple):
+    """The options that choose the columns and their form."""
+
+    metadata: bool
+    raw: bool
+    schema: Path | None
+    keep_formulas: bool
+
+
+class Export(NamedTuple):
+    """What a writer reads."""
+
+    consumer: Consumer
+    replay: Replay
+    parser: RowParser
+    layout: Layout
+
+    @contextmanager
+    def progress(self, text: str) -> Iterator[None]:
+        """Show the progress of one pass: a bar on a terminal, and otherwise an occasional line."""
+        due_s = time.monotonic() + PROGRESS_LINE_S
+
+        def print_line(done: int, total: int) -> None:
+            nonlocal due_s
+            if time.monotonic() >= due_s:
+                due_s = time.monotonic() + PROGRESS_LINE_S
+                say(f"{text}: {done:,} of {total:,} offsets")
+
+        with bar_on_demand(text) as update:
+            self.replay.on_progress = update if sys.stderr.isatty() else print_line
+            yield
+
+    def rows(self, *, is_survey: bool = False) -> Iterator[tuple[Record, Row]]:
+        """Read the range, and yield each record that is not skipped with its fields."""
+        for record in self.consumer._replay(self.replay):
+            row = record_row(record) if self.layout.raw else self.parser.parse(record.value)
+            if isinstance(row, dict):
+                yield record, row
+            else:
+                self.parser.refuse(record, row, is_survey=is_survey)
+
+    @property
+    def adds_metadata(self) -> bool:
+        """Whether columns must be added to those of `rows`."""
+        return self.layout.metadata and not self.layout.raw
+
+
+def write_json_lines(export: Export, out: BinaryIO) -> int:
+    """Write an object on each line, and return their number."""
+    count = 0
+    with export.progress("writing"):
+        for record, row in export.rows():
+            metadata = metadata_row(record) if export.adds_metadata else {}
+            renamed = {metadata_name(name, row): value for name, value in metadata.items()}
+            out.write(to_json(renamed | row) + b"\n")
+            count += 1
+    return count
+
+
+def write_csv(export: Export, out: BinaryIO) -> int:
+    """Write a header and the rows, and return the number of rows."""
+    fields: dict[str, None] = dict.fromkeys(RECORD_COLUMNS if export.layout.raw else ())
+    if not export.layout.raw:
+        with export.progress("finding columns"):
+            for _, row in export.rows(is_survey=True):
+                if not row.keys() <= fields.keys():
+                    fields |= dict.fromkeys(row)
+                    check_width(len(fields))
+    # A file without columns could not even tell the number of its rows.
+    metadata = METADATA_COLUMNS if export.adds_metadata or not fields else ()
+    csv = CsvLines(guards_formulas=not export.layout.keep_formulas)
+    out.write(csv.line([*(metadata_name(name, fields) for name in metadata), *fields]))
+    count = 0
+    with export.progress("writing"):
+        for record, row in export.rows():
+            if not row.keys() <= fields.keys():
+                raise changed_error(record.topic)
+            leading = map(metadata_row(record).get, metadata) if metadata else ()
+            out.write(csv.line([*leading, *map(row.get, fields)]))
+            count += 1
+    if csv.guarded:
+        say(
+            f"put ' before {csv.guarded:,} of the cells, which a spreadsheet could run as "
+            "formulas; --keep-formulas writes them unchanged"
+        )
+    return count
+
+
+def write_parquet(export: Export, out: BinaryIO) -> int:
+    """Write the rows in row groups of limited size, and return their number."""
+    import pyarrow as pa
+    from pyarrow import parquet
+
+    from ringlog.client.consumer.tables.batches import FieldTable, Table
+
+    layout = export.layout
+    table = Table()
+    if not layout.raw:
+        given = layout.schema and _schema_of(layout.schema)
+        table = FieldTable(export.replay.topic, export.parser, given, metadata=layout.metadata)
+    with export.progress("finding columns"):
+        reader = export.consumer._replay_arrow(export.replay, table)
+    count = 0
+    with (
+        export.progress("writing"),
+        parquet.ParquetWriter(out, reader.schema, compression="zstd") as writer,
+    ):
+        group: list[pa.RecordBatch] = []
+        size_bytes = 0
+        for batch in reader:
+            group.append(batch)
+            count += batch.num_rows
+            size_bytes += batch.get_total_buffer_size()
+            if size_bytes >= ROW_GROUP_BYTES or len(group) * batch.num_columns >= ROW_GROUP_ARRAYS:
+                writer.write_table(pa.Table.from_batches(group))
+                group.clear()
+                size_bytes = 0
+        if group:
+            writer.write_table(pa.Table.from_batches(group))
+    return count
+
+
+def _schema_of(path: Path) -> "pyarrow.Schema":
+    from pyarrow import parquet
+
+    try:
+        with path.open("rb") as file:
+            return parquet.read_schema(file)
+    except (ValueError, OSError) as error:
+        raise InvalidArgument(f"--schema {path}: {error}", hint="name a Parquet file") from None
+
+
+WRITERS: dict[str, Callable[[Export, BinaryIO], int]] = {
+    ".parquet": write_parquet,
+    ".csv": write_csv,
+    ".jsonl": write_json_lines,
+    ".ndjson": write_json_lines,
+}
