@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from ringlog.client.aio.delivery import AsyncBulkDelivery, AsyncDelivery, AsyncScheduledDelivery
     from ringlog.client.aio.producer import AsyncBatchProducer, AsyncTransaction
     from ringlog.client.consumer.sync import Consumer
-    from ringlog.client.decisions import RejectRecord, RetryLater
+    from ringlog.client.decisions import BadRecords, RejectRecord, RetryLater
     from ringlog.client.errors import (
         AuthenticationFailed,
         BatchTooLarge,
@@ -113,6 +113,7 @@ __all__ = [
     "AsyncScheduledDelivery",
     "AsyncTransaction",
     "AuthenticationFailed",
+    "BadRecords",
     "BatchProducer",
     "BatchTooLarge",
     "BrokerError",
@@ -232,6 +233,7 @@ _MODULES = {
     "RecordMetadata": "producer.delivery",
     "RejectRecord": "decisions",
     "RetryLater": "decisions",
+    "BadRecords": "decisions",
     "Transaction": "producer.sync",
 }
 """Public name -> defining submodule. The others are errors, `Quota` and `TopicPartition`."""

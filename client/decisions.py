@@ -1,6 +1,8 @@
 """The exceptions with which a handler decides what becomes of its record."""
 
 import math
+import operator
+from collections.abc import Mapping
 
 from ringlog.client.runtime.config import check_number
 
@@ -31,6 +33,26 @@ class RejectRecord(Exception):
 
     Its message becomes the dead letter's reason.
     """
+
+
+class BadRecords(Exception):
+    """Raise this in a handler of `run_batches` or `ringlog worker --batch` to name bad records.
+
+    That saves splitting the batch. Each named record fails as if a handler of `run` had raised its
+    reason. The others count as not processed, and are passed to the handler again.
+    """
+
+    def __init__(self, reasons: Mapping[int, str | Exception]) -> None:
+        """`reasons` has a text or an exception for the index of each bad record in the batch."""
+        example = "for example BadRecords({3: RejectRecord('no such account')})"
+        if not isinstance(reasons, Mapping) or not reasons:
+            raise TypeError(f"BadRecords needs a reason for at least one index, {example}")
+        self.reasons = {operator.index(index): reason for index, reason in reasons.items()}
+        if min(self.reasons) < 0:
+            raise ValueError(f"BadRecords needs indexes from 0, {example}")
+        if not all(isinstance(reason, str | Exception) for reason in reasons.values()):
+            raise TypeError(f"a reason must be a string or an exception, {example}")
+        super().__init__(self.reasons)
 
 
 def decision_in(error: object) -> RetryLater | RejectRecord | None:

@@ -540,6 +540,27 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         check_number("spare_handlers", spare_handlers, 0, 1_000)
         self._begin_loop(group, _current_task_loop())
         workers = AsyncWorkers(self, handler, concurrency, self._make_scheduler)
+        await self._feed(workers, spare_handlers, until_end=until_end)
+
+    async def run_batches(
+        self,
+        handler: Callable[[list[Record[V_co]]], object],
+        max_records: int = 500,
+        max_wait_ms: int = 100,
+        *,
+        until_end: bool = False,
+    ) -> None:
+        """Await `handler(records)` with one list at a time. See `Consumer.run_batches`.
+
+        Cancellation is as for `run`.
+        """
+        check_function("handler", handler, awaited=True)
+        with self._batch_handler(handler, max_records, max_wait_ms) as batch:
+            self._begin_loop(self._in_group("run_batches"), _current_task_loop())
+            workers = AsyncWorkers(batch, batch, 1, batch.make_scheduler)
+            await self._feed(workers, 0, until_end=until_end)
+
+    async def _feed(self, workers: AsyncWorkers, spare_handlers: int, *, until_end: bool) -> None:
         self._cancels.append(workers.cancel)
         try:
             async with workers as scheduler:

@@ -19,6 +19,11 @@ from msgspec import structs
 
 from ringlog import speedups
 from ringlog.client.consumer.assignment import Assignment
+from ringlog.client.consumer.batch_scheduler import (
+    MAX_BATCH_RECORDS,
+    MAX_BATCH_WAIT_MS,
+    BatchHandler,
+)
 from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.consumer.end_watch import EndWatch
 from ringlog.client.consumer.group_operations import Group
@@ -32,7 +37,9 @@ from ringlog.client.decisions import MAX_DELAY_MS
 from ringlog.client.errors import ClientClosed, InvalidArgument
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.fetch.prefetch import stored_bytes
+from ringlog.client.group.batches import Batches
 from ringlog.client.group.failure_causes import cause_of
+from ringlog.client.group.failure_pause import FailurePause
 from ringlog.client.group.failure_reasons import Reason, text_of, traceback_of
 from ringlog.client.group.in_flight import InFlightOwner, InFlightRecords
 from ringlog.client.group.in_flight_blocks import ACKED, Block
@@ -195,13 +202,33 @@ class ConsumerCore(NotCopyable, InFlightOwner):
             return False
         return True
 
-    def _make_scheduler(self, idle_semaphore: IdleSemaphore, size: int) -> HandlerScheduler:
+    def _refuse_nested_run(self) -> None:
         if serving.get() is self._prefetched:
             raise InvalidArgument(
                 "run() was called by a handler of the same consumer, which would deadlock",
                 hint="return from the handler instead; the outer run() continues with the "
                 "next record",
             )
+
+    @contextmanager
+    def _batch_handler(
+        self, handler: Callable[[list[Record]], object], max_records: int, max_wait_ms: int
+    ) -> Iterator[BatchHandler]:
+        group = self._in_group("run_batches")
+        check_number("max_records", max_records, 1, MAX_BATCH_RECORDS)
+        check_number("max_wait_ms", max_wait_ms, 0, MAX_BATCH_WAIT_MS)
+        self._refuse_nested_run()
+        with self._changed:
+            batches = Batches(group.core, self._prefetched, max_records, max_wait_ms)
+        # `Batches` chooses its probes among the prefetched records, so a pause must let them in.
+        self._poller.pause = FailurePause()
+        try:
+            yield BatchHandler(handler, group, self._prefetched, batches)
+        finally:
+            self._poller.pause = group.core.pause
+
+    def _make_scheduler(self, idle_semaphore: IdleSemaphore, size: int) -> HandlerScheduler:
+        self._refuse_nested_run()
         core = self._in_group("run").core
         config = self._config
         with self._changed:
@@ -233,13 +260,18 @@ class ConsumerCore(NotCopyable, InFlightOwner):
                     until_ms = until_ms if end is None else min(until_ms, end.next_check_ms)
                     group.driver.note_request()
                     scheduler.wake_one()
-                    is_enough = bool(self._prefetched) and not (
+                    is_enough = len(self._prefetched) >= scheduler.min_prefetched and not (
                         core.has_events or scheduler.is_over
                     )
                     if is_enough:
                         yield WaitUntil(until_ms)
                 if not is_enough:
-                    yield from self._poller.fill(until_ms, lambda: scheduler.is_over)
+                    yield from self._poller.fill(
+                        until_ms,
+                        scheduler.needs_attention,
+                        scheduler.min_prefetched,
+                        scheduler.prefetch_size,
+                    )
                 if end is not None and (yield from end.is_reached()):
                     yield from self._poller.report()  # the last step may have passed a loss
                     break

@@ -161,9 +161,14 @@ class PollLiveness:
         """Take back unfinished records. With a `reason`, fail the one being processed.
 
         Records that handlers of `run` still hold never fail here, since a handler's error is a
-        nack.
+        nack. But a batch that hangs is reported as a crash, so that the group finds the cause.
         """
-        core, in_progress = self._core, [job.record for job in self._prefetched.in_progress]
+        core = self._core
+        jobs = self._prefetched.in_progress
+        in_progress = [record for job in jobs for record in job.records]
+        late_ms = (core.in_flight.late_ms(record) for job in jobs for record in job.batch)
+        if any(when <= monotonic_ms() for when in filter(None, late_ms)):
+            core.member.fail()
         _warn_of_unfinished([one for one in in_progress if core.in_flight.late_ms(one) is not None])
         core.take_back(in_progress)
         abandon_records(core, self._prefetched, reason)

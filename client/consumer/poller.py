@@ -165,14 +165,23 @@ class Poller:
         decoder.keeps_runs = keeps_runs
         self._is_filtered = True
 
-    def fill(self, until_ms: int, is_over: Callable[[], bool] = never) -> Operation[None]:
-        """Wait until the prefetch queue has records, the deadline passes or `is_over()`."""
+    def fill(
+        self,
+        until_ms: int,
+        is_over: Callable[[], bool] = never,
+        enough: int = 1,
+        size: int = ITERATION_RECORDS,
+    ) -> Operation[None]:
+        """Prefetch up to `size` records, unless `enough` are queued.
+
+        Wait for them until the deadline passes or `is_over()`.
+        """
 
         def take() -> int:
             with self._agent.changed:
-                if self.prefetched:
+                if len(self.prefetched) >= enough:
                     return 1
-            return self._take(ITERATION_RECORDS, self.prefetched.extend)
+            return self._take(size, self.prefetched.extend)
 
         return self._wait_for(take, until_ms, is_over)
 

@@ -13,12 +13,13 @@ called with the consumer's lock held.
 """
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from operator import attrgetter
 from typing import Protocol
 
+from ringlog.client.consumer.poller import ITERATION_RECORDS
 from ringlog.client.decisions import decision_in
 from ringlog.client.errors import DeserializationFailed, RinglogError
 from ringlog.client.fetch.prefetch import PrefetchQueue, RunningRecord
@@ -81,6 +82,9 @@ class HandlerScheduler:
         self.is_over = False
         self.error: BaseException | None = None
         """The exception that ended the run, which `run` must raise."""
+        self.min_prefetched = 1
+        """With fewer queued records, the polling thread prefetches `prefetch_size` more."""
+        self.prefetch_size = ITERATION_RECORDS
         self._core = core
         self._prefetched = ahead
         self._idle_semaphore = idle_semaphore
@@ -134,14 +138,23 @@ class HandlerScheduler:
         if abort.fault is Fault.INTERRUPTED:  # the handler caught it, as with `asyncio.timeout`
             abort = abort._replace(fault=Fault.RECORD)
         with self.changed:
-            if (found := self._core.in_flight.find_open(record)) is not None:
-                place = found[0], record.offset
-                suspects = Suspects([place], 1, place)
+            records = self._records_of(record)
+            found = filter(None, map(self._core.in_flight.find_open, records))
+            if places := [(block, block.base + index) for block, index in found]:
+                suspects = Suspects(places, len(records), places[0])
                 self._core.aborts.apply(abort, suspects, self._prefetched, monotonic_ms())
             if abort.fatal is not None:
                 self.end(abort.fatal)
             self.changed.notify_all()
         return True
+
+    def _records_of(self, record: Record, /) -> Sequence[Record]:
+        """Return the records that the handler got in its job for `record`."""
+        return (record,)
+
+    def needs_attention(self) -> bool:
+        """Return True if the polling thread must stop waiting for records."""
+        return self.is_over
 
     def next(self, before: RunningRecord | None, now_ms: int) -> RunningRecord | None:
         """Finish the job `before` and return the worker's next one.
@@ -179,12 +192,12 @@ class HandlerScheduler:
         """Abandon the job `before`. Its record is redelivered without counting an attempt."""
         self.leave(before)
         if before is not None:
-            self.take_back(before.record)
+            self.take_back(*before.records)
 
-    def take_back(self, record: Record) -> None:
-        """Take back a record and its partition's unstarted records, to redeliver them in order."""
-        behind = self._prefetched.drop({TopicPartition(record.topic, record.partition)})
-        self._core.take_back([record, *behind])
+    def take_back(self, *records: Record) -> None:
+        """Take back records and their partitions' unstarted ones, to redeliver them in order."""
+        partitions = {TopicPartition(one.topic, one.partition) for one in records}
+        self._core.take_back([*records, *self._prefetched.drop(partitions)])
 
     @contextmanager
     def deferring_error(self, error: BaseException | None) -> Iterator[None]:
@@ -207,7 +220,9 @@ class HandlerScheduler:
                 self.take_back(error.record)  # this error is lost, so let the next call raise it
             raise
 
-    def log_error(self, record: Record, error: BaseException, now_ms: int, *, counts: bool) -> None:
+    def log_error(
+        self, record: Record, /, error: BaseException, now_ms: int, *, counts: bool
+    ) -> None:
         """Log a handler's exception with its traceback, rate-limited. Call without the lock.
 
         `counts` is True if the nack took effect, meaning that the record was unacknowledged and
@@ -277,7 +292,8 @@ class HandlerScheduler:
         """Build the hung-handler report. In `shared` mode, also return the unstarted leases."""
         core = self._core
         return_leases(core, self._prefetched, also_delivered=False)
-        in_flight = (record for _, record, _ in late if core.in_flight.late_ms(record) is not None)
+        records = (record for job in late for record in job.records)
+        in_flight = (record for record in records if core.in_flight.late_ms(record) is not None)
         first = min(late, key=attrgetter("since_ms"))
         return hanging(first.record, partitions_to_keep(core, in_flight), limits.late_ms)
 

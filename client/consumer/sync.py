@@ -458,6 +458,37 @@ class Consumer(ConsumerCore, Generic[V_co]):
             scheduler.allow_spares(spare_handlers, workers.start_one)
             self._run(self._do_feed(scheduler, until_end=until_end))
 
+    def run_batches(
+        self,
+        handler: Callable[[list[Record[V_co]]], object],
+        max_records: int = 500,
+        max_wait_ms: int = 100,
+        *,
+        until_end: bool = False,
+    ) -> None:
+        """Call `handler(records)` with one list at a time, on a thread of its own, until closed.
+
+        Returning acks the records that the handler has not answered itself. If it raises, the batch
+        is split until the bad records are alone, and only they use attempts. So a call that raises
+        must leave no effect, as with a database transaction, or must be safe to repeat.
+
+        The handler can raise `BadRecords` to name the bad records, or `RetryLater` to postpone all.
+        A connection error or a timeout pauses the consumer for up to `max_pause_ms`, and uses no
+        attempt. Time limits, errors and closing are as for `run`.
+
+        Args:
+            handler: Receives the records of all assigned partitions, each partition's in order.
+            max_records: The size of a full batch, up to 100,000.
+            max_wait_ms: How long a smaller batch waits for more records.
+            until_end: As for `run`.
+        """
+        check_function("handler", handler)
+        with self._batch_handler(handler, max_records, max_wait_ms) as batch:
+            self._begin_loop(self._in_group("run_batches"), _current_iteration())
+            workers = Workers(batch, batch, 1, batch.make_scheduler, lambda: self._closes_soon)
+            with workers as scheduler:
+                self._run(self._do_feed(scheduler, until_end=until_end))
+
     # -- Positions ---------------------------------------------------------------------------
 
     def seek_to_beginning(self, *partitions: TopicPartition) -> None:

@@ -46,13 +46,13 @@ _UNRUN: dict[type, tuple[str, str, str]] = {
 class Acknowledger(Protocol):
     """The consumer methods that a worker uses to acknowledge records."""
 
-    def ack(self, record: Record) -> bool:
+    def ack(self, record: Record, /) -> bool:
         """Mark the record as processed."""
 
-    def nack(self, record: Record, delay_ms: int | None = None, reason: Reason = "") -> bool:
+    def nack(self, record: Record, delay_ms: int | None = None, /, reason: Reason = "") -> bool:
         """Mark the record as failed."""
 
-    def reject(self, record: Record, reason: Reason = "") -> bool:
+    def reject(self, record: Record, /, reason: Reason = "") -> bool:
         """Dead-letter the record."""
 
 

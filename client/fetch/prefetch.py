@@ -12,8 +12,8 @@ Rules:
 
 - `pop` needs no lock, because `deque.popleft` is atomic. The other methods that remove records
   require the consumer's lock.
-- `extend` may be called only when the queue is empty apart from deferred records. This preserves
-  the order within each partition.
+- `extend` may be called only when the queue is empty apart from deferred records, or if nothing
+  calls `pop`, as in `run_batches`. This preserves the order within each partition.
 - A deferred retry waits only for records with lower offsets in its own partition.
 - No more records start once `MAX_DEFERRED` records, or an estimated `max_deferred_bytes`, are
   deferred.
@@ -23,9 +23,9 @@ Rules:
 
 import sys
 from collections import deque
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
-from itertools import chain
+from itertools import chain, repeat, starmap
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -41,6 +41,13 @@ class RunningRecord(NamedTuple):
     order: object
     record: Record
     since_ms: int
+    batch: Sequence[Record] = ()
+    """All the records of a batch handler's call. `record` is the first."""
+
+    @property
+    def records(self) -> Sequence[Record]:
+        """The records that the handler has."""
+        return self.batch or (self.record,)
 
 
 class PrefetchQueue:
@@ -108,11 +115,8 @@ class PrefetchQueue:
     def take_next(self, most: int) -> list[Record]:
         """Remove and return up to `most` records, leaving the deferred ones in place."""
         taken: list[Record] = []
-        while len(taken) < most:
-            try:
-                taken.append(self._records.popleft())
-            except IndexError:
-                break
+        with suppress(IndexError):  # another thread has called `pop`
+            taken.extend(starmap(self.pop, repeat((), min(most, len(self._records)))))
         return taken
 
     def first_offset(self, partition: TopicPartition) -> int | None:
@@ -135,6 +139,27 @@ class PrefetchQueue:
                 kept.append(record)
         self._records.extend(kept)
         return gone
+
+    # -- Batches, which defer no records --
+
+    def begin_batch(self, records: Sequence[Record], now_ms: int) -> RunningRecord:
+        """Note that a handler is running for records that were taken from the queue."""
+        entry = RunningRecord(object(), records[0], now_ms, records)
+        self._running[entry.order] = entry
+        return entry
+
+    def oldest_by_key(self, *, in_sequence: bool) -> list[int]:
+        """Return the index in the queue of the first record of each order key."""
+        first: dict[object, int] = {}
+        for index, record in enumerate(self._records):
+            first.setdefault(_order_of(record, self.key_of(record), in_sequence=in_sequence), index)
+        return list(first.values())
+
+    def take_at(self, index: int) -> Record:
+        """Remove and return one record."""
+        record = self._records[index]
+        del self._records[index]
+        return record
 
     # -- Ordered dispatch to handlers --
 

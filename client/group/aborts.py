@@ -4,6 +4,8 @@ A transaction fails as a whole, so an attempt is counted only against a record t
 The records of a larger one are delivered again in order, with the same attempt number. If they fail
 again, `poll` returns half as many of them at a time, and so on until the bad record is alone.
 
+`client.group.batches` uses the same limits to find the record that makes a batch fail.
+
 An application that takes records from several polls, or from an iteration, cannot be given smaller
 transactions. When halving has not helped, the record is blamed that it seems to have been at.
 
@@ -137,15 +139,34 @@ class Aborts:
     def cut(self, records: list[Record], prefetched: PrefetchQueue) -> list[Record]:
         """Return as many of a poll's records as their limits allow, and take back the rest."""
         core = self._core
+        count = self.count_allowed(records)
+        if count < len(records):
+            core.deliver_again(core.in_flight.take_back(records[count:]), prefetched)
+        return records[:count]
+
+    def count_allowed(self, records: list[Record]) -> int:
+        """Return how many of the first records their limits allow to be delivered together."""
         self._forget_finished()
         most = len(records)
         for count, record in enumerate(records):
             limits = self.limits.get(TopicPartition(record.topic, record.partition), {})
             most = min(most, limits.get(record.offset, most))
             if count >= most:
-                core.deliver_again(core.in_flight.take_back(records[count:]), prefetched)
-                return records[:count]
-        return records
+                return count
+        return most
+
+    def halve(self, records: list[Record], total: int) -> None:
+        """Limit the records of a failed batch of `total` to batches of half that size."""
+        for record in records:
+            limits = self.limits.setdefault(TopicPartition(record.topic, record.partition), {})
+            limits[record.offset] = (total + 1) // 2
+
+    def clear(self, records: list[Record]) -> None:
+        """Forget the limits of records that have succeeded."""
+        for record in records:
+            self.limits.get(TopicPartition(record.topic, record.partition), {}).pop(
+                record.offset, 0
+            )
 
     def _forget_finished(self) -> None:
         for partition, limits in list(self.limits.items()):

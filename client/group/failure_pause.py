@@ -119,7 +119,7 @@ class FailurePause:
     def _begin_outage(self, reason: str, settings: GroupSettings, now_ms: int) -> None:
         """Give a new outage the whole of `max_ms`, even if an earlier pause has used it up."""
         if self.why:
-            self._start(f"paused after an outage error: {sendable(reason)}", settings, now_ms)
+            self.start_for_outage(reason, settings, now_ms)
         else:
             self._failures = 0
 
@@ -135,7 +135,7 @@ class FailurePause:
             # In `shared` mode, the earlier attempts may have been another member's.
             is_last_retry = 1 < (settings.max_attempts or 0) <= record.attempt
             if self._failures == self.after or not is_new_to_series or is_last_retry:
-                self._start(f"paused after an outage error: {sendable(reason)}", settings, now_ms)
+                self.start_for_outage(reason, settings, now_ms)
 
     def _on_outage(
         self, record: Record, reason: str, settings: GroupSettings, now_ms: int
@@ -143,7 +143,7 @@ class FailurePause:
         place = (record.topic, record.partition, record.offset)
         # A record that fails again after a pause has ended must not stop the others once more.
         if not self.why and place not in self._outages:
-            self._start(f"paused after an outage error: {sendable(reason)}", settings, now_ms)
+            self.start_for_outage(reason, settings, now_ms)
         waited_ms = now_ms - self._outages.setdefault(place, now_ms)
         if len(self._outages) > MAX_REMEMBERED:
             del self._outages[next(iter(self._outages))]
@@ -164,12 +164,15 @@ class FailurePause:
             return f"paused after {record.attempt} failures of one record, and no success"
         return ""
 
+    def start_for_outage(self, reason: str, settings: GroupSettings, now_ms: int) -> None:
+        """Start a pause, whatever `after` is."""
+        self._start(f"paused after an outage error: {sendable(reason)}", settings, now_ms)
+
     def _start(self, why: str, settings: GroupSettings, now_ms: int) -> None:
-        assert self.after is not None
         self.why = why
         self.since_ms = now_ms
         self.allowance = 0
-        self._failures = self.after
+        self._failures = self.after or 0
         self._probe_ms = None
         self._interval_ms = max(MIN_PROBE_MS, settings.retry_backoff_ms or 0)
         log.warning("this consumer has %s; %s", why, PAUSE_HINT)

@@ -15,7 +15,7 @@ flight, so that a crash can be blamed on it (see "Poison records" in docs/guides
 """
 
 from collections.abc import Iterable
-from itertools import groupby
+from itertools import groupby, repeat
 
 from ringlog.client.fetch.prefetch import stored_bytes
 from ringlog.client.group.ack_timeout import AckTimeouts
@@ -28,6 +28,7 @@ from ringlog.client.group.in_flight_blocks import (
     Block,
     PartitionDeliveries,
     RecordDeadline,
+    Span,
 )
 from ringlog.client.group.poll_timeout import PollBatch
 from ringlog.client.group.previous_grants import PreviousGrants
@@ -495,6 +496,57 @@ class InFlightRecords:
         """Take back prefetched records and return them to the group for another member."""
         for block, offset in self.take_back(records):
             self.partitions[block.partition].return_range(offset, offset + 1, block.attempt)
+
+    # -- Batches, at a cost for each block instead of each record ----------------------------
+
+    def delivery_order(self, record: Record) -> tuple[int, int]:
+        """Return a key that sorts records in the order in which they were delivered."""
+        block = self._find(record)
+        return 0 if block is None else block.serial, record.offset
+
+    def spans_of(self, records: list[Record]) -> tuple[list[Record], list[Span]]:
+        """Return the records that are unacknowledged and in flight, and their spans.
+
+        `records` must be in `delivery_order`. A block's records are then adjacent, so if the first
+        and the last record of a span are in their places, so are those between them.
+        """
+        kept: list[Record] = []
+        spans = []
+        at = 0
+        while at < len(records):
+            count = 1
+            if (found := self.find_open(records[at])) is not None:
+                block, start = found
+                run = OPEN_RUNS.match(bytes(block.marks), start, start + len(records) - at)
+                end = start + 1 if run is None else run.end()
+                last = records[at + end - start - 1]
+                if self._find(last) is block and block.index_of(last) == end - 1:
+                    count = end - start
+                kept += records[at : at + count]
+                spans.append(Span(block, start, start + count))
+            at += count
+        return kept, spans
+
+    def begin_spans(self, spans: list[Span], now_ms: int, limits: ProcessingLimits) -> None:
+        """Start a handler's time limits, as `begin` does."""
+        late_ms = now_ms + limits.late_ms
+        deadline = RecordDeadline(late_ms, now_ms + limits.lost_ms, limits.kind, limits.lost_ms)
+        for block, start, end in spans:
+            block.extended.update(zip(range(start, end), repeat(deadline)))
+
+    def stop_spans(self, spans: list[Span]) -> None:
+        """Undo `begin_spans` for records that wait for a handler again."""
+        for block, start, end in spans:
+            for place in range(start, end):
+                block.extended.pop(place, None)
+
+    def ack_spans(self, spans: list[Span]) -> None:
+        """Ack the records that are still unacknowledged and in flight."""
+        for block, start, end in spans:
+            if self.has(block):
+                marks = block.marks[start:end]
+                block.marks[start:end] = marks.replace(bytes((OPEN,)), bytes((ACKED,)))
+                self.is_urgent |= block.partition in self._with_suspects
 
     # -- Acks in a transaction ---------------------------------------------------------------
 

@@ -217,6 +217,14 @@ class Block:
                 yield first, run.end()
 
 
+class Span(NamedTuple):
+    """The records with the indexes [start, end) of a block."""
+
+    block: Block
+    start: int
+    end: int
+
+
 class PartitionDeliveries:
     """The in-flight blocks of one partition, and the acknowledgements waiting to be sent."""
 

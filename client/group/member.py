@@ -264,6 +264,11 @@ class GroupCore:
         self._note_failures(self.partitions[TopicPartition(record.topic, record.partition)])
         return True
 
+    def start_pause(self, reason: str, now_ms: int) -> None:
+        """Pause for an outage, and leave the prefetched records where they are."""
+        self._collect(now_ms)  # an earlier ack must not end this pause
+        self.pause.start_for_outage(reason, self.member.group_settings, now_ms)
+
     def take_back(self, records: Iterable[Record]) -> None:
         """Take back records that the application never received, to deliver them again in order."""
         self._redeliver(self.in_flight.take_back(records))

@@ -67,6 +67,11 @@ def test_every_record_shape_is_produced_and_consumed(tmp_path: Path) -> None:
     assert not list(tmp_path.iterdir())
 
 
+def test_handlers_benchmark_has_every_way_of_processing(tmp_path):
+    found = handlers.measure(tmp_path, records=500, logs=None, runs=1)
+    assert names_of(found["handlers"]) == ["run_batches", "poll and ack", "run"]
+
+
 def test_sends_benchmark_has_every_way_of_sending(tmp_path: Path) -> None:
     found = sends.measure(tmp_path, records=500, logs=None, runs=1)
     ways = ["send", "send, asyncio", "send_many"]

@@ -1,15 +1,18 @@
-"""A restart of a real PostgreSQL costs a worker no dead letter. Run with `tools/test peers`."""
+"""Workers and batches on a real PostgreSQL that restarts. Run with `tools/test peers`."""
 
 import os
+import re
 import shutil
 import subprocess
+import sys
 import tempfile
 from pathlib import Path
 
 import pytest
 
-from ringlog.client import BatchProducer
+from ringlog.client import Admin, BatchProducer
 from ringlog.tools.launch.ports import HOST, free_port
+from tests.fixtures.paths import ROOT
 from tests.fixtures.software import require
 from tests.fixtures.waiting import until
 from tests.kit.test_worker import Shop
@@ -86,3 +89,42 @@ def test_restart_costs_no_dead_letter(tmp_path, broker, postgres, arguments, job
         control("start")
         until(lambda: len(set(shop.lines("done"))) == jobs + 1)
     assert shop.dead_letters() == 0
+
+
+def test_the_guide_loads_every_good_row_through_a_restart(tmp_path, broker, postgres):
+    import psycopg
+
+    url, control = postgres
+
+    def query(text):
+        with psycopg.connect(url) as database:
+            cursor = database.execute(text)
+            return cursor.description and [row[0] for row in cursor]
+
+    query("CREATE TABLE orders (id int PRIMARY KEY, total int CHECK (total >= 0))")
+    numbers = range(20_000)
+    bad = numbers[617::1000]
+    with BatchProducer(broker.address, value_serializer="json") as producer:
+        for number in numbers:
+            producer.send(
+                "orders", {"id": number, "total": -1 if number in bad else 5}, str(number)
+            )
+    guide = (ROOT / "docs/guides/groups.md").read_text()
+    program = re.search(r"# load_orders\.py\n(.*?)```", guide, re.DOTALL)[1]
+    variables = os.environ | {"DATABASE_URL": url, "RINGLOG_BOOTSTRAP_SERVERS": broker.address}
+    log = tmp_path / "log"
+    with log.open("w") as file:
+        process = subprocess.Popen([sys.executable, "-c", program], env=variables, stderr=file)
+    try:
+        until(lambda: query("SELECT id FROM orders LIMIT 1"))
+        control("stop")
+        until(lambda: "has paused" in log.read_text())
+        control("start")
+        assert process.wait(600) == 0
+    finally:
+        process.kill()
+        process.wait()
+    assert set(query("SELECT id FROM orders")) == set(numbers) - set(bad)
+    with Admin(broker.address) as admin:
+        letters = admin.list_dead_letters("orders", "loader")
+    assert sorted(int(one.record.key) for one in letters) == list(bad)

@@ -32,6 +32,7 @@ from ringlog.tools.bench.scenarios import (
     compaction,
     consume,
     encryption,
+    handlers,
     idle,
     ingest,
     latency,
@@ -417,6 +418,12 @@ def _metrics(data_dir: Path | None, **sizes: int) -> Outcome:
 def _kinds(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure throughput with mixed lengths, text, keys and headers."""
     return of_comparisons(record_shapes.measure(data_dir, **sizes))
+
+
+@scenario("handlers", _records(500_000), _logs, _runs)
+def _handlers(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
+    """Compare run_batches and run with a loop of poll and ack."""
+    return of_comparisons(handlers.measure(data_dir, logs=logs, **sizes))
 
 
 @scenario("sends", _records(300_000), _logs, _runs)

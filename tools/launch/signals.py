@@ -10,6 +10,7 @@
 - A signal that the parent process set to be ignored, as `nohup` does, stays ignored.
 - The first signal is sent again if the main thread missed it. That happens when the thread was just
   entering a blocking call, or was running a `__del__` method, which discards exceptions.
+- A forked child, such as one of a `multiprocessing.Pool`, gets none of this signal handling.
 - Children started with `child_preexec_fn` inside `children_tied` do not outlive this process, even
   after `kill -9`. This works only on Linux.
 """
@@ -29,6 +30,7 @@ from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
 from types import FrameType
+from typing import Any
 
 from ringlog.storage.portable import parent_pids
 
@@ -61,6 +63,40 @@ _received: signal.Signals | None = None
 
 _interrupt_lost = False
 """True if the KeyboardInterrupt was discarded and must be raised again."""
+
+_replaced_handlers: list[dict[signal.Signals, Any]] = []
+"""The handlers that each open `interrupted_by` block has replaced, outermost first."""
+
+_forking = threading.local()
+
+
+def _block_signals() -> None:
+    """Hold signals back during a fork.
+
+    A signal that reached the child before `_reset_in_child` would be written to the parent's wakeup
+    socket, and the parent would take it for its own.
+    """
+    numbers = {number for handlers in _replaced_handlers for number in handlers}
+    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+
+
+def _unblock_signals() -> None:
+    signal.pthread_sigmask(signal.SIG_SETMASK, _forking.mask)
+
+
+def _reset_in_child() -> None:
+    if any(_replaced_handlers):
+        signal.set_wakeup_fd(-1)
+    for handlers in reversed(_replaced_handlers):
+        for number, handler in handlers.items():
+            signal.signal(number, handler)
+        handlers.clear()  # a grandchild keeps what this child sets up
+    _unblock_signals()
+
+
+os.register_at_fork(
+    before=_block_signals, after_in_parent=_unblock_signals, after_in_child=_reset_in_child
+)
 
 
 def _raise_interrupt() -> None:
@@ -117,9 +153,11 @@ def interrupted_by(
         _detect_lost_interrupts(),
     ):
         before = {number: signal.signal(number, interrupt) for number in heard}
+        _replaced_handlers.append(before)
         try:
             yield
         finally:
+            _replaced_handlers.pop()
             for number, handler in before.items():
                 signal.signal(number, handler)
 
@@ -176,6 +214,8 @@ def _watcher_thread(numbers: Sequence[int], is_handled: Callable[[], bool]) -> I
         yield
     finally:
         signal.set_wakeup_fd(before)
+        if watcher.is_alive():  # `close` alone would not end it while a child has the socket
+            writer.shutdown(socket.SHUT_WR)
         writer.close()
         watcher.join()
         reader.close()

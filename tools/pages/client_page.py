@@ -217,6 +217,7 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         fetcher.Lost,
         health.Health,
         metrics.ConsumerMetrics,
+        decisions.BadRecords,
         decisions.RetryLater,
         decisions.RejectRecord,
     ),

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from ringlog.broker.config.endpoint import Endpoint, parse_endpoint
+from ringlog.client.consumer.batch_scheduler import MAX_BATCH_RECORDS, MAX_BATCH_WAIT_MS
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.units import DURATION
 from ringlog.tools.cli.exits import Exit
@@ -22,6 +23,7 @@ from ringlog.tools.cli.options import (
 )
 from ringlog.tools.cli.worker.function import load, load_exception
 from ringlog.tools.cli.worker.lifespan import load_lifespan
+from ringlog.tools.cli.worker.log_format import log_to_stderr
 from ringlog.tools.cli.worker.restart import Restart
 from ringlog.tools.cli.worker.running import Worker
 from ringlog.tools.cli.worker.supervisor import supervise
@@ -29,6 +31,7 @@ from ringlog.tools.cli.worker.values import value_settings
 from ringlog.tools.launch.repeated_options import CommaList
 
 PAUSE_AFTER_FAILURES = 3
+BATCH_WAIT_S = 0.1
 MAX_PORT = 65_535
 DEFAULT_BACKOFF_MAX_MS = 30_000
 GROUP_DURATIONS = ("max_processing", "retry_backoff", "retry_backoff_max")
@@ -46,6 +49,16 @@ GROUP_OPTIONS = ("mode", "max_attempts", *GROUP_DURATIONS)
     default=1,
     show_default=True,
     help="Calls at a time in each process: threads, or tasks for an async function.",
+)
+@click.option(
+    "--batch",
+    type=click.IntRange(1, MAX_BATCH_RECORDS),
+    help="Call the function with a list of up to this many values. A list that fails is split.",
+)
+@click.option(
+    "--batch-wait",
+    type=Amount(DURATION, "s", FiniteRange(0, MAX_BATCH_WAIT_MS // 1000)),
+    help="Seconds for which a smaller batch waits for more records. Default: 0.1.",
 )
 @click.option(
     "--processes",
@@ -138,12 +151,19 @@ def command(**options: Any) -> int:  # noqa: ANN401 click has converted them
     Example:
       ringlog worker billing:charge --topic orders --group billing
     """  # noqa: D301 click needs the \b
+    if options["batch"] and options["concurrency"] > 1:
+        raise InvalidArgument(
+            "--batch handles one batch at a time, so --concurrency must be 1",
+            hint="use --processes to handle several",
+        )
+    if options["batch_wait"] is not None and not options["batch"]:
+        raise InvalidArgument("--batch-wait needs --batch", hint="add --batch 500, say")
     endpoints = _metrics_endpoints(options["metrics_listen"], options["processes"] or 1)
     logging.getLogger("ringlog.client").handlers.clear()  # they would omit tracebacks
     logging.getLogger("ringlog.worker").setLevel(logging.INFO)
     options["has_time_limit"] |= options["max_processing"] is not None
     if options["processes"]:
-        _log_to_stderr()
+        log_to_stderr()
         os.environ.update(_child_variables(options))
         commands = [_child_arguments(options | {"metrics_listen": one}) for one in endpoints]
         return supervise(
@@ -154,7 +174,7 @@ def command(**options: Any) -> int:  # noqa: ANN401 click has converted them
         )
     with suppress(KeyboardInterrupt), ExitStack() as stack:
         worker = _worker(options)
-        _log_to_stderr()
+        log_to_stderr()
         if endpoints[0] is not None:
             from ringlog.tools.cli.worker.metrics import serving_metrics  # slow to import
 
@@ -163,14 +183,11 @@ def command(**options: Any) -> int:  # noqa: ANN401 click has converted them
     return Exit.DONE
 
 
-def _log_to_stderr() -> None:
-    """Set up logging, unless the function's module has done so."""
-    logging.basicConfig(format="%(asctime)s [%(process)d] %(levelname)s %(name)s: %(message)s")
-
-
 def _worker(options: dict[str, Any]) -> Worker:
     restart = Restart(_child_arguments(options), os.environ | _child_variables(options))
     function = load(options["function"])
+    if options["batch"]:
+        function = function.for_batches()
     settings = {
         "bootstrap_servers": options["bootstrap_servers"],
         "client_id": "ringlog-worker",
@@ -181,6 +198,7 @@ def _worker(options: dict[str, Any]) -> Worker:
         "standby_servers": options["standby_servers"],
         **value_settings(function, options["value_format"], options["schema_registry"]),
         "deserialization_errors": "dead-letter",
+        "max_pause_ms": max(1, round(options["max_pause"] * 1000)),
     }
     for name in GROUP_DURATIONS:
         if options[name] is not None:
@@ -195,13 +213,15 @@ def _worker(options: dict[str, Any]) -> Worker:
         settings |= {
             "pause_after_failures": PAUSE_AFTER_FAILURES,
             "pause_on": [load_exception(name) for name in options["pause_on"]],
-            "max_pause_ms": max(1, round(options["max_pause"] * 1000)),
         }
+    batch_wait_s = BATCH_WAIT_S if options["batch_wait"] is None else options["batch_wait"]
     return Worker(
         function=function,
         topics=options["topics"],
         settings=settings,
         concurrency=options["concurrency"],
+        batch=options["batch"],
+        batch_wait_ms=round(batch_wait_s * 1000),
         until_end=options["until_end"],
         shutdown_timeout_s=options["shutdown_timeout"],
         lifespan=nullcontext if options["lifespan"] is None else load_lifespan(options["lifespan"]),

@@ -4,12 +4,13 @@ import inspect
 import pkgutil
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
-from ringlog.client import Record
+from ringlog.client import BadRecords, Record, RejectRecord
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
+from ringlog.client.runtime.current_records import current_records
 from ringlog.envelope import Envelope
 
 _EXAMPLE = "for example billing:charge, for the function charge in billing.py"
@@ -20,7 +21,7 @@ class Function(NamedTuple):
 
     call: Callable[[Any], Any]
     annotation: object
-    """That of its first parameter, or `Any` if it has none."""
+    """That of its first parameter, or of the items of a batch. `Any` if there is none."""
     is_async: bool
 
     @property
@@ -30,22 +31,58 @@ class Function(NamedTuple):
             return get_args(self.annotation)[0]
         return None if self.annotation in (Record, Envelope) else self.annotation
 
+    @property
+    def _takes_records(self) -> bool:
+        return Record in (self.annotation, get_origin(self.annotation))
+
     def handler(self, reject: Callable[[Record, str], object]) -> Callable[[Record], object]:
         """Return the handler for a consumer's `run`. `reject` dead-letters a record."""
-        call = self.call
-        if Record in (self.annotation, get_origin(self.annotation)):
-            return call
-        if self.annotation is not Envelope:
-            return lambda record: call(record.value)
+        if self._takes_records:
+            return self.call
 
-        def handle_envelope(record: Record) -> object:
+        def handle(record: Record) -> object:
+            current_records.set(record)
+            if self.annotation is not Envelope:
+                return self.call(record.value)
             try:
                 envelope = Envelope.from_record(record)
             except DeserializationFailed as error:
                 return reject(record, error.cause)
-            return call(envelope)
+            return self.call(envelope)
 
-        return handle_envelope
+        return handle
+
+    def handle_batch(self, records: list[Record]) -> object:
+        """Call the function as the handler of a consumer's `run_batches`."""
+        if self._takes_records:
+            return self.call(records)
+        current_records.set(records)
+        if self.annotation is Envelope:
+            return self.call(_envelopes(records))
+        return self.call([record.value for record in records])
+
+    def for_batches(self) -> "Function":
+        """Return the function with the annotation of its list's items, or raise InvalidArgument."""
+        container = get_origin(self.annotation) or self.annotation
+        if container not in (Any, list, Sequence, Iterable):
+            raise InvalidArgument(
+                f"with --batch, the function must take a list, not {self.annotation!r}",
+                hint="define it like this: def store(orders: list[Order])",
+            )
+        return self._replace(annotation=next(iter(get_args(self.annotation)), Any))
+
+
+def _envelopes(records: list[Record]) -> list[Envelope]:
+    envelopes = []
+    invalid = {}
+    for index, record in enumerate(records):
+        try:
+            envelopes.append(Envelope.from_record(record))
+        except DeserializationFailed as error:
+            invalid[index] = RejectRecord(error.cause)
+    if invalid:
+        raise BadRecords(invalid)
+    return envelopes
 
 
 def load(target: str) -> Function:

@@ -12,7 +12,7 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any
 
-from ringlog.client import AsyncConsumer, Consumer, RetryLater
+from ringlog.client import AsyncConsumer, Consumer, Record, RetryLater
 from ringlog.client.errors import (
     ClientError,
     DeadlineExceeded,
@@ -23,7 +23,8 @@ from ringlog.client.group.processing_limits import MAX_PROCESSING_MS
 from ringlog.tools.cli.worker.function import Function
 from ringlog.tools.cli.worker.lifespan import Lifespan, opened, opened_async
 from ringlog.tools.cli.worker.restart import Restart
-from ringlog.tools.cli.worker.unfinished import UnfinishedCalls
+from ringlog.tools.cli.worker.totals import log_totals
+from ringlog.tools.cli.worker.unfinished import Handler, UnfinishedCalls
 from ringlog.tools.cli.worker.watchdog import Watchdog
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
 
@@ -44,6 +45,9 @@ class Worker:
     settings: dict[str, Any]
     """The consumer's arguments."""
     concurrency: int
+    batch: int | None
+    """The most records for one call, or None if the function takes no list."""
+    batch_wait_ms: int
     until_end: bool
     shutdown_timeout_s: float
     lifespan: Lifespan
@@ -56,6 +60,8 @@ class Worker:
     """Set once it has joined the group."""
     _unfinished: UnfinishedCalls = field(default_factory=UnfinishedCalls, init=False)
     _waits_for: type | None = field(default=None, init=False)
+    _is_stopping: bool = field(default=False, init=False)
+    _has_reached_end: bool = field(default=False, init=False)
 
     def __post_init__(self) -> None:
         self.watchdog = Watchdog(self._is_hung)
@@ -91,10 +97,8 @@ class Worker:
                     if self.consumer is not None:
                         break
                     time.sleep(RETRY_S)
-                handler = self._unfinished.tracking(self.function.handler(consumer.reject))
-                consumer.run(
-                    handler, self.concurrency, until_end=self.until_end, spare_handlers=self._spares
-                )
+                self._consume(consumer, self._unfinished.tracking)
+                self._has_reached_end = not self._is_stopping
             except BaseException as error:  # noqa: BLE001 raised again on the main thread
                 ended.put(error)
             else:
@@ -126,10 +130,8 @@ class Worker:
                     if self.consumer is not None:
                         break
                     await asyncio.sleep(RETRY_S)
-                handler = self._unfinished.tracking_async(self.function.handler(consumer.reject))
-                await consumer.run(
-                    handler, self.concurrency, until_end=self.until_end, spare_handlers=self._spares
-                )
+                await self._consume(consumer, self._unfinished.tracking_async)
+                self._has_reached_end = not self._is_stopping
             except (Exception, SystemExit) as error:  # noqa: BLE001 raised again after closing
                 return error
             finally:
@@ -145,6 +147,19 @@ class Worker:
             await consumer.close(self._begin_shutdown(consumer))
         if error is not None:
             raise error
+
+    def _consume(
+        self, consumer: Consumer | AsyncConsumer, track: Callable[[Handler], Handler]
+    ) -> Any:  # noqa: ANN401 a coroutine for an AsyncConsumer
+        if self.batch is not None:
+            handler = track(self.function.handle_batch)
+            return consumer.run_batches(
+                handler, self.batch, self.batch_wait_ms, until_end=self.until_end
+            )
+        handler = track(self.function.handler(consumer.reject))
+        return consumer.run(
+            handler, self.concurrency, until_end=self.until_end, spare_handlers=self._spares
+        )
 
     @contextmanager
     def _joining(self, consumer: Consumer | AsyncConsumer) -> Iterator[None]:
@@ -202,15 +217,19 @@ class Worker:
                 yield
             finally:
                 self.restart.finish()
+                if self.until_end:
+                    log_totals(self.consumer, self.settings, has_reached_end=self._has_reached_end)
 
     def _begin_shutdown(self, consumer: Consumer | AsyncConsumer) -> float:
         """Return the timeout for `close`, which gives half of it to the handlers."""
+        self._is_stopping = True
         if self.restart.has_begun:
             # The hung call may just have returned, and the next record is not to blame.
+            # For a batch, `close` has the group search for the record that hangs.
             call = self._unfinished.latest
-            if call is not None and self._is_hung():
+            if call is not None and isinstance(call.given, Record) and self._is_hung():
                 reason = RetryLater("the call took longer than --max-processing")
-                consumer.nack(call.record, reason=reason)
+                consumer.nack(call.given, reason=reason)
             return RESTART_CLOSE_S
         log.info("stopping; running calls have %g s to finish", self.shutdown_timeout_s)
         return 2 * self.shutdown_timeout_s

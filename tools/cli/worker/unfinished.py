@@ -14,14 +14,14 @@ import time
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from types import CoroutineType
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from ringlog.client import Record
 from ringlog.tools.cli.exits import Exit
 
 EXIT_WAIT_S = 3.0
 
-Handler = Callable[[Record], object]
+Handler = Callable[[Any], object]
 
 log = logging.getLogger("ringlog.worker")
 
@@ -29,7 +29,7 @@ log = logging.getLogger("ringlog.worker")
 class Call(NamedTuple):
     """One call of the function."""
 
-    record: Record
+    given: Record | list[Record]
     began_s: float
 
 
@@ -44,11 +44,11 @@ class UnfinishedCalls:
     def tracking(self, handler: Handler) -> Handler:
         """Wrap a blocking handler."""
 
-        def handle(record: Record) -> object:
-            self.latest = Call(record, time.monotonic())
+        def handle(given: Record | list[Record]) -> object:
+            self.latest = Call(given, time.monotonic())
             self._running_threads.add(threading.get_ident())
             try:
-                return handler(record)
+                return handler(given)
             finally:
                 self._running_threads.discard(threading.get_ident())
 
@@ -64,9 +64,9 @@ class UnfinishedCalls:
                 self._was_cancelled = True
                 raise
 
-        def handle(record: Record) -> object:
-            self.latest = Call(record, time.monotonic())
-            result = handler(record)
+        def handle(given: Record | list[Record]) -> object:
+            self.latest = Call(given, time.monotonic())
+            result = handler(given)
             return finish(result) if isinstance(result, CoroutineType) else result
 
         return handle

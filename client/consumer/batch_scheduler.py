@@ -1,0 +1,130 @@
+"""Run the handler of `run_batches` on one worker of `run`.
+
+The worker sees a batch as a job for its first record. `BatchHandler` turns that job's call, ack and
+nack into those of the whole batch, so cancellation, time limits and closing work as in `run`.
+"""
+
+from collections.abc import Callable, Sequence
+
+from ringlog.client.consumer.group_operations import Group
+from ringlog.client.consumer.scheduler import HandlerScheduler, IdleSemaphore, log
+from ringlog.client.fetch.prefetch import PrefetchQueue, RunningRecord
+from ringlog.client.group.batches import Batches
+from ringlog.client.group.failure_reasons import Reason
+from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.record import Record
+
+MAX_BATCH_RECORDS = 100_000
+MAX_BATCH_WAIT_MS = 3_600_000
+PREFETCH_RECORDS = 2_000
+"""Several batches are decoded at once, because each change of thread costs as much as a batch."""
+
+
+class BatchHandler:
+    """The handler and the acknowledger that a worker gets. Call it without the consumer's lock."""
+
+    def __init__(
+        self,
+        handler: Callable[[list[Record]], object],
+        group: Group,
+        prefetched: PrefetchQueue,
+        batches: Batches,
+    ) -> None:
+        self._handler = handler
+        self._group = group
+        self._prefetched = prefetched
+        self._batches = batches
+
+    def make_scheduler(self, idle_semaphore: IdleSemaphore, _size: int) -> HandlerScheduler:
+        """Return the scheduler for the one worker."""
+        with self._group.changed:
+            return _BatchScheduler(self._group, self._prefetched, idle_semaphore, self._batches)
+
+    def __call__(self, _first: Record) -> object:
+        """Call the application with a copy of the batch, which it may change."""
+        return self._handler(self._batches.records.copy())
+
+    def ack(self, _first: Record) -> bool:
+        """Ack the batch."""
+        with self._group.changed:
+            self._batches.on_success()
+            is_urgent = self._group.core.in_flight.is_urgent
+        if is_urgent:
+            self._group.wake()
+        return True
+
+    def nack(self, first: Record, _delay_ms: int | None = None, /, reason: Reason = "") -> bool:
+        """Fail the batch. A delay comes from a `RetryLater`, which is also the reason."""
+        return self.reject(first, reason)
+
+    def reject(self, _first: Record, /, reason: Reason = "") -> bool:
+        """Fail the batch. The reason decides what becomes of the records at fault."""
+        with self._group.changed:
+            self._batches.on_failure(reason, monotonic_ms())
+            has_news = self._batches.blamed or self._group.core.pause.why
+        if has_news:
+            self._group.wake()
+        return True
+
+
+class _BatchScheduler(HandlerScheduler):
+    """The worker waits without a timeout, so the polling thread wakes it when a batch is due."""
+
+    def __init__(
+        self, group: Group, ahead: PrefetchQueue, idle_semaphore: IdleSemaphore, batches: Batches
+    ) -> None:
+        super().__init__(group.core, ahead, group.changed, idle_semaphore, 1)
+        self._batches = batches
+        self._awaited_ms: int | None = None
+        """The due time that the polling thread knows of."""
+        self.min_prefetched = batches.max_records
+        self.prefetch_size = max(batches.max_records, PREFETCH_RECORDS)
+        group.core.backlog.poll_size = batches.max_records
+
+    def next(self, before: RunningRecord | None, now_ms: int) -> RunningRecord | None:
+        if before is not None:
+            self._prefetched.done(before)
+        job = None
+        if not self.is_over and self._batches.begin(now_ms, self._current_limits()):
+            job = self._prefetched.begin_batch(self._batches.records, now_ms)
+        else:
+            self._idle += not self.is_over
+        is_low = len(self._prefetched) < self.min_prefetched
+        if job is None or is_low or self._core.member.hanging is not None:
+            self.changed.notify_all()
+        return job
+
+    def check_handlers(self, now_ms: int) -> int:
+        until_ms = super().check_handlers(now_ms)
+        self._awaited_ms = self._batches.due_ms(now_ms)
+        if self._awaited_ms is None or self._awaited_ms <= now_ms:
+            return until_ms
+        return min(until_ms, self._awaited_ms)
+
+    def needs_attention(self) -> bool:
+        is_changed = self._batches.due_ms(monotonic_ms()) != self._awaited_ms
+        return self.is_over or is_changed or (self._idle > 0 and self._is_due())
+
+    def wake_one(self) -> None:
+        if self.is_over or self._is_due():
+            super().wake_one()
+
+    def log_error(
+        self, _first: Record, /, error: BaseException, now_ms: int, *, counts: bool
+    ) -> None:
+        if self._batches.blamed:
+            super().log_error(self._batches.blamed[0], error, now_ms, counts=counts)
+        elif self._log_throttle.count(type(error), now_ms):
+            log.info(
+                "a batch of %d records failed, and is tried again: %r",
+                len(self._batches.records),
+                error,
+            )
+
+    def _records_of(self, _first: Record, /) -> Sequence[Record]:
+        return self._batches.records
+
+    def _is_due(self) -> bool:
+        now_ms = monotonic_ms()
+        due_ms = self._batches.due_ms(now_ms)
+        return due_ms is not None and due_ms <= now_ms

@@ -1,0 +1,36 @@
+"""The last lines of `ringlog worker --until-end`."""
+
+import logging
+from typing import Any
+
+from ringlog.client import Admin, AsyncConsumer, Consumer, RinglogError
+
+log = logging.getLogger("ringlog.worker")
+
+
+def log_totals(
+    consumer: Consumer | AsyncConsumer | None, settings: dict[str, Any], *, has_reached_end: bool
+) -> None:
+    """Log what a closed consumer did. It is None if it never joined its group."""
+    if consumer is None:
+        log.warning("stopped before the end, without having joined the group")
+        return
+    totals = consumer.metrics()
+    text = (
+        f"this process acked {totals.records_acked} records, rejected {totals.records_rejected} "
+        f"and had {totals.records_nacked} failed attempts"
+    )
+    if has_reached_end:
+        log.info("reached the end: %s; %s", text, _dead_letters(settings))
+    else:
+        log.warning("stopped before the end: %s; run it again to continue", text)
+
+
+def _dead_letters(settings: dict[str, Any]) -> str:
+    """Ask the coordinator, because it decides which failed attempt is a record's last."""
+    try:
+        with Admin(settings["bootstrap_servers"], request_timeout_ms=5_000) as admin:
+            group = admin.describe_group(settings["group_id"])
+    except RinglogError as error:
+        return f"the number of dead letters is unknown: {error.cause}"
+    return f"the group has dead-lettered {sum(row.parked for row in group.partitions)} in all"
