@@ -45,7 +45,7 @@ class BadRecords(Exception):
     def __init__(self, reasons: Mapping[int, str | Exception]) -> None:
         """`reasons` has a text or an exception for the index of each bad record in the batch."""
         example = "for example BadRecords({3: RejectRecord('no such account')})"
-        if not isinstance(reasons, Mapping) or not reasons:
+        if not hasattr(reasons, "items") or not reasons:
             raise TypeError(f"BadRecords needs a reason for at least one index, {example}")
         self.reasons = {operator.index(index): reason for index, reason in reasons.items()}
         if min(self.reasons) < 0:

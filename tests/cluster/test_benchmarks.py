@@ -7,6 +7,7 @@ import pytest
 
 from ringlog.tools.bench import plot
 from ringlog.tools.bench.comparison import Comparison
+from ringlog.tools.bench.jobs import handlers
 from ringlog.tools.bench.scenarios import (
     consume,
     ingest,

@@ -14,6 +14,7 @@ from ringlog import speedups
 from ringlog.client.runtime.units import DURATION, SIZE
 from ringlog.tools.bench import machine, plot
 from ringlog.tools.bench.cluster_processes import BROKERS
+from ringlog.tools.bench.jobs import handlers
 from ringlog.tools.bench.machine import with_load_average
 from ringlog.tools.bench.outcome import Outcome, Table, of_comparisons, of_grids, spreads
 from ringlog.tools.bench.peers import brokers as peer_brokers
@@ -32,7 +33,6 @@ from ringlog.tools.bench.scenarios import (
     compaction,
     consume,
     encryption,
-    handlers,
     idle,
     ingest,
     latency,

@@ -1,0 +1,1 @@
+"""Benchmarks that compare ringlog's own ways of doing one job."""
