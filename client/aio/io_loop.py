@@ -160,8 +160,6 @@ class AsyncClient(Engine):
         self._was_interrupted = False
         """True after an I/O iteration was interrupted, until the client has recovered."""
         self._loop: asyncio.AbstractEventLoop | None = None
-        self.own_loop: object = False
-        """The loop that the client started in. Until then it equals no loop, and not None."""
         self._backup_handle: asyncio.Handle | None = None
         """A duplicate of the scheduled I/O callback, in case an interrupt makes the loop drop it.
         """
@@ -351,7 +349,7 @@ class AsyncClient(Engine):
             raise self._failure.with_traceback(None)
         self.check_loop()
         check_not_finalizing()
-        self._loop = self.own_loop = asyncio.get_running_loop()
+        self._loop = asyncio.get_running_loop()
         at_loop_end.watch(self)
 
     # -- I/O iterations -------------------------------------------------------------------------

@@ -18,10 +18,10 @@ import contextlib
 import sys
 import types
 import weakref
-from asyncio import _get_running_loop
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence, Sized
 from datetime import datetime
 from functools import partial
+from threading import get_ident
 from typing import Self
 
 from ringlog.client.aio import operations
@@ -164,6 +164,9 @@ class AsyncBatchProducer(NotCopyable):
         self._sticky = self._accumulator.sticky
         self._plain_type: type | None = send_path.plain_type
         self._append: Callable[..., AsyncDelivery | None] | None = send_path.append
+        # These two stand in for `check_loop`, which makes a system call before Python 3.12.
+        self._loop_thread = 0
+        self._is_loop_running: Callable[[], bool] = bool
         self._next_yield_s = 0.0
         """The `clock_s` time at which `send` next considers yielding to the event loop."""
         self._sender: Callable[[], object] = lambda: None
@@ -280,7 +283,8 @@ class AsyncBatchProducer(NotCopyable):
         elif (
             (append := self._append) is not None
             and self._plain_type is not None
-            and _get_running_loop() is self._client.own_loop
+            and get_ident() == self._loop_thread
+            and self._is_loop_running()
             and clock_s() < self._next_yield_s
             and (delivery := append(topic, value, key, headers, partition, timestamp_ms))
         ):
@@ -489,6 +493,8 @@ class AsyncBatchProducer(NotCopyable):
 
         A task never yields on its first record, because later tasks would overtake it.
         """
+        self._loop_thread = get_ident()
+        self._is_loop_running = asyncio.get_running_loop().is_running
         self._plain_type, self._next_yield_s = None, clock_s() + YIELD_INTERVAL_S
         if (task := asyncio.current_task()) is self._sender():
             self._next_yield_s = await self._client.yield_to_loop()

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from decimal import Decimal
-from itertools import islice
+from itertools import islice, pairwise
 from typing import Any
 from uuid import UUID
 
@@ -40,6 +40,7 @@ _LISTS = (
 )
 
 _encode = msgspec.json.Encoder().encode
+_encode_lines = msgspec.json.Encoder().encode_lines
 
 
 def json_rows(batch: pa.RecordBatch) -> list[bytes]:
@@ -53,7 +54,7 @@ def json_rows(batch: pa.RecordBatch) -> list[bytes]:
     for name, array in zip(names, batch.columns, strict=True):
         with _converting(f"column {name!r} to JSON", hint="cast the column, or leave it out"):
             columns.append(_values(array))
-    return list(map(_encode, _objects(names, columns, batch.num_rows)))
+    return _encode_lines(_objects(names, columns, batch.num_rows)).split(b"\n")[:-1]
 
 
 def key_bytes(array: pa.Array) -> list[bytes | None]:
@@ -116,6 +117,12 @@ def _decoded(array: pa.Array) -> pa.Array:
     if pa.types.is_string_view(values.type):  # from Polars; `take` does not support it
         values = values.cast(pa.large_string())
     return values.take(array.indices)
+
+
+def _is_plain(kind: pa.DataType) -> bool:
+    """Return True for a type whose Python objects need no conversion."""
+    has_width: bool = pa.types.is_integer(kind) or pa.types.is_fixed_size_binary(kind)
+    return has_width or kind in (pa.bool_(), pa.null(), *_TEXT, *_BINARY)
 
 
 def _values(array: pa.Array) -> list[Any]:
@@ -234,13 +241,22 @@ def _object_maker(names: tuple[str, ...]) -> Callable[..., object]:
 def _structs(array: pa.Array) -> list[Any]:
     names = tuple(field.name for field in array.type)
     objects = _objects(names, [_values(child) for child in array.flatten()], len(array))
-    validity = _as_list(array.is_valid())
-    return [one if is_valid else None for one, is_valid in zip(objects, validity, strict=True)]
+    return _with_nulls(array, list(objects))
+
+
+def _with_nulls(array: pa.Array, values: list[Any]) -> list[Any]:
+    if array.null_count:
+        for position in _as_list(pc.indices_nonzero(array.is_null())):
+            values[position] = None
+    return values
 
 
 def _lists(array: pa.Array) -> list[Any]:
-    items = iter(_values(array.flatten()))
-    return _each(lambda length: list(islice(items, length)), pc.list_value_length(array))
+    if _is_plain(array.type.value_type):
+        return _as_list(array)
+    items = _values(array.flatten())
+    ends = _as_list(pc.cumulative_sum(pc.list_value_length(array).fill_null(0)))
+    return _with_nulls(array, [items[start:end] for start, end in pairwise([0, *ends])])
 
 
 def _maps(array: pa.Array) -> list[Any]:
@@ -276,11 +292,7 @@ def _extensions(array: pa.Array) -> list[Any]:
 
 _CONVERSIONS: list[tuple[Callable[[pa.DataType], bool], Callable[[pa.Array], list[Any]]]] = [
     (lambda kind: isinstance(kind, pa.BaseExtensionType), _extensions),
-    (pa.types.is_integer, _as_list),
-    (pa.types.is_boolean, _as_list),
-    (pa.types.is_null, _as_list),
-    (pa.types.is_fixed_size_binary, _as_list),
-    (lambda kind: kind in _TEXT or kind in _BINARY, _as_list),
+    (_is_plain, _as_list),
     (pa.types.is_floating, _floats),
     (pa.types.is_decimal, _decimals),
     (pa.types.is_timestamp, _timestamps),
