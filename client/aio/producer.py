@@ -18,9 +18,8 @@ import contextlib
 import sys
 import types
 import weakref
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence, Sized
+from collections.abc import Awaitable, Callable, Iterable, Sequence, Sized
 from datetime import datetime
-from functools import partial
 from threading import get_ident
 from typing import Self
 
@@ -46,9 +45,9 @@ from ringlog.client.producer.buffer_pool import Ticket
 from ringlog.client.producer.bulk import (
     RUN_RECORDS,
     ArrowStream,
+    Columns,
     ManyHeaders,
     Outcomes,
-    Row,
     Timestamps,
     reporting_accepted,
     rows_of,
@@ -345,11 +344,8 @@ class AsyncBatchProducer(NotCopyable):
         If it is cancelled, the records that it has accepted are still delivered.
         """
         self._plain_type = None  # the next `send` checks the loop and the clock
-        rows = partial(rows_of, topic, values, keys, headers, partition, timestamps)
-        columns = (values, keys, headers, timestamps)
-        is_in_memory = all(one is None or isinstance(one, Sized) for one in columns)
-        run = RUN_RECORDS if is_in_memory else LAZY_RUN_RECORDS
-        return await _send_rows(self.send, self._append, rows, run)
+        columns = Columns(values, keys, headers, timestamps)
+        return await _send_rows(self.send, self._append, topic, columns, partition)
 
     async def send_table(
         self, topic: str, table: ArrowStream, key: str | None = None, timestamp: str | None = None
@@ -697,8 +693,8 @@ class AsyncTransaction(TransactionCore):
         timestamps: Timestamps | None = None,
     ) -> AsyncBulkDelivery:
         """See `Transaction.send_many`."""
-        rows = partial(rows_of, topic, values, keys, headers, partition, timestamps)
-        return await _send_rows(self.send, None, rows)
+        columns = Columns(values, keys, headers, timestamps)
+        return await _send_rows(self.send, None, topic, columns, partition)
 
     async def send_table(
         self, topic: str, table: ArrowStream, key: str | None = None, timestamp: str | None = None
@@ -736,17 +732,20 @@ def _may_bypass(send: object) -> bool:
 async def _send_rows(
     send: Callable[..., Awaitable[AsyncDelivery]],
     append: Callable[..., object] | None,
-    make_rows: Callable[[], Iterator[Row]],
-    run: int = RUN_RECORDS,
+    topic: str,
+    columns: Columns,
+    partition: int | None,
 ) -> AsyncBulkDelivery:
+    is_in_memory = all(one is None or isinstance(one, Sized) for one in columns)
+    run = RUN_RECORDS if is_in_memory else LAZY_RUN_RECORDS
     outcomes = Outcomes()
     delivery = AsyncBulkDelivery(outcomes)
     with reporting_accepted(delivery):
         # The first record goes to `send`, so that a series of short calls also yields in time.
-        rows = make_rows()
+        rows = rows_of(topic, columns, partition)
         if first := next(rows, None):
             outcomes.add(await send(*first))
-        for row in outcomes.left_over(rows, append if _may_bypass(send) else None, run):
+        for row in outcomes.left_over(rows, append if _may_bypass(send) else None, columns, run):
             outcomes.add(await send(*row))
     return delivery
 

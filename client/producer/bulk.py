@@ -40,15 +40,18 @@ class ArrowStream(Protocol):
     def __arrow_c_stream__(self) -> object: ...
 
 
-def rows_of(
-    topic: str,
-    values: Iterable[object],
-    keys: Iterable[object] | None,
-    headers: ManyHeaders | None,
-    partition: int | None,
-    timestamps: Timestamps | None,
-) -> Iterator[Row]:
+class Columns(NamedTuple):
+    """The arguments of `send_many` that have an item for each record."""
+
+    values: Iterable[object]
+    keys: Iterable[object] | None
+    headers: ManyHeaders | None
+    timestamps: Timestamps | None
+
+
+def rows_of(topic: str, columns: Columns, partition: int | None) -> Iterator[Row]:
     """Check the arguments of `send_many`, and return its records."""
+    values, keys, headers, timestamps = columns
     shared_headers = None
     if isinstance(headers, Mapping):
         shared_headers = to_headers(headers)
@@ -135,16 +138,23 @@ class Outcomes:
         return self._last.start + len(self._last.slots)
 
     def left_over(
-        self, rows: Iterator[Row], append: Callable[..., object] | None, run: int = RUN_RECORDS
+        self,
+        rows: Iterator[Row],
+        append: Callable[..., object] | None,
+        columns: tuple[object, ...] = (),
+        run: int = RUN_RECORDS,
     ) -> Iterator[Row]:
         """Give the rows to `append`, and yield those that it declines, and one after each run.
 
-        The caller must `send` and `add` each of those before it takes the next.
+        The caller must `send` and `add` each of those before it takes the next. `columns` are the
+        arguments that the rows come from, which the compiled loop prefetches.
         """
         if append is None:
             yield from rows
             return
-        while row := speedups.append_rows(append, rows, self._last.batches, self._last.slots, run):
+        while row := speedups.append_rows(
+            append, rows, self._last.batches, self._last.slots, run, columns, len(self)
+        ):
             yield row
 
     def add(self, sent: Sent) -> None:

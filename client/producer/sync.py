@@ -15,7 +15,7 @@ the I/O thread sends and retries the batches.
 import sys
 import threading
 import types
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime
 from functools import partial
 from typing import Self
@@ -40,9 +40,9 @@ from ringlog.client.producer.batch import NO_BATCH, Batch
 from ringlog.client.producer.bulk import (
     ArrowStream,
     BulkDelivery,
+    Columns,
     ManyHeaders,
     Outcomes,
-    Row,
     Timestamps,
     reporting_accepted,
     rows_of,
@@ -313,8 +313,8 @@ class BatchProducer(NotCopyable):
                 delivered, and the exception's `accepted` is their `BulkDelivery`.
         """
         forks.notice()
-        rows = partial(rows_of, topic, values, keys, headers, partition, timestamps)
-        return _send_rows(self.send, self._append, rows)
+        columns = Columns(values, keys, headers, timestamps)
+        return _send_rows(self.send, self._append, topic, columns, partition)
 
     def send_table(
         self, topic: str, table: ArrowStream, key: str | None = None, timestamp: str | None = None
@@ -786,8 +786,8 @@ class Transaction(TransactionCore):
         timestamps: Timestamps | None = None,
     ) -> BulkDelivery:
         """Like `BatchProducer.send_many`, with this transaction's `send` for each record."""
-        rows = partial(rows_of, topic, values, keys, headers, partition, timestamps)
-        return _send_rows(self.send, None, rows)
+        columns = Columns(values, keys, headers, timestamps)
+        return _send_rows(self.send, None, topic, columns, partition)
 
     def send_table(
         self, topic: str, table: ArrowStream, key: str | None = None, timestamp: str | None = None
@@ -824,12 +824,15 @@ def _may_bypass(send: object) -> bool:
 def _send_rows(
     send: Callable[..., Delivery],
     append: Callable[..., object] | None,
-    make_rows: Callable[[], Iterator[Row]],
+    topic: str,
+    columns: Columns,
+    partition: int | None,
 ) -> BulkDelivery:
     outcomes = Outcomes()
     delivery = BulkDelivery(outcomes)
     with reporting_accepted(delivery):
-        for row in outcomes.left_over(make_rows(), append if _may_bypass(send) else None):
+        rows = rows_of(topic, columns, partition)
+        for row in outcomes.left_over(rows, append if _may_bypass(send) else None, columns):
             outcomes.add(send(*row))
     return delivery
 

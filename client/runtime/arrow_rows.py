@@ -31,6 +31,7 @@ _FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _TEXT = (pa.string(), pa.large_string(), pa.string_view())
 _BINARY = (pa.binary(), pa.large_binary(), pa.binary_view())
+_PLAIN_IDS = {kind.id for kind in (pa.bool_(), pa.null(), *_TEXT, *_BINARY)}
 _LISTS = (
     pa.ListType,
     pa.LargeListType,
@@ -40,7 +41,6 @@ _LISTS = (
 )
 
 _encode = msgspec.json.Encoder().encode
-_encode_lines = msgspec.json.Encoder().encode_lines
 
 
 def json_rows(batch: pa.RecordBatch) -> list[bytes]:
@@ -54,7 +54,7 @@ def json_rows(batch: pa.RecordBatch) -> list[bytes]:
     for name, array in zip(names, batch.columns, strict=True):
         with _converting(f"column {name!r} to JSON", hint="cast the column, or leave it out"):
             columns.append(_values(array))
-    return _encode_lines(_objects(names, columns, batch.num_rows)).split(b"\n")[:-1]
+    return list(map(_encode, _objects(names, columns, batch.num_rows)))
 
 
 def key_bytes(array: pa.Array) -> list[bytes | None]:
@@ -122,24 +122,26 @@ def _decoded(array: pa.Array) -> pa.Array:
 def _is_plain(kind: pa.DataType) -> bool:
     """Return True for a type whose Python objects need no conversion."""
     has_width: bool = pa.types.is_integer(kind) or pa.types.is_fixed_size_binary(kind)
-    return has_width or kind in (pa.bool_(), pa.null(), *_TEXT, *_BINARY)
+    return has_width or kind.id in _PLAIN_IDS
 
 
 def _values(array: pa.Array) -> list[Any]:
     """Return a column as objects that msgspec encodes without loss."""
     array = _decoded(array)
+    kind = array.type
     for has_kind, convert in _CONVERSIONS:
-        if has_kind(array.type):
+        if has_kind(kind):
             return convert(array)
-    raise ValueError(f"the type {array.type} is not supported")
+    raise ValueError(f"the type {kind} is not supported")
 
 
 # -- Numbers --
 
 
 def _floats(array: pa.Array) -> list[Any]:
-    array = array.cast(pa.float64())
-    if pc.all(pc.is_finite(array)).as_py():
+    if pa.types.is_float16(array.type):
+        array = array.cast(pa.float32())
+    if not pc.is_finite(array).false_count:
         return _as_list(array)
     # JSON has no such numbers, and msgspec would write null.
     return _each(lambda value: value if math.isfinite(value) else _NOT_FINITE[str(value)], array)
@@ -147,7 +149,7 @@ def _floats(array: pa.Array) -> list[Any]:
 
 def _decimals(array: pa.Array) -> list[Any]:
     texts = array.cast(pa.string())
-    if pc.any(pc.match_substring(texts, "E")).as_py():
+    if pc.match_substring(texts, "E").true_count:
         return _each(lambda text: f"{Decimal(text):f}", texts)
     return _as_list(texts)
 
@@ -158,7 +160,7 @@ def _decimals(array: pa.Array) -> list[Any]:
 def _iso_texts(array: pa.Array) -> pa.Array:
     """Format dates, times of day, or timestamps without a time zone."""
     texts = array.cast(pa.string())
-    if pc.any(pc.starts_with(texts, "<")).as_py():  # Arrow writes "<value out of range: ...>"
+    if pc.starts_with(texts, "<").true_count:  # Arrow writes "<value out of range: ...>"
         raise ValueError("a date or time is infinite or out of range")
     if digits := _FRACTION_DIGITS[getattr(array.type, "unit", "s")]:
         texts = pc.replace_substring(texts, "." + "0" * digits, "")

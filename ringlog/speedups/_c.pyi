@@ -41,5 +41,12 @@ def make_ack(
 def make_method(function: _R, fast: object, /) -> _R: ...
 def watch_forks(mark: object, /) -> bool | None: ...
 def append_rows(
-    append: object, rows: Iterator[_R], batches: object, slots: object, most: int, /
+    append: object,
+    rows: Iterator[_R],
+    batches: object,
+    slots: object,
+    most: int,
+    columns: object,
+    position: int,
+    /,
 ) -> _R | None: ...

@@ -9,6 +9,7 @@
 
 #define MAX_HEADERS 32
 #define MAX_BORROWED_CHARACTERS 128
+#define PREFETCH_BYTES 256
 
 /* The items of the context tuple, which `SendPath` builds. */
 enum {
@@ -291,20 +292,37 @@ static PyObject *place_through(PyObject *function, PyObject *const *args, PyObje
     return index;
 }
 
-/* append_rows(append, rows, batches, slots, most) -> row or None
+/* Start loading the objects of a later row. A large input is rarely in the processor's cache, and
+ * waiting for it would take much of the loop's time. A prefetch past an object is harmless. */
+static inline void prefetch_row(PyObject *columns, Py_ssize_t position)
+{
+    for (Py_ssize_t i = 0; i < Py_SIZE(columns); i++) {
+        PyObject *column = PyTuple_GetItem(columns, i);
+        if (!is_sequence(column) || position >= Py_SIZE(column))
+            continue;
+        uintptr_t address = (uintptr_t)item_of(column, position);
+        for (int at = 0; at < PREFETCH_BYTES; at += CACHE_LINE_BYTES)
+            __builtin_prefetch((const void *)(address + at));
+    }
+}
+
+/* append_rows(append, rows, batches, slots, most, columns, position) -> row or None
  *
  * Call `append(*row)` for up to `most` rows, and add each batch and slot to the two lists. Return
  * the first row that was not appended, or None at the end of the iterator. The iterator may run any
- * Python code, so nothing about a batch is remembered from one row to the next. */
+ * Python code, so nothing about a batch is remembered from one row to the next.
+ *
+ * `columns` are the sources of the rows, and `position` is the next row's. They only affect speed. */
 PyObject *ringlog_append_rows(PyObject *module, PyObject *const *args, Py_ssize_t nargs)
 {
     (void)module;
-    int64_t left;
-    if (!check_argument_count(nargs, 5))
+    int64_t left, position;
+    if (!check_argument_count(nargs, 7))
         return NULL;
     PyObject *function = args[0], *rows = args[1], *batch_list = args[2], *slot_list = args[3];
     if (!PyIter_Check(rows) || !PyList_CheckExact(batch_list) || !PyList_CheckExact(slot_list) ||
-        !integer_of(args[4], 0, INT32_MAX, &left))
+        !integer_of(args[4], 0, INT32_MAX, &left) || !PyTuple_Check(args[5]) ||
+        !integer_of(args[6], 0, PY_SSIZE_T_MAX / 2, &position))
         return PyErr_Format(PyExc_TypeError, "invalid arguments for append_rows");
     bool is_compiled = PyCFunction_Check(function) &&
                        PyCFunction_GetFunction(function) == append_definition.ml_meth;
@@ -313,6 +331,7 @@ PyObject *ringlog_append_rows(PyObject *module, PyObject *const *args, Py_ssize_
     while ((row = PyIter_Next(rows)) != NULL) {
         if (left-- == 0 || !PyTuple_CheckExact(row) || Py_SIZE(row) != PARAMETER_COUNT)
             return row;
+        prefetch_row(args[5], (Py_ssize_t)position++ + PREFETCH_ROWS);
         PyObject *given[PARAMETER_COUNT], *batch = NULL;
         for (int i = 0; i < PARAMETER_COUNT; i++)
             given[i] = PyTuple_GetItem(row, i);

@@ -6,9 +6,7 @@
 #include "speedups.h"
 
 #define MAX_DELTA (INT64_C(1) << 55)
-#define PREFETCH_ROWS 8
 #define PREFETCH_BYTES 512
-#define CACHE_LINE_BYTES 64
 
 enum { CONTENTS, PACKED, TIME_DELTAS, OFFSET_DELTAS, COLUMN_COUNT };
 

@@ -19,6 +19,9 @@ PyAPI_FUNC(PyObject *) PyVectorcall_Call(PyObject *, PyObject *, PyObject *);
 #define Py_TPFLAGS_HAVE_VECTORCALL (1UL << 11)
 #endif
 
+#define PREFETCH_ROWS 8
+#define CACHE_LINE_BYTES 64
+
 #define FASTCALL(function) (PyCFunction)(void (*)(void))(function), METH_FASTCALL
 
 /* The bytes of a key, value or header. `size` is -1 for null. */

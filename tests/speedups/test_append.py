@@ -96,7 +96,7 @@ def test_compiled_loop_fills_the_same_batches(calls, most, is_wrapped):
     append = partial(send_path.append) if is_wrapped else send_path.append
     rows = iter(OPENING + calls)
     batches, slots = [], []
-    while row := speedups.append_rows(append, rows, batches, slots, most):
+    while row := speedups.append_rows(append, rows, batches, slots, most, (calls, None), 0):
         with suppress(RinglogError):
             delivery = send(send_path, *row)
             batches.append(delivery.batch)

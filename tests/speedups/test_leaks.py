@@ -63,7 +63,7 @@ def append_rows(rng):
     for function in (send_path.append, lambda *row: send_path.append(*row[:5], None)) * ROUNDS:
         values = rng.choices((None, VALUE, NAME, "\ud800", 7), k=3)
         rows = (("t", value, NAME, None, 0, None) for value in values)
-        speedups.append_rows(function, rows, [], [], rng.randrange(5))
+        speedups.append_rows(function, rows, [], [], rng.randrange(5), (values * 3,), 0)
 
 
 def ack(_rng):
