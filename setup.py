@@ -9,7 +9,7 @@ from setuptools import Extension, find_packages, setup
 from setuptools.command.editable_wheel import editable_wheel
 
 FOLDERS = ("broker", "client", "copying", "registry", "replication", "services", "storage", "tools")
-SOURCES = ("module", "method", "encode", "decode", "append", "ack", "plain", "fork")
+SOURCES = ("module", "method", "encode", "decode", "append", "ack", "plain", "fork", "rows")
 
 
 class EditableWheel(editable_wheel):

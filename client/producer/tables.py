@@ -11,7 +11,7 @@ from ringlog.client.runtime import arrow_rows
 # isort: split
 import pyarrow as pa  # after `arrow_rows`, which says how to install it
 
-SLICE_ROWS = 4096
+SLICE_ROWS = 16_384
 SLICE_BYTES = 4 << 20
 
 

@@ -11,11 +11,12 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from decimal import Decimal
 from itertools import islice, pairwise
-from typing import Any
+from typing import Any, NamedTuple, TypeAlias, TypeVar
 from uuid import UUID
 
 import msgspec
 
+from ringlog import speedups
 from ringlog._extras import install_command
 from ringlog.client.errors import InvalidArgument, RinglogError
 
@@ -40,7 +41,11 @@ _LISTS = (
     pa.LargeListViewType,
 )
 
+T = TypeVar("T")
+_Converted: TypeAlias = "list[Any] | pa.Array"
+
 _encode = msgspec.json.Encoder().encode
+_encode_lines = msgspec.json.Encoder().encode_lines
 
 
 def json_rows(batch: pa.RecordBatch) -> list[bytes]:
@@ -50,11 +55,14 @@ def json_rows(batch: pa.RecordBatch) -> list[bytes]:
         InvalidArgument: A column has no JSON form, or two have the same name.
     """
     names = tuple(batch.schema.names)
-    columns = []
-    for name, array in zip(names, batch.columns, strict=True):
-        with _converting(f"column {name!r} to JSON", hint="cast the column, or leave it out"):
-            columns.append(_values(array))
-    return list(map(_encode, _objects(names, columns, batch.num_rows)))
+    _check_names(names)
+    if speedups.EXTENSION_LOADED:
+        prefixes = [(b"," if at else b"") + _encode(name) + b":" for at, name in enumerate(names)]
+        columns = zip(prefixes, _each_column(_column, batch), strict=True)
+        named = tuple((prefix, *column) for prefix, column in columns)
+        if (rows := speedups.join_rows(named, batch.num_rows)) is not None:
+            return rows
+    return list(map(_encode, _objects(names, _each_column(_values, batch), batch.num_rows)))
 
 
 def key_bytes(array: pa.Array) -> list[bytes | None]:
@@ -92,6 +100,14 @@ def _converting(what: str, *, hint: str) -> Iterator[None]:
         raise InvalidArgument(f"cannot convert {what}: {cause}", hint=hint) from error
 
 
+def _each_column(convert: Callable[[pa.Array], T], batch: pa.RecordBatch) -> list[T]:
+    columns = []
+    for name, array in zip(batch.schema.names, batch.columns, strict=True):
+        with _converting(f"column {name!r} to JSON", hint="cast the column, or leave it out"):
+            columns.append(convert(array))
+    return columns
+
+
 def _key(value: object) -> bytes | None:
     if value is None or isinstance(value, bytes):
         return value
@@ -127,12 +143,59 @@ def _is_plain(kind: pa.DataType) -> bool:
 
 def _values(array: pa.Array) -> list[Any]:
     """Return a column as objects that msgspec encodes without loss."""
+    converted = _converted(array)
+    return converted if isinstance(converted, list) else _as_list(converted)
+
+
+def _converted(array: pa.Array) -> _Converted:
+    """Like `_values`, but leave the result in Arrow if that holds it already."""
     array = _decoded(array)
     kind = array.type
     for has_kind, convert in _CONVERSIONS:
         if has_kind(kind):
             return convert(array)
     raise ValueError(f"the type {kind} is not supported")
+
+
+# -- The input of `speedups.join_rows` --
+
+
+class _Column(NamedTuple):
+    """A column, without the prefix that names it. Lengths are native int64, with -1 for null."""
+
+    list_lengths: bytes | None
+    """For a column of lists, the number of items in each row. Otherwise a row has one item."""
+    text_lengths: bytes | None
+    """If the items are text, the size of each."""
+    data: bytes
+    """The texts in UTF-8, one after another, or else one line of JSON for each item."""
+
+
+def _column(array: pa.Array) -> _Column:
+    list_lengths = None
+    if isinstance(array.type, _LISTS) and not pa.types.is_map(array.type):
+        list_lengths = _packed(pc.list_value_length(array))
+        array = array.flatten()
+    items = _converted(array)
+    if isinstance(items, list):
+        return _Column(list_lengths, None, _encode_lines(items))
+    if items.type not in _TEXT or items.null_count == len(items):
+        return _Column(list_lengths, None, _encode_lines(_as_list(items)))
+    texts = items.cast(pa.string()) if pa.types.is_string_view(items.type) else items
+    texts.validate(full=True)  # nothing else checks that it is UTF-8
+    present = texts.drop_null() if texts.null_count else texts  # a null may hide some bytes
+    _, offsets, data = present.buffers()
+    offset_type = pa.int64() if pa.types.is_large_string(texts.type) else pa.int32()
+    bounds = pa.Array.from_buffers(
+        offset_type, len(present) + 1, [None, offsets], 0, present.offset
+    )
+    content = data[bounds[0].as_py() : bounds[-1].as_py()].to_pybytes() if data else b""
+    return _Column(list_lengths, _packed(pc.binary_length(texts)), content)
+
+
+def _packed(lengths: pa.Array) -> bytes:
+    numbers = (lengths.fill_null(-1) if lengths.null_count else lengths).cast(pa.int64())
+    return bytes(numbers.buffers()[1] or b"")[8 * numbers.offset :]
 
 
 # -- Numbers --
@@ -147,11 +210,11 @@ def _floats(array: pa.Array) -> list[Any]:
     return _each(lambda value: value if math.isfinite(value) else _NOT_FINITE[str(value)], array)
 
 
-def _decimals(array: pa.Array) -> list[Any]:
+def _decimals(array: pa.Array) -> _Converted:
     texts = array.cast(pa.string())
     if pc.match_substring(texts, "E").true_count:
         return _each(lambda text: f"{Decimal(text):f}", texts)
-    return _as_list(texts)
+    return texts
 
 
 # -- Times --
@@ -167,23 +230,19 @@ def _iso_texts(array: pa.Array) -> pa.Array:
     return pc.replace_substring(texts, " ", "T", max_replacements=1)
 
 
-def _dates_or_times(array: pa.Array) -> list[Any]:
-    return _as_list(_iso_texts(array))
-
-
-def _timestamps(array: pa.Array) -> list[Any]:
+def _timestamps(array: pa.Array) -> _Converted:
     if array.type.tz is None:
-        return _as_list(_iso_texts(array))
+        return _iso_texts(array)
     utc = array.view(pa.timestamp(array.type.unit))
     if array.type.tz in {"UTC", "Etc/UTC"}:
-        return _as_list(pc.binary_join_element_wise(_iso_texts(utc), "Z", ""))
+        return pc.binary_join_element_wise(_iso_texts(utc), "Z", "")
     # An offset in RFC 3339 has no seconds, but many zones' had them a century ago. The local time
     # is computed from the offset that is written, so that the instant stays exact.
     minutes = pc.divide(pc.seconds_between(utc, pc.local_timestamp(array)), 60)
     local = pc.add_checked(utc, pc.multiply(minutes, 60).cast(pa.duration("s")))
     distinct = minutes.dictionary_encode()
     offsets = pa.array(_each(_offset, distinct.dictionary), pa.string()).take(distinct.indices)
-    return _as_list(pc.binary_join_element_wise(_iso_texts(local), offsets, ""))
+    return pc.binary_join_element_wise(_iso_texts(local), offsets, "")
 
 
 def _offset(total_minutes: int) -> str:
@@ -221,6 +280,14 @@ def _intervals(array: pa.Array) -> list[Any]:
 # -- Nested and extension types --
 
 
+def _check_names(names: tuple[str, ...]) -> None:
+    for name, count in Counter(names).items():
+        if count > 1:
+            raise InvalidArgument(
+                f"{count} columns or fields are named {name!r}", hint="rename one"
+            )
+
+
 def _objects(names: tuple[str, ...], columns: Sequence[list[Any]], count: int) -> Iterator[object]:
     return map(_object_maker(names), *columns) if names else ({} for _ in range(count))
 
@@ -228,11 +295,7 @@ def _objects(names: tuple[str, ...], columns: Sequence[list[Any]], count: int) -
 @functools.lru_cache(maxsize=256)
 def _object_maker(names: tuple[str, ...]) -> Callable[..., object]:
     """Return a struct class if possible, since structs are built and encoded faster than dicts."""
-    for name, count in Counter(names).items():
-        if count > 1:
-            raise InvalidArgument(
-                f"{count} columns or fields are named {name!r}", hint="rename one"
-            )
+    _check_names(names)
     fields = {f"field_{number}": name for number, name in enumerate(names)}
     try:
         return msgspec.defstruct("Row", list(fields), rename=fields, gc=False)
@@ -254,8 +317,6 @@ def _with_nulls(array: pa.Array, values: list[Any]) -> list[Any]:
 
 
 def _lists(array: pa.Array) -> list[Any]:
-    if _is_plain(array.type.value_type):
-        return _as_list(array)
     items = _values(array.flatten())
     ends = _as_list(pc.cumulative_sum(pc.list_value_length(array).fill_null(0)))
     return _with_nulls(array, [items[start:end] for start, end in pairwise([0, *ends])])
@@ -292,14 +353,14 @@ def _extensions(array: pa.Array) -> list[Any]:
             raise ValueError(f"the extension type {name} is not supported")
 
 
-_CONVERSIONS: list[tuple[Callable[[pa.DataType], bool], Callable[[pa.Array], list[Any]]]] = [
+_CONVERSIONS: list[tuple[Callable[[pa.DataType], bool], Callable[[pa.Array], _Converted]]] = [
     (lambda kind: isinstance(kind, pa.BaseExtensionType), _extensions),
-    (_is_plain, _as_list),
+    (_is_plain, lambda array: array),
     (pa.types.is_floating, _floats),
     (pa.types.is_decimal, _decimals),
     (pa.types.is_timestamp, _timestamps),
-    (pa.types.is_date, _dates_or_times),
-    (pa.types.is_time, _dates_or_times),
+    (pa.types.is_date, _iso_texts),
+    (pa.types.is_time, _iso_texts),
     (pa.types.is_duration, _durations),
     (pa.types.is_interval, _intervals),
     (pa.types.is_struct, _structs),

@@ -22,6 +22,7 @@ if os.environ.get("RINGLOG_PURE_PYTHON", "") in {"", "0"}:
             decode,
             encode,
             is_plain,
+            join_rows,
             locate,
             make_ack,
             make_appender,
@@ -44,7 +45,7 @@ if not EXTENSION_LOADED:
         return None
 
     decode = encode = locate = make_ack = make_appender = send = survey = total_size = _decline
-    append_rows = columns = is_plain = watch_forks = _decline
+    append_rows = columns = is_plain = join_rows = watch_forks = _decline
 
 __all__ = [
     "EXTENSION_LOADED",
@@ -54,6 +55,7 @@ __all__ = [
     "describe",
     "encode",
     "is_plain",
+    "join_rows",
     "locate",
     "make_ack",
     "make_appender",

@@ -34,6 +34,7 @@ static PyMethodDef functions[] = {
     {"send", FASTCALL(ringlog_send) | METH_KEYWORDS, "The fast path of `BatchProducer.send`."},
     {"make_appender", ringlog_make_appender, METH_O, "Build a producer's fast path."},
     {"append_rows", FASTCALL(ringlog_append_rows), "The loop of `send_many`."},
+    {"join_rows", FASTCALL(ringlog_join_rows), "Write columns as JSON rows, or return None."},
     {"make_ack", FASTCALL(ringlog_make_ack), "Build the fast path of `ConsumerCore.ack`."},
     {"make_method", FASTCALL(ringlog_make_method), "Put a fast path in front of a method."},
     {"watch_forks", ringlog_watch_forks, METH_O, "Clear a byte in each forked child."},

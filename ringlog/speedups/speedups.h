@@ -155,6 +155,7 @@ PyObject *ringlog_total_size(PyObject *module, PyObject *const *args, Py_ssize_t
 PyObject *ringlog_send(PyObject *module, PyObject *const *args, Py_ssize_t nargs, PyObject *names);
 PyObject *ringlog_make_appender(PyObject *module, PyObject *context);
 PyObject *ringlog_append_rows(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
+PyObject *ringlog_join_rows(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_make_ack(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_make_method(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_watch_forks(PyObject *module, PyObject *mark);

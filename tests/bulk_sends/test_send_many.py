@@ -5,6 +5,7 @@ import gc
 import itertools
 import pickle
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta, timezone
 
@@ -225,3 +226,20 @@ def test_send_takes_a_datetime():
             producer.send("t", b"v", timestamp_ms=NOON.replace(tzinfo=None))
         with pytest.raises(InvalidArgument, match="before 1970"):
             producer.send("t", b"v", timestamp_ms=datetime(1969, 1, 1, tzinfo=UTC))
+
+
+def test_compiled_asyncio_send_refuses_another_loop(stored, monkeypatch):
+    monkeypatch.setattr("ringlog.client.aio.producer.clock_s", lambda: 1.0)  # never time to yield
+
+    async def main():
+        async with AsyncBatchProducer() as producer:
+            for _ in range(3):
+                await producer.send("t", b"v", b"k")
+            with (
+                ThreadPoolExecutor() as pool,
+                pytest.raises(InvalidArgument, match="another event"),
+            ):
+                pool.submit(asyncio.run, producer.send("t", b"v", b"k")).result()
+
+    asyncio.run(main())
+    assert len(stored()) == 3

@@ -76,8 +76,9 @@ def test_rows_arrive_exactly(stored, make):
         (AsyncTracedProducer, {"value_serializer": "json"}, b"k"),
     ],
 )
-def test_rows_keep_their_order_and_are_serialized_once(stored, kind, settings, key):
+def test_rows_keep_their_order_and_are_serialized_once(stored, monkeypatch, kind, settings, key):
     table = pa.table({"n": range(5000), "key": ["k"] * 5000})
+    monkeypatch.setattr("ringlog.client.producer.tables.SLICE_ROWS", 999)
 
     async def send():
         async with kind(**settings) as producer:

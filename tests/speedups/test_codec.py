@@ -108,9 +108,10 @@ raise SystemExit(pytest.main())
             "-s",
             "--assert=plain",
             ROOT / "tests/speedups/test_append.py",
+            ROOT / "tests/speedups/test_rows.py",
         ],
     ],
-    ids=["decoder", "columns", "appender"],
+    ids=["decoder", "columns", "producer"],
 )
 def test_extension_passes_fuzzing_under_address_sanitizer(tmp_path, command):
     shutil.copytree(ROOT / "ringlog", tmp_path / "ringlog")

@@ -66,6 +66,11 @@ def append_rows(rng):
         speedups.append_rows(function, rows, [], [], rng.randrange(5), (values * 3,), 0)
 
 
+def join_rows(_rng):
+    for count in (2, 3) * ROUNDS:
+        speedups.join_rows(((VALUE, None, None, b"1\n2\n"),), count)
+
+
 def ack(_rng):
     for _ in range(ROUNDS):
         consumer, _block = consumer_with_block()
@@ -80,7 +85,9 @@ def call_method(_rng):
         speedups.with_fast_path(speedups.send)(accept)
 
 
-@pytest.mark.parametrize("work", [decode, encode, append, append_rows, is_plain, ack, call_method])
+@pytest.mark.parametrize(
+    "work", [decode, encode, append, append_rows, join_rows, is_plain, ack, call_method]
+)
 def test_no_objects_or_references_are_left(work):
     def counts():
         work(random.Random(1))

@@ -3,11 +3,13 @@
 import json
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
+from itertools import combinations
 from uuid import UUID
 
 import pyarrow as pa
 import pytest
 
+from ringlog import speedups
 from ringlog.client import InvalidArgument
 from ringlog.client.runtime.arrow_rows import json_rows, key_bytes, timestamps_ms
 
@@ -50,6 +52,27 @@ FORMS = [
     (pa.map_(pa.string(), pa.int8()), [("a", 1), ("b", None)], {"a": 1, "b": None}),
     (pa.map_(pa.int8(), pa.string()), [(1, "a")], {"1": "a"}),
 ]
+
+
+@pytest.fixture(autouse=True, params=["as built", "pure Python"])
+def implementation(request, monkeypatch):
+    if request.param == "pure Python":
+        monkeypatch.setattr(speedups, "EXTENSION_LOADED", False)
+
+
+@pytest.mark.parametrize("kind", [pa.string(), pa.large_string(), pa.string_view()])
+def test_every_slice_of_texts(kind):
+    texts = ["a", "", "bc", None, "däf", "", "g"]
+    lists = [texts[:2], None, [], texts, ["x"], [""], [None]]
+    batch = pa.record_batch({"a": pa.array(texts, kind), "b": pa.array(lists, pa.list_(kind))})
+    for start, end in combinations(range(8), 2):
+        assert list(map(json.loads, json_rows(batch[start:end]))) == batch[start:end].to_pylist()
+
+
+def test_bytes_behind_a_null_are_skipped():
+    _, offsets, data = pa.array(["a", "hidden", "b"]).buffers()
+    array = pa.Array.from_buffers(pa.string(), 3, [pa.py_buffer(bytes([0b101])), offsets, data])
+    assert json_rows(pa.record_batch({"x": array})) == [b'{"x":"a"}', b'{"x":null}', b'{"x":"b"}']
 
 
 @pytest.mark.parametrize(("kind", "value", "expected"), FORMS, ids=[str(row[0]) for row in FORMS])
