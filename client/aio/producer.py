@@ -239,15 +239,7 @@ class AsyncBatchProducer(NotCopyable):
         in which they started, even while waiting for buffer space. A call that is waiting for topic
         metadata may be overtaken by a later one.
 
-        Args:
-            topic: The topic name.
-            value: Bytes, a string (sent as UTF-8), None (a tombstone), or any object that
-                `value_serializer` accepts.
-            key: Like `value`, but uses `key_serializer`. Equal keys go to the same partition.
-            headers: A mapping, or (name, value) pairs.
-            partition: The partition number. By default it is chosen from the key, or once per batch
-                for records without a key.
-            timestamp_ms: As for `BatchProducer.send`.
+        The arguments are those of `BatchProducer.send`.
 
         Raises:
             BufferFull: No buffer space became free within `max_block_ms`.

@@ -5,7 +5,6 @@ batches, and hands back each record that does not, which the producer then passe
 partitions, back-pressure and errors are therefore those of `send`, and no input is read ahead.
 """
 
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from contextlib import contextmanager
 from datetime import datetime
@@ -129,10 +128,10 @@ class Outcomes:
 
     def __init__(self) -> None:
         self._last = _Span(0, [], [])
-        self._earlier: deque[tuple[_Span, set[Batch]]] = deque()
+        self._earlier: list[tuple[_Span, set[Batch]]] = []
         """The full spans that may have pending records, each with its distinct batches."""
         self._errors: dict[int, RinglogError] = {}
-        """The failures in the spans before those."""
+        """The failures in the other full spans."""
 
     def __len__(self) -> int:
         return self._last.start + len(self._last.slots)
@@ -169,12 +168,13 @@ class Outcomes:
             self._forget_completed()
 
     def _forget_completed(self) -> None:
-        while self._earlier:
-            span, distinct = self._earlier[0]
-            if not all(batch.done for batch in distinct):
-                return
-            self._errors.update(span.errors(distinct))
-            self._earlier.popleft()
+        pending = []
+        for span, distinct in self._earlier:
+            if all(batch.done for batch in distinct):
+                self._errors.update(span.errors(distinct))
+            else:
+                pending.append((span, distinct))
+        self._earlier = pending
 
     def _spans(self) -> list[tuple[_Span, set[Batch]]]:
         return [*self._earlier, (self._last, set(self._last.batches))]
@@ -199,7 +199,7 @@ class Outcomes:
         for span, distinct in self._spans():
             errors.update(span.errors(distinct))
         copies = {error: own_copy(error) for error in set(errors.values())}
-        return {position: copies[error] for position, error in errors.items()}
+        return {position: copies[errors[position]] for position in sorted(errors)}
 
 
 class BulkDeliveryCore:

@@ -193,7 +193,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "closes abandoned clients when an event loop ends",
     ),
     "client/aio/io_loop.py": ("*", "polls the sockets in an asyncio loop"),
-    "client/aio/producer.py": ("asyncio", "public API that awaits with a timeout"),
+    "client/aio/producer.py": ("asyncio threading", "public API that awaits in one thread"),
     "client/aio/waiting.py": (
         "asyncio concurrent threading time",
         "timed waits, yielding to the loop, and threads for blocking calls",
