@@ -69,7 +69,7 @@ def contents(broker, topic="t", **options):
     ):
         records = [
             (one.partition, one.offset, one.timestamp, one.key, one.value, one.headers)
-            for one in consumer.replay(topic)
+            for one in consumer.replay(topic, include_redriven=True)
         ]
         rows = admin.describe_topic(topic).partitions
         return sorted(records), [(row.log_start, row.log_end) for row in rows]

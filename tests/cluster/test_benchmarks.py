@@ -57,7 +57,7 @@ def test_batch_size_is_reduced_for_large_values(tmp_path: Path) -> None:
 
 
 def test_every_way_to_replay_is_measured(tmp_path: Path) -> None:
-    found = reads.measure(tmp_path, records=2_000, runs=1)
+    found = reads.measure(tmp_path, records=SIZES["records"], runs=SIZES["runs"])
     assert names_of(found["raw"]) == ["replay_arrow", "replay"]
     assert names_of(found["parsed"])[:2] == ['replay, "json"', "replay, json.loads"]
 

@@ -48,7 +48,7 @@ def test_one_group_redrive_leaves_the_originals_to_other_groups(broker, admin):
     admin.compact_topic("t")
     assert admin.redrive("t", "g", only_this_group=True).refused == 1
     with consumer_of(broker.address) as consumer:
-        assert [one.offset for one in consumer.replay("t")] == [1, 5]
+        assert [one.offset for one in consumer.replay("t", include_redriven=True)] == [1, 5]
 
 
 def test_dead_letter_of_a_deleted_topic_does_not_replace_a_value_in_the_new_one(broker, admin):

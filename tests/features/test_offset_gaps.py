@@ -145,6 +145,15 @@ def test_loss_is_reported_between_the_records_around_it(repaired):
         events.clear()
         assert offsets(consumer.replay("t")) == UNDAMAGED
         assert events == LOST
+        assert consumer.replay_arrow("t").read_all()["offset"].to_pylist() == list(UNDAMAGED)
+        assert events == LOST * 2
+
+
+def test_an_export_has_the_remaining_records_and_fails_for_the_lost(repaired, tmp_path, capfd):
+    path = tmp_path / "t.jsonl"
+    assert main(["export", "t", str(path), "--raw", "-b", repaired]) == 6
+    assert len(path.read_bytes().splitlines()) == len(UNDAMAGED)
+    assert f"offsets {DAMAGED.start} to {DAMAGED.stop}" in capfd.readouterr().err
 
 
 # -- Groups

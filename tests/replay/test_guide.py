@@ -25,3 +25,19 @@ def test_the_examples_run(site, monkeypatch):
     assert [one.offset for one in names["repaired"]] == [1, 2]
     assert list(names["in_pandas"]["amount"]) == list(names["in_polars"]["amount"]) == [3, 5, 4]
     assert names["total"] == [(12,)]
+
+
+def test_a_rewind_repeats_dead_lettered_records_and_keeps_their_dead_letters(site):
+    def run(*failing):
+        def handle(record):
+            if record.offset in failing:
+                consumer.reject(record)
+
+        with site.consumer("t", group_id="g") as consumer:
+            consumer.run(handle, until_end=True)
+
+    site.send([0, 1])
+    run(0, 1)
+    site.admin.reset_group("g", "t", "earliest")
+    run(1)
+    assert [int(one.value) for one in site.consumer().replay("t.g.dlq")] == [0, 1, 1]

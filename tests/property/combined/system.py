@@ -165,7 +165,7 @@ class System:
 
     def replay(self, topic=TOPIC):
         with self.consumer() as consumer:
-            return list(consumer.replay(topic))
+            return list(consumer.replay(topic, include_redriven=True))
 
     def read_kafka(self, partition, offset):
         """Return a partition's (start, end), and its (offset, content) pairs from `offset` on."""
