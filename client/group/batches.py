@@ -35,6 +35,7 @@ PAUSE_AFTER_FAILURES = 3
 """Applies unless the consumer has `pause_after_failures`."""
 PROBE_STRIDE = 7_919
 """A prime, so that probes reach every candidate, and soon leave a run of bad records."""
+_YEAR_MS = 365 * 86_400_000
 
 
 class Batches:
@@ -94,8 +95,10 @@ class Batches:
             self.records, self._spans = self._core.in_flight.spans_of(taken)
             if not self.records:
                 continue
-            if len(self.records) > 1:  # if the handler hangs, no record is known to be the cause
-                limits = limits._replace(kind=RELEASED)
+            if len(self.records) > 1:
+                # If the handler hangs, no record is known to be the cause, and another member would
+                # hang too. So they stay in flight until it returns or this member ends.
+                limits = limits._replace(lost_ms=_YEAR_MS, kind=RELEASED)
             self._core.in_flight.begin_spans(self._spans, now_ms, limits)
             self._core.pause.on_delivered()
             self._filling_since_ms = None

@@ -12,6 +12,7 @@ import pytest
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.tools.launch.ports import HOST, free_port
+from tests.fixtures.clients import make_topic
 from tests.fixtures.paths import ROOT
 from tests.fixtures.software import require
 from tests.fixtures.waiting import until
@@ -102,6 +103,7 @@ def test_the_guide_loads_every_good_row_through_a_restart(tmp_path, broker, post
             return cursor.description and [row[0] for row in cursor]
 
     query("CREATE TABLE orders (id int PRIMARY KEY, total int CHECK (total >= 0))")
+    make_topic(broker.address, "orders", partitions=3)
     numbers = range(20_000)
     bad = numbers[617::1000]
     with BatchProducer(broker.address, value_serializer="json") as producer:
