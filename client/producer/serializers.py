@@ -80,15 +80,15 @@ def _writer_of(given: Serializer | None) -> JsonWriter | None:
 
 def key_function(given: Serializer | None) -> SerializeFunction | None:
     """Validate a `key_serializer`, and return its function."""
-    if type(given) is JsonSerializer:
-        return partial(to_json, writer=given._writer)  # noqa: SLF001 the class is in this module
-    for_json: SerializeFunction = to_json
-    return function_or_json("key_serializer", given, for_json)
+    function: SerializeFunction | None = function_or_json("key_serializer", given, to_json)
+    writer = _writer_of(given)
+    return function if writer is None else partial(to_json, writer=writer)
 
 
 def value_function(given: Serializer | None) -> SerializeFunction | None:
     """Validate a `value_serializer`, and return its function."""
-    return function_or_json("value_serializer", given, partial(_json_value, SHARED_WRITER))
+    for_json: SerializeFunction = partial(_json_value, SHARED_WRITER)
+    return function_or_json("value_serializer", given, for_json)
 
 
 def with_serializers(

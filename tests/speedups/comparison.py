@@ -15,7 +15,6 @@ from ringlog.storage.records.codec import Record, encode_batch
 from ringlog.storage.records.decoder import read_records
 from ringlog.storage.records.lazy import LazyRecords
 from ringlog.storage.records.validation import survey_records
-from tests.speedups.json_values import fuzz_is_plain
 
 EDGE_NUMBERS = (-(2**63), -1, 0, 1, 2**31 - 1, 2**62, 2**63 - 1)
 
@@ -91,4 +90,3 @@ if __name__ == "__main__":
     sys.stdout.write(f"seed {seed}\n")
     sys.stdout.flush()
     assert fuzz(int(sys.argv[1]), seed)
-    assert fuzz_is_plain(int(sys.argv[1]) // 10, seed)

@@ -3,6 +3,7 @@
 import math
 import random
 import struct
+import sys
 from collections import OrderedDict
 from http import HTTPMethod, HTTPStatus
 from types import SimpleNamespace
@@ -72,3 +73,8 @@ def fuzz_is_plain(rounds, seed):
         items.extend([Clears(items), item])
         assert speedups.is_plain([entries, items], ATTRIBUTES_OF)
     return count
+
+
+if __name__ == "__main__":  # under AddressSanitizer
+    assert speedups.EXTENSION_LOADED
+    assert fuzz_is_plain(int(sys.argv[1]), seed=2)

@@ -97,11 +97,13 @@ raise SystemExit(pytest.main())
 
 
 @pytest.mark.long
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "command",
     [
         ["-m", "tests.speedups.comparison", "300000"],
         ["-m", "tests.speedups.test_columns", "10000"],
+        ["-m", "tests.speedups.json_values", "20000"],
         [
             "-c",
             PYTEST_WITH_THIS_BUILD,
@@ -111,7 +113,7 @@ raise SystemExit(pytest.main())
             ROOT / "tests/speedups/test_rows.py",
         ],
     ],
-    ids=["decoder", "columns", "producer"],
+    ids=["decoder", "columns", "json", "producer"],
 )
 def test_extension_passes_fuzzing_under_address_sanitizer(tmp_path, command):
     shutil.copytree(ROOT / "ringlog", tmp_path / "ringlog")

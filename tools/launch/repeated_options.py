@@ -82,7 +82,7 @@ class OnlyOne(_Combined):
 
 
 class LastFile(_Combined):
-    """A file of settings or samples. Such files are not merged, which users may expect."""
+    """A file of settings, a folder or a store. These are not merged, which users may expect."""
 
     def combine(self, values: list[str]) -> str:
         """Return the last, with a warning."""

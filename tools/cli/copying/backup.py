@@ -42,7 +42,7 @@ from ringlog.tools.cli.output import (
     print_table,
     say,
 )
-from ringlog.tools.launch.repeated_options import AnyPattern, OnlyOne
+from ringlog.tools.launch.repeated_options import AnyPattern, LastFile, OnlyOne
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -55,7 +55,7 @@ DEFAULT_INTERVAL_MS = 300_000
 _store_option = click.option(
     "--from",
     "url",
-    cls=OnlyOne,
+    cls=LastFile,
     metavar="URL",
     help="The store. Default: that of the cluster at -b.",
 )
