@@ -19,6 +19,7 @@ When a half of the file is full or old, the journal switches to the other half a
 See docs/internals/write-path.md.
 """
 
+import enum
 import logging
 import random
 from collections.abc import Callable, Iterable
@@ -52,6 +53,46 @@ RETRY_MS: Final = 5000
 _log = logging.getLogger(__name__)
 
 
+class State(enum.Enum):
+    """What the journal is doing, apart from writing a frame."""
+
+    ABSENT = enum.auto()
+    """There is no file."""
+    CREATING = enum.auto()
+    OPEN = enum.auto()
+    """One half takes frames, and the other is released."""
+    CHECKPOINTING = enum.auto()
+    """One half takes frames, while the other's batches are written to their segments."""
+    FULL = enum.auto()
+    """The current half has filled up before that checkpoint has ended."""
+    RETIRING = enum.auto()
+    """It was retired during its creation or a checkpoint, which must end first."""
+    RETIRED = enum.auto()
+    """The removal waits for the start, for a write in flight, or for its next attempt."""
+    REMOVING = enum.auto()
+    """The last checkpoint or the removal is running."""
+    CLOSED = enum.auto()
+    """The broker has stopped. Any file that is left must be replayed."""
+    FAILED = enum.auto()
+    """The state of the disk is unknown, so everything is left as it is for the next start."""
+
+
+_TRANSITIONS: Final[dict[State, set[State]]] = {
+    State.ABSENT: {State.CREATING, State.CLOSED},
+    State.CREATING: {State.OPEN, State.ABSENT, State.RETIRING, State.FAILED},
+    State.OPEN: {State.CHECKPOINTING, State.RETIRED, State.FAILED},
+    State.CHECKPOINTING: {State.OPEN, State.FULL, State.RETIRING, State.FAILED},
+    State.FULL: {State.OPEN, State.RETIRING, State.FAILED},
+    State.RETIRING: {State.RETIRED, State.FAILED},
+    State.RETIRED: {State.REMOVING, State.CLOSED, State.FAILED},
+    State.REMOVING: {State.ABSENT, State.RETIRED, State.FAILED},
+    State.CLOSED: set(),
+    State.FAILED: {State.FAILED},
+}
+_ACCEPTING: Final = (State.OPEN, State.CHECKPOINTING)
+_IN_USE: Final = (*_ACCEPTING, State.FULL)
+
+
 class _Half:
     """What has been written to one half of the file."""
 
@@ -68,7 +109,6 @@ class SharedJournal:
     """The journal of one broker. Implements `replication.driver.Journal`. Reactor thread only.
 
     Attributes:
-        is_open: Whether appends are accepted now.
         frames: The number of frames written.
         durations: If set, records how long each frame takes.
     """
@@ -84,7 +124,6 @@ class SharedJournal:
     ) -> None:
         """`size_bytes` may be 0. The file is not created with little more than `reserve_bytes`."""
         self.max_entry_bytes = min(MAX_ENTRY_BYTES, max_frame_bytes(size_bytes) // 4)
-        self.is_open = False
         self.frames = 0
         self.durations: Durations | None = None
         self._began_s = 0.0
@@ -93,6 +132,7 @@ class SharedJournal:
         self._rng = rng
         self._size_bytes = size_bytes
         self._reserve_bytes = reserve_bytes
+        self._state = State.RETIRED if replay.found_journal else State.ABSENT
         self._file: JournalFile | None = None
         self._current = _Half()
         self._other = _Half()
@@ -100,17 +140,23 @@ class SharedJournal:
         self._in_flight: list[Driver] | None = None
         self._is_scheduled = False
         self._confirm_at_ms: int | None = None
-        self._has_confirm_timer = False
+        self._confirm_timer: Timer | None = None
         self._checkpoint_timer: Timer | None = None
         self._is_checkpoint_due = False
-        self._is_busy = False
-        """Whether the creation, a checkpoint or the removal is running."""
-        self._is_retired = replay.found_journal
         self._has_warned = False
         self._declined = 0
         self._create_after_ms = 0
         self._on_closed: Callable[[bool], None] | None = None
-        self._is_closing = False
+        """Set by `close`, and never cleared."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether appends are accepted now."""
+        return self._state in _ACCEPTING
+
+    def _move_to(self, state: State) -> None:
+        assert state in _TRANSITIONS[self._state], f"the journal went from {self._state} to {state}"
+        self._state = state
 
     def start(self) -> None:
         """Remove the last run's journal. Call this once the partitions have been opened."""
@@ -124,13 +170,13 @@ class SharedJournal:
 
     def close(self, on_done: Callable[[bool], None]) -> None:
         """Retire the journal for good. `on_done` gets False if the next start must replay it."""
-        self._is_closing = True
+        self._on_closed = on_done
         if self._checkpoint_timer is not None:
             self._checkpoint_timer.cancel()
-        if self._file is None and not self._is_busy and not self._is_retired:
+        if self._state is State.ABSENT:
+            self._move_to(State.CLOSED)
             on_done(True)  # noqa: FBT003  the callback's only argument
             return
-        self._on_closed = on_done
         self._retire()
 
     def close_file(self) -> None:
@@ -143,7 +189,7 @@ class SharedJournal:
 
     def offer(self, driver: Driver) -> bool:
         """Take a partition's pending batches into the next frame, or return False."""
-        if not self.is_open:
+        if self._state not in _ACCEPTING:
             self._note_demand()
             return False
         self._waiting[driver] = None
@@ -174,18 +220,17 @@ class SharedJournal:
         file = self._file
         if self._in_flight is not None:
             return
-        if self._is_retired:
-            if not self._is_busy:
+        if file is None or self._state not in _ACCEPTING:
+            if self._state is State.RETIRED:
+                self._move_to(State.REMOVING)
                 self._checkpoint(self._current, self._remove)
             return
-        if file is None:
-            return
         room_bytes = file.room_bytes()
-        if (room_bytes < 0 or self._is_checkpoint_due) and not self._is_busy:
+        if (room_bytes < 0 or self._is_checkpoint_due) and self._state is State.OPEN:
             self._switch(file)
             room_bytes = file.room_bytes()
-        self.is_open = room_bytes >= 0
-        if not self.is_open:
+        if room_bytes < 0:
+            self._move_to(State.FULL)
             self._decline_waiting()
         elif self._waiting:
             self._write_waiting(file, room_bytes)
@@ -212,6 +257,8 @@ class SharedJournal:
     def _write(
         self, file: JournalFile, drivers: list[Driver], entries: list[Entry], batches: list[bytes]
     ) -> None:
+        assert self._in_flight is None, "only the newest frame may be torn"
+        assert self._state in _IN_USE, "a retired journal takes no frames"
         self._in_flight = drivers
         self._confirm_at_ms = None
         frame, position = file.add_frame(entries, batches)
@@ -233,14 +280,13 @@ class SharedJournal:
         self.frames += 1
         if drivers:
             self._note_entries(self._runtime.monotonic_ms())
-        if self._waiting or self._is_checkpoint_due or not self.is_open:
+        if self._waiting or self._is_checkpoint_due or self._state not in _ACCEPTING:
             self._schedule()
 
     def _note_entries(self, now_ms: int) -> None:
         self._confirm_at_ms = now_ms + CONFIRM_MS
-        if not self._has_confirm_timer:
-            self._has_confirm_timer = True
-            self._runtime.call_at(self._confirm_at_ms, self._confirm)
+        if self._confirm_timer is None:
+            self._confirm_timer = self._runtime.call_at(self._confirm_at_ms, self._confirm)
         if self._current.used_since_ms is None:
             self._current.used_since_ms = now_ms
             self._set_checkpoint_timer()
@@ -249,10 +295,10 @@ class SharedJournal:
         """Write an empty frame, unless another has followed the last one with entries."""
         due_ms = self._confirm_at_ms
         if due_ms is not None and due_ms > self._runtime.monotonic_ms():
-            self._runtime.call_at(due_ms, self._confirm)
+            self._confirm_timer = self._runtime.call_at(due_ms, self._confirm)
             return
-        self._has_confirm_timer = False
-        if due_ms is not None and self._file is not None and not self._is_retired:
+        self._confirm_timer = None
+        if due_ms is not None and self._file is not None and self._state in _IN_USE:
             self._write(self._file, [], [], [])
 
     def _decline_waiting(self) -> None:
@@ -263,19 +309,22 @@ class SharedJournal:
     # -- checkpoints
 
     def _set_checkpoint_timer(self) -> None:
-        if self._checkpoint_timer is None and not self._is_closing:
+        if self._checkpoint_timer is None and self._on_closed is None:
             due_ms = self._runtime.monotonic_ms() + CHECKPOINT_INTERVAL_MS
             self._checkpoint_timer = self._runtime.call_at(due_ms, self._on_checkpoint_timer)
 
     def _on_checkpoint_timer(self) -> None:
         self._checkpoint_timer = None
         is_erased = self._current.used_since_ms is None and self._other.used_since_ms is None
-        if not is_erased and not self._is_retired:
+        if not is_erased and self._state in _IN_USE:
             self._is_checkpoint_due = True
             self._set_checkpoint_timer()
             self._advance()
 
     def _switch(self, file: JournalFile) -> None:
+        assert self._in_flight is None, "the halves are switched only between frames"
+        assert not self._other.drivers, "the other half has entries without a checkpoint"
+        self._move_to(State.CHECKPOINTING)
         file.switch()
         self._current, self._other = self._other, self._current
         self._is_checkpoint_due = False
@@ -283,7 +332,6 @@ class SharedJournal:
 
     def _checkpoint(self, half: _Half, on_done: Callable[[], None]) -> None:
         """Have the partitions write their batches, a few at a time, and then call `on_done`."""
-        self._is_busy = True
         left, half.drivers = list(half.drivers), {}
         running = CHECKPOINT_JOBS
 
@@ -300,6 +348,8 @@ class SharedJournal:
             start_next()
 
     def _release(self, file: JournalFile) -> None:
+        if self._state is State.FAILED:
+            return
         since_ms = self._other.used_since_ms
         # A busy broker refills a half within seconds. Erasing it each time would double the writes.
         erase = (
@@ -318,27 +368,30 @@ class SharedJournal:
             return True
 
         def released(is_released: object, error: Exception | None) -> None:
-            self._is_busy = False
             if error is not None:
                 self._on_error(error)
-            elif is_released:
-                self._advance()
-            else:
+            elif not is_released:
                 self._retire()
+            self._finish_work(State.OPEN)
 
         self._runtime.run(release, released)
+
+    def _finish_work(self, state: State) -> None:
+        """Enter `state` after the creation or a checkpoint, unless the journal's use has ended."""
+        if self._state is not State.FAILED:
+            self._move_to(State.RETIRED if self._state is State.RETIRING else state)
+            self._advance()
 
     # -- creating and retiring the file
 
     def _note_demand(self) -> None:
-        is_possible = self._size_bytes and self._file is None and not self._is_closing
-        if not is_possible or self._is_busy or self._is_retired:
+        if not self._size_bytes or self._state is not State.ABSENT:
             return
         self._declined += 1
         now_ms = self._runtime.monotonic_ms()
         is_worthwhile = self._declined * JOURNAL_BYTES_PER_APPEND >= self._size_bytes
         if is_worthwhile and now_ms >= self._create_after_ms:
-            self._is_busy = True
+            self._move_to(State.CREATING)
             self._create_after_ms = now_ms + RETRY_MS
             self._runtime.run(partial(self._create, self._rng.randrange(1, 1 << 63)), self._created)
 
@@ -349,30 +402,27 @@ class SharedJournal:
         return JournalFile(root, marks, size_bytes=self._size_bytes, journal_id=journal_id)
 
     def _created(self, file: JournalFile | None, error: Exception | None) -> None:
-        self._is_busy = False
         self._file = file
         self._current = _Half()
         self._other = _Half()
         self._confirm_at_ms = None
-        if error is None:
-            self._advance()
-        else:
+        if error is not None:
             self._on_error(error)
+        self._finish_work(State.ABSENT if file is None else State.OPEN)
 
     def _on_error(self, error: Exception) -> None:
         if isinstance(error, DiskFull | FileMissing):
             _log.warning("continuing without the journal for now: %s", error)
             self._retire()
             return
-        # The state of the disk is unknown, so leave everything as it is for the next start.
-        self.is_open = False
-        self._is_retired = True
-        self._is_busy = True
+        self._move_to(State.FAILED)
         self._runtime.fatal(error)
 
     def _retire(self) -> None:
-        self.is_open = False
-        self._is_retired = True
+        if self._state is State.OPEN:
+            self._move_to(State.RETIRED)
+        elif self._state in {State.CREATING, State.CHECKPOINTING, State.FULL}:
+            self._move_to(State.RETIRING)
         self._decline_waiting()
         self._advance()
 
@@ -383,17 +433,19 @@ class SharedJournal:
                 remove_journal(self._replay.root, self._replay.marks)
             return kept
 
+        assert self._in_flight is None, "a frame is being written to the file"
+        assert not self._current.drivers, "an entry was added after the last checkpoint"
         self.close_file()
         self._runtime.run(remove, self._removed)
 
     def _removed(self, kept: dict[str, StorageError] | None, error: Exception | None) -> None:
         if error is not None and not isinstance(error, DiskFull):
+            self._move_to(State.FAILED)
             self._runtime.fatal(error)
             return
         is_removed = error is None and not kept
-        self._is_busy = False
-        self._is_retired = not is_removed
-        if not is_removed and (self._is_closing or not self._has_warned):
+        self._move_to(State.ABSENT if is_removed else State.RETIRED)
+        if not is_removed and (self._on_closed is not None or not self._has_warned):
             _log.warning(
                 "the journal is kept, and small writes are slower, until its records can be "
                 "written to their partitions: %s",
@@ -401,7 +453,7 @@ class SharedJournal:
             )
         self._has_warned = not is_removed
         if self._on_closed is not None:
-            on_closed, self._on_closed = self._on_closed, None
-            on_closed(is_removed)
-        elif not is_removed and not self._is_closing:
+            self._move_to(State.CLOSED)
+            self._on_closed(is_removed)
+        elif not is_removed:
             self._runtime.call_at(self._runtime.monotonic_ms() + RETRY_MS, self._advance)

@@ -98,6 +98,7 @@ class JournalFile:
         self._max_frame_bytes = max_frame_bytes(size_bytes)
         self._number = 1
         self._first_in_current = 1
+        self._first_needed = 1
         self._previous = EMPTY_TABLE
         self.file: SyncedFile = root.open_synced(JOURNAL_NAME)
         try:
@@ -148,6 +149,7 @@ class JournalFile:
 
     def switch(self) -> None:
         """Continue in the other half, which must have been released."""
+        assert self._first_needed == self._first_in_current, "the other half is still needed"
         for region in self._current:
             region.used_end = max(region.used_end, region.next)
             region.next = region.begin
@@ -161,6 +163,7 @@ class JournalFile:
             DiskFull, LogDirFailed: A write or flush failed.
         """
         # The mark comes first. Otherwise recovery would take the missing frames for damage.
+        self._first_needed = self._first_in_current
         self._save_mark()
         if erase:
             for region in self._other:
@@ -168,7 +171,7 @@ class JournalFile:
                 region.used_end = region.begin
 
     def _save_mark(self) -> None:
-        first_needed = Position(Offset(self._first_in_current), 0)
+        first_needed = Position(Offset(self._first_needed), 0)
         self._marks.lower(JOURNAL_KEY, Mark(first_needed, Offset(self._id), 0, clean=False))
 
     def _write_zeros(self, begin: int, end: int) -> None:
