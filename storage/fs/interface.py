@@ -77,6 +77,13 @@ class File(Protocol):
     def pread_cached(self, size_bytes: int, position: int) -> bytes | None:
         """Like `pread`, but return None instead of waiting for the disk."""
 
+    def drop_cached(self, position: int) -> None:
+        """Make reads from `position` on come from the disk. The file must have been flushed.
+
+        A failed write leaves pages in the cache that are not on the disk. On ext4, even writing
+        and flushing them again succeeds without storing them, until they have been dropped.
+        """
+
     def pread_once(self, size_bytes: int, position: int) -> bytes:
         """Like `pread`, but avoid filling the page cache. Meant for background scans.
 

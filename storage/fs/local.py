@@ -58,6 +58,8 @@ _NOWAIT_UNSUPPORTED: Final = frozenset({errno.EOPNOTSUPP, errno.EINVAL, errno.EN
 _IOV_MAX: Final = os.sysconf("SC_IOV_MAX")
 _SCRATCH_LIMIT_BYTES: Final = 4 << 20
 _DIRECTORY_FLAGS: Final = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
+_MAX_FOLIO_BYTES: Final = os.sysconf("SC_PAGE_SIZE") ** 2 // 8
+"""Linux caches a file in aligned pieces of up to one huge page, and drops only whole pieces."""
 
 
 class _Scratch(threading.local):
@@ -136,6 +138,14 @@ class RealFile:
                 raise self._read_failed(position, error) from error
             self._descriptors.nowait_supported = False
             return self.pread(size_bytes, position)
+        finally:
+            self._descriptors.unpin(self._handle)
+
+    def drop_cached(self, position: int) -> None:
+        """Drop the clean pages from `position` on, and a few before, from the page cache."""
+        fd = self._pin()
+        try:
+            portable.drop_cached(fd, position - position % _MAX_FOLIO_BYTES)
         finally:
             self._descriptors.unpin(self._handle)
 

@@ -122,6 +122,9 @@ class MemoryFile:
         """Read like `pread`, which never blocks here."""
         return self.pread(size_bytes, position)
 
+    def drop_cached(self, position: int) -> None:
+        """Do nothing, since there is no page cache."""
+
     def pread_once(self, size_bytes: int, position: int) -> bytes:
         """Read like `pread`, since there is no page cache."""
         return self.pread(size_bytes, position)

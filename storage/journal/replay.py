@@ -127,7 +127,7 @@ class JournalReplay:
     def apply_together(self) -> None:
         """Write the entries of all partitions with one flush, and leave any failure to `apply`.
 
-        No other thread may be using the data directory yet.
+        The data directory must have been flushed, and no other thread may be using it yet.
         """
         written: dict[MarkKey, Mark] = {}
         for key, entries in self._entries.items():
@@ -187,6 +187,11 @@ def _extend(
             crc = None
             continue  # retention has deleted the segment, or else recovery reports it as missing
         with contextlib.closing(file):
+            if file.size_bytes() > mark.bytes_in(base):
+                # An earlier write of these entries may have failed. See `File.drop_cached`.
+                if flush:
+                    file.sync()
+                file.drop_cached(mark.bytes_in(base))
             _write(file, list(in_segment))
             if flush:
                 file.sync()

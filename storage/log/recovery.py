@@ -3,8 +3,8 @@
 - Data below the durable mark is never truncated. If it is unreadable, opening raises an error.
 - Invalid data above the mark is a torn tail. It is truncated and flushed before the log is
   returned.
-- Valid data above the mark is rewritten and flushed. After a failed flush it can be readable from
-  the page cache without being on disk (Rebello et al., ATC 2020).
+- Data above the mark is read from the disk, and then rewritten and flushed. After a failed flush it
+  can be readable from the page cache without being on disk (Rebello et al., ATC 2020).
 - After a clean shutdown, segments are not scanned unless the files are inconsistent. If the whole
   broker stopped cleanly, nothing is written or flushed either.
 - Nor is anything written for a log that ends at its mark, if all files are known to be durable.

@@ -13,6 +13,8 @@
 See "Recovery" in docs/internals/storage.md.
 """
 
+from contextlib import closing
+
 import msgspec
 
 from ringlog.storage.errors import DamagedLog, FileMissing
@@ -334,6 +336,7 @@ def scan_segments(
     start = disk.start
     assert start is not None
     sizes = {base: _file_size(disk, base) for base in disk.segment_bases()}
+    _drop_cached_above(disk, mark, sizes)
     segments = _closed_segments(disk, mark, sizes, report, now_ms)
     first_scanned = _end(segments, start.base_offset)
     table = _producers_at(first_scanned, disk, segments, raft_log, report)
@@ -366,6 +369,18 @@ def scan_segments(
             segment.rolled_ms = now_ms if seal is None else seal.rolled_ms
     report.cut_reason = found.fault
     return found
+
+
+def _drop_cached_above(disk: PartitionDisk, mark: Mark, sizes: dict[Offset, int]) -> None:
+    """Make the scan read everything above the mark from the disk.
+
+    A write of those bytes may have failed, and the last process may not have lived to learn of it.
+    """
+    for base, size_bytes in sizes.items():
+        if base >= mark.segment_base and size_bytes > mark.bytes_in(base):
+            with closing(disk.files.directory.open(segment_name(base))) as file:
+                file.sync()
+                file.drop_cached(mark.bytes_in(base))
 
 
 def _closed_segments(
@@ -467,7 +482,7 @@ def truncate_and_rewrite(
     directory.sync()
     for segment in found.segments:
         if segment.base_offset >= mark.segment_base:
-            begin = mark.position_bytes if segment.base_offset == mark.segment_base else 0
+            begin = mark.bytes_in(segment.base_offset)
             report.rewritten_bytes += _rewrite(disk, segment, begin)
         if segment.is_sealed and segment.index_if_loaded() is not None:
             save_seal(disk.files, segment)
@@ -478,9 +493,8 @@ def truncate_and_rewrite(
 def _rewrite(disk: PartitionDisk, segment: Segment, begin: int) -> int:
     """Rewrite `segment` in place from byte `begin`, flush it, and return the byte count.
 
-    After a failed flush, the page cache can hold data that is not on disk and is no longer marked
-    dirty. Only a rewrite makes it durable. The truncation is repeated for the same reason, since a
-    power cut could otherwise bring the truncated data back.
+    This covers a failed flush on systems that cannot drop cached pages. The truncation is repeated
+    because its flush may have failed too, and a power cut would then bring the truncated data back.
     """
     file, position = segment.file(disk.files), begin
     file.truncate(segment.size_bytes)

@@ -78,6 +78,10 @@ class Mark(msgspec.Struct, frozen=True, gc=False):
     segment_crc: int | None = None
     """Seeded CRC-32C of the segment's first `position_bytes` bytes, or None if unknown."""
 
+    def bytes_in(self, base: Offset) -> int:
+        """Return the flushed bytes of the segment at `base`, which is this one or a later one."""
+        return self.position_bytes if base == self.segment_base else 0
+
 
 FIRST_MARK = Mark(LOG_BEGIN, Offset(0), 0, clean=True)
 """The mark of a newly created partition."""
@@ -149,6 +153,7 @@ class DurableMarks:
         file = directory.open(DURABLE_MARKS_NAME, create=created)
         # Marks written by a killed process, even initial ones, may be only in the page cache.
         file.sync()
+        file.drop_cached(0)
         if created:
             directory.sync()
         marks = cls(directory, file)
@@ -389,8 +394,7 @@ class DurableMarks:
         if not same or self._pairs.pop(slot.key, None) is not None:
             self._lost_pairs.append(number)
             return
-        # The file was just flushed, so the other slot can be written next. Only after a failed
-        # flush can the disk still hold this slot's previous mark, until the next flush.
+        # The file was just flushed, so the other slot can be written next.
         self._pairs[slot.key] = _Pair(number, newest, slot.sequence, slot.mark, self._flushed)
 
 

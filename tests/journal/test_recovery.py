@@ -5,6 +5,7 @@ import random
 import pytest
 
 from ringlog.broker.replicas import directories
+from ringlog.broker.replicas.journal import CHECKPOINT_INTERVAL_MS
 from ringlog.broker.replicas.loader import PartitionEventLogger
 from ringlog.client.errors import PartitionDamaged
 from ringlog.storage.log import recovery_point
@@ -67,6 +68,26 @@ def test_a_copy_of_a_running_broker_does_not_reuse_its_epoch(crashes, copy_syncs
         restored = restored.restarted()
     write(restored, b"other")
     assert restored.partition().leader_epoch > bench.partition().leader_epoch > epoch
+
+
+@pytest.mark.usefixtures("as_if_many_partitions", "rare_health_checks")
+@pytest.mark.parametrize("is_recorded", [True, False])
+@pytest.mark.parametrize("failed", ["checkpoint", "large append"])
+def test_a_restart_after_a_failed_write_does_not_trust_the_page_cache(failed, is_recorded):
+    bench = journaling()
+    acked = [b"%d" % number * 1000 for number in range(10)] if failed == "checkpoint" else []
+    write(bench, *acked)
+    bench.disk.fail(Call.SYNC, name=f"t-0/{SEGMENT}")
+    if failed == "checkpoint":
+        bench.advance(CHECKPOINT_INTERVAL_MS + 100)
+    else:
+        bench.send_produce(batch(b"x" * 20_000))
+        bench.settle()
+    assert bench.failure is not None
+    bench.disk.has_failed_flush = is_recorded
+    after = bench.crashed(CrashMode.KILL)
+    write(after, b"later")
+    assert values_of(after.restart_on(power_cut(after))) == [*acked, b"later"]
 
 
 def numbered(number):

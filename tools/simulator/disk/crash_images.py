@@ -71,7 +71,7 @@ class Move(NamedTuple):
 class SimulatedFileNode(FileNode):
     """A file. `content` is the page cache, and `durable` is the data that has been flushed."""
 
-    __slots__ = ("bad_pages", "durable", "failed", "pending")
+    __slots__ = ("bad_pages", "durable", "failed", "pending", "stale_pages", "unwritten_pages")
 
     def __init__(self, path: str) -> None:
         super().__init__(path)
@@ -80,6 +80,10 @@ class SimulatedFileNode(FileNode):
         self.failed = False
         self.bad_pages: set[int] = set()
         """The numbers of the unreadable pages. Overwriting a whole page repairs it."""
+        self.stale_pages: set[int] = set()
+        """The cached pages whose flush has failed."""
+        self.unwritten_pages: set[int] = set()
+        """Those of them that were new. As on ext4, no flush stores them while they are cached."""
 
     def is_readable(self, position: int, size_bytes: int) -> bool:
         """Return True if the byte range touches no unreadable page."""
@@ -103,9 +107,37 @@ class SimulatedFileNode(FileNode):
         for operation in self.pending:
             _apply(self.durable, operation)
         self.pending.clear()
+        self.blank_unwritten(self.durable)
+
+    def blank_unwritten(self, image: bytearray) -> None:
+        """Zero the unwritten pages in an image of this file."""
+        for page in map(_page_slice, self.unwritten_pages):
+            image[page] = bytes(len(image[page]))
+
+    def drop_cached(self, first_page: int) -> None:
+        """Replace the stale pages from `first_page` on with the disk's, unless they are dirty."""
+        dropped = {page for page in self.stale_pages if page >= first_page} - self._dirty_pages()
+        for page in map(_page_slice, dropped):
+            size_bytes = len(self.content[page])
+            self.content[page] = self.durable[page][:size_bytes].ljust(size_bytes, b"\0")
+        self.stale_pages -= dropped
+        self.unwritten_pages -= dropped
+
+    def note_truncated(self, size_bytes: int) -> None:
+        """Add a pending truncation, which removes the pages beyond it from the cache."""
+        self.pending.append(Truncate(size_bytes))
+        self.stale_pages = {page for page in self.stale_pages if page * PAGE_BYTES < size_bytes}
+        self.unwritten_pages &= self.stale_pages
+
+    def _dirty_pages(self) -> set[int]:
+        writes = (operation for operation in self.pending if isinstance(operation, Write))
+        return {sector.position // PAGE_BYTES for write in writes for sector in _sectors(write)}
 
     def lose_pages(self) -> None:
         """Simulate a failed flush: drop the pending operations but keep them in `content`."""
+        lost = {page for page in self._dirty_pages() if page * PAGE_BYTES < len(self.content)}
+        self.stale_pages |= lost
+        self.unwritten_pages |= {page for page in lost if page * PAGE_BYTES >= len(self.durable)}
         self.pending.clear()
         self.failed = True
 
@@ -163,6 +195,8 @@ def after_kill(node: Node, copies: dict[int, Node]) -> Node:
         file.durable = bytearray(node.durable)
         file.pending = list(node.pending)
         file.bad_pages = set(node.bad_pages)
+        file.stale_pages = set(node.stale_pages)
+        file.unwritten_pages = set(node.unwritten_pages)
         copies[id(node)] = file
         return file
     assert isinstance(node, SimulatedDirectoryNode)
@@ -184,6 +218,7 @@ def after_power_cut(node: Node, path: str, rng: random.Random, mode: CrashMode) 
     if isinstance(node, SimulatedFileNode):
         file = SimulatedFileNode(path)
         file.durable = _surviving_bytes(node, rng, mode)
+        node.blank_unwritten(file.durable)
         file.content = bytearray(file.durable)
         file.bad_pages = set(node.bad_pages)
         return file
@@ -205,6 +240,10 @@ def after_power_cut(node: Node, path: str, rng: random.Random, mode: CrashMode) 
         directory.durable[name] = after_power_cut(entries[name], below, rng, mode)
     directory.entries = dict(directory.durable)
     return directory
+
+
+def _page_slice(page: int) -> slice:
+    return slice(page * PAGE_BYTES, (page + 1) * PAGE_BYTES)
 
 
 def _surviving_count(pending: int, rng: random.Random, mode: CrashMode) -> int:

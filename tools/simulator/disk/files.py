@@ -6,7 +6,8 @@ decides what survives. The same calls and the same seed always produce the same 
 
 A failed flush discards the dirty pages, although reads still return them. The pages stay visible
 after a process kill but are gone after a power cut. See "Can applications recover from fsync
-failures?" (Rebello et al., ATC 2020).
+failures?" (Rebello et al., ATC 2020). As on ext4, those that extended the file are lost even if they
+are written and flushed again, unless they were dropped from the cache first.
 """
 
 import contextlib
@@ -32,7 +33,6 @@ from ringlog.tools.simulator.disk.crash_images import (
     CrashMode,
     SimulatedDirectoryNode,
     SimulatedFileNode,
-    Truncate,
     Write,
     after_kill,
     after_power_cut,
@@ -285,6 +285,11 @@ class SimulatedFile(MemoryFile):
         self._disk.check_alive()
         return None if self._disk.cold else self.pread(size_bytes, position)
 
+    def drop_cached(self, position: int) -> None:
+        """Drop the pages that a failed flush has left in the cache."""
+        self._disk.check_alive()
+        self._file.drop_cached(position // PAGE_BYTES)
+
     def pwrite(self, buffers: Sequence[Buffer], position: int) -> None:
         """Write to the page cache. An injected fault may cause a short write."""
         data = b"".join(buffers)
@@ -315,7 +320,7 @@ class SimulatedFile(MemoryFile):
         with self._disk.all_or_nothing(Call.TRUNCATE, self.name):
             self._check_not_failed()
             super().truncate(size_bytes)
-            self._file.pending.append(Truncate(size_bytes))
+            self._file.note_truncated(size_bytes)
 
     def size_bytes(self) -> int:
         """Return the file's size, including unflushed writes."""
