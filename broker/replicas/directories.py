@@ -38,20 +38,21 @@ from ringlog.storage.log.config import LogConfig
 from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.log.recovery import create_partition, open_partition_log
 from ringlog.storage.log.segment_recovery import RecoveryReport
-from ringlog.storage.state.durable_marks import DurableMarks
+from ringlog.storage.state.durable_marks import DurableMarks, MarkKey
 from ringlog.storage.state.last_run import LastRun, begin_run, end_run
 from ringlog.storage.state.offset_ceiling import OffsetCeiling
 from ringlog.storage.state.partition_identity import (
+    DELETED_SUFFIX,
     PARTITION_IDENTITY_NAME,
     PartitionIdentity,
     load_partition_identity,
+    name_ending,
 )
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.state.raft_state import RaftState
 from ringlog.storage.state.voters import decode_voters
 from ringlog.storage.types import LOG_BEGIN, Position, TopicPartition
 
-DELETED_SUFFIX = ".deleted"
 LEFT_SUFFIX = ".left"
 
 SYNC_ALL_PARTITIONS = 128
@@ -223,7 +224,7 @@ class PartitionDirectories:
         )
         with self.replay.paused(identity.mark_key):
             # Keep the journaled batches if possible. Otherwise the discard voids them.
-            with suppress(ReadFailed):
+            with suppress(DamagedLog, ReadFailed):
                 self.replay.apply(identity.mark_key)
             if not isinstance(cause, LogDiscarded):
                 uncut = cause.first_offset if isinstance(cause, UntruncatableLog) else None
@@ -248,10 +249,12 @@ class PartitionDirectories:
         directory = root.subdirectory(name)
         if not root.exists(name) or not _is_same_partition(directory, identity):
             return True
-        self.replay.apply(identity.mark_key)
-        if _generation_of(directory, marks, identity, config) > generation:
-            return False
-        quarantine_partition(directory, marks, identity)
+        with self.replay.paused(identity.mark_key):
+            with suppress(DamagedLog):  # a segment is missing, so there is no log worth keeping
+                self.replay.apply(identity.mark_key)
+                if _generation_of(directory, marks, identity, config) > generation:
+                    return False
+            quarantine_partition(directory, marks, identity)
         root.rename(name, _suffixed_name_of(identity, LEFT_SUFFIX))
         root.sync()
         return True
@@ -368,5 +371,5 @@ def _suffixed_name_of(identity: PartitionIdentity, suffix: str) -> str:
 
 
 def _suffixed_name(key: TopicPartition, topic_uuid: UUID, suffix: str) -> str:
-    end = f"-{key.partition}.{topic_uuid.hex}{suffix}"
+    end = name_ending(MarkKey(topic_uuid, key.partition), suffix)
     return key.topic[: MAX_NAME_BYTES - len(end)] + end

@@ -31,7 +31,7 @@ from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.broker.runtime.metrics import Durations
 from ringlog.replication.driver import Driver
 from ringlog.storage.errors import DiskFull, FileMissing, StorageError
-from ringlog.storage.journal.file import JournalFile, max_frame_bytes, remove_journal
+from ringlog.storage.journal.file import JournalFile, max_frame_bytes
 from ringlog.storage.journal.format import JOURNAL_NAME, MAX_ROW_BYTES, Entry
 from ringlog.storage.journal.replay import JournalReplay
 
@@ -43,6 +43,9 @@ JOURNAL_BYTES_PER_APPEND: Final = 256 << 10
 
 CONFIRM_MS: Final = 10
 """The idle time after which an empty frame shows that the last one is not torn."""
+
+MARK_INTERVAL_MS: Final = 100
+"""How often the newest frame's number is flushed to the durable marks. No append waits for it."""
 
 CHECKPOINT_INTERVAL_MS: Final = 10_000
 CHECKPOINT_JOBS: Final = 8
@@ -141,6 +144,12 @@ class SharedJournal:
         self._is_scheduled = False
         self._confirm_at_ms: int | None = None
         self._confirm_timer: Timer | None = None
+        self._written_end = 1
+        """The number after that of the newest durable frame with entries."""
+        self._marking: int | None = None
+        """The value of `_written_end` that a worker is saving."""
+        self._mark_timer: Timer | None = None
+        self._mark_after_ms = 0
         self._checkpoint_timer: Timer | None = None
         self._is_checkpoint_due = False
         self._has_warned = False
@@ -160,6 +169,8 @@ class SharedJournal:
 
     def start(self) -> None:
         """Remove the last run's journal. Call this once the partitions have been opened."""
+        if self._replay.copy_note:
+            _log.warning("the journal %s", self._replay.copy_note)
         if self._replay.damaged_parts:
             _log.warning(
                 "damaged parts of the journal: %d; any partition that has lost records is "
@@ -221,7 +232,8 @@ class SharedJournal:
         if self._in_flight is not None:
             return
         if file is None or self._state not in _ACCEPTING:
-            if self._state is State.RETIRED:
+            # A mark that was written after the removal would report the journal as lost.
+            if self._state is State.RETIRED and self._marking is None:
                 self._move_to(State.REMOVING)
                 self._checkpoint(self._current, self._remove)
             return
@@ -278,7 +290,8 @@ class SharedJournal:
             driver.on_journaled(error)
         self._in_flight = None
         self.frames += 1
-        if drivers:
+        if drivers and error is None and self._file is not None:
+            self._written_end = self._file.next_number
             self._note_entries(self._runtime.monotonic_ms())
         if self._waiting or self._is_checkpoint_due or self._state not in _ACCEPTING:
             self._schedule()
@@ -287,6 +300,8 @@ class SharedJournal:
         self._confirm_at_ms = now_ms + CONFIRM_MS
         if self._confirm_timer is None:
             self._confirm_timer = self._runtime.call_at(self._confirm_at_ms, self._confirm)
+        if self._mark_timer is None and self._marking is None:
+            self._set_mark_timer()
         if self._current.used_since_ms is None:
             self._current.used_since_ms = now_ms
             self._set_checkpoint_timer()
@@ -305,6 +320,31 @@ class SharedJournal:
         waiting, self._waiting = self._waiting, {}
         for driver in waiting:
             driver.pump()
+
+    # -- the mark, which tells the true end of the journal from an outdated one
+
+    def _set_mark_timer(self) -> None:
+        due_ms = max(self._runtime.monotonic_ms() + CONFIRM_MS, self._mark_after_ms)
+        self._mark_timer = self._runtime.call_at(due_ms, self._mark)
+
+    def _mark(self) -> None:
+        self._mark_timer = None
+        if self._file is not None and self._state in _IN_USE:
+            assert self._marking is None, "marks could be written out of order"
+            assert self._written_end <= self._file.next_number, "the frame is of another file"
+            self._marking = self._written_end
+            self._mark_after_ms = self._runtime.monotonic_ms() + MARK_INTERVAL_MS
+            self._runtime.run(partial(self._file.mark_written, self._marking), self._marked)
+
+    def _marked(self, _result: None, error: Exception | None) -> None:
+        is_behind = self._marking != self._written_end
+        self._marking = None
+        if error is not None:
+            self._on_error(error)
+        elif self._state is State.RETIRED:
+            self._advance()
+        elif is_behind:
+            self._set_mark_timer()
 
     # -- checkpoints
 
@@ -403,6 +443,7 @@ class SharedJournal:
 
     def _created(self, file: JournalFile | None, error: Exception | None) -> None:
         self._file = file
+        self._written_end = 1
         self._current = _Half()
         self._other = _Half()
         self._confirm_at_ms = None
@@ -427,16 +468,10 @@ class SharedJournal:
         self._advance()
 
     def _remove(self) -> None:
-        def remove() -> dict[str, StorageError]:
-            kept = self._replay.apply_all()
-            if not kept:
-                remove_journal(self._replay.root, self._replay.marks)
-            return kept
-
         assert self._in_flight is None, "a frame is being written to the file"
         assert not self._current.drivers, "an entry was added after the last checkpoint"
         self.close_file()
-        self._runtime.run(remove, self._removed)
+        self._runtime.run(self._replay.clear_file, self._removed)
 
     def _removed(self, kept: dict[str, StorageError] | None, error: Exception | None) -> None:
         if error is not None and not isinstance(error, DiskFull):

@@ -2,27 +2,38 @@
 
 A repair replays the journal as a broker would, and removes it. Damaged entries thereby become
 damage in their partitions, which `offline_repair` handles next. A damaged journal is saved first.
+
+The entries of a missing or incomplete segment are given up, as the segment itself is. A partition
+without its directory or identity cannot be repaired, so its entries are dropped only on request.
 """
 
-import contextlib
 import itertools
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
-from ringlog.storage.errors import DamagedState, FileMissing, ReadFailed
+from ringlog.storage.errors import DamagedLog, DiskFull, ReadFailed, StorageError
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.integrity.findings import COPY_INFIX, PartitionReport, Severity
-from ringlog.storage.journal.file import remove_journal
+from ringlog.storage.journal.file import encode_journal, remove_journal
 from ringlog.storage.journal.format import JOURNAL_NAME
-from ringlog.storage.journal.replay import JournalReplay, end_mark, needed_entries
+from ringlog.storage.journal.replay import (
+    JournalReplay,
+    frame_contents,
+    give_up,
+    is_deleted,
+    needed_entries,
+    why_unplaced,
+)
 from ringlog.storage.journal.scan import FoundEntry, JournalScan, read_journal
+from ringlog.storage.journal.votes import restrict_vote
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.segments.segment import write_whole
-from ringlog.storage.state.durable_marks import DurableMarks
-from ringlog.storage.state.partition_identity import load_partition_identity
-from ringlog.storage.state.raft_state import load_raft_state, save_raft_state, state_after_discard
+from ringlog.storage.state.durable_marks import DurableMarks, MarkKey
+
+_SEGMENT_ERRORS = (DamagedLog, ReadFailed)
 
 
 def report_journal(
+    root: Directory,
     scan: JournalScan,
     marks: DurableMarks,
     root_report: PartitionReport,
@@ -35,6 +46,10 @@ def report_journal(
     else:
         text = "is left from an unclean shutdown; the next start or a repair replays it"
         root_report.add(Severity.HARMLESS, JOURNAL_NAME, text)
+    if scan.copy_note:
+        root_report.add(Severity.HARMLESS, JOURNAL_NAME, scan.copy_note)
+    if scan.damaged_headers == 1 and not scan.unknown_loss:
+        root_report.add(Severity.HARMLESS, JOURNAL_NAME, "one of its two headers is damaged")
     if scan.recovered_tables:
         text = f"{scan.recovered_tables} frame headers are damaged, but have intact copies"
         root_report.add(Severity.HARMLESS, JOURNAL_NAME, text)
@@ -42,6 +57,10 @@ def report_journal(
     for report in partitions:
         for found in needed.get(report.identity.mark_key, ()) if report.identity else ():
             _count(found, report)
+    for entries, error in _outcomes(root, scan, marks):
+        if error is not None:
+            text = f"holds {_offsets(entries)}, which cannot be replayed: {error}"
+            root_report.add(Severity.DAMAGE, JOURNAL_NAME, text)
     for found in _damaged(scan, marks):
         root_report.add(
             Severity.DAMAGE,
@@ -69,15 +88,47 @@ def _damaged(scan: JournalScan, marks: DurableMarks) -> list[FoundEntry]:
     return [found for entries in kept for found in entries if found.batches is None]
 
 
-def plan_journal_repair(scan: JournalScan, marks: DurableMarks) -> list[str]:
+def _outcomes(
+    root: Directory, scan: JournalScan, marks: DurableMarks
+) -> list[tuple[list[FoundEntry], StorageError | None]]:
+    """Return each existing partition's entries, and what prevents their replay."""
+    outcomes = []
+    for key, entries in needed_entries(scan.entries, marks).items():
+        mark = marks.get(key) if marks.sequence(key) else None
+        if mark is not None and not is_deleted(root, entries[-1].entry):
+            outcomes.append((entries, why_unplaced(root, mark, entries)))
+    return outcomes
+
+
+def _offsets(entries: list[FoundEntry]) -> str:
+    first = entries[0].entry
+    last = entries[-1].entry
+    return f"offsets {first.first_offset} to {last.end_offset} (exclusive) of {last.directory}"
+
+
+def plan_journal_repair(
+    root: Directory, scan: JournalScan, marks: DurableMarks, *, drop: bool
+) -> list[str]:
     """Describe what `repair_journal` would do, one line for each action."""
-    lines = [
-        f"writes offsets {entries[0].entry.first_offset} to {entries[-1].entry.end_offset} "
-        f"(exclusive) of {entries[0].entry.directory} to their segment; a repair that truncates "
-        "that partition drops them too"
-        for key, entries in needed_entries(scan.entries, marks).items()
-        if marks.sequence(key)
-    ]
+    lines = []
+    last_line = "removes the journal"
+    for entries, error in _outcomes(root, scan, marks):
+        if error is None:
+            lines.append(
+                f"writes {_offsets(entries)} to their segment; a repair that truncates that "
+                "partition drops them too"
+            )
+        elif drop or isinstance(error, _SEGMENT_ERRORS):
+            lines.append(
+                f"LOSES records within {_offsets(entries)}, unless the files are put back "
+                f"first: {error}"
+            )
+        else:
+            lines.append(
+                f"keeps {_offsets(entries)} until the files are put back, or --drop-journaled "
+                f"gives them up: {error}"
+            )
+            last_line = "removes all other records from the journal"
     lines += [
         f"LOSES offsets {found.entry.first_offset} to {found.entry.end_offset} (exclusive) of "
         f"{found.entry.directory}, unless its segment or another replica has them"
@@ -88,51 +139,66 @@ def plan_journal_repair(scan: JournalScan, marks: DurableMarks) -> list[str]:
             "LOSES an unknown number of the newest records of partitions with one replica; new "
             "records may reuse their offsets"
         )
+    if scan.ends_at_gap:
+        lines.append("LOSES the records after the gap among its newest frames")
+    if scan.unknown_loss or scan.ends_at_gap:
         lines.append("bars all other replicas here from elections until they have caught up")
-    return [*lines, "removes the journal"]
+    return [*lines, last_line]
 
 
 def repair_journal(
-    root: Directory, marks: DurableMarks, scan: JournalScan, replicated: Iterable[str]
+    root: Directory,
+    marks: DurableMarks,
+    scan: JournalScan,
+    replicated: Iterable[str],
+    *,
+    keys: Mapping[str, MarkKey] | None = None,
+    drop: bool = False,
 ) -> list[str]:
-    """Replay and remove the journal, and return lines about anything that was not in the plan.
+    """Replay and clear the journal, and return lines about anything that was not in the plan.
 
-    `replicated` names the partition directories that have replicas on other brokers. The repair
-    can be interrupted and repeated.
+    The repair can be interrupted and repeated.
+
+    Args:
+        root: The data directory.
+        marks: Its durable marks.
+        scan: The contents of its journal.
+        replicated: The partition directories that have replicas on other brokers.
+        keys: The registry's key for each directory, for those whose files are missing.
+        drop: Whether to give up all entries that cannot be written.
 
     Raises:
-        StorageError: Entries cannot be written until the operator has fixed something else.
+        DiskFull, LogDirFailed: A write or flush failed.
     """
     lines = []
-    is_damaged = bool(scan.unknown_loss or _damaged(scan, marks))
-    if scan.unknown_loss:
-        for name in replicated:
-            _restrict_vote(root.subdirectory(name))
-    errors = JournalReplay(root, marks, scan).apply_all()
-    for name, error in errors.items():
-        if root.exists(name) and not isinstance(error, ReadFailed):
+    is_incomplete = bool(scan.unknown_loss) or scan.ends_at_gap
+    if (is_incomplete or _damaged(scan, marks)) and root.exists(JOURNAL_NAME):
+        lines.append(f"keeps a copy of the journal in {_save(root, bytes(read_journal(root)))}")
+    for name in replicated if is_incomplete else ():
+        if not restrict_vote(root.subdirectory(name)) and keys and name in keys:
+            # If its files come back, a log without a mark is fetched again before it may vote.
+            marks.forget(keys[name])
+    replay = JournalReplay(root, marks, scan)
+    errors = replay.apply_all()
+    for entries, _ in _outcomes(root, scan, marks):
+        error = errors.get(entries[-1].entry.directory)
+        if isinstance(error, DiskFull):
             raise error
-    if (is_damaged or errors) and root.exists(JOURNAL_NAME):
-        names = (f"{JOURNAL_NAME}{COPY_INFIX}{number}" for number in itertools.count(1))
-        copy_name = next(name for name in names if not root.exists(name))
-        write_whole(root, copy_name, bytes(read_journal(root)), sync=True)
-        root.sync()
-        lines.append(f"keeps a copy of the journal in {copy_name}")
-    for key, entries in needed_entries(scan.entries, marks).items():
-        last = entries[-1].entry
-        if last.directory in errors and marks.sequence(key):
-            # With this mark, the partition cannot pass for whole if its files come back.
-            marks.put(key, end_mark(last, None), after_sequence=last.mark_sequence)
-            lines.append(
-                f"LOSES the journal's records of {last.directory}: {errors[last.directory]}"
-            )
-    remove_journal(root, marks)
+        if error is not None and (drop or isinstance(error, _SEGMENT_ERRORS)):
+            copy = _save(root, encode_journal(*frame_contents(entries), journal_id=1, number=2))
+            give_up(root, marks, entries)
+            lines.append(f"gives up {_offsets(entries)}, and keeps a copy in {copy}: {error}")
+    if drop:
+        remove_journal(root, marks)
+    else:
+        replay.clear_file()
     return lines
 
 
-def _restrict_vote(directory: Directory) -> None:
-    """Keep a replica that may lack acknowledged records from electing a leader without them."""
-    with contextlib.suppress(DamagedState, FileMissing):  # such a replica stays offline anyway
-        seed = load_partition_identity(directory).checksum_seed
-        state = load_raft_state(directory, seed=seed)
-        save_raft_state(directory, state_after_discard(state), seed=seed)
+def _save(root: Directory, data: bytes) -> str:
+    """Durably save a journal under a new name, and return that."""
+    names = (f"{JOURNAL_NAME}{COPY_INFIX}{number}" for number in itertools.count(1))
+    name = next(name for name in names if not root.exists(name))
+    write_whole(root, name, data, sync=True)
+    root.sync()
+    return name

@@ -8,17 +8,20 @@ two halves. One takes frames while the other's batches are written to their segm
 Consecutive frames lie far apart, so that a damaged range of the disk does not take both a frame
 and the copy of its table.
 
-The journal has a durable mark of its own, which holds its id and the number of the oldest frame
-that recovery needs. The mark reveals a lost journal, and keeps older releases out.
+The journal has a durable mark of its own, which holds its id and the range of frames that recovery
+must find. The mark reveals a lost or outdated journal, and keeps releases without a journal out.
 """
 
 import contextlib
+import threading
 from typing import Final, NamedTuple
 
 from ringlog.storage.errors import DamagedState, DiskFull
 from ringlog.storage.fs.interface import Directory, SyncedFile
+from ringlog.storage.fs.state_file import TEMPORARY_SUFFIX
 from ringlog.storage.journal.format import (
     EMPTY_TABLE,
+    FILLER,
     FRAME_HEAD_BYTES,
     JOURNAL_NAME,
     PAGE_BYTES,
@@ -26,11 +29,15 @@ from ringlog.storage.journal.format import (
     Header,
     encode_frame,
     encode_header,
+    is_blank,
+    region_begins,
 )
+from ringlog.storage.segments.segment import write_whole
 from ringlog.storage.state.durable_marks import FIRST_MARK, JOURNAL_KEY, DurableMarks, Mark
 from ringlog.storage.types import Offset, Position
 
-_ZEROS_BYTES: Final = 256 << 10
+_TEMPORARY_NAME: Final = JOURNAL_NAME + TEMPORARY_SUFFIX
+_ERASE_BYTES: Final = 256 << 10
 _MAX_FRAME_BYTES: Final = 256 << 10
 
 
@@ -41,21 +48,86 @@ class JournalMark(NamedTuple):
     journal_id: int
     first_needed: int
     """The number of the oldest frame whose batches may be missing from their segments."""
+    written_end: int
+    """All frames before this one were durable. 0 if release 0.4.0 wrote the journal."""
 
 
 def load_journal_mark(marks: DurableMarks) -> JournalMark | None:
     """Return the journal's mark, or None if there has never been one or it is lost."""
     with contextlib.suppress(DamagedState):
         if (mark := marks.get(JOURNAL_KEY)) is not None:
-            return JournalMark(not mark.clean, mark.segment_base, mark.position.offset)
+            return JournalMark(
+                is_in_use=not mark.clean,
+                journal_id=mark.segment_base,
+                first_needed=mark.position.offset,
+                written_end=mark.position_bytes,
+            )
     return None
+
+
+def _mark_in_use(journal_id: int, *, first_needed: int, written_end: int) -> Mark:
+    return Mark(Position(Offset(first_needed), 0), Offset(journal_id), written_end, clean=False)
 
 
 def remove_journal(root: Directory, marks: DurableMarks) -> None:
     """Durably remove a journal that holds nothing that is needed. This can be repeated."""
     marks.lower(JOURNAL_KEY, FIRST_MARK)
+    if root.exists(_TEMPORARY_NAME):
+        root.unlink(_TEMPORARY_NAME)
     root.unlink(JOURNAL_NAME)
     root.sync()
+
+
+def replace_journal(
+    root: Directory, marks: DurableMarks, entries: list[Entry], batches: list[bytes]
+) -> None:
+    """Atomically replace a retired journal, if it has a mark, with one of only these entries.
+
+    Raises:
+        DiskFull, LogDirFailed: A write or flush failed. One of the two journals is in place.
+    """
+    mark = load_journal_mark(marks)
+    if mark is None:
+        return  # only the mark could say which journal this is
+    # The new file is also valid under the old mark, because its header releases all older frames.
+    number = max(mark.first_needed, mark.written_end)
+    number += number % 2
+    data = encode_journal(entries, batches, journal_id=mark.journal_id, number=number)
+    marks.flush()  # these marks vouch for the batches that are left out
+    try:
+        write_whole(root, _TEMPORARY_NAME, data, sync=True)
+    except DiskFull:
+        root.unlink(_TEMPORARY_NAME)
+        raise
+    root.rename(_TEMPORARY_NAME, JOURNAL_NAME)
+    root.sync()
+    new_mark = _mark_in_use(mark.journal_id, first_needed=number, written_end=number + 1)
+    marks.lower(JOURNAL_KEY, new_mark)
+
+
+def encode_journal(
+    entries: list[Entry], batches: list[bytes], *, journal_id: int, number: int
+) -> bytes:
+    """Return a whole journal with all entries in the even frame `number`, and an empty frame."""
+    even, table = encode_frame(
+        entries,
+        batches,
+        journal_id=journal_id,
+        number=number,
+        position=PAGE_BYTES,
+        previous=EMPTY_TABLE,
+    )
+    half_bytes = 2 * len(even)
+    odd, _ = encode_frame(
+        [],
+        [],
+        journal_id=journal_id,
+        number=number + 1,
+        position=PAGE_BYTES + half_bytes,
+        previous=table,
+    )
+    header = encode_header(Header(journal_id, 2 * (PAGE_BYTES + half_bytes), first_needed=number))
+    return header + even.ljust(half_bytes, FILLER) + odd.ljust(half_bytes, FILLER) + header
 
 
 def max_frame_bytes(journal_bytes: int) -> int:
@@ -67,7 +139,7 @@ def max_frame_bytes(journal_bytes: int) -> int:
 class _Region:
     """A quarter of the file."""
 
-    __slots__ = ("begin", "end", "next", "used_end")
+    __slots__ = ("begin", "end", "has_blank_page", "next", "used_end")
 
     def __init__(self, begin: int, size_bytes: int) -> None:
         self.begin = begin
@@ -75,6 +147,8 @@ class _Region:
         self.next = begin
         self.used_end = begin
         """The end of everything written since the region was last erased, as of the last switch."""
+        self.has_blank_page = False
+        """Whether zeros in a record would pass for a lost frame, once the region is reused."""
 
 
 class JournalFile:
@@ -90,15 +164,19 @@ class JournalFile:
             LogDirFailed: A write or flush failed.
         """
         region_bytes = size_bytes // (4 * PAGE_BYTES) * PAGE_BYTES
-        regions = [_Region(PAGE_BYTES + i * region_bytes, region_bytes) for i in range(4)]
+        self._file_bytes = 4 * region_bytes + 2 * PAGE_BYTES
+        regions = [_Region(begin, region_bytes) for begin in region_begins(self._file_bytes)]
         self._marks = marks
         self._id = journal_id
         self._current = (regions[0], regions[2])
         self._other = (regions[1], regions[3])
         self._max_frame_bytes = max_frame_bytes(size_bytes)
-        self._number = 1
+        self.next_number = 1
         self._first_in_current = 1
+        # Two workers may write the mark at once. The lock also guards the mark's two fields.
+        self._mark_lock = threading.Lock()
         self._first_needed = 1
+        self._written_end = 1
         self._previous = EMPTY_TABLE
         self.file: SyncedFile = root.open_synced(JOURNAL_NAME)
         try:
@@ -109,15 +187,15 @@ class JournalFile:
             raise
         try:
             root.sync()
-            self._save_mark()
+            marks.lower(JOURNAL_KEY, self._mark())
         except BaseException:
             self.file.close()
             raise
 
     def _fill(self, last_page: int) -> None:
-        header = encode_header(Header(self._id, last_page + PAGE_BYTES))
+        header = encode_header(Header(self._id, self._file_bytes))
         self.file.write(header, 0)
-        self._write_zeros(PAGE_BYTES, last_page)
+        self._erase(PAGE_BYTES, last_page)
         self.file.write(header, last_page)
 
     def room_bytes(self) -> int:
@@ -132,20 +210,34 @@ class JournalFile:
 
     def add_frame(self, entries: list[Entry], batches: list[bytes]) -> tuple[bytes, int]:
         """Return the next frame and its position. The previous frame must be durable."""
-        region = self._current[self._number % 2]
+        region = self._current[self.next_number % 2]
         position = region.next
         frame, self._previous = encode_frame(
             entries,
             batches,
             journal_id=self._id,
-            number=self._number,
+            number=self.next_number,
             position=position,
             previous=self._previous,
         )
-        self._number += 1
+        self.next_number += 1
         region.next += len(frame)
         assert region.next <= region.end, "the frame would overwrite others"
+        if len(frame) > PAGE_BYTES:
+            pages = range(PAGE_BYTES, len(frame), PAGE_BYTES)
+            region.has_blank_page |= any(is_blank(frame, page) for page in pages)
         return frame, position
+
+    def mark_written(self, end: int) -> None:
+        """Record that the frames before number `end` are durable. Runs on a worker.
+
+        Raises:
+            DiskFull, LogDirFailed: A write or flush failed.
+        """
+        with self._mark_lock:
+            self._written_end = end
+            self._marks.put(JOURNAL_KEY, self._mark())
+        self._marks.flush()
 
     def switch(self) -> None:
         """Continue in the other half, which must have been released."""
@@ -154,7 +246,7 @@ class JournalFile:
             region.used_end = max(region.used_end, region.next)
             region.next = region.begin
         self._current, self._other = self._other, self._current
-        self._first_in_current = self._number
+        self._first_in_current = self.next_number
 
     def release_other_half(self, *, erase: bool) -> None:
         """Record that the other half's batches are flushed in their segments. Runs on a worker.
@@ -163,17 +255,24 @@ class JournalFile:
             DiskFull, LogDirFailed: A write or flush failed.
         """
         # The mark comes first. Otherwise recovery would take the missing frames for damage.
-        self._first_needed = self._first_in_current
-        self._save_mark()
-        if erase:
-            for region in self._other:
-                self._write_zeros(region.begin, region.used_end)
+        with self._mark_lock:
+            self._first_needed = self._first_in_current
+            self._marks.lower(JOURNAL_KEY, self._mark())
+        # A program that is copying the data directory may have read the old mark already. It reads
+        # the last page after the frames, so that page explains any that it finds overwritten.
+        header = Header(self._id, self._file_bytes, self._first_needed)
+        self.file.write(encode_header(header), self._file_bytes - PAGE_BYTES)
+        for region in self._other:
+            if erase or region.has_blank_page:
+                self._erase(region.begin, region.used_end)
                 region.used_end = region.begin
+                region.has_blank_page = False
 
-    def _save_mark(self) -> None:
-        first_needed = Position(Offset(self._first_needed), 0)
-        self._marks.lower(JOURNAL_KEY, Mark(first_needed, Offset(self._id), 0, clean=False))
+    def _mark(self) -> Mark:
+        return _mark_in_use(
+            self._id, first_needed=self._first_needed, written_end=self._written_end
+        )
 
-    def _write_zeros(self, begin: int, end: int) -> None:
-        for position in range(begin, end, _ZEROS_BYTES):
-            self.file.write(bytes(min(_ZEROS_BYTES, end - position)), position)
+    def _erase(self, begin: int, end: int) -> None:
+        for position in range(begin, end, _ERASE_BYTES):
+            self.file.write(FILLER * min(_ERASE_BYTES, end - position), position)

@@ -3,7 +3,7 @@
 The first and the last page hold a header, and the pages between them hold frames. Fields are
 big-endian (sizes in bytes)::
 
-    header  crc 4 | "RLJN" | format 1 | journal id 8 | file size 8
+    header  crc 4 | "RLJN" | format 1 | journal id 8 | file size 8 | [crc 4 | first needed 8]
     frame   journal id 8 | crc 4 | number 8 | position of the previous frame's data 4 |
             table size 4 | previous table size 4 | table | previous table | data
 
@@ -13,6 +13,9 @@ A frame's CRC is seeded with its position, and covers everything from the number
 - A frame begins on a page boundary, so a torn write cannot touch an acknowledged frame.
 - The journal id is random and never leaves the broker, so a record cannot pose as a frame.
 - Each frame repeats the table of the one before, which says what a damaged frame held.
+- Free pages hold `FILLER`, so that zeros in the place of a frame are damage.
+- The last page may add the number of the oldest frame that is needed. Release 0.4.0 ignores that
+  and the filler, and wrote neither.
 """
 
 import struct
@@ -36,9 +39,13 @@ MIN_JOURNAL_BYTES: Final = 16 * PAGE_BYTES
 MAX_ROW_BYTES: Final = 360
 """The most that one entry adds to a table."""
 
+FILLER: Final = b"\xa5"
+
+_BLANK_SECTOR: Final = bytes(512)
 _MAGIC: Final = b"RLJN"
 _CRC: Final = struct.Struct(">I")
 _HEADER: Final = struct.Struct(">4sBQQ")
+_FIRST_NEEDED: Final = struct.Struct(">I8s")
 _FRAME_PREFIX: Final = struct.Struct(">QI")
 _FRAME_FIELDS: Final = struct.Struct(">QIII")
 FRAME_HEAD_BYTES: Final = _FRAME_PREFIX.size + _FRAME_FIELDS.size
@@ -85,6 +92,8 @@ class Header(NamedTuple):
 
     journal_id: int
     size_bytes: int
+    first_needed: int = 0
+    """All earlier frames have been released, or 0 if the page does not say."""
 
 
 class Frame(NamedTuple):
@@ -93,6 +102,11 @@ class Frame(NamedTuple):
     number: int
     table: Table
     previous: Table
+
+    def end_position(self) -> int:
+        """Return the position of the first page after this frame."""
+        end = self.table.data_position + sum(entry.size_bytes for entry in self.table.entries())
+        return end + -end % PAGE_BYTES
 
 
 _encode_table = msgspec.msgpack.Encoder().encode
@@ -103,13 +117,17 @@ EMPTY_TABLE: Final = Table(_encode_table([]), 0)
 def encode_header(header: Header) -> bytes:
     """Return a header page."""
     fields = _HEADER.pack(_MAGIC, JOURNAL_FORMAT, header.journal_id, header.size_bytes)
-    return (_CRC.pack(crc32c(fields)) + fields).ljust(PAGE_BYTES, b"\0")
+    page = _CRC.pack(crc32c(fields)) + fields
+    if header.first_needed:
+        number = header.first_needed.to_bytes(8)
+        page += _FIRST_NEEDED.pack(crc32c(number, crc32c(fields)), number)
+    return page.ljust(PAGE_BYTES, b"\0")
 
 
 def decode_header(page: memoryview, path: str) -> Header | None:
     """Decode a header page, or return None if it is damaged. Raises WrongDirectory."""
     fields = page[_CRC.size : _CRC.size + _HEADER.size]
-    if len(fields) < _HEADER.size or _CRC.unpack_from(page)[0] != crc32c(fields):
+    if len(page) < PAGE_BYTES or _CRC.unpack_from(page)[0] != crc32c(fields):
         return None
     magic, found_format, journal_id, size_bytes = _HEADER.unpack(fields)
     if (magic, found_format) != (_MAGIC, JOURNAL_FORMAT):
@@ -117,7 +135,20 @@ def decode_header(page: memoryview, path: str) -> Header | None:
             f"{path} has format {found_format}; this version supports format {JOURNAL_FORMAT}",
             hint="use the ringlog version that wrote this data directory, or a newer one",
         )
-    return Header(journal_id, size_bytes)
+    crc, number = _FIRST_NEEDED.unpack_from(page, _CRC.size + _HEADER.size)
+    first_needed = int.from_bytes(number) if crc == crc32c(number, crc32c(fields)) else 0
+    return Header(journal_id, size_bytes, first_needed)
+
+
+def is_blank(data: bytes | memoryview, position: int) -> bool:
+    """Return True if the page at `position` begins with a sector of zeros."""
+    return data[position : position + len(_BLANK_SECTOR)] == _BLANK_SECTOR
+
+
+def region_begins(file_bytes: int) -> list[int]:
+    """Return where the four regions begin: the two for even frames, then the two for odd ones."""
+    region_bytes = (file_bytes - 2 * PAGE_BYTES) // 4
+    return [PAGE_BYTES + index * region_bytes for index in range(4)]
 
 
 def encode_frame(

@@ -10,7 +10,8 @@ damaged partition, and ordinary recovery follows it.
   and was never truncated, because lowering a mark flushes it.
 - The mark also advances past damaged entries. They thus become damage in a segment, which is
   reported and repaired like any other.
-- Entries that cannot be written are kept, and their partition does not open without them.
+- Entries that cannot be written are kept, and their partition does not open without them. The
+  journal is then replaced with one that holds nothing else, which erases all other records.
 """
 
 import contextlib
@@ -20,6 +21,7 @@ from collections.abc import Iterable, Iterator
 
 from ringlog.storage.errors import (
     AccessRefused,
+    DamagedLog,
     DamagedState,
     DiskFull,
     FileMissing,
@@ -28,15 +30,30 @@ from ringlog.storage.errors import (
     WrongDirectory,
 )
 from ringlog.storage.fs.interface import Directory, File
+from ringlog.storage.journal.file import remove_journal, replace_journal
 from ringlog.storage.journal.format import JOURNAL_NAME, Entry
 from ringlog.storage.journal.scan import FoundEntry, JournalScan, scan_journal
+from ringlog.storage.journal.votes import restrict_all_votes
 from ringlog.storage.segments.checksum import crc_of
 from ringlog.storage.segments.segment import segment_base, segment_name
 from ringlog.storage.state.durable_marks import DurableMarks, Mark, MarkKey
-from ringlog.storage.state.partition_identity import load_partition_identity
-from ringlog.storage.types import Position
+from ringlog.storage.state.partition_identity import (
+    DELETED_SUFFIX,
+    load_partition_identity,
+    name_ending,
+)
+from ringlog.storage.state.start_state import load_start_state
+from ringlog.storage.types import Offset, Position
 
-_PARTITION_ERRORS = (AccessRefused, DamagedState, DiskFull, FileMissing, ReadFailed, WrongDirectory)
+_PARTITION_ERRORS = (
+    AccessRefused,
+    DamagedLog,
+    DamagedState,
+    DiskFull,
+    FileMissing,
+    ReadFailed,
+    WrongDirectory,
+)
 """Errors that keep one partition's entries in the journal, and do not stop the broker."""
 
 
@@ -73,8 +90,11 @@ class JournalReplay:
         self._locks = {key: threading.RLock() for key in self._entries}
         marks.begin_sequences_after(max((one.entry.mark_sequence for one in entries), default=0))
         self.damaged_parts = sum(one.batches is None for one in entries)
-        """The number of damaged tables and entries in the last run's journal."""
-        self.damaged_parts += 0 if scan is None else scan.recovered_tables
+        """The number of damaged headers, tables and entries in the last run's journal."""
+        self.damaged_parts += 0 if scan is None else scan.recovered_tables + scan.damaged_headers
+        self.copy_note = "" if scan is None else scan.copy_note
+        self._replaced_for: set[MarkKey] = set()
+        """The partitions that have entries in the file, if `clear_file` has replaced it."""
 
     @classmethod
     def load(cls, root: Directory, marks: DurableMarks) -> "JournalReplay":
@@ -92,6 +112,8 @@ class JournalReplay:
                 hint="put the file back if it was left out of a copy; otherwise run ringlog log "
                 "verify --repair --dry-run DATA_DIR",
             )
+        if scan is not None and scan.ends_at_gap:
+            restrict_all_votes(root)
         return cls(root, marks, scan)
 
     def add(self, entry: Entry, batches: bytes) -> None:
@@ -133,7 +155,7 @@ class JournalReplay:
         for key, entries in self._entries.items():
             with contextlib.suppress(*_PARTITION_ERRORS):
                 if (mark := self.marks.get(key)) is not None:
-                    written[key] = _extend(self.root, key, mark, entries, flush=False)
+                    written[key] = _extend(self.root, mark, entries, flush=False)
         if not written or not self.root.sync_all():
             return
         for key, mark in written.items():
@@ -152,47 +174,141 @@ class JournalReplay:
                 errors[entries[0].entry.directory] = error
         return errors
 
+    def clear_file(self) -> dict[str, StorageError]:
+        """Like `apply_all`, and then remove the retired journal, or all but its kept entries.
 
-def _replay(root: Directory, marks: DurableMarks, key: MarkKey, entries: list[FoundEntry]) -> None:
-    last = entries[-1].entry
-    mark = marks.get(key) if marks.sequence(key) else None
-    if mark is None:
-        _append_without_mark(root.subdirectory(last.directory), key, entries)
-        return
-    new_mark = _extend(root, key, mark, entries, flush=True)
-    marks.put(key, new_mark, after_sequence=last.mark_sequence)
+        Raises:
+            DiskFull, LogDirFailed: A write or flush failed.
+        """
+        errors = self.apply_all()
+        if not errors:
+            remove_journal(self.root, self.marks)
+            self._replaced_for = set()
+            return errors
+        kept = self._entries.copy()
+        is_full = any(isinstance(error, DiskFull) for error in errors.values())
+        if kept.keys() != self._replaced_for and not is_full:
+            found = [one for entries in kept.values() for one in entries]
+            replace_journal(self.root, self.marks, *frame_contents(found))
+            self._replaced_for = set(kept)
+        return errors
 
 
-def _extend(
-    root: Directory, key: MarkKey, mark: Mark, entries: list[FoundEntry], *, flush: bool
-) -> Mark:
-    """Write a partition's entries, and return the mark that holds once they are flushed."""
+def frame_contents(found: list[FoundEntry]) -> tuple[list[Entry], list[bytes]]:
+    """Return the entries and batches for a new frame. Damaged batches stay damaged."""
+    batches = [one.batches or bytes(one.entry.size_bytes) for one in found]
+    return [one.entry for one in found], batches
+
+
+def is_deleted(root: Directory, entry: Entry) -> bool:
+    """Return True if a deletion has renamed the entry's partition, which may still have a mark."""
+    ending = name_ending(entry.key, DELETED_SUFFIX)
+    return not root.exists(entry.directory) and any(name.endswith(ending) for name in root.names())
+
+
+def why_unplaced(root: Directory, mark: Mark, entries: list[FoundEntry]) -> StorageError | None:
+    """Return why a partition's entries have no place to go, if so. Changes nothing."""
+    try:
+        _places(root, mark, entries)
+    except _PARTITION_ERRORS as error:
+        return error
+    return None
+
+
+def _places(
+    root: Directory, mark: Mark, entries: list[FoundEntry]
+) -> dict[Offset, list[FoundEntry]]:
+    """Group a partition's entries by segment, without those that retention has deleted.
+
+    Raises:
+        DamagedLog: A segment is missing or incomplete. It may yet be put back.
+        StorageError: The partition's directory or identity is missing or wrong.
+    """
     last = entries[-1].entry
     directory = root.subdirectory(last.directory)
     identity = load_partition_identity(directory)
-    if identity.mark_key != key:
+    if identity.mark_key != last.key:
         raise WrongDirectory(
             f"{directory.path} is not the partition for which the journal has records",
             hint="move the original directory back",
         )
+    places = {}
+    for base, in_segment in itertools.groupby(entries, lambda one: one.entry.segment_base):
+        if directory.exists(segment_name(base)):
+            with contextlib.closing(directory.open(segment_name(base))) as file:
+                size_bytes = file.size_bytes()
+            if size_bytes >= mark.bytes_in(base):
+                places[base] = list(in_segment)
+                continue
+            fault = "the segment is too short"
+        elif _is_below_start(directory, base, identity.checksum_seed):
+            continue
+        else:
+            size_bytes = 0
+            fault = "the segment is missing"
+        raise DamagedLog(
+            fault,
+            path=f"{directory.path}/{segment_name(base)}",
+            position=size_bytes,
+            first_offset=base,
+            end_offset=last.end_offset,
+        )
+    return places
+
+
+def _is_below_start(directory: Directory, base: Offset, seed: int) -> bool:
+    """Return True if `start-state`, which is flushed first, shows that a segment was deleted."""
+    with contextlib.suppress(DamagedState):
+        start = load_start_state(directory, seed=seed)
+        return start is not None and base < start.base_offset
+    return False
+
+
+def give_up(root: Directory, marks: DurableMarks, entries: list[FoundEntry]) -> None:
+    """Void a partition's entries, after writing those that have a file for a repair to salvage."""
+    last = entries[-1].entry
+    directory = root.subdirectory(last.directory)
+    with contextlib.suppress(AccessRefused, DamagedState, FileMissing, ReadFailed, WrongDirectory):
+        if load_partition_identity(directory).mark_key == last.key:
+            with contextlib.closing(directory.open(segment_name(last.segment_base))) as file:
+                _write(
+                    file, [one for one in entries if one.entry.segment_base == last.segment_base]
+                )
+                file.sync()
+    # With this mark, the partition cannot pass for whole if its files come back.
+    marks.put(last.key, end_mark(last, None), after_sequence=last.mark_sequence)
+
+
+def _replay(root: Directory, marks: DurableMarks, key: MarkKey, entries: list[FoundEntry]) -> None:
+    last = entries[-1].entry
+    if is_deleted(root, last):
+        return
+    mark = marks.get(key) if marks.sequence(key) else None
+    if mark is None:
+        _append_without_mark(root.subdirectory(last.directory), key, entries)
+        return
+    new_mark = _extend(root, mark, entries, flush=True)
+    marks.put(key, new_mark, after_sequence=last.mark_sequence)
+
+
+def _extend(root: Directory, mark: Mark, entries: list[FoundEntry], *, flush: bool) -> Mark:
+    """Write a partition's entries, and return the mark that holds once they are flushed."""
+    last = entries[-1].entry
+    directory = root.subdirectory(last.directory)
+    places = _places(root, mark, entries)
     end_bytes = last.position + last.size_bytes
     # The new mark's CRC continues the old one's, so that it still vouches for the older bytes.
     crc = mark.segment_crc if mark.segment_base == last.segment_base else None
-    if any(one.batches is None for one in entries):
+    if last.segment_base not in places or any(one.batches is None for one in entries):
         crc = None
-    for base, in_segment in itertools.groupby(entries, lambda one: one.entry.segment_base):
-        try:
-            file = directory.open(segment_name(base))
-        except FileMissing:
-            crc = None
-            continue  # retention has deleted the segment, or else recovery reports it as missing
-        with contextlib.closing(file):
+    for base, in_segment in places.items():
+        with contextlib.closing(directory.open(segment_name(base))) as file:
             if file.size_bytes() > mark.bytes_in(base):
                 # An earlier write of these entries may have failed. See `File.drop_cached`.
                 if flush:
                     file.sync()
                 file.drop_cached(mark.bytes_in(base))
-            _write(file, list(in_segment))
+            _write(file, in_segment)
             if flush:
                 file.sync()
             if crc is not None:

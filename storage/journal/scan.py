@@ -1,7 +1,14 @@
 """Reading the journal that a crash left behind, and telling damage from a torn write.
 
-One frame is written at a time, so only the newest can be torn. Anything wrong in an earlier frame
-is damage. An idle broker writes an empty frame after its last one for that reason.
+One frame is written at a time, so only the newest can be torn. An idle broker writes an empty frame
+after its last one for that reason. The newest readable frame is the true end, unless:
+
+- the journal's mark names a later one, or
+- the places of the next two frames are blank. Free pages never are, and a torn write touches one.
+
+Anything wrong in an earlier frame is damage, with one exception. A file copy of a running broker
+reads each page at another time, so it has gaps among the frames that were written meanwhile. Those
+are newer than the mark, and their places are not blank. The journal ends at such a gap.
 """
 
 from collections.abc import Iterator
@@ -23,6 +30,8 @@ from ringlog.storage.journal.format import (
     Table,
     decode_frame,
     decode_header,
+    is_blank,
+    region_begins,
 )
 from ringlog.storage.segments.segment import write_whole
 from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME, DurableMarks
@@ -50,6 +59,26 @@ class JournalScan(msgspec.Struct):
     """The number of damaged frames whose tables were read from the next frame."""
     unknown_loss: str = ""
     """Describes damage that hides which partitions have lost records."""
+    damaged_headers: int = 0
+    ends_at_gap: bool = False
+    """Whether frames after a gap were left out. Their records may have been acknowledged."""
+    is_newer_than_mark: bool = False
+    """Whether a checkpoint has released frames that the mark still asks for."""
+
+    @property
+    def copy_note(self) -> str:
+        """Describes the signs of a copy of a running broker, or is empty."""
+        if self.ends_at_gap:
+            return (
+                "has a gap among its newest frames, as in a copy of a running broker, and the "
+                "records after it are left out; if this is not such a copy, check the disk"
+            )
+        if self.is_newer_than_mark:
+            return (
+                f"is newer than {DURABLE_MARKS_NAME}, as in a copy of a running broker; partitions "
+                "that were copied before it may lack their newest records"
+            )
+        return ""
 
 
 def scan_journal(root: Directory, marks: DurableMarks) -> JournalScan | None:
@@ -85,30 +114,100 @@ def _scan(data: memoryview, mark: JournalMark | None, path: str) -> JournalScan:
     scan = JournalScan()
     if mark is not None and not mark.is_in_use:
         return scan  # its creation or removal was interrupted
-    header = decode_header(data, path) or decode_header(data[-PAGE_BYTES:], path)
+    copies = (decode_header(data, path), decode_header(data[-PAGE_BYTES:], path))
+    header = copies[1] or copies[0]
+    scan.damaged_headers = copies.count(None)
     if mark is None:
         frames = _frames(data, header.journal_id) if header else {}
-        needed = sorted(frames)
-    else:
-        frames = _frames(data, mark.journal_id)
-        needed = list(range(mark.first_needed, max(frames, default=0) + 1))
-        if header is None:
-            scan.unknown_loss = "both copies of its header are damaged"
-        elif header.journal_id != mark.journal_id:
-            scan.unknown_loss = "it is from another data directory or another time"
-        elif len(data) < header.size_bytes:
-            scan.unknown_loss = f"it has {len(data)} of its {header.size_bytes} bytes"
-    for number in needed:
-        if number in frames:
-            table = frames[number].table
-        elif number + 1 in frames:
-            table = frames[number + 1].previous
-            scan.recovered_tables += 1
-        else:
-            scan.unknown_loss = scan.unknown_loss or f"frames {number} and {number + 1} are damaged"
-            continue
-        scan.entries += _entries(data, table, is_confirmed=number < needed[-1])
+        newest = max(frames, default=0)
+        for number in sorted(frames):
+            scan.entries += _entries(data, frames[number].table, is_confirmed=number < newest)
+        return scan
+    if header is None:
+        scan.unknown_loss = "both copies of its header are damaged"
+    elif any(copy.journal_id != mark.journal_id for copy in copies if copy is not None):
+        scan.unknown_loss = "it is from another data directory or another time"
+    elif len(data) < header.size_bytes:
+        scan.unknown_loss = f"it has {len(data)} of its {header.size_bytes} bytes"
+    elif header.first_needed > mark.first_needed:
+        scan.is_newer_than_mark = True
+        mark = mark._replace(first_needed=header.first_needed)
+    _NeededFrames(data, mark).read_into(scan)
     return scan
+
+
+class _NeededFrames:
+    """The frames that no checkpoint has released."""
+
+    def __init__(self, data: memoryview, mark: JournalMark) -> None:
+        self._data = data
+        self._mark = mark
+        found = _frames(data, mark.journal_id)
+        self._frames = {number: found[number] for number in found if number >= mark.first_needed}
+        self._newest = max(self._frames, default=mark.first_needed - 1)
+
+    def read_into(self, scan: JournalScan) -> None:
+        """Add the entries and the damage to `scan`."""
+        scan.unknown_loss = scan.unknown_loss or self._lost_end(scan)
+        for number in range(self._mark.first_needed, self._newest + 1):
+            entries = self._entries_of(number)
+            is_whole = entries is not None and all(one.batches is not None for one in entries)
+            if not is_whole and not scan.unknown_loss and self._is_gap_of_a_copy(number):
+                scan.ends_at_gap = True
+                return
+            if entries is None:
+                loss = f"frames {number} and {number + 1} are damaged"
+                scan.unknown_loss = scan.unknown_loss or loss
+                continue
+            scan.recovered_tables += number not in self._frames
+            scan.entries += entries
+
+    def _entries_of(self, number: int) -> list[FoundEntry] | None:
+        """Return a frame's entries, or None if both copies of its table are lost."""
+        if number in self._frames:
+            table = self._frames[number].table
+        elif number + 1 in self._frames:
+            table = self._frames[number + 1].previous
+        else:
+            return None
+        is_confirmed = number < max(self._newest, self._mark.written_end)
+        return list(_entries(self._data, table, is_confirmed=is_confirmed))
+
+    def _lost_end(self, scan: JournalScan) -> str:
+        """Describe why the newest readable frame is not the true end, or return ""."""
+        end = self._newest + 1
+        if not self._mark.written_end:  # release 0.4.0 left its free pages blank
+            is_wiped = scan.damaged_headers and not self._frames
+            return "a header is damaged and no frame is left" if is_wiped else ""
+        if end < self._mark.written_end:
+            return f"frames {end} to {self._mark.written_end - 1} are missing from its end"
+        if self._has_blank_place(end) and self._has_blank_place(end + 1):
+            return f"it is blank from frame {end} on"
+        return ""
+
+    def _is_gap_of_a_copy(self, number: int) -> bool:
+        """Return True if an incomplete frame may have been read before it was written."""
+        if not self._mark.written_end or number < self._mark.written_end:
+            return False
+        if number in self._frames:
+            # If it was read during its write, its neighbour in the file was not written yet.
+            number += 2
+            if number in self._frames or number > self._newest:
+                return False
+        return not self._has_blank_place(number)
+
+    def _has_blank_place(self, number: int) -> bool:
+        """Return True if a page on which this frame could begin is blank or unreadable.
+
+        A frame begins a region, or follows its neighbour, which is two frames older.
+        """
+        begins = region_begins(len(self._data))
+        places = begins[2:] if number % 2 else begins[:2]
+        for earlier in range(number - 2, self._mark.first_needed - 1, -2):
+            if earlier in self._frames:
+                places.append(self._frames[earlier].end_position())
+                break
+        return any(is_blank(self._data, place) for place in places)
 
 
 def _frames(data: memoryview, journal_id: int) -> dict[int, Frame]:

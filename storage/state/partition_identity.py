@@ -17,6 +17,7 @@ from ringlog.storage.types import TopicPartition
 
 PARTITION_IDENTITY_NAME = "partition.json"
 PARTITION_IDENTITY_FORMAT = 1
+DELETED_SUFFIX = ".deleted"
 
 
 class PartitionIdentity(msgspec.Struct, frozen=True, kw_only=True):
@@ -42,6 +43,11 @@ class PartitionIdentity(msgspec.Struct, frozen=True, kw_only=True):
     def checksum_seed(self) -> int:
         """The partition seed, an initial CRC value that ties files to this partition."""
         return crc32c(self.topic_uuid.bytes + self.partition.to_bytes(4, "big"))
+
+
+def name_ending(key: MarkKey, suffix: str) -> str:
+    """Return what follows the topic in the name of a directory that has been set aside."""
+    return f"-{key.partition}.{key.topic_uuid.hex}{suffix}"
 
 
 def save_partition_identity(directory: Directory, identity: PartitionIdentity) -> None:

@@ -171,7 +171,7 @@ def test_failed_flush_can_only_revert_to_an_earlier_mark() -> None:
             marks.flush()
         second = disk.crash(random.Random(seed), CrashMode.KILL)
         marks = DurableMarks.open(second.directory())
-        assert marks.get(key(0)) == mark(5, 0)
+        assert marks.get(key(0)) == mark(3, 0)
         marks.put(key(0), mark(6, 0))
         third = DurableMarks.open(torn_at_any_byte(second, random.Random(seed)).directory())
         found = third.get(key(0))

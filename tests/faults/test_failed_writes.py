@@ -47,5 +47,5 @@ def test_failed_flush_is_not_retried_and_the_page_cache_is_not_trusted(bench: Be
     # The record is still in the page cache. Once served, it must survive a power cut.
     after = bench.crashed(CrashMode.KILL)
     shown = served(after)
-    assert shown == [b"acked", b"open"]
+    assert shown == [b"acked"]
     assert served(after.crashed(CrashMode.LOSE_ALL)) == shown

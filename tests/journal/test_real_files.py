@@ -1,6 +1,7 @@
 """The journal on a real file system, and the offline tools on the journal of format 1.
 
-`python -m tests.journal.test_real_files FOLDER` wrote the archive. Never replace it.
+`python -m tests.journal.test_real_files FOLDER` wrote the archives. Never replace them. The one
+from release 0.4.0 has no filler, and its mark does not name the newest frame.
 """
 
 import errno
@@ -14,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+from ringlog.broker.replicas.directories import deleted_name
+from ringlog.storage.state.partition_identity import load_partition_identity
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.storage.errors import LogDirFailed
 from ringlog.storage.fs.local import RealDirectory
@@ -22,7 +25,9 @@ from ringlog.storage.state.last_run import begin_run
 from ringlog.tools.cli import main
 from tests.fixtures.broker import InProcessBroker
 
-ARCHIVE = Path(__file__).parents[1] / "compat" / "data_journal.tar.xz"
+ARCHIVE_0_4_0 = Path(__file__).parents[1] / "compat" / "data_journal.tar.xz"
+ARCHIVE = ARCHIVE_0_4_0.with_name("data_journal_with_end.tar.xz")
+SEGMENT = f"t-0/{0:020d}.log"
 VALUES = [b"record %02d" % number for number in range(10)]
 
 
@@ -39,7 +44,7 @@ def copy_while_running(folder):
             producer.send_and_wait("warm", b"", timeout=30)
         for value in VALUES:
             producer.send_and_wait("t", value, timeout=30)
-        time.sleep(0.05)
+        time.sleep(0.2)
         temporary = shutil.ignore_patterns("*.tmp")
         shutil.copytree(folder / "running" / "data", folder / "data", ignore=temporary)
     assert VALUES[-1] in (folder / "data" / "journal").read_bytes()
@@ -51,9 +56,9 @@ def served(folder):
         return [record.value for record in consumer.replay("t")]
 
 
-@pytest.fixture
-def data(tmp_path):
-    with tarfile.open(ARCHIVE) as archive:
+@pytest.fixture(params=[ARCHIVE_0_4_0, ARCHIVE], ids=["0.4.0", "with end"])
+def data(request, tmp_path):
+    with tarfile.open(request.param) as archive:
         archive.extractall(tmp_path, filter="data")
     return tmp_path / "data"
 
@@ -119,6 +124,51 @@ def test_a_repair_of_lost_marks_keeps_the_journaled_records(data):
     (data / "durable-marks").unlink()
     assert main(["log", "verify", str(data), "--repair"]) == 0
     assert served(data.parent) == VALUES
+
+
+@pytest.mark.parametrize("lost", ["journal", "durable-marks", SEGMENT, "most of the journal"])
+def test_dump_and_verify_notice_lost_records(data, lost, capsys):
+    if lost == "most of the journal":
+        with (data / "journal").open("r+b") as file:
+            file.write(bytes((data / "journal").stat().st_size * 3 // 4))
+    else:
+        (data / lost).unlink()
+    assert main(["log", "dump", str(data)]) == 6
+    assert "journal" in capsys.readouterr().err.replace(str(data), "")
+    assert main(["log", "verify", str(data)]) == 6
+
+
+@pytest.mark.parametrize("missing", ["t-0", "t-0/partition.json"])
+def test_a_repair_keeps_the_entries_of_a_missing_partition_and_repairs_others(data, missing):
+    aside = (data / missing).rename(data.parent / "aside")
+    (data / "warm-0" / "raft-log").unlink()
+    assert main(["log", "verify", str(data), "--repair"]) == 6
+    assert not list(data.glob("journal.*"))
+    aside.rename(data / missing)
+    assert main(["log", "verify", str(data)]) == 0
+    assert served(data.parent) == VALUES
+
+
+@pytest.mark.parametrize(("missing", "options"), [(SEGMENT, []), ("t-0", ["--drop-journaled"])])
+def test_an_operator_gives_entries_up(data, missing, options, capsys):
+    (data / missing).rename(data.parent / "aside")
+    repair = ["log", "verify", str(data), "--repair", *options]
+    assert main([*repair, "--dry-run"]) == 6
+    assert "LOSES records within offsets 0 to 10 (exclusive) of t-0" in capsys.readouterr().out
+    assert main(repair) == (0 if missing == SEGMENT else 6)
+    assert not (data / "journal").exists()
+    assert VALUES[-1] in (data / "journal.damaged-1").read_bytes()
+
+
+def test_a_half_deleted_partition_is_not_damage(data, capsys):
+    identity = load_partition_identity(RealDirectory(data / "t-0"))
+    (data / SEGMENT).write_bytes(b"half removed")
+    (data / "t-0").rename(data / deleted_name(identity.topic_partition, identity.topic_uuid))
+    assert main(["log", "dump", str(data)]) == 0
+    main(["log", "verify", str(data), "--repair"])
+    (damage,) = [one for one in capsys.readouterr().out.splitlines() if one.startswith("damage:")]
+    assert "registry.json lists this partition" in damage, "a real deletion changes that first"
+    assert not list(data.glob("journal*"))
 
 
 def test_the_next_process_learns_of_a_failed_flush(tmp_path):

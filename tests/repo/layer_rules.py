@@ -136,6 +136,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "storage/fs/descriptors.py": ("*", "cache of open files, shared between threads"),
     "storage/portable.py": ("socket subprocess", "Linux-only calls and their fallbacks"),
     "storage/fs/synced.py": ("threading", "each thread has its own aligned buffer"),
+    "storage/journal/file.py": ("threading", "concurrent workers write the journal's mark"),
     "storage/journal/replay.py": ("threading", "concurrent workers replay a partition only once"),
     "storage/fs/libc.py": ("ctypes", "system calls that some Python builds lack"),
     "storage/fs/memory.py": ("threading", "thread-safe in-memory file interface"),

@@ -170,6 +170,8 @@ class World:
         self.disk.crash_at(rng.randint(1, 500), after=rng.random() < 0.5)
         self.marks = DurableMarks.open(root)
         self.replay = JournalReplay.load(root, self.marks)
+        if self.replay.copy_note or self.replay.damaged_parts:
+            raise Violation("JO4", "a crash passes for damage or for a copy")
         start = begin_run(root, self.marks, sync_all=rng.random() < 0.5)
         if start.is_flushed:
             self.replay.apply_together()

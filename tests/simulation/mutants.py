@@ -525,7 +525,7 @@ MUTANTS = (
     Mutant(
         "a torn journal write passes for damage",
         SCAN,
-        "is_confirmed=number < needed[-1]",
+        "is_confirmed=is_confirmed",
         "is_confirmed=True",
         seed=12,
         simulator="journal",

@@ -13,6 +13,7 @@ import click
 from ringlog.storage.errors import CorruptBatch, StorageError
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.integrity.findings import Finding, PartitionReport, Severity
+from ringlog.storage.integrity.offline_repair import refuse
 from ringlog.storage.journal.format import JOURNAL_NAME
 from ringlog.tools.cli import log_check, segment_dump
 from ringlog.tools.cli.exits import Exit
@@ -41,10 +42,14 @@ def dump(path: Path, *, records: bool, as_json: bool) -> int:
     Example: ringlog log dump ringlog-data/orders-0 --records
     """
     files = segment_dump.segment_files(path)
-    journaled, journal_damage = segment_dump.read_journaled(files[0].absolute().parent.parent)
+    data_dir = files[0].absolute().parent.parent
+    journaled, journal_damage = segment_dump.read_journaled(data_dir)
     damaged = bool(journal_damage)
     if journal_damage:
         say(f"ringlog log dump: the newest batches may be missing: {journal_damage}")
+    for missing in segment_dump.missing_segments(path, data_dir, journaled):
+        say(f"ringlog log dump: {missing} is missing, so its batches in the journal are not shown")
+        damaged = True
     for file in files:
         surplus = segment_dump.trailing_bytes(file)
         if surplus:
@@ -100,9 +105,21 @@ def _lines_of(
     is_flag=True,
     help="With --repair: include replicated partitions. Use only if no replica is intact.",
 )
+@click.option(
+    "--drop-journaled",
+    is_flag=True,
+    help="With --repair: give up the journal's records of partitions that cannot be found.",
+)
 @json_option
 def verify(
-    data_dir: Path, *, repair: bool, truncate: bool, dry_run: bool, replicated: bool, as_json: bool
+    data_dir: Path,
+    *,
+    repair: bool,
+    truncate: bool,
+    dry_run: bool,
+    replicated: bool,
+    drop_journaled: bool,
+    as_json: bool,
 ) -> int:
     """Check every byte of a stopped broker's data directory.
 
@@ -121,11 +138,15 @@ def verify(
     """
     if (dry_run or truncate or replicated) and not repair:
         raise click.UsageError("--dry-run, --truncate and --replicated require --repair")
+    if drop_journaled and not repair:
+        raise click.UsageError("--drop-journaled requires --repair")
     with log_check.locked_data_directory(data_dir) as root:
         root.drop_page_cache()
         plans: list[dict[str, object]] = []
         # This comes first, because a partition's repair writes a mark, which voids its entries.
-        if repair and (lines := log_check.replay_journal(root, data_dir, dry_run=dry_run)):
+        if repair and (
+            lines := log_check.replay_journal(root, data_dir, dry_run=dry_run, drop=drop_journaled)
+        ):
             path = f"{root.path}/{JOURNAL_NAME}"
             plans.append(_show_plan(path, [f"{path}:", *lines], done=not dry_run, quiet=as_json))
         if repair and not dry_run:
@@ -179,6 +200,7 @@ def _repair_all(
     """
     plans: list[dict[str, object]] = []
     marks = log_check.open_marks(root)
+    journaled = set() if dry_run else log_check.journaled_partitions(root)
     for place, report in enumerate(reports[1:], start=1):
         name = Path(report.path).name
         if not report.is_damaged:
@@ -186,6 +208,8 @@ def _repair_all(
         plan = log_check.plan_of(root, report, marks, replicated=replicated, truncate=truncate)
         if plan is None:
             continue
+        if report.identity is not None and report.identity.mark_key in journaled:
+            plan = refuse(report, "its records in the journal must be replayed or given up first")
         done = not dry_run and not plan.refusal
         if done:
             reports[place] = log_check.repair(root, name, plan)
@@ -193,6 +217,7 @@ def _repair_all(
         plans.append(_show_plan(plan.path, lines, done=done, quiet=quiet))
     if not dry_run:
         reports[0] = log_check.verify_root(root)
+        log_check.check_journal(root, reports[0], [])
     return plans
 
 

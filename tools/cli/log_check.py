@@ -19,11 +19,12 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
+from uuid import UUID
 
 import msgspec
 
 from ringlog.broker.replicas.damage import LOST_REPLICA_HINT
-from ringlog.broker.replicas.directories import deleted_name, left_name
+from ringlog.broker.replicas.directories import left_name
 from ringlog.registry.errors import FeatureRefused
 from ringlog.registry.features import FEATURE_LEVEL, OFFSET_GAPS, check_brokers
 from ringlog.registry.model import (
@@ -64,6 +65,7 @@ from ringlog.storage.integrity.offline_repair import (
     refuse,
 )
 from ringlog.storage.integrity.verify import verify_partition
+from ringlog.storage.journal.replay import needed_entries
 from ringlog.storage.journal.scan import scan_journal
 from ringlog.storage.segments.rewrite import committed_rewrites, finish_rewrites
 from ringlog.storage.segments.segment import PartitionFiles
@@ -73,8 +75,9 @@ from ringlog.storage.state.data_directory import (
     DirectoryIdentity,
     RegistryKind,
 )
-from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME, DurableMarks
+from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME, DurableMarks, MarkKey
 from ringlog.storage.state.partition_identity import (
+    DELETED_SUFFIX,
     PARTITION_IDENTITY_NAME,
     PartitionIdentity,
     load_partition_identity,
@@ -122,8 +125,9 @@ def locked_data_directory(path: Path) -> Iterator[RealDirectory]:
 
 
 def partition_names(root: Directory) -> list[str]:
-    """Return the names of the subdirectories that contain a partition identity file."""
-    return [name for name in root.names() if _is_partition(root, name)]
+    """Return the names of the subdirectories that hold a partition which is not deleted."""
+    names = (name for name in root.names() if not name.endswith(DELETED_SUFFIX))
+    return [name for name in names if _is_partition(root, name)]
 
 
 def _is_partition(root: Directory, name: str) -> bool:
@@ -172,6 +176,8 @@ def verify_root(root: Directory) -> PartitionReport:
     listing = _listing(root, identity, report)
     expected = _expected(listing)
     for name in root.names():
+        if name.endswith(DELETED_SUFFIX):
+            report.add(Severity.HARMLESS, name, "was deleted; the next start removes it")
         try:
             root.subdirectory(name).exists(PARTITION_IDENTITY_NAME)
         except AccessRefused as error:
@@ -204,9 +210,7 @@ def _compare(
     except (AccessRefused, DamagedState, FileMissing, WrongDirectory):
         return  # the partition's own report covers this
     holds = f"holds partition {found.partition} of topic {found.topic}"
-    if name == deleted_name(found.topic_partition, found.topic_uuid):
-        report.add(Severity.HARMLESS, name, "was deleted; the next start removes it")
-    elif name == left_name(found.topic_partition, found.topic_uuid):
+    if name == left_name(found.topic_partition, found.topic_uuid):
         text = "was moved to other brokers; only its Raft votes remain, and they must be kept"
         report.add(Severity.HARMLESS, name, text)
     elif name != str(found.topic_partition):
@@ -311,17 +315,32 @@ def _expected(listing: _Listing) -> dict[str, TopicInfo]:
     }
 
 
-def replicas_listed(root: Directory) -> dict[str, int]:
-    """Map the directory name of each partition in the registry to its replica count."""
+def _listed_topics(root: Directory) -> list[TopicInfo]:
     unread = PartitionReport(root.path, [])  # findings are dropped: `verify_root` reports them
     identity = _state(root, IDENTITY_NAME, DirectoryIdentity, IDENTITY_FORMAT, unread)
     listing = _listing(root, identity, unread)
-    topics = listing.state.topics if listing.state is not None else {}
+    return [] if listing.state is None else list(listing.state.topics.values())
+
+
+def replicas_listed(root: Directory) -> dict[str, int]:
+    """Map the directory name of each partition in the registry to its replica count."""
     return {
         str(TopicPartition(topic.name, number)): len(row.holders)
-        for topic in topics.values()
+        for topic in _listed_topics(root)
         for number, row in enumerate(topic.partitions)
     }
+
+
+def _keys_listed(root: Directory) -> dict[str, MarkKey]:
+    """Map the directory name of each partition in the registry to its key, unless it has left."""
+    keys = {}
+    for topic in _listed_topics(root):
+        uuid = UUID(bytes=topic.topic_uuid)
+        for number in range(len(topic.partitions)):
+            partition = TopicPartition(topic.name, number)
+            if not root.exists(left_name(partition, uuid)):
+                keys[str(partition)] = MarkKey(uuid, number)
+    return keys
 
 
 def _damaged_files(report: PartitionReport, names: Iterable[str]) -> list[str]:
@@ -407,26 +426,35 @@ def check_journal(
     """Add the findings and batches of the journal, if there is one, to the reports."""
     marks = open_marks(root) or _no_marks()
     if (scan := scan_journal(root, marks)) is not None:
-        report_journal(scan, marks, root_report, partitions)
+        report_journal(root, scan, marks, root_report, partitions)
 
 
-def replay_journal(root: Directory, path: Path, *, dry_run: bool) -> list[str]:
-    """Replay and remove the journal, and describe that. Return [] if there is none."""
+def replay_journal(root: Directory, path: Path, *, dry_run: bool, drop: bool) -> list[str]:
+    """Replay and clear the journal, and describe that. Return [] if there is none."""
     marks = open_marks(root) or _no_marks()
     scan = scan_journal(root, marks)
     if scan is None:
         return []
-    lines = plan_journal_repair(scan, marks)
+    lines = plan_journal_repair(root, scan, marks, drop=drop)
     if dry_run:
         return lines
     check_owner(path)
     listed = replicas_listed(root)
     replicated = (
         name
-        for name in partition_names(root)
+        for name in sorted({*partition_names(root), *listed})
         if (listed.get(name) or check_partition(root, name, marks).replicas) > 1
     )
-    return lines + repair_journal(root, DurableMarks.open(root), scan, replicated)
+    return lines + repair_journal(
+        root, DurableMarks.open(root), scan, replicated, keys=_keys_listed(root), drop=drop
+    )
+
+
+def journaled_partitions(root: Directory) -> set[MarkKey]:
+    """Return the partitions that have entries in the journal."""
+    marks = open_marks(root) or _no_marks()
+    scan = scan_journal(root, marks)
+    return set() if scan is None else set(needed_entries(scan.entries, marks))
 
 
 def finish_interrupted(root: Directory, path: Path) -> None:

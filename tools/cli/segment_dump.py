@@ -34,6 +34,7 @@ from ringlog.storage.segments.scan import SCAN_READ_BYTES
 from ringlog.storage.segments.seal import decode_seal_with_owner
 from ringlog.storage.segments.segment import INDEX_SUFFIX, SEAL_SUFFIX, segment_base, segment_name
 from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME
+from ringlog.storage.state.partition_identity import DELETED_SUFFIX, name_ending
 from ringlog.storage.types import NO_PRODUCER_ID
 from ringlog.tools.cli.json_records import json_record
 from ringlog.tools.cli.output import escape_bytes, json_line, timestamp_text
@@ -64,7 +65,7 @@ def segment_files(path: Path) -> list[Path]:
         return [path]
     found = _segments_in(path)
     for directory in sorted(path.iterdir()):
-        if directory.is_dir():
+        if directory.is_dir() and not directory.name.endswith(DELETED_SUFFIX):
             found += _segments_in(directory)
     if not found:
         raise FileMissing(
@@ -144,24 +145,53 @@ def read_journaled(data_dir: Path) -> tuple[dict[tuple[str, str], list[FoundEntr
     Call this before reading the segments, to which a running broker moves the entries.
     """
     path = data_dir / JOURNAL_NAME
-    try:
-        stored_marks = (data_dir / DURABLE_MARKS_NAME).read_bytes()
-        data = path.read_bytes()
-        scan, marks = scan_copy(data, stored_marks, str(path))
-        needed = [
-            one for entries in needed_entries(scan.entries, marks).values() for one in entries
-        ]
-        is_damaged = bool(scan.unknown_loss) or any(one.batches is None for one in needed)
-        # A journal that is being written can look damaged.
-        is_damaged = is_damaged and path.read_bytes() == data
-    except FileNotFoundError:
-        return {}, ""
+    marks_path = data_dir / DURABLE_MARKS_NAME
+    stored_marks = _contents(marks_path)
+    if stored_marks is None:
+        return {}, f"{path} cannot be read without {marks_path}" if path.is_file() else ""
+    data = _contents(path)
+    scan, marks = scan_copy(data or b"", stored_marks, str(path))
+    deleted = [one.name for one in data_dir.glob(f"*{DELETED_SUFFIX}")]
+    is_damaged = bool(scan.unknown_loss)
     by_segment: dict[tuple[str, str], list[FoundEntry]] = {}
-    for found in needed:
-        if marks.sequence(found.entry.key):  # otherwise its topic was deleted
+    for key, entries in needed_entries(scan.entries, marks).items():
+        ending = name_ending(key, DELETED_SUFFIX)
+        if not marks.sequence(key) or any(name.endswith(ending) for name in deleted):
+            continue  # its topic was deleted
+        for found in entries:
+            is_damaged |= found.batches is None
             segment = (found.entry.directory, segment_name(found.entry.segment_base))
             by_segment.setdefault(segment, []).append(found)
-    return by_segment, f"{path} is damaged; run ringlog log verify" if is_damaged else ""
+    if is_damaged:
+        fault = "is missing" if data is None else "is damaged"
+    elif scan.ends_at_gap:
+        fault = "has a gap"
+    else:
+        return by_segment, ""
+    if _contents(path) != data or _contents(marks_path) != stored_marks:
+        return by_segment, ""  # a running broker was writing or removing it
+    return by_segment, f"{path} {fault}; run ringlog log verify"
+
+
+def _contents(path: Path) -> bytes | None:
+    try:
+        return path.read_bytes()
+    except FileNotFoundError:
+        return None
+
+
+def missing_segments(
+    path: Path, data_dir: Path, journaled: Iterable[tuple[str, str]]
+) -> list[Path]:
+    """Return the files under `path` that are missing although the journal has batches for them."""
+    missing = []
+    for directory, name in journaled:
+        file = data_dir / directory / name
+        # If a later segment exists, retention may have deleted this one.
+        is_covered = any(other.name >= name for other in file.parent.glob("*.log"))
+        if file.is_relative_to(path.absolute()) and not is_covered:
+            missing.append(file)
+    return missing
 
 
 def with_journaled(batches: Iterable[Batch], entries: list[FoundEntry]) -> Iterator[Batch]:

@@ -27,12 +27,12 @@ from typing import TYPE_CHECKING
 from ringlog.broker.config.topic import SETTINGS
 from ringlog.broker.groups.log import Limits
 from ringlog.broker.groups.shards import CoordinatorShards
-from ringlog.broker.replicas.directories import DELETED_SUFFIX
 from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.model import TopicInfo, TopicState
 from ringlog.replication.entries import decode_log_start
 from ringlog.storage.integrity.findings import Severity
 from ringlog.storage.integrity.verify import verify_data_directory
+from ringlog.storage.state.partition_identity import DELETED_SUFFIX
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import Buffer, TopicPartition
 from ringlog.tools.history.checker import NO_LIMIT, Final, History

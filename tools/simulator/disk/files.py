@@ -6,8 +6,8 @@ decides what survives. The same calls and the same seed always produce the same 
 
 A failed flush discards the dirty pages, although reads still return them. The pages stay visible
 after a process kill but are gone after a power cut. See "Can applications recover from fsync
-failures?" (Rebello et al., ATC 2020). As on ext4, those that extended the file are lost even if they
-are written and flushed again, unless they were dropped from the cache first.
+failures?" (Rebello et al., ATC 2020). As on ext4, those that extended the file are lost even if
+they are written and flushed again, unless they were dropped from the cache first.
 """
 
 import contextlib
