@@ -457,6 +457,23 @@ def test_a_release_refuses_a_journal_until_it_is_replayed(release, replayed_by, 
         old.stop()
 
 
+@pytest.mark.parametrize("release", ["0.4.0"], indirect=True)
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_release_replays_the_journal_after_a_crash(release, is_replaced, tmp_path):
+    journal_files.copy_while_running(tmp_path)
+    if is_replaced:
+        aside = (tmp_path / "data" / "t-0").rename(tmp_path / "aside")
+        assert processes.ringlog("log", "verify", tmp_path / "data", "--repair").returncode == 6
+        aside.rename(tmp_path / "data" / "t-0")
+    old = BrokerProcess(tmp_path, name="data", program=python(release, RUN_CLI))
+    old.start()
+    try:
+        with Consumer(bootstrap_servers=old.address) as consumer:
+            assert [record.value for record in consumer.replay("t")] == journal_files.VALUES
+    finally:
+        old.stop()
+
+
 @pytest.mark.parametrize("release", ["0.3.0"], indirect=True)
 def test_a_release_reads_groups_until_a_share_consumer_joins(release, tmp_path):
     with KafkaBroker(tmp_path) as new, new.wire() as wire, Admin(new.address) as admin:

@@ -44,7 +44,7 @@ def test_failed_flush_is_not_retried_and_the_page_cache_is_not_trusted(bench: Be
     bench.disk.fail(Call.SYNC, name=".log")
     fails_to_store(bench)
     assert not bench.flushes, "no second attempt: it would report success"
-    # The record is still in the page cache. Once served, it must survive a power cut.
+    # The record is still in the page cache, but not on the disk.
     after = bench.crashed(CrashMode.KILL)
     shown = served(after)
     assert shown == [b"acked"]

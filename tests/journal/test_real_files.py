@@ -16,12 +16,12 @@ from pathlib import Path
 import pytest
 
 from ringlog.broker.replicas.directories import deleted_name
-from ringlog.storage.state.partition_identity import load_partition_identity
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.storage.errors import LogDirFailed
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.state.last_run import begin_run
+from ringlog.storage.state.partition_identity import load_partition_identity
 from ringlog.tools.cli import main
 from tests.fixtures.broker import InProcessBroker
 

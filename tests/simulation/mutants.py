@@ -394,11 +394,11 @@ MUTANTS = (
         seed=9,
     ),
     Mutant(
-        "recovery does not rewrite data that may exist only in the page cache",
+        "recovery trusts data that may exist only in the page cache",
         "storage/log/segment_recovery.py",
-        "            report.rewritten_bytes += _rewrite(disk, segment, begin)\n",
-        "            report.rewritten_bytes += begin\n",
-        seed=63,
+        "                file.drop_cached(mark.bytes_in(base))\n",
+        "                pass\n",
+        simulator="journal",
     ),
     Mutant(
         "corruption below the durable mark is taken for a torn tail",
@@ -505,6 +505,13 @@ MUTANTS = (
         REPLAY,
         "            if flush:\n",
         "            if False:\n",
+        simulator="journal",
+    ),
+    Mutant(
+        "replay writes to the cached pages of a failed flush",
+        REPLAY,
+        "                file.drop_cached(mark.bytes_in(base))\n",
+        "                pass\n",
         simulator="journal",
     ),
     Mutant(
