@@ -116,13 +116,13 @@ def _scan(data: memoryview, mark: JournalMark | None, path: str) -> JournalScan:
         return scan  # its creation or removal was interrupted
     copies = (decode_header(data, path), decode_header(data[-PAGE_BYTES:], path))
     header = copies[1] or copies[0]
-    scan.damaged_headers = copies.count(None)
     if mark is None:
         frames = _frames(data, header.journal_id) if header else {}
         newest = max(frames, default=0)
         for number in sorted(frames):
             scan.entries += _entries(data, frames[number].table, is_confirmed=number < newest)
         return scan
+    scan.damaged_headers = copies.count(None)
     if header is None:
         scan.unknown_loss = "both copies of its header are damaged"
     elif any(copy.journal_id != mark.journal_id for copy in copies if copy is not None):

@@ -503,8 +503,8 @@ MUTANTS = (
     Mutant(
         "replayed batches are not flushed",
         REPLAY,
-        "            if flush:\n",
-        "            if False:\n",
+        "in_segment)\n            if flush:\n",
+        "in_segment)\n            if False:\n",
         simulator="journal",
     ),
     Mutant(
