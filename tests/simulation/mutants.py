@@ -354,7 +354,7 @@ MUTANTS = (
         "            disk.remove_segments([segment.base_offset for segment in self._dropped])\n",
         "        disk.remove_segments([segment.base_offset for segment in self._dropped])\n"
         "        disk.save_start(self.start)\n        if self._dropped:\n",
-        seed=63,
+        seed=69,
     ),
     Mutant(
         "start-state keeps the old configuration",
@@ -398,6 +398,7 @@ MUTANTS = (
         "storage/log/segment_recovery.py",
         "                file.drop_cached(mark.bytes_in(base))\n",
         "                pass\n",
+        seed=124,
         simulator="journal",
     ),
     Mutant(
@@ -446,7 +447,7 @@ MUTANTS = (
         PARTITION,
         "        return self._driver.committed.offset\n",
         "        return self.log.end.offset\n",
-        seed=1,
+        seed=93,
     ),
     Mutant(
         "a new log start offset is acked before it commits",
@@ -481,7 +482,7 @@ MUTANTS = (
         JOURNAL,
         "                if left.pop().write_tail(start_next):\n",
         "                if not left.pop():\n",
-        seed=3,
+        seed=5,
         simulator="raft with journal",
     ),
     Mutant(
@@ -489,7 +490,7 @@ MUTANTS = (
         "storage/log/tail.py",
         "        if self.marks_at_once:\n",
         "        if False:\n",
-        seed=10,
+        seed=2,
         simulator="journal",
     ),
     Mutant(
@@ -505,6 +506,7 @@ MUTANTS = (
         REPLAY,
         "in_segment)\n            if flush:\n",
         "in_segment)\n            if False:\n",
+        seed=92,
         simulator="journal",
     ),
     Mutant(
@@ -512,6 +514,7 @@ MUTANTS = (
         REPLAY,
         "                file.drop_cached(mark.bytes_in(base))\n",
         "                pass\n",
+        seed=11,
         simulator="journal",
     ),
     Mutant(
@@ -519,6 +522,7 @@ MUTANTS = (
         REPLAY,
         "        sequence = marks.sequence(key) or newest.mark_sequence\n",
         "        sequence = 0\n",
+        seed=1,
         simulator="raft with journal",
     ),
     Mutant(
@@ -534,7 +538,7 @@ MUTANTS = (
         SCAN,
         "is_confirmed=is_confirmed",
         "is_confirmed=True",
-        seed=12,
+        seed=1,
         simulator="journal",
     ),
     Mutant(
