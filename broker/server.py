@@ -76,7 +76,6 @@ from ringlog.registry.interface import Registry
 from ringlog.registry.model import BrokerInfo
 from ringlog.storage import portable
 from ringlog.storage.errors import StorageError
-from ringlog.storage.fs.interface import FAILED_FLUSH_NAME
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.state.data_directory import DataDirectory, random_uuid
 from ringlog.storage.state.durable_marks import DurableMarks
@@ -254,9 +253,6 @@ class Server:
         )
         self._directory = directory
         data = self._data = open_data(config, directory, rng, self._stop_requested.is_set)
-        if directory.exists(FAILED_FLUSH_NAME):
-            # Recovery drops the ends of the logs in any case. This also covers a failed repair.
-            directory.drop_page_cache()
         self._ready_file.remove()
         check_keys_kept(config, directory)
         self._reactor.limit_connections(connection_cap(config, raise_file_limit()))

@@ -35,6 +35,7 @@ from ringlog.storage.journal.format import JOURNAL_NAME, Entry
 from ringlog.storage.journal.scan import FoundEntry, JournalScan, scan_journal
 from ringlog.storage.journal.votes import restrict_all_votes
 from ringlog.storage.segments.checksum import crc_of
+from ringlog.storage.segments.failed_writes import discard_failed_writes
 from ringlog.storage.segments.segment import segment_base, segment_name
 from ringlog.storage.state.durable_marks import DurableMarks, Mark, MarkKey
 from ringlog.storage.state.partition_identity import (
@@ -303,11 +304,11 @@ def _extend(root: Directory, mark: Mark, entries: list[FoundEntry], *, flush: bo
         crc = None
     for base, in_segment in places.items():
         with contextlib.closing(directory.open(segment_name(base))) as file:
-            if file.size_bytes() > mark.bytes_in(base):
-                # An earlier write of these entries may have failed. See `File.drop_cached`.
+            if file.size_bytes() > in_segment[0].entry.position:
+                # An earlier write of these entries may have failed.
                 if flush:
                     file.sync()
-                file.drop_cached(mark.bytes_in(base))
+                discard_failed_writes(file, in_segment[0].entry.position)
             _write(file, in_segment)
             if flush:
                 file.sync()

@@ -22,6 +22,7 @@ from ringlog.storage.fs.interface import COPY_SUFFIX
 from ringlog.storage.log.partition_disk import PartitionDisk
 from ringlog.storage.log.producer_replay import ROLL_SNAPSHOT_NAME, producers_at
 from ringlog.storage.log.recovery_point import BATCH_COST_BYTES, load_recovery_point
+from ringlog.storage.segments.failed_writes import discard_failed_writes
 from ringlog.storage.segments.index import SparseIndex
 from ringlog.storage.segments.ownership import reject_foreign_segment
 from ringlog.storage.segments.scan import SCAN_READ_BYTES, BrokenChain, scan_batches
@@ -336,7 +337,8 @@ def scan_segments(
     start = disk.start
     assert start is not None
     sizes = {base: _file_size(disk, base) for base in disk.segment_bases()}
-    _drop_cached_above(disk, mark, sizes)
+    if sizes:
+        _read_end_from_disk(disk, mark, sizes, report)
     segments = _closed_segments(disk, mark, sizes, report, now_ms)
     first_scanned = _end(segments, start.base_offset)
     table = _producers_at(first_scanned, disk, segments, raft_log, report)
@@ -367,20 +369,26 @@ def scan_segments(
         if not segment.is_sealed:
             seal = load_seal(disk.files, segment.base_offset)
             segment.rolled_ms = now_ms if seal is None else seal.rolled_ms
-    report.cut_reason = found.fault
+    report.cut_reason = report.cut_reason or found.fault
     return found
 
 
-def _drop_cached_above(disk: PartitionDisk, mark: Mark, sizes: dict[Offset, int]) -> None:
-    """Make the scan read everything above the mark from the disk.
+def _read_end_from_disk(
+    disk: PartitionDisk, mark: Mark, sizes: dict[Offset, int], report: RecoveryReport
+) -> None:
+    """Make the scan see only what the disk has above the mark, and update `sizes`.
 
-    A write of those bytes may have failed, and the last process may not have lived to learn of it.
+    Only the last segment can have a failed write, since a roll flushes the one before.
     """
-    for base, size_bytes in sizes.items():
-        if base >= mark.segment_base and size_bytes > mark.bytes_in(base):
-            with closing(disk.files.directory.open(segment_name(base))) as file:
-                file.sync()
-                file.drop_cached(mark.bytes_in(base))
+    base = max(sizes)
+    if base >= mark.segment_base and sizes[base] > mark.bytes_in(base):
+        with closing(disk.files.directory.open(segment_name(base))) as file:
+            file.sync()
+            discard_failed_writes(file, mark.bytes_in(base))
+            if file.size_bytes() < sizes[base]:
+                report.cut_bytes = sizes[base] - file.size_bytes()
+                report.cut_reason = "a page cannot be read"
+                sizes[base] = file.size_bytes()
 
 
 def _closed_segments(
@@ -458,7 +466,7 @@ def truncate_and_rewrite(
     surplus = sorted({*disk.segment_bases(), *disk.cache_bases()} - kept)
     start = disk.start
     assert start is not None
-    report.cut_bytes = sum(
+    report.cut_bytes += sum(
         found.file_sizes.get(base, 0) for base in surplus if base > start.base_offset
     )
     if not found.has_recovery_point:

@@ -71,9 +71,12 @@ def test_a_copy_of_a_running_broker_does_not_reuse_its_epoch(crashes, copy_syncs
 
 
 @pytest.mark.usefixtures("as_if_many_partitions", "rare_health_checks")
+@pytest.mark.parametrize("is_readable", [True, False])
 @pytest.mark.parametrize("is_recorded", [True, False])
 @pytest.mark.parametrize("failed", ["checkpoint", "large append"])
-def test_a_restart_after_a_failed_write_does_not_trust_the_page_cache(failed, is_recorded):
+def test_a_restart_after_a_failed_write_does_not_trust_the_page_cache(
+    failed, is_recorded, is_readable
+):
     bench = journaling()
     acked = [b"%d" % number * 1000 for number in range(10)] if failed == "checkpoint" else []
     write(bench, *acked)
@@ -84,6 +87,8 @@ def test_a_restart_after_a_failed_write_does_not_trust_the_page_cache(failed, is
         bench.send_produce(batch(b"x" * 20_000))
         bench.settle()
     assert bench.failure is not None
+    if not is_readable:
+        bench.disk.lose_page(f"t-0/{SEGMENT}", 9000)
     bench.disk.has_failed_flush = is_recorded
     after = bench.crashed(CrashMode.KILL)
     write(after, b"later")

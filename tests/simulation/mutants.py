@@ -396,8 +396,8 @@ MUTANTS = (
     Mutant(
         "recovery trusts data that may exist only in the page cache",
         "storage/log/segment_recovery.py",
-        "                file.drop_cached(mark.bytes_in(base))\n",
-        "                pass\n",
+        "            discard_failed_writes(file, mark.bytes_in(base))\n",
+        "            pass\n",
         seed=124,
         simulator="journal",
     ),
@@ -512,7 +512,7 @@ MUTANTS = (
     Mutant(
         "replay writes to the cached pages of a failed flush",
         REPLAY,
-        "                file.drop_cached(mark.bytes_in(base))\n",
+        "                discard_failed_writes(file, in_segment[0].entry.position)\n",
         "                pass\n",
         seed=11,
         simulator="journal",

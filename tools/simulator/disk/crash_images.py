@@ -128,6 +128,7 @@ class SimulatedFileNode(FileNode):
         self.pending.append(Truncate(size_bytes))
         self.stale_pages = {page for page in self.stale_pages if page * PAGE_BYTES < size_bytes}
         self.unwritten_pages &= self.stale_pages
+        self.bad_pages = {page for page in self.bad_pages if page * PAGE_BYTES < size_bytes}
 
     def _dirty_pages(self) -> set[int]:
         writes = (operation for operation in self.pending if isinstance(operation, Write))
