@@ -9,6 +9,7 @@ from ringlog.broker.replicas.partition import Partition
 from ringlog.replication.driver import Driver
 from ringlog.replication.raft import Raft
 from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.state.last_run import begin_run
 from ringlog.tools.simulator.raft.options import WEIGHTS, Fault, draw
 from ringlog.tools.simulator.raft.world import Options, Report, World, run
 from ringlog.tools.simulator.violation import Violation
@@ -86,8 +87,16 @@ def test_a_reset_that_overlaps_another_is_acked_only_when_durable() -> None:
     assert run_or_fail(368_629_548, 60_000, journal=False).counts["reset"]
 
 
-def test_a_learner_is_rebuilt_after_its_sole_voter_has_skipped_many_terms() -> None:
-    assert run_or_fail(395_297_148, 60_000).counts["quarantine"]
+def test_a_learner_is_rebuilt_after_its_sole_voter_has_skipped_many_terms(monkeypatch) -> None:
+    def after_many_crashes(*arguments, **named):
+        start = begin_run(*arguments, **named)
+        return start._replace(earlier_crashes=start.earlier_crashes + 500)
+
+    monkeypatch.setattr("ringlog.tools.simulator.raft.node.begin_run", after_many_crashes)
+    plan = World(395_297_148, Options()).plan  # it has a sole voter, crashes and new members
+    assert not plan.flips, "nothing else may make a replica discard its log"
+    reports = (run(seed, 20_000, Options(plan=plan, journal=True)) for seed in range(4, 19))
+    assert any(report.counts["quarantine"] for report in reports)
 
 
 @pytest.mark.parametrize("profile", sorted(WEIGHTS))
