@@ -93,9 +93,16 @@ def _data_columns(schema: pa.Schema) -> list[int]:
     ]
 
 
+def _size_bytes(batch: pa.RecordBatch) -> int:
+    try:
+        return int(batch.nbytes)
+    except pa.ArrowTypeError:  # older versions cannot measure Polars's text
+        return int(batch.get_total_buffer_size())
+
+
 def _slices(reader: pa.RecordBatchReader) -> Iterator[pa.RecordBatch]:
     for batch in reader:
-        fitting = SLICE_BYTES * batch.num_rows // max(1, batch.nbytes)
+        fitting = SLICE_BYTES * batch.num_rows // max(1, _size_bytes(batch))
         step = max(1, min(SLICE_ROWS, fitting))
         for start in range(0, batch.num_rows, step):
             yield batch.slice(start, step)
