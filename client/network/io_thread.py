@@ -243,6 +243,7 @@ class Client(Engine):
         if self._thread is None and self._failure is None:
             # Check again: a server may monkey-patch after loading and forking.
             check_runtime(supports_gevent=True)
+            forks.warn_if_uwsgi_will_fork()
             try:
                 begun = self._start_thread()
             except OSError as error:

@@ -86,6 +86,22 @@ def notice() -> None:
             raise
 
 
+def warn_if_uwsgi_will_fork() -> None:
+    """Warn before starting a thread in a uWSGI master that forks without holding the GIL.
+
+    If the thread has the GIL at that moment, the worker waits for it forever. It never runs any
+    Python code, so only uWSGI's options can prevent that.
+    """
+    uwsgi = sys.modules.get("uwsgi")
+    if uwsgi is None or not hasattr(uwsgi, "worker_id") or uwsgi.worker_id() != 0:
+        return
+    if uwsgi.masterpid() == os.getpid() and not uwsgi.opt.get("py-call-uwsgi-fork-hooks"):
+        log.warning(
+            "a client is starting its thread before uWSGI forks, which can make a worker hang as "
+            "it starts; pass --py-call-uwsgi-fork-hooks or --lazy-apps to uWSGI"
+        )
+
+
 def _run(hook: Callable[[], object]) -> None:
     try:
         hook()

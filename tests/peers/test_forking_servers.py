@@ -17,12 +17,13 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 pytestmark = pytest.mark.peers
 
 APPLICATION = """
-import os
+import os, time
 from ringlog.client import BatchProducer
 
 producer = BatchProducer()
 for _ in range(int(os.environ["EARLY_SENDS"])):
     producer.send_and_wait("t", "loading", timeout=30)
+time.sleep(0.5)  # a worker never starts if uWSGI forks it while the I/O thread is still busy
 
 def application(environ, start_response):
     path = environ["PATH_INFO"]
@@ -51,7 +52,7 @@ SERVERS = {
 
 @pytest.mark.parametrize("early_sends", [0, 3])
 @pytest.mark.parametrize("server", SERVERS)
-def test_every_confirmed_record_is_stored_once(broker, tmp_path, server, early_sends):
+def test_every_confirmed_record_is_stored_once(broker, tmp_path, capfd, server, early_sends):
     make_topic(broker.address, "t")
     (tmp_path / "shop.py").write_text(APPLICATION)
     variables = {
@@ -89,3 +90,5 @@ def test_every_confirmed_record_is_stored_once(broker, tmp_path, server, early_s
     with Consumer(bootstrap_servers=broker.address) as consumer:
         stored = [record.value.decode() for record in consumer.replay("t")]
     assert sorted(stored) == sorted([*workers, *["loading"] * early_sends])
+    is_risky = early_sends > 0 and server in {"uwsgi", "uwsgi-threads"}
+    assert ("before uWSGI forks" in capfd.readouterr().err) == is_risky

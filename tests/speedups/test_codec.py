@@ -98,6 +98,7 @@ raise SystemExit(pytest.main())
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
+@pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "command",
     [
