@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any, Literal, TypeVar
 
+from ringlog import speedups
 from ringlog.client.errors import InvalidArgument, SerializationFailed
 from ringlog.client.runtime.config import check_callback_result, function_or_json
 from ringlog.client.runtime.json_writer import SHARED_WRITER, JsonWriter, NotFinite, encode_plain
-from ringlog.client.runtime.plain_values import is_plain
 
 T = TypeVar("T")
 
@@ -105,20 +105,7 @@ def with_serializers(
         return append
     if (writer := _writer_of(for_values)) is None:
         return None
-    attributes_of = writer.attributes_of
-
-    def append_json(
-        topic: str, value: object, key: object, headers: object, partition: object, time: object
-    ) -> T | None:
-        try:
-            if value is None or type(value) is bytes or not is_plain(value, attributes_of):
-                return None
-            data = encode_plain(value)
-        except Exception:  # noqa: BLE001 `send` encodes it in another way, or raises the error
-            return None
-        return append(topic, data, key, headers, partition, time)
-
-    return append_json
+    return speedups.with_json((append, writer.attributes_of, encode_plain))
 
 
 def to_bytes(what: str, value: object, serializer: SerializeFunction | None) -> bytes | None:

@@ -31,6 +31,7 @@ if os.environ.get("RINGLOG_PURE_PYTHON", "") in {"", "0"}:
             survey,
             total_size,
             watch_forks,
+            with_json,
         )
     except ImportError:
         _reason = "the C extension was not built"
@@ -45,7 +46,7 @@ if not EXTENSION_LOADED:
         return None
 
     decode = encode = locate = make_ack = make_appender = send = survey = total_size = _decline
-    append_rows = columns = is_plain = join_rows = watch_forks = _decline
+    append_rows = columns = is_plain = with_json = join_rows = watch_forks = _decline
 
 __all__ = [
     "EXTENSION_LOADED",
@@ -64,6 +65,7 @@ __all__ = [
     "total_size",
     "watch_forks",
     "with_fast_path",
+    "with_json",
 ]
 
 

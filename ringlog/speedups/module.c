@@ -28,6 +28,7 @@ static PyMethodDef functions[] = {
     {"decode", FASTCALL(ringlog_decode), "Decode records, or return None."},
     {"is_plain", FASTCALL(ringlog_is_plain), "Check a value before it is encoded as JSON."},
     {"columns", FASTCALL(ringlog_columns), "Copy records to Arrow buffers, or return None."},
+    {"with_json", ringlog_with_json, METH_O, "Make an appender encode plain values."},
     {"locate", FASTCALL(ringlog_locate), "Validate and locate records, or return None."},
     {"survey", FASTCALL(ringlog_survey), "Validate and summarize records, or return None."},
     {"total_size", FASTCALL(ringlog_total_size), "Add up the sizes of values, or return None."},

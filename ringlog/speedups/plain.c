@@ -1,4 +1,4 @@
-/* `is_plain` of client/runtime/plain_values.py, which says what it means.
+/* `is_plain` of client/runtime/plain_values.py, and the fast path of `send` that uses it.
  *
  * Reading an attribute can run Python code that changes the value, so the walk owns a reference
  * to each object that it is inside. Its functions return 1, 0, or -1 with an exception set. */
@@ -40,6 +40,13 @@ static int has_plain_entries(PyObject *dict, PyObject *attributes_of, int depth)
 
 static int has_plain_items(PyObject *collection, PyObject *attributes_of, int depth)
 {
+    if (is_sequence(collection)) { /* the usual list of strings needs no iterator */
+        Py_ssize_t count = 0;
+        while (count < Py_SIZE(collection) && is_always_plain(item_of(collection, count)))
+            count++;
+        if (count == Py_SIZE(collection))
+            return 1;
+    }
     PyObject *iterator = PyObject_GetIter(collection);
     if (iterator == NULL)
         return -1;
@@ -64,7 +71,7 @@ static int has_plain_attributes(PyObject *object, PyObject *attributes_of, int d
     for (Py_ssize_t i = 0; result == 1 && i < Py_SIZE(names); i++) {
         PyObject *item = PyObject_GetAttr(object, PyTuple_GetItem(names, i));
         if (item != NULL) {
-            result = is_plain(item, attributes_of, depth);
+            result = is_always_plain(item) ? 1 : is_plain(item, attributes_of, depth);
             Py_DECREF(item);
         } else if (PyErr_ExceptionMatches(PyExc_AttributeError)) {
             PyErr_Clear();
@@ -100,4 +107,42 @@ PyObject *ringlog_is_plain(PyObject *module, PyObject *const *args, Py_ssize_t n
         return NULL;
     int result = is_plain(args[0], args[1], 0);
     return result < 0 ? NULL : PyBool_FromLong(result);
+}
+
+enum { APPEND, ATTRIBUTES_OF, ENCODE, CONTEXT_SIZE };
+enum { VALUE = 1, ARGUMENT_COUNT = 6 };
+
+/* Encode a plain value, and pass it with the other arguments to the appender of append.c. */
+static PyObject *append_json(PyObject *context, PyObject *const *args, Py_ssize_t nargs)
+{
+    if (!check_argument_count(nargs, ARGUMENT_COUNT))
+        return NULL;
+    PyObject *value = args[VALUE];
+    PyObject *data = NULL;
+    /* None is a tombstone, and bytes are refused. */
+    if (value != Py_None && !PyBytes_CheckExact(value) &&
+        is_plain(value, PyTuple_GetItem(context, ATTRIBUTES_OF), 0) == 1)
+        data = PyObject_Vectorcall(PyTuple_GetItem(context, ENCODE), &value, 1, NULL);
+    if (data == NULL) {
+        if (PyErr_Occurred() && PyErr_ExceptionMatches(PyExc_Exception))
+            PyErr_Clear(); /* `send` encodes it in another way, or raises the error */
+        return decline();
+    }
+    PyObject *encoded[ARGUMENT_COUNT];
+    memcpy(encoded, args, sizeof encoded);
+    encoded[VALUE] = data;
+    PyObject *append = PyTuple_GetItem(context, APPEND);
+    PyObject *delivery = PyObject_Vectorcall(append, encoded, ARGUMENT_COUNT, NULL);
+    Py_DECREF(data);
+    return delivery;
+}
+
+/* with_json((append, attributes_of, encode)) */
+PyObject *ringlog_with_json(PyObject *module, PyObject *context)
+{
+    static PyMethodDef definition = {"append_json", FASTCALL(append_json), NULL};
+    (void)module;
+    if (!PyTuple_CheckExact(context) || Py_SIZE(context) != CONTEXT_SIZE)
+        return PyErr_Format(PyExc_TypeError, "invalid context for with_json");
+    return PyCFunction_NewEx(&definition, context, NULL);
 }

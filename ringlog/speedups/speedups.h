@@ -149,6 +149,7 @@ PyObject *ringlog_encode(PyObject *module, PyObject *const *args, Py_ssize_t nar
 PyObject *ringlog_decode(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_is_plain(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_columns(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
+PyObject *ringlog_with_json(PyObject *module, PyObject *context);
 PyObject *ringlog_locate(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_survey(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_total_size(PyObject *module, PyObject *const *args, Py_ssize_t nargs);

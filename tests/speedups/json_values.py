@@ -1,5 +1,6 @@
 """Random values for the JSON serializer, and a comparison of both versions of `is_plain`."""
 
+import json
 import math
 import random
 import struct
@@ -58,6 +59,7 @@ def fuzz_is_plain(rounds, seed):
     rng = random.Random(seed)
     loop = []
     loop.append(loop)
+    append = speedups.with_json((lambda *given: given, ATTRIBUTES_OF, json.dumps))
     count = 0
     for _ in range(rounds):
         item = random_value(rng)
@@ -67,6 +69,9 @@ def fuzz_is_plain(rounds, seed):
         found = speedups.is_plain(value, ATTRIBUTES_OF)
         assert found == is_plain_in_python(value, ATTRIBUTES_OF), value
         count += found
+        is_encoded = found and not isinstance(value, SimpleNamespace | set | None)
+        expected = ("t", json.dumps(value), 1, 2, 3, 4) if is_encoded else None
+        assert append("t", value, 1, 2, 3, 4) == expected
         entries = {}
         entries.update({(Clears(entries),): [1.5], "next": item})
         items = []
