@@ -41,17 +41,17 @@ from ringlog.client.consumer.poller import Poller
 from ringlog.client.consumer.scheduler import serving
 from ringlog.client.errors import (
     DeadlineExceeded,
-    FencedMember,
     InvalidArgument,
     NoBrokerReachable,
     RinglogError,
-    UnknownMember,
     UnknownPartition,
     error_from,
     reworded,
 )
 from ringlog.client.fetch.io_driver import FetchAgent
+from ringlog.client.fetch.offsets import find_offsets
 from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.fetch.requests import LOG_END
 from ringlog.client.group.ack_sender import describe_unstored, unflushed
 from ringlog.client.group.assigned_partition import AssignedPartition
 from ringlog.client.group.io_driver import GroupAgent
@@ -260,6 +260,20 @@ class Group:
         acks_all = offsets is None and not self._may_have_failed()
         if acks_all:
             self._ack_for_commit()
+        yield from self._flush(until_ms)
+        if offsets:
+            try:
+                yield from self._commit_at(offsets, metadata)
+            finally:
+                self.wake()  # the committed records may have been blocking others
+        elif acks_all:
+            yield from self._commit_skips(until_ms)
+        with self._agent.changed:
+            lost, self.core.uncommitted = self.core.uncommitted, set()
+        return sorted(lost)
+
+    def _flush(self, until_ms: int) -> Operation[None]:
+        """Wait until the acknowledgements so far are stored."""
         with self._agent.changed:
             if wanted := self.core.flush(monotonic_ms()):
                 yield from self.driver.wait_until(lambda: self.core.is_flushed(wanted), until_ms)
@@ -276,34 +290,31 @@ class Group:
                     describe_unstored(left, self.core.coordinator.last_error),
                     hint="the consumer keeps retrying; call commit() again to wait for them",
                 )
-        if offsets:
-            try:
-                yield from self._commit_at(offsets, metadata)
-            finally:
-                self.wake()  # the committed records may have been blocking others
-        elif acks_all:
-            yield from self._commit_skips(metadata)
-        with self._agent.changed:
-            lost, self.core.uncommitted = self.core.uncommitted, set()
-        return sorted(lost)
 
-    def _commit_skips(self, metadata: str) -> Operation[None]:
-        """Commit the offsets of forward seeks. A lost partition is reported, and is no error."""
+    def _commit_skips(self, until_ms: int) -> Operation[None]:
+        """Ack what forward seeks have passed over. A lost partition is reported, not raised."""
         with self._agent.changed:
             skips = {
-                one: offset
+                one: one.uncommitted_skip.end
                 for one in self.core.partitions.values()
-                if one.uncommitted_skip and (offset := one.skip_to_commit) is not None
+                if one.uncommitted_skip and one.is_initialized
             }
+            ends = {one.partition: one.deliveries.end for one in skips}
         if not skips:
             return
-        try:
-            yield from self._commit_at({one.partition: at for one, at in skips.items()}, metadata)
-        except (FencedMember, UnknownMember):
-            with self._agent.changed:
-                self.core.uncommitted.update(one.partition for one in skips if one.uncommitted_skip)
-        finally:
-            self.wake()
+        # The coordinator would keep an ack beyond the log waiting, and apply it to future records.
+        unsure = {one.partition: LOG_END for one, end in skips.items() if end > ends[one.partition]}
+        if unsure:
+            left_ms = max(1, until_ms - monotonic_ms())
+            ends |= yield from find_offsets(self._agent, unsure, left_ms, self._check_open)
+        with self._agent.changed:
+            for one, end in skips.items():
+                if self.core.partitions.get(one.partition) is not one:
+                    self.core.uncommitted.add(one.partition)
+                elif one.uncommitted_skip.end <= end:  # no thread has sought further meanwhile
+                    self.core.marks.touch(one.partition)
+                    one.ack_skipped(ends[one.partition])
+        yield from self._flush(until_ms)
 
     def _may_have_failed(self) -> bool:
         """Return True if `commit()` runs because of an error, and so must finish no record."""
@@ -347,7 +358,7 @@ class Group:
                 named.append((self.core.assigned_partition(TopicPartition(*place)), offset))
                 named[-1][0].check_commit(offset)
             rows = [one.commit_entry(offset, metadata) for one, offset in named]
-            skips = {one: one.uncommitted_skip for one, _ in named}
+            skips = {one: one.uncommitted_skip.end for one, _ in named}
         refusal = None
         for part in chunk_slices(rows):
             body = CommitOffsetsRequest(member.group_id, member.member_id, member.epoch, rows[part])
@@ -365,8 +376,8 @@ class Group:
                             self.core.pause.on_success()
                         self.core.marks.touch(one.partition)
                         one.on_committed(row, result.ledger, monotonic_ms())
-                        if one.uncommitted_skip == skips[one]:  # no thread has sought meanwhile
-                            one.uncommitted_skip = range(0)
+                        if one.uncommitted_skip.end == skips[one]:  # no thread has sought meanwhile
+                            one.uncommitted_skip.clear()
         if refusal is not None:
             raise refusal
 

@@ -569,8 +569,8 @@ class Consumer(ConsumerCore, Generic[V_co]):
         Without `offsets`, every delivered record that is not yet acknowledged is acked. That step
         is skipped in the `on_revoke` of a consumer that is closing because of an error, and with
         `ack_policy="after"` while an exception is being raised or handled. The call returns when
-        all acknowledgements so far are stored. After a forward seek, that step also commits the
-        offset of the seek, as if it were given in `offsets`.
+        all acknowledgements so far are stored. After a forward seek, that step also acks the
+        skipped records. Failed records keep their retries and dead letters.
 
         With `offsets`, all records below each offset are finished, and acknowledgements of later
         records stay valid. An offset before the committed one undoes all acknowledgements from

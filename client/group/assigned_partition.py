@@ -56,8 +56,6 @@ class AssignedPartition:
     """The offset of the outstanding explicit commit. Records below it are skipped, not lost."""
     _skipped_by_seek = range(0)
     """The offsets that the last forward seek or backward commit left before the fetch position."""
-    uncommitted_skip = range(0)
-    """The offsets that forward seeks have passed over, which the next `commit()` finishes."""
     _seek_origin = 0
     """The position from which the last seek started."""
     is_initialized = False
@@ -107,6 +105,8 @@ class AssignedPartition:
         self.is_revoked = False
         self._skip = RangeSet()
         """The offsets above `committed` that first delivery skips."""
+        self.uncommitted_skip = RangeSet()
+        """The offsets that forward seeks have passed over, which the next `commit()` acks."""
         self._did_seek = False
         """Whether the application has made a seek, possibly to below the committed offset."""
 
@@ -420,8 +420,10 @@ class AssignedPartition:
         """Mark `records` as in flight. Those in `undecodable` failed to deserialize."""
         self._in_flight.add_records(self.deliveries, records)
         self._committed_before_seek = NO_OFFSET
-        if records and records[0].offset < self.uncommitted_skip.stop:
-            self.uncommitted_skip = range(0)  # the seek was beyond the log, and has been reset
+        skip = self.uncommitted_skip
+        may_overlap = records and records[0].offset < skip.end
+        if may_overlap and any(one.offset in skip for one in records):
+            skip.clear()  # the seek was beyond the log, and has been reset
         self.redeliveries.note_delivered(records)
         for record, why in undecodable:
             self._in_flight.discard_undecodable(record, why)
@@ -484,19 +486,32 @@ class AssignedPartition:
 
     def _note_skip(self, target: int) -> None:
         """Extend `uncommitted_skip` to a forward seek's target, or cut it at a backward one's."""
-        skip = self.uncommitted_skip
         if target > self._seek_origin:
-            self.uncommitted_skip = range(skip.start if skip else self._seek_origin, target)
-        else:
-            self.uncommitted_skip = range(skip.start, min(skip.stop, target))
+            self.uncommitted_skip.add(self._seek_origin, target)
+        if target < self.uncommitted_skip.end:
+            self.uncommitted_skip.subtract(target, self.uncommitted_skip.end)
 
-    @property
-    def skip_to_commit(self) -> int | None:
-        """The offset of a forward seek that is ahead of the committed offset, or None."""
-        skip = self.uncommitted_skip
-        if not skip or self.fetch_state is None:
-            return None
-        return skip.stop if self.committed < skip.stop <= self.fetch_state.position else None
+    def ack_skipped(self, log_end: int) -> None:
+        """Ack the records that forward seeks have passed over.
+
+        Committing the position instead would also finish the failed records before it, and so drop
+        their retries and unwritten dead letters. Nothing that is still to be delivered is acked.
+        """
+        if self.fetch_state is None or self.fetch_state.position == NO_OFFSET:
+            return
+        skipped, self.uncommitted_skip = self.uncommitted_skip, RangeSet()
+        if skipped.end > log_end:
+            text = "%s: the seek to offset %d is not committed, as it is beyond the end offset %d"
+            log.warning(text, self.partition, skipped.end, log_end)
+            return
+        kept = RangeSet(self.redeliveries.held_ranges)
+        for one in self.redeliveries.waiting():
+            kept.add(one.start, one.end)
+        for ahead in self._skip.gaps(self.fetch_state.position, log_end):
+            kept.add(*ahead)
+        for part in skipped.parts(self.committed, log_end):
+            for start, end in kept.gaps(*part):
+                self.deliveries.ack_gap(start, end)
 
     @property
     def start_offset(self) -> int:
@@ -544,7 +559,8 @@ class AssignedPartition:
         `unseen` holds the offsets of the prefetched first deliveries that the seek discards.
         """
         here = 0 if self.fetch_state is None else self.fetch_state.position
-        self._seek_origin = min([here, *unseen])
+        if here != NO_OFFSET:  # otherwise this seek replaces one that was never resolved
+            self._seek_origin = min([here, *unseen])
         self._skipped_by_seek = range(
             min([self._seek_origin, *self._skipped_by_seek[:1]]), sys.maxsize
         )

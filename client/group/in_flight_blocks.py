@@ -343,7 +343,7 @@ class PartitionDeliveries:
                 if OPEN in block.marks or ACKED in block.marks:
                     kept.append(block)
                 elif block.base + block.size < block.gap_end:
-                    self._ack_gap(block.base + block.size, block.gap_end)
+                    self.ack_gap(block.base + block.size, block.gap_end)
             self.blocks = kept
         return found
 
@@ -358,9 +358,10 @@ class PartitionDeliveries:
         if self.blocks and self.blocks[-1].gap_end == start:
             self.blocks[-1].gap_end = end
         else:
-            self._ack_gap(start, end)
+            self.ack_gap(start, end)
 
-    def _ack_gap(self, start: int, end: int) -> None:
+    def ack_gap(self, start: int, end: int) -> None:
+        """Queue an ack for offsets that were not delivered, and so do not count as processed."""
         self.gap_offsets += end - start
         self.add_acked(start, end)
 

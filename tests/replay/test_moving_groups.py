@@ -76,3 +76,55 @@ def test_a_kafka_commit_of_earliest_rewinds_to_the_log_start(tmp_path):
         request = kafka.OffsetCommitRequest("g", topics=[topic])
         assert wire.ask(request, kafka.OffsetCommitResponse).topics[0].partitions[0].error_code == 0
         assert admin.describe_group("g").partitions[0].committed == 3
+
+
+@pytest.mark.parametrize("order", ["continue", "key", "block"])
+def test_a_skip_keeps_an_earlier_failure_and_what_waits_for_it(site, order):
+    site.send(range(3), key="k")
+    consumer = site.consumer("t", group_id="g", retry_order=order)
+    failed = read(consumer, 3)[0]
+    site.send(range(3, 10))
+    consumer.seek("t", 0, 8)
+    consumer.nack(failed, delay_ms=300)
+    consumer.commit()
+    assert consumer.committed("t", 0) == 0
+    consumer.close()
+    seen = []
+    site.consumer("t", group_id="g").run(lambda one: seen.append(one.offset), until_end=True)
+    assert sorted(seen) == ([0, 8, 9] if order == "continue" else [0, 1, 2, 8, 9])
+
+
+def test_a_skip_keeps_the_retry_of_an_earlier_owner(site):
+    consumer, record = member_after_one_record(site)
+    consumer.nack(record, delay_ms=600_000)
+    consumer.close()
+    consumer = site.consumer("t", group_id="g")
+    consumer.seek_to_end()
+    consumer.commit()
+    assert consumer.committed("t", 0) == 0
+
+
+def test_a_skip_covers_what_an_earlier_owner_left_unacknowledged(site):
+    member_after_one_record(site)[0].close()
+    consumer = site.consumer("t", group_id="g")
+    consumer.seek_to_end()
+    consumer.commit()
+    assert consumer.committed("t", 0) == 20
+
+
+def test_a_skip_keeps_a_dead_letter_that_is_not_written_yet(site):
+    consumer, record = member_after_one_record(site)
+    consumer.seek_to_end()
+    consumer.reject(record)
+    consumer.commit()
+    until(lambda: consumer.committed("t", 0) == 20)
+    assert [one.value for one in consumer.replay("t.g.dlq")] == [b"0"]
+
+
+def test_a_seek_beyond_the_log_skips_nothing(site, caplog):
+    consumer, _ = member_after_one_record(site)
+    consumer.pause(TopicPartition("t", 0))
+    consumer.seek("t", 0, 1000)
+    assert consumer.commit() == []
+    assert consumer.committed("t", 0) == 1
+    assert "beyond the end" in caplog.text
