@@ -21,7 +21,7 @@ from tests.fixtures.waiting import WAIT_TIMEOUT_S, runs, until
 
 MODULE = """
 from __future__ import annotations
-import asyncio, atexit, functools, os, re, sys, time
+import asyncio, atexit, functools, os, re, subprocess, sys, time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -82,6 +82,12 @@ def sleeps(order: Order):
     begin(order)
     time.sleep(order.total)
 async def sleeps_async(order: Order): await asyncio.to_thread(sleeps, order)
+def converts(order: Order):
+    begin(order)
+    if order.total:
+        note("detached", subprocess.Popen(["sleep", "300"], start_new_session=True).pid)
+        subprocess.run("sleep 300 & echo $$ $! > programs; wait", shell=True, cwd=HERE)
+    note("done", order.total)
 def leave(order): sys.exit(0)
 async def leave_async(order): sys.exit(0)
 def untyped(value): return value
@@ -510,6 +516,18 @@ def test_one_call_at_a_time_restarts_instead_of_overlapping(shop, function, more
         assert shop.lines("totals") == ["3600", "0"]
         process.terminate()
         assert process.wait(WAIT_TIMEOUT_S) == 0
+
+
+def test_restart_ends_the_programs_of_the_hung_call(shop):
+    shop.send({"total": 1}, {"total": 0})
+    with shop.worker("converts", "--max-processing=2", "--max-attempts=1"):
+        try:
+            assert until(lambda: shop.lines("done")) == ["0"]
+            until(lambda: list(map(runs, shop.lines("programs"))) == [False, False])
+            assert runs(*shop.lines("detached"))
+        finally:
+            for process in filter(runs, shop.lines("programs") + shop.lines("detached")):
+                os.kill(int(process), signal.SIGKILL)
 
 
 def test_call_that_holds_the_gil_ends_the_process(shop):

@@ -26,6 +26,7 @@ from ringlog.tools.cli.worker.lifespan import load_lifespan
 from ringlog.tools.cli.worker.log_format import log_to_stderr
 from ringlog.tools.cli.worker.restart import Restart
 from ringlog.tools.cli.worker.running import Worker
+from ringlog.tools.cli.worker.subprocesses import kill_children
 from ringlog.tools.cli.worker.supervisor import supervise
 from ringlog.tools.cli.worker.values import value_settings
 from ringlog.tools.launch.repeated_options import CommaList
@@ -138,6 +139,7 @@ GROUP_OPTIONS = ("mode", "max_attempts", *GROUP_DURATIONS)
 )
 @click.option("--joined-fd", type=int, hidden=True, help="The pipe to the parent process.")
 @click.option("--has-time-limit", is_flag=True, hidden=True, help="--max-processing was given.")
+@click.option("--kill-child", type=int, multiple=True, hidden=True, help="Left by a restart.")
 @default_schema_registry_option
 @bootstrap_option
 def command(**options: Any) -> int:  # noqa: ANN401 click has converted them
@@ -158,6 +160,8 @@ def command(**options: Any) -> int:  # noqa: ANN401 click has converted them
         )
     if options["batch_wait"] is not None and not options["batch"]:
         raise InvalidArgument("--batch-wait needs --batch", hint="add --batch 500, say")
+    if left_behind := options.pop("kill_child"):
+        kill_children(left_behind)
     endpoints = _metrics_endpoints(options["metrics_listen"], options["processes"] or 1)
     logging.getLogger("ringlog.client").handlers.clear()  # they would omit tracebacks
     logging.getLogger("ringlog.worker").setLevel(logging.INFO)

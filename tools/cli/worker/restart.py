@@ -1,6 +1,9 @@
 """Replace a worker's process with a new one, which is the only way to end a hung call.
 
 The process keeps its id, so this needs no supervisor, and none notices it.
+
+A program that the call has started would run on beside the next call, so it is killed. The new
+process does that, because in the old one the call would wake up and go on with half a result.
 """
 
 import atexit
@@ -12,6 +15,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from ringlog.tools.cli.exits import Exit
+from ringlog.tools.cli.worker.subprocesses import children_of
 from ringlog.tools.launch.broker_process import PROGRAM
 from ringlog.tools.launch.signals import is_interrupted
 
@@ -23,7 +27,9 @@ class Restart:
     """Create this before importing the application, which may change the directory."""
 
     def __init__(self, arguments: Sequence[str], environment: Mapping[str, str]) -> None:
-        self._command = [*PROGRAM, "worker", *arguments]
+        self._arguments = arguments
+        self._inherited = children_of({os.getpid()})
+        """Not the application's, as after `proxy & exec ringlog worker` in a shell."""
         self._environment = dict(environment)
         self._directory = Path.cwd()
         self.has_begun = False
@@ -48,9 +54,11 @@ class Restart:
     def _replace_process(self) -> NoReturn:
         if is_interrupted():  # the new process would not know that it was asked to stop
             os._exit(Exit.DONE)
+        started = children_of({os.getpid()}) - self._inherited
+        command = [*PROGRAM, "worker", *(f"--kill-child={one}" for one in started)]
         try:
             os.chdir(self._directory)
-            os.execve(self._command[0], self._command, self._environment)  # noqa: S606 no shell
+            os.execve(command[0], [*command, *self._arguments], self._environment)  # noqa: S606 no shell
         except OSError as error:
             os.write(2, os.fsencode(f"error: cannot restart the worker: {error}\n"))
             os._exit(Exit.FAILED)
