@@ -24,8 +24,6 @@ from ringlog.client.admin.dead_letter_topic import PlainTopic
 from ringlog.client.protocol.scheduled import SUFFIX
 
 CONFIG = {"retention.ms": "-1", "retention.bytes": "8388608", "segment.bytes": "1048576"}
-LATER_TASKS_MS = 3 * 3_600_000
-"""As in Celery, a revocation also applies to a task that is sent this much later."""
 SEARCH_WAIT_S = 1
 DUE_SOON_S = 5
 """A task that is due this soon is not replaced, as both it and its copy might be delivered."""
@@ -37,6 +35,13 @@ def note_send_time(message: Payload) -> None:
     """Add the time to a task with an ETA, whose record gets the timestamp of its delivery."""
     if message["headers"].get("eta"):
         message["properties"][SENT_PROPERTY] = int(time.time() * 1000)
+
+
+def _later_tasks_ms() -> float:
+    """As in Celery, a revocation also applies to a task that is sent this much later."""
+    from celery.worker import state  # only workers load it
+
+    return 1000 * float(state.REVOKE_EXPIRES)
 
 
 class Revocations:
@@ -66,7 +71,7 @@ class Revocations:
         if headers.get("eta"):
             # Publishers before 0.5.0 add no time, so their task may be the one that was revoked.
             sent_ms = message["properties"].get(SENT_PROPERTY, 0)
-        return sent_ms <= int(revoked_ms) + LATER_TASKS_MS
+        return sent_ms <= int(revoked_ms) + _later_tasks_ms()
 
     def add(self, task_ids: Collection[str]) -> None:
         """Store revocations, and cancel their tasks. A long search goes on in the background."""

@@ -147,8 +147,9 @@ def test_revoking_needs_no_worker_and_cancels_a_scheduled_task(shop):
     assert not shop.runs("revoked")
 
 
-def test_a_revoked_id_can_be_used_again_after_three_hours(shop, monkeypatch):
-    for task_id, hours in (("forgotten", 4), ("remembered", 2)):
+def test_a_revoked_id_can_be_used_again_when_celery_would_forget_it(shop, monkeypatch):
+    monkeypatch.setenv("CELERY_WORKER_REVOKE_EXPIRES", "3600")
+    for task_id, hours in (("forgotten", 2), ("remembered", 0.5)):
         with monkeypatch.context() as patch:
             earlier = SimpleNamespace(time=lambda hours=hours: time.time() - hours * 3600)
             patch.setattr("ringlog.celery.revocations.time", earlier)
