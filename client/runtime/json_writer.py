@@ -18,7 +18,7 @@ from uuid import UUID
 
 import msgspec
 
-from ringlog.client.runtime.models import attributes_in_model, converter
+from ringlog.client.runtime.models import attributes_in_model, converter, spells_nan
 from ringlog.client.runtime.plain_values import ALWAYS_PLAIN, is_plain
 from ringlog.client.runtime.typed_values import own_decoder, to_builtins
 from ringlog.client.runtime.value_comparison import (
@@ -106,6 +106,8 @@ class JsonWriter:
         cls: type = type(value)
         plain = to_builtins(value)
         if not is_plain(plain, _no_classes):
+            if spells_nan(cls):
+                plain = json.loads(converter(cls).plain_to_json(value))
             plain = self._to_plain(plain, path)
         if isinstance(value, Enum):
             self._remember(cls)

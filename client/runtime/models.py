@@ -3,6 +3,7 @@
 
 import dataclasses
 import json
+import logging
 from collections.abc import Collection, Iterable, Iterator
 from enum import Enum
 from functools import lru_cache, partial
@@ -15,6 +16,8 @@ from ringlog.client.runtime.value_comparison import MAX_CLASSES, field_names, fi
 
 _MASK = "**********"
 """What pydantic writes to JSON instead of a secret."""
+
+log = logging.getLogger("ringlog.client")
 
 
 class Converter:
@@ -29,9 +32,14 @@ class Converter:
 
     def dump(self, value: object) -> object:
         """Return a value in JSON form. Raises ValueError."""
+        cls: type = type(value)
+        _warn_of_overrides(cls)
         for row in _rows(value) if self._has_rows else ():
             fields_of(row)  # loads what a commit has expired, which pydantic would leave out
-        dump = partial(self._adapter.dump_python, value, by_alias=True, round_trip=True)
+        # Pydantic's warnings quote the value, so each send would print one. `ReadBack` warns once.
+        dump = partial(
+            self._adapter.dump_python, value, by_alias=True, round_trip=True, warnings=False
+        )
         fields = dump(mode="json")
         if _MASK in repr(fields) and _is_masked(dump(), fields):
             raise ValueError(
@@ -42,7 +50,9 @@ class Converter:
 
     def plain_to_json(self, value: object) -> bytes:
         """Encode a value that is plain by `attributes_in_model`. Raises ValueError."""
-        return self._adapter.serializer.to_json(value, by_alias=True, round_trip=True)
+        return self._adapter.serializer.to_json(
+            value, by_alias=True, round_trip=True, warnings=False
+        )
 
     def from_json(self, data: bytes | str) -> object:
         """Parse and validate JSON. Raises ValueError."""
@@ -76,6 +86,27 @@ class Converter:
 def converter(kind: Any) -> Converter:
     """Return the converter of a type."""
     return Converter(kind)
+
+
+def spells_nan(cls: type) -> bool:
+    """Return whether a model's author has chosen valid JSON for NaN and the infinities."""
+    config = getattr(cls, "model_config", {}) if vt.is_pydantic(cls) else {}
+    return config.get("ser_json_inf_nan") in {"null", "strings"}
+
+
+@lru_cache(maxsize=MAX_CLASSES)
+def _warn_of_overrides(cls: type) -> None:
+    """Release 0.3.0 called `model_dump`, and an override may be there to hide a field."""
+    for name in ("model_dump", "model_dump_json"):
+        owner = next((base for base in cls.__mro__ if name in vars(base)), None)
+        if owner and owner.__module__.partition(".")[0] not in {"pydantic", "sqlmodel"}:
+            log.warning(
+                "sending a %s without calling its own %s, so fields that it leaves out are sent; "
+                "use Field(exclude=True) or a model_serializer, or send the method's result",
+                cls.__qualname__,
+                name,
+            )
+            return
 
 
 @lru_cache(maxsize=MAX_CLASSES)

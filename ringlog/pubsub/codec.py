@@ -2,6 +2,7 @@
 
 import dataclasses
 import functools
+import json
 import math
 import types
 import typing
@@ -10,7 +11,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
-from ringlog.client.runtime.models import attributes_in_model, converter
+from ringlog.client.runtime.models import attributes_in_model, converter, spells_nan
 from ringlog.client.runtime.plain_values import ALWAYS_PLAIN, is_plain
 from ringlog.client.runtime.typed_values import dump_other, json_decoder, load_model, to_builtins
 from ringlog.client.runtime.value_comparison import ReadBack, is_stand_in
@@ -63,10 +64,13 @@ class Codec(Generic[T]):
         schema: object = self.schema
         cls: type = type(message)
         is_valid = is_model_of(message, schema)
-        if is_valid and is_plain(message, attributes_in_model):
+        is_checked = is_valid and not self._read_back.is_due(message)
+        if is_checked and is_plain(message, attributes_in_model):
             return converter(cls).plain_to_json(message)
-        data = _to_builtins(to_builtins(message, schema), "$", convert_text=False)
-        body = msgspec.json.encode(data)
+        data = to_builtins(message, schema)  # refuses a masked secret
+        if spells_nan(cls):
+            data = json.loads(converter(cls).plain_to_json(message))
+        body = msgspec.json.encode(_to_builtins(data, "$", convert_text=False))
         if not is_valid:
             self.decode(body)
         return body

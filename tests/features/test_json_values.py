@@ -5,13 +5,14 @@ import math
 import random
 from dataclasses import dataclass
 from typing import Any
-from uuid import UUID
+from uuid import UUID, uuid4
 
 import msgspec
 import pydantic
 import pytest
 
 from ringlog.client import BatchProducer, Consumer, JsonSerializer, SerializationFailed
+from ringlog.pubsub.codec import Codec
 from tests.fixtures.clients import make_topic
 from tests.speedups.json_values import random_value
 
@@ -153,3 +154,45 @@ def test_numpy_and_pandas_values():
     for value in (np.complex64(1), np.float32("inf"), np.timedelta64(1, "M"), pd.DataFrame()):
         with pytest.raises((TypeError, ValueError), match="JSON"):
             JsonSerializer()([value])
+
+
+ENCODERS = pytest.mark.parametrize(
+    "encoder_for",
+    [lambda _: JsonSerializer(), lambda cls: Codec(cls).encode],
+    ids=["json", "pubsub"],
+)
+
+
+@ENCODERS
+def test_value_of_another_type_warns_only_once(encoder_for, caplog, recwarn):
+    class Event(pydantic.BaseModel):
+        id: str = pydantic.Field(default_factory=uuid4)
+
+    encode = encoder_for(Event)
+    for event in (Event(), Event(), Event()):
+        assert json.loads(encode(event)) == {"id": str(event.id)}
+    assert caplog.text.count("$.id") == 1
+    assert [one for one in recwarn if one.category is UserWarning] == []
+
+
+@ENCODERS
+@pytest.mark.parametrize("spelling", ["null", "strings"])
+def test_model_chooses_how_infinity_is_written(encoder_for, spelling):
+    class Limit(Model, ser_json_inf_nan=spelling):
+        pass
+
+    encode = encoder_for(Limit)
+    for limit in (Limit(item=math.inf), Limit(item=1), Limit(item=math.nan)):
+        assert encode(limit).decode() == limit.model_dump_json()
+
+
+@ENCODERS
+def test_override_of_model_dump_is_not_ignored_in_silence(encoder_for, caplog):
+    class Hiding(Model):
+        def model_dump(self, **options):
+            return super().model_dump(exclude={"item"}, **options)
+
+    for cls in (Model, Hiding, Hiding):
+        encoder_for(cls)(cls(item=1))
+    (warning,) = caplog.messages
+    assert "Hiding without calling its own model_dump" in warning
