@@ -128,3 +128,16 @@ def test_a_seek_beyond_the_log_skips_nothing(site, caplog):
     assert consumer.commit() == []
     assert consumer.committed("t", 0) == 1
     assert "beyond the end" in caplog.text
+
+
+def test_a_commit_during_an_error_skips_nothing(site):
+    consumer, _ = member_after_one_record(site, ack_policy="after")
+    consumer.commit()
+    consumer.seek_to_end()
+    try:
+        int("not a number")
+    except ValueError:
+        consumer.commit()
+    assert consumer.committed("t", 0) == 1
+    consumer.commit()
+    assert consumer.committed("t", 0) == 20
