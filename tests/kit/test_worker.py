@@ -14,7 +14,7 @@ from ringlog.client.errors import InvalidArgument
 from ringlog.envelope import Envelope
 from ringlog.tools.cli.worker.function import load
 from tests.fixtures.broker import InProcessBroker
-from tests.fixtures.clients import make_topic
+from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.mirror import Pair
 from tests.fixtures.processes import environment, running
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, runs, until
@@ -516,6 +516,19 @@ def test_one_call_at_a_time_restarts_instead_of_overlapping(shop, function, more
         assert shop.lines("totals") == ["3600", "0"]
         process.terminate()
         assert process.wait(WAIT_TIMEOUT_S) == 0
+
+
+def test_slow_call_may_finish_if_no_time_limit_was_chosen(shop):
+    with (shop.folder / "shop.py").open("a") as module:  # makes the group's limit the default one
+        module.write("from ringlog.tools.cli.worker import running\n")
+        module.write("running.MAX_PROCESSING_MS = 1000\n")
+    shop.send({"total": 9}, {"total": 0})
+    settings = {"group_id": shop.name, "max_processing_ms": 1000, "max_attempts": 60}
+    consumer_of(shop.address, shop.name, **settings).close()
+    with shop.worker("sleeps", "--until-end", "--lifespan=shop:lifespan") as process:
+        logged(process, "max_processing_ms=1000")
+        until(lambda: "closed" in shop.lines("done"))
+        assert shop.lines("totals") == ["9", "0"]
 
 
 def test_restart_ends_the_programs_of_the_hung_call(shop):
