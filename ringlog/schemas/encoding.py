@@ -10,6 +10,7 @@ import struct
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 import fastavro
 import msgspec
@@ -139,6 +140,8 @@ def scalar(node: Node, value: Any) -> Any:
         raise ValueError(f"an Avro {kind} has {_BITS[kind]} bits, and the integer is larger")
     if kind == "float":
         struct.pack("<f", value)  # raises OverflowError for a number that would become infinite
+    if kind == "uuid":
+        UUID(value)  # fastavro would write any text, and then fail to read it
     if kind in TIMESTAMPS:
         return _timestamp(kind, msgspec.convert(value, datetime))
     if kind == "date":

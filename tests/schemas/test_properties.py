@@ -79,6 +79,17 @@ def test_avro_rounds_as_fastavro_does():
         encode(cls(at=fields["at"], celsius=1e300))
 
 
+def test_avro_refuses_text_that_readers_could_not_take_for_a_uuid():
+    cls = make_class("dataclass", "Order", {"id": (str, REQUIRED)})
+    registry = LocalRegistry()
+    registry.register("s", record("Order", id={"type": "string", "logicalType": "uuid"}))
+    encode = AvroSerializer(registry, "s", cls)
+    good = cls(id="00000000-0000-0000-0000-000000000001")
+    assert AvroDeserializer(registry, cls)(encode(good)) == good
+    with pytest.raises(ValueError, match=r"UUID.*\$\.id"):
+        encode(cls(id=""))
+
+
 def send_and_receive(random):
     types = Types(random)
     cls, make = types.record(random.choice(["dataclass", "struct", "model", "validated"]), 2)
