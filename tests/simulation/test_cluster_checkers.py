@@ -36,7 +36,7 @@ from tests.simulation.fault_free_group import TOPIC, fault_free_options
 STEPS = 3_000
 BUDGET = 40
 """The number of seeds within which each bug must be detected."""
-KNOWN_SEEDS = {"await_commit": 1, "retry": 31, "truncate": 36}
+KNOWN_SEEDS = {"await_commit": 1, "retry": 31}
 """The seed to try first, for the bugs that seed 0 does not detect."""
 
 
@@ -58,7 +58,6 @@ BROKEN: list[tuple[type, str, object, set[str]]] = [
     (ProducerTable, "check", lambda _self, _header: None, {"HISTORY"}),
     (Partition, "await_commit", _answer_at_once, {"HISTORY"}),
     (Partition, "stable_end", property(lambda self: self.log.end.offset), {"HISTORY", "BP3"}),
-    (PartitionLog, "truncate", lambda _self, _position: None, {"BP3", "GO2"}),
     (Driver, "retry", lambda _self: None, {"LIVE"}),
 ]
 """Each bug as (class, attribute, replacement, invariants that may report it)."""
@@ -155,6 +154,27 @@ def test_stale_end_offset_from_a_deposed_leader_is_detected() -> None:
         old.clock._rate = 1_000
         with mock.patch.object(world, "_begin"):
             assert _failure_of(world, 0).startswith("HISTORY stale")
+
+
+def _failure_after_deposing_a_leader() -> str:
+    """Cut a leader off while it takes records, and reconnect it once it has been replaced."""
+    world = _world()
+    world._begin()
+    world._until(lambda: world.events.now_us > 2_000_000, 9_000_000, str)
+    (log,) = world.checker.committed_logs.values()
+    (old,) = (b for b in world.brokers.values() if b.directory_id in log.leaders.values())
+    for other in sorted({"b1", "b2", "b3"} - {old.name}):
+        world.network.cut((old.name, other))
+        world.network.cut((other, old.name))
+    world._until(lambda: len(log.leaders) > 1, 9_000_000, lambda: "no new leader")
+    with mock.patch.object(world, "_begin"):
+        return _failure_of(world, 0)
+
+
+def test_a_deposed_leader_that_does_not_truncate_is_detected() -> None:
+    assert _failure_after_deposing_a_leader() == ""
+    with mock.patch.object(PartitionLog, "truncate", return_value=None):
+        assert _failure_after_deposing_a_leader().startswith(("BP3", "GO2"))
 
 
 def _failure_of(world: ClusterWorld, steps: int) -> str:
