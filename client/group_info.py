@@ -228,7 +228,7 @@ class DeadLetter(msgspec.Struct, frozen=True):
     parked_ms: int
     """When the record was dead-lettered, as Unix time in milliseconds."""
     redriven: bool = False
-    """True if the record has been redriven. It stays in the topic until it is purged."""
+    """True if it has been redriven or discarded. It stays in the topic until it is purged."""
 
     @property
     def headers(self) -> tuple[tuple[str, bytes | None], ...]:
@@ -279,7 +279,7 @@ class RedriveResult(msgspec.Struct, frozen=True):
     unmatched: int
     """The number skipped because `match` did not select them."""
     already: int
-    """The number that an earlier redrive had already sent back."""
+    """The number that had already been redriven or discarded."""
     strange: int
     """The number skipped because they are not dead letters of this topic and group."""
     stopped: str = ""
@@ -288,6 +288,19 @@ class RedriveResult(msgspec.Struct, frozen=True):
     """The number not sent back because the source topic cannot accept them."""
     why: str = ""
     """The reason and a hint for the first record counted in `refused`."""
+    duplicates: int = 0
+    """The further dead letters of the records in `redriven`, which are no longer pending either."""
+
+
+class DeadLetterCounts(msgspec.Struct, frozen=True):
+    """The dead letters of a topic and group at one moment."""
+
+    total: int
+    """The number that are stored."""
+    pending: int
+    """The number that have been neither redriven nor discarded."""
+    ends: dict[str, int]
+    """Where they end. Pass this to `purge_dead_letters` to delete these and no later ones."""
 
 
 _HEADER_NAMES = tuple(

@@ -1,6 +1,7 @@
 """The record type that consumers return."""
 
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
 
 import msgspec
 
@@ -11,6 +12,22 @@ if TYPE_CHECKING:
     V_co = typing_extensions.TypeVar("V_co", covariant=True, default=Any)
 else:
     V_co = TypeVar("V_co", covariant=True)
+
+ORIGIN_HEADER = "ringlog.redrive.origin"
+"""`TOPIC:PARTITION:TIMESTAMP:` of a redriven copy, then `OFFSET:TIMESTAMP` of its original."""
+SET_BY_BROKER = -1
+"""Stands for the copy's timestamp in a topic with `LogAppendTime`."""
+
+
+class Origin(NamedTuple):
+    """Where a record was first stored."""
+
+    topic: str
+    """The topic's name."""
+    partition: int
+    """The partition number."""
+    offset: int
+    """The offset of the original record."""
 
 
 class Record(msgspec.Struct, Generic[V_co], gc=False, frozen=True):
@@ -39,3 +56,33 @@ class Record(msgspec.Struct, Generic[V_co], gc=False, frozen=True):
     """In a group, distinguishes records that have the same offset because the topic was recreated
     or its log lost records.
     """
+
+    @property
+    def origin(self) -> Origin:
+        """The record's first topic, partition and offset, however often it was redriven."""
+        offset, _ = first_appearance(self)
+        return Origin(self.topic, self.partition, offset)
+
+
+def first_appearance(record: Record[Any]) -> tuple[int, int]:
+    """Return the offset and the timestamp of the record, or of the one that it is a copy of.
+
+    An application may pass a copy's headers on to new records, which must not be taken for the same
+    one. So the header counts only in the partition and with the timestamp that it names.
+    """
+    if header := dict(record.headers).get(ORIGIN_HEADER):
+        for prefix in (_prefix(record, record.timestamp), _prefix(record, SET_BY_BROKER)):
+            if header.startswith(prefix):
+                with suppress(ValueError):
+                    offset, timestamp = map(int, header.removeprefix(prefix).split(b":"))
+                    return offset, timestamp
+    return record.offset, record.timestamp
+
+
+def origin_header(record: Record[Any], timestamp_ms: int) -> tuple[str, bytes]:
+    """Return the header for a copy of the record that is stored with this timestamp."""
+    return ORIGIN_HEADER, _prefix(record, timestamp_ms) + b"%d:%d" % first_appearance(record)
+
+
+def _prefix(record: Record[Any], timestamp_ms: int) -> bytes:
+    return f"{record.topic}:{record.partition}:{timestamp_ms}:".encode()

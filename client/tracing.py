@@ -8,19 +8,22 @@ keys or values.
 
 import functools
 import inspect
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any, TypeVar, cast
 
 from ringlog import __version__
 from ringlog._extras import install_command
+from ringlog.client import RecordMetadata
 from ringlog.client.aio.delivery import AsyncDelivery
-from ringlog.client.aio.producer import AsyncBatchProducer
+from ringlog.client.aio.producer import AsyncBatchProducer, AsyncTransaction
 from ringlog.client.producer.delivery import Delivery, failure, outcome
 from ringlog.client.producer.serializers import Headers, HeadersLike, to_headers
-from ringlog.client.producer.sync import BatchProducer
+from ringlog.client.producer.sync import BatchProducer, Transaction
+from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.client.record import Record
 from ringlog.client.runtime.config import check_function
+from ringlog.client.runtime.current_records import current_records
 
 try:
     from opentelemetry import context, propagate, trace
@@ -30,13 +33,65 @@ except ModuleNotFoundError as error:
         name=error.name,
     ) from error
 
-H = TypeVar("H", bound=Callable[[Record], object])
+H = TypeVar("H", bound=Callable[..., object])
 
 _tracer = trace.get_tracer("ringlog", __version__)
 
 
+def _with_span(method: H) -> H:
+    """Wrap a method that sends one record. Its span lasts until the record is stored or fails."""
+
+    def send(
+        self: object,
+        topic: str,
+        value: object,
+        key: object = None,
+        headers: HeadersLike | None = None,
+        *others: object,
+        **named: object,
+    ) -> object:
+        with _send_span(topic) as span:
+            result = method(self, topic, value, key, _with_context(headers), *others, **named)
+            _end_when_stored(span, result)
+            return result
+
+    async def send_async(
+        self: object,
+        topic: str,
+        value: object,
+        key: object = None,
+        headers: HeadersLike | None = None,
+        *others: object,
+        **named: object,
+    ) -> object:
+        with _send_span(topic) as span:
+            call = method(self, topic, value, key, _with_context(headers), *others, **named)
+            result = await cast("Awaitable[object]", call)
+            _end_when_stored(span, result)
+            return result
+
+    wrapper = send_async if inspect.iscoroutinefunction(method) else send
+    return cast("H", functools.wraps(method)(wrapper))
+
+
+class _TracedTransaction(Transaction):
+    send = _with_span(Transaction.send)
+
+
+class _AsyncTracedTransaction(AsyncTransaction):
+    send = _with_span(AsyncTransaction.send)
+
+
 class TracedProducer(BatchProducer):
-    """A `BatchProducer` with a span for each record, from `send` until its delivery completes."""
+    """A `BatchProducer` with a span for each record, however it is sent or scheduled."""
+
+    send_and_wait = _with_span(BatchProducer.send_and_wait)
+    schedule = _with_span(BatchProducer.schedule)
+    schedule_and_wait = _with_span(BatchProducer.schedule_and_wait)
+
+    def transaction(self) -> Transaction:
+        """Like `BatchProducer.transaction`, with a span for each record."""
+        return _TracedTransaction(self)
 
     def send(
         self,
@@ -56,6 +111,14 @@ class TracedProducer(BatchProducer):
 
 class AsyncTracedProducer(AsyncBatchProducer):
     """An `AsyncBatchProducer` with a span for each record, like `TracedProducer`."""
+
+    send_and_wait = _with_span(AsyncBatchProducer.send_and_wait)
+    schedule = _with_span(AsyncBatchProducer.schedule)
+    schedule_and_wait = _with_span(AsyncBatchProducer.schedule_and_wait)
+
+    def transaction(self) -> AsyncTransaction:
+        """Like `AsyncBatchProducer.transaction`, with a span for each record."""
+        return _AsyncTracedTransaction(self)
 
     async def send(
         self,
@@ -80,36 +143,75 @@ def process_span(record: Record) -> Iterator[trace.Span]:
 
     If the record has no valid trace context, the span is a child of the current one.
     """
-    carrier = {name: value.decode(errors="replace") for name, value in record.headers if value}
     attributes = {
         **_attributes("process", record.topic),
         **_position(record.partition, record.offset),
         "messaging.ringlog.attempt": record.attempt,
     }
-    token = context.attach(propagate.extract(carrier, context.get_current()))
+    token = context.attach(propagate.extract(_carrier(record), context.get_current()))
     try:
         with _tracer.start_as_current_span(
-            f"process {record.topic}", kind=trace.SpanKind.CONSUMER, attributes=attributes
+            f"process {record.topic}",
+            kind=trace.SpanKind.CONSUMER,
+            attributes=attributes,
+            links=_links([record]),
         ) as span:
             yield span
     finally:
         context.detach(token)
 
 
-def traced(handler: H) -> H:
-    """Wrap a handler for `run`, blocking or async, so that each call is in a `process_span`.
+def _batch_span(records: Sequence[Record]) -> AbstractContextManager[object]:
+    """Return a span with a link to each record's send, since it can have only one parent."""
+    attributes = _attributes("process", records[0].topic)
+    attributes["messaging.batch.message_count"] = len(records)
+    name = f"process {records[0].topic}"
+    if len({record.topic for record in records}) > 1:
+        del attributes["messaging.destination.name"]
+        name = "process"
+    return _tracer.start_as_current_span(
+        name, kind=trace.SpanKind.CONSUMER, attributes=attributes, links=_links(records)
+    )
 
-    For a lambda that returns a coroutine, wrap the `async def` function instead.
+
+def _links(records: Sequence[Record]) -> list[trace.Link]:
+    links = []
+    for record in records:
+        sent = trace.get_current_span(propagate.extract(_carrier(record), context.Context()))
+        if (sender := sent.get_span_context()).is_valid:
+            links.append(trace.Link(sender, _position(record.partition, record.offset)))
+    return links
+
+
+def _carrier(record: Record) -> dict[str, str]:
+    return {name: value.decode(errors="replace") for name, value in record.headers if value}
+
+
+def _span_for(arguments: Sequence[object]) -> AbstractContextManager[object]:
+    """Return the span for a handler's call. A typed function outside a worker gets none."""
+    for given in (*arguments, current_records.get()):
+        if isinstance(given, Record):
+            return process_span(given)
+        if isinstance(given, list) and given and isinstance(given[0], Record):
+            return _batch_span(given)
+    return nullcontext()
+
+
+def traced(handler: H) -> H:
+    """Wrap a handler, blocking or async, so that each call is in a span.
+
+    It may be a handler for `run` or `run_batches`, or any function for `ringlog worker`. For a
+    lambda that returns a coroutine, wrap the `async def` function instead.
     """
     check_function("handler", handler, awaited=True)
 
-    def call(record: Record) -> object:
-        with process_span(record):
-            return handler(record)
+    def call(*arguments: object, **named: object) -> object:
+        with _span_for([*arguments, *named.values()]):
+            return handler(*arguments, **named)
 
-    async def call_async(record: Record) -> object:
-        with process_span(record):
-            return await cast("Awaitable[object]", handler(record))
+    async def call_async(*arguments: object, **named: object) -> object:
+        with _span_for([*arguments, *named.values()]):
+            return await cast("Awaitable[object]", handler(*arguments, **named))
 
     is_async = any(map(inspect.iscoroutinefunction, (handler, type(handler).__call__)))
     return cast("H", functools.wraps(handler)(call_async if is_async else call))
@@ -124,7 +226,8 @@ def _send_span(topic: str) -> Iterator[trace.Span]:
     try:
         with trace.use_span(span):
             yield span
-    except BaseException:
+    except BaseException as error:
+        span.set_attribute("error.type", type(error).__name__)
         span.end()
         raise
 
@@ -137,10 +240,20 @@ def _with_context(headers: HeadersLike | None) -> Headers:
     return (*(pair for pair in given if pair[0] not in carrier), *to_headers(carrier))
 
 
+def _end_when_stored(span: trace.Span, result: object) -> None:
+    if isinstance(result, Delivery | AsyncDelivery):
+        result.add_done_callback(functools.partial(_end_send, span))
+        return
+    if isinstance(result, RecordMetadata):
+        span.set_attributes(_position(result.partition, result.offset))
+    span.end()
+
+
 def _end_send(span: trace.Span, delivery: Delivery | AsyncDelivery) -> None:
     if (error := failure(delivery.batch, delivery.index)) is None:
         stored = outcome(delivery.batch, delivery.index)
-        span.set_attributes(_position(stored.partition, stored.offset))
+        if not stored.topic.endswith(SUFFIX):  # a scheduled record has no position yet
+            span.set_attributes(_position(stored.partition, stored.offset))
     else:
         span.set_attribute("error.type", error.code)
         span.set_status(trace.StatusCode.ERROR, error.cause)

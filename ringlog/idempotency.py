@@ -23,7 +23,7 @@ from typing import Any, Protocol, Self, TypeVar, overload
 import msgspec
 
 from ringlog.client.errors import InvalidArgument, RinglogError
-from ringlog.client.record import Record
+from ringlog.client.record import Record, first_appearance
 from ringlog.client.runtime.config import check_callback_result, check_function, check_number
 from ringlog.client.runtime.signal_safe import RLock
 from ringlog.envelope import Envelope
@@ -260,8 +260,8 @@ def idempotent(
             default is the handler's module and qualified name, so renaming it forgets its ids.
             A lambda or a `functools.partial` has no default.
         key: Returns a message's id, as a string, a number or a tuple of them. The default is the
-            source and id of an envelope or of a record that holds one, and the position and
-            timestamp of any other record.
+            source and id of an envelope or of a record that holds one, and the `origin` and
+            first timestamp of any other record.
     """
     given: object = store
     if not isinstance(given, Store):
@@ -284,26 +284,32 @@ def idempotent(
             )
         scope = name or f"{function.__module__}.{function.__qualname__}"
 
-        def id_of(message: object) -> str:
+        def ids_of(message: object) -> list[str]:
             if (found := get_key(message)) in (None, "", b""):
                 raise InvalidArgument(
                     f"this {type(message).__name__} has no id",
                     hint="pass an Envelope or a Record with a topic, or make the key argument of "
                     "idempotent() return the id",
                 )
-            return msgspec.json.encode([scope, found]).decode()
+            earlier = [] if key else _earlier_keys(message)
+            return [msgspec.json.encode([scope, one]).decode() for one in (found, *earlier)]
 
         wrap = _wrap_async if inspect.iscoroutinefunction(function) else _wrap
-        return functools.wraps(handler)(wrap(store, handler, id_of))
+        return functools.wraps(handler)(wrap(store, handler, ids_of))
 
     return decorate
 
 
 def _wrap(
-    store: Store, handler: Callable[[M], object], id_of: Callable[[M], str]
+    store: Store, handler: Callable[[M], object], ids_of: Callable[[M], list[str]]
 ) -> Callable[[M], object]:
     def once(message: M) -> bool:
-        message_id = id_of(message)
+        message_id, *earlier_ids = ids_of(message)
+        for earlier_id in earlier_ids:
+            with store.turn(earlier_id) as turn:
+                turn.result()
+                if not store.begin(earlier_id):
+                    return True
         with store.turn(message_id) as turn:
             turn.result()
             if store.begin(message_id):
@@ -317,10 +323,15 @@ def _wrap(
 
 
 def _wrap_async(
-    store: Store, handler: Callable[[M], Any], id_of: Callable[[M], str]
+    store: Store, handler: Callable[[M], Any], ids_of: Callable[[M], list[str]]
 ) -> Callable[[M], object]:
     async def once(message: M) -> bool:
-        message_id = id_of(message)
+        message_id, *earlier_ids = ids_of(message)
+        for earlier_id in earlier_ids:
+            with store.turn(earlier_id) as turn:
+                await asyncio.wrap_future(turn)
+                if not await store.call(store.begin, earlier_id):
+                    return True
         with store.turn(message_id) as turn:
             if not turn.done():
                 await asyncio.wrap_future(turn)
@@ -334,6 +345,13 @@ def _wrap_async(
     return once
 
 
+def _earlier_keys(message: object) -> list[object]:
+    """Return the key that a release before 0.5.0 would have stored for a redriven copy."""
+    if isinstance(message, Record) and message.origin.offset != message.offset:
+        return [(message.topic, message.partition, message.offset, message.timestamp)]
+    return []
+
+
 def _default_key(message: object) -> object:
     if isinstance(message, Envelope):
         return message.source, message.id
@@ -344,4 +362,4 @@ def _default_key(message: object) -> object:
         parts = headers.get("ce_source") or b"", event_id
         return [part.decode(errors="backslashreplace") for part in parts]
     # The timestamp tells apart records that have the same offset in a recreated topic.
-    return message.topic and (message.topic, message.partition, message.offset, message.timestamp)
+    return message.topic and (message.topic, message.partition, *first_appearance(message))

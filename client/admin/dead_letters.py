@@ -1,7 +1,7 @@
-"""Admin operations that list, count, redrive and purge dead letters.
+"""Admin operations that list, count, redrive, discard and purge dead letters.
 
 The acks of the group `<group id>.redrive` are the only record of which dead letters have been
-redriven. A redrive does not remove dead letters; only a purge does.
+redriven or discarded. Neither removes dead letters; only a purge does.
 
 An empty result is returned only for a group that reads the topic. For any other group it would
 falsely suggest that all is well, so an error is raised instead.
@@ -9,7 +9,7 @@ falsely suggest that all is well, so an error is raised instead.
 
 import logging
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from msgspec import structs
 
@@ -28,8 +28,8 @@ from ringlog.client.admin.groups import GroupAdminCalls
 from ringlog.client.admin.redrive import Redrive, RedriveOptions, RedriveTotals
 from ringlog.client.admin.redrive_member import PartitionCheckpoint, RedriveMember
 from ringlog.client.consumer.dead_letters import AUTO, prepare_dead_letter_topic
-from ringlog.client.errors import InvalidArgument, UnknownGroup, UnknownTopic
-from ringlog.client.group_info import DeadLetter, GroupInfo, RedriveResult
+from ringlog.client.errors import InvalidArgument, RinglogError, UnknownGroup, UnknownTopic
+from ringlog.client.group_info import DeadLetter, DeadLetterCounts, GroupInfo, RedriveResult
 from ringlog.client.network.operations import SendRequests, Steps, send_request
 from ringlog.client.network.requests import ANY_BROKER, AtLeader
 from ringlog.client.protocol.group_admin import DescribeGroupRequest, DescribeGroupResponse
@@ -99,11 +99,31 @@ class DeadLetterCalls(GroupAdminCalls):
         dlqs = yield from self._dead_letter_topics(topic, group_id)
         return (yield from self._count(dlqs, pending=pending))
 
-    def purge_dead_letters(self, topic: str, group_id: str) -> Steps[int]:
+    def describe_dead_letters(self, topic: str, group_id: str) -> Steps[DeadLetterCounts]:
+        """Implement `Admin.describe_dead_letters`."""
+        total = 0
+        pending = 0
+        ends = {}
+        for dlq in (yield from self._dead_letter_topics(topic, group_id)):
+            redriven = yield from self._redriven_offsets(dlq)
+            bounds = yield from list_offset_bounds(dlq, self._timeout_ms)
+            for number, (start, end) in enumerate(bounds):
+                total += end - start
+                pending += redriven[number].count_pending(start, end)
+                ends[_partition_id(dlq, number)] = end
+        return DeadLetterCounts(total, pending, ends)
+
+    def purge_dead_letters(
+        self, topic: str, group_id: str, *, ends: Mapping[str, int] | None = None
+    ) -> Steps[int]:
         """Implement `Admin.purge_dead_letters`."""
+        if ends is not None and not hasattr(ends, "get"):
+            raise InvalidArgument(
+                f"invalid ends {ends!r}", hint="pass describe_dead_letters().ends"
+            )
         count = 0
         for dlq in (yield from self._dead_letter_topics(topic, group_id, "purge")):
-            count += yield from self._purge(dlq)
+            count += yield from self._purge(dlq, ends)
         return count
 
     def redrive(
@@ -124,16 +144,83 @@ class DeadLetterCalls(GroupAdminCalls):
             raise InvalidArgument(
                 f"rate is {rate!r}", hint="pass a number of records per second between 1e-9 and 1e9"
             )
-        dlqs = yield from self._dead_letter_topics(topic, group_id, "redrive")
+        options = RedriveOptions(match, rate, only_this_group=only_this_group)
+        return (yield from self._redrive(topic, group_id, options, on_progress, dry_run=dry_run))
+
+    def discard_dead_letters(
+        self,
+        topic: str,
+        group_id: str,
+        *,
+        match: Callable[[DeadLetter], object] | None = None,
+        dry_run: bool = False,
+    ) -> Steps[int]:
+        """Implement `Admin.discard_dead_letters`."""
+        _reject_string_match(match)
+        check_functions(match=match)
+        options = RedriveOptions(match, discards=True)
+        result = yield from self._redrive(topic, group_id, options, None, dry_run=dry_run)
+        count = result.redriven + result.duplicates
+        if result.stopped:
+            raise RinglogError(f"stopped after discarding {count} dead letter(s): {result.stopped}")
+        return count
+
+    def resend_dead_letter(
+        self,
+        topic: str,
+        group_id: str,
+        partition: int,
+        offset: int,
+        value: object,
+        *,
+        only_this_group: bool = False,
+    ) -> Steps[None]:
+        """Implement `Admin.resend_dead_letter`."""
+        check_number("partition", partition, 0, 2**31 - 1)
+        check_number("offset", offset, 0, 2**63 - 1)
+        if not isinstance(value, bytes | str):
+            raise InvalidArgument(
+                f"the value is a {type(value).__name__}", hint="serialize it to bytes or a string"
+            )
+        options = RedriveOptions(
+            lambda letter: (letter.partition, letter.offset) == (partition, offset),
+            only_this_group=only_this_group,
+            new_value=value.encode() if isinstance(value, str) else value,
+        )
+        for dry_run in (True, False):  # send nothing unless exactly one record is meant
+            result = yield from self._redrive(topic, group_id, options, None, dry_run=dry_run)
+            if result.refused:
+                raise InvalidArgument(f"the record cannot be resent: {result.why}")
+            if result.redriven != 1:
+                raise InvalidArgument(
+                    f"group {group_id!r} has {result.redriven or 'no'} pending dead letters from "
+                    f"offset {offset} of partition {partition}",
+                    hint="ringlog dlq show --pending lists them; if the topic was recreated, first "
+                    "discard those of the earlier one",
+                )
+
+    def _redrive(
+        self,
+        topic: str,
+        group_id: str,
+        options: RedriveOptions,
+        on_progress: Callable[[int, int], object] | None,
+        *,
+        dry_run: bool,
+    ) -> Steps[RedriveResult]:
+        verb, past = ("discard", "discarded") if options.discards else ("redrive", "redrove")
+        dlqs = yield from self._dead_letter_topics(topic, group_id, verb)
         if not (dlqs and dlqs[0].topic):  # the source's name is unknown only without dead letters
             return RedriveResult(0, 0, 0, 0)
         topic = dlqs[0].topic
-        found = yield from self._topic_description(topic)  # raises if the source topic was deleted
-        largest = int(found.config["max.message.bytes"])
-        is_compacted = "compact" in found.config.get("cleanup.policy", "")
-        options = RedriveOptions(
-            match, rate, len(found.partitions), largest, only_this_group, is_compacted
-        )
+        if not options.discards:
+            found = yield from self._topic_description(topic)  # raises if the topic was deleted
+            options = options._replace(
+                partitions=len(found.partitions),
+                max_batch_bytes=int(found.config["max.message.bytes"]),
+                is_compacted="compact" in found.config.get("cleanup.policy", ""),
+                has_append_time=found.config.get("message.timestamp.type") == "LogAppendTime",
+            )
         ends: dict[DeadLetterTopic, OffsetBounds] = {}
         unread: PartitionErrors = {}
         for dlq in dlqs:
@@ -158,7 +245,7 @@ class DeadLetterCalls(GroupAdminCalls):
                 yield from self._new_redrive(dlq, None, options, totals).run(rows, checkpoints, {})
             else:
                 yield from self._redrive_as_member(dlq, rows, redriven, options, totals)
-        totals.raise_errors(topic, dry_run=dry_run)
+        totals.raise_errors(topic, f"would {verb}" if dry_run else past)
         return totals.result()
 
     # -- operations on one dead-letter topic ------------------------------------------------
@@ -200,9 +287,14 @@ class DeadLetterCalls(GroupAdminCalls):
                 letters.append(structs.replace(letter, redriven=is_redriven))
         return letters
 
-    def _purge(self, dlq: DeadLetterTopic) -> Steps[int]:
+    def _purge(self, dlq: DeadLetterTopic, limits: Mapping[str, int] | None) -> Steps[int]:
         """Delete the dead letters that exist now, and return their number."""
         ends = yield from list_offset_bounds(dlq, self._timeout_ms)
+        if limits is not None:
+            ends = [
+                (start, min(end, limits.get(_partition_id(dlq, number), 0)))
+                for number, (start, end) in enumerate(ends)
+            ]
         # Delete only up to the end offsets just read, so that newer dead letters are kept.
         wanted = {number: end for number, (start, end) in enumerate(ends) if start < end}
         responses = yield SendRequests(
@@ -371,6 +463,10 @@ class DeadLetterCalls(GroupAdminCalls):
             if row.topic_uuid == dlq.topic_uuid:
                 found[row.partition] = RedrivenOffsets(max(0, row.offset), row.settled)
         return found
+
+
+def _partition_id(dlq: DeadLetterTopic, number: int) -> str:
+    return f"{dlq.topic_uuid.hex()}:{number}"
 
 
 def _warn_if_dead_lettering(topic: str, group: GroupInfo) -> None:

@@ -8,6 +8,8 @@ Progress is stored as the acks of a dedicated consumer group. Each batch goes th
 - A run stops at the end offsets that it saw at the start. A record that fails again is not redriven
   again by the same run.
 - An acked dead letter is never sent again. One that `match` excludes is not acked.
+- A record with several pending dead letters is sent once (`client.admin.repeated_letters`).
+- A discard is a run that acks the chosen dead letters without sending them.
 - The producer id of a batch is a hash of its dead letters' offsets, so the broker deduplicates a
   resent batch as it does for an idempotent producer (KIP-98). For this to work across runs, batches
   end at reproducible offsets: multiples of `BLOCK`, and the offset that a killed run had reported.
@@ -40,6 +42,7 @@ from ringlog.client.admin.dead_letter_topic import (
     try_list_offset_bounds,
 )
 from ringlog.client.admin.redrive_member import PartitionCheckpoint, RedriveMember
+from ringlog.client.admin.repeated_letters import RepeatedLetters, failed_record
 from ringlog.client.errors import (
     InvalidArgument,
     OffsetOutOfRange,
@@ -58,6 +61,7 @@ from ringlog.client.protocol.messages import (
     ProduceRequest,
     ProduceResponse,
 )
+from ringlog.client.record import SET_BY_BROKER, origin_header
 from ringlog.client.runtime.config import check_callback_result
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, ONE_GROUP_HEADER
@@ -86,11 +90,15 @@ class RedriveOptions(NamedTuple):
     """The caller's redrive options, and the source topic's partition count and batch size limit."""
 
     match: Match | None
-    rate: float | None
-    partitions: int
-    max_batch_bytes: int
+    rate: float | None = None
+    partitions: int = 0
+    max_batch_bytes: int = 0
     only_this_group: bool = False
     is_compacted: bool = False
+    has_append_time: bool = False
+    discards: bool = False
+    new_value: bytes | None = None
+    """The value to send in place of the dead letter's own."""
 
 
 class RedriveTotals:
@@ -101,6 +109,7 @@ class RedriveTotals:
         "_on_progress",
         "_total",
         "already_redriven",
+        "duplicates",
         "errors",
         "foreign",
         "redriven",
@@ -115,6 +124,7 @@ class RedriveTotals:
         self._on_progress = on_progress
         self._examined = 0
         self.redriven = self.unmatched = self.already_redriven = self.foreign = self.refused = 0
+        self.duplicates = 0
         self.stopped = self.refusal_reason = ""
         self.errors: PartitionErrors = {}
 
@@ -123,7 +133,7 @@ class RedriveTotals:
         if not isinstance(self.errors.get(number), OutcomeUnknown):
             self.errors[number] = error
 
-    def raise_errors(self, topic: str, *, dry_run: bool) -> None:
+    def raise_errors(self, topic: str, verb: str) -> None:
         """Raise one error that names all failed partitions, if there are any.
 
         OutcomeUnknown takes priority, because its hint says how the next run must be made.
@@ -131,7 +141,7 @@ class RedriveTotals:
         if self.errors:
             error = max(self.errors.values(), key=lambda one: isinstance(one, OutcomeUnknown))
             names = some_of([f"{topic}-{number}" for number in sorted(self.errors)])
-            done = f"{'would redrive' if dry_run else 'redrove'} {self.redriven} record(s)"
+            done = f"{verb} {self.redriven} record(s)"
             raise reworded(error, about=f"{done}; could not finish {names}")
 
     def refuse(self, letters: int, why: str) -> None:
@@ -155,6 +165,7 @@ class RedriveTotals:
             self.stopped,
             self.refused,
             self.refusal_reason,
+            self.duplicates,
         )
 
 
@@ -188,6 +199,9 @@ class Redrive:
         self._latest: dict[bytes | None, tuple[tuple[int, int], ...]] | None = None
         """The (offset, timestamp) of each key's latest record and one-group copies, once read."""
         self._due_ms = clock()
+        self._repeated = RepeatedLetters()
+        self._covered: set[int] = set()
+        """The later dead letters of the records that were chosen in the current partition."""
 
     def run(
         self,
@@ -224,19 +238,18 @@ class Redrive:
         at = min(end, max(start, checkpoint.brought.committed))
         self._totals.already_redriven += at - start
         self._totals.add_examined(at - start)
-        fetched, self._latest = FetchedRecords([], at), None
+        self._latest = None
+        try:
+            fetched = yield from self._find_repeats(number, at, end, checkpoint.brought)
+        except RinglogError as error:
+            self._fail(number, error)
+            return
         while at < end:
             stop = min(end, (at // BLOCK + 1) * BLOCK)
             if at < checkpoint.careful_until < stop:
                 stop = checkpoint.careful_until
             try:
-                while fetched.end < stop:
-                    more = yield from fetch_records(
-                        self._dlq, {number: fetched.end}, self._timeout_ms
-                    )
-                    fetched = FetchedRecords(
-                        fetched.records + more[number].records, more[number].end
-                    )
+                fetched = yield from self._fetch_until(number, fetched, stop)
                 if self._options.is_compacted and number < self._options.partitions:
                     yield from self._read_latest(number)
             except RinglogError as error:
@@ -256,6 +269,33 @@ class Redrive:
             if self._member is not None:
                 yield from self._member.wait(0)
             at = stop
+
+    def _fetch_until(
+        self, number: int, fetched: FetchedRecords, stop: int
+    ) -> Steps[FetchedRecords]:
+        while fetched.end < stop:
+            more = yield from fetch_records(self._dlq, {number: fetched.end}, self._timeout_ms)
+            fetched = FetchedRecords(fetched.records + more[number].records, more[number].end)
+        return fetched
+
+    def _find_repeats(
+        self, number: int, at: int, end: int, redriven: RedrivenOffsets
+    ) -> Steps[FetchedRecords]:
+        """Read the partition to fill `_repeated`. Return the first fetch, which is often all."""
+        self._repeated = RepeatedLetters()
+        self._covered.clear()
+        first = None
+        while at < end:
+            if first is not None and self._member is not None:
+                yield from self._member.wait(0)
+            fetched = yield from self._fetch_until(number, FetchedRecords([], at), at + 1)
+            for letter in filter(None, map(DeadLetter.of, fetched.records)):
+                offset = letter.record.offset
+                if offset < end and offset not in redriven and self._is_ours(letter):
+                    self._repeated.add(letter)
+            first = first or fetched
+            at = fetched.end
+        return first or FetchedRecords([], at)
 
     def _read_latest(self, number: int) -> Steps[None]:
         """Read a compacted source partition to fill `_latest`, unless that was already done."""
@@ -286,6 +326,8 @@ class Redrive:
         for record in fetched.records:
             if record.offset >= stop:
                 break
+            if record.offset in self._covered:
+                continue
             letter = DeadLetter.of(record)
             if record.offset in redriven:
                 totals.already_redriven += 1
@@ -293,15 +335,16 @@ class Redrive:
                 totals.foreign += 1
             elif match is not None and not _is_match(match(letter)):
                 totals.unmatched += 1
-            elif not self._is_latest(letter):
+            elif self._is_latest(letter):
+                chosen.append(letter)
+                self._covered.update(self._repeated.offsets_of(letter)[1:])
+            elif record.offset == self._repeated.offsets_of(letter)[-1]:  # no copy is the latest
                 totals.refuse(
                     1,
                     f"topic {letter.topic!r} is compacted, and the record at offset "
                     f"{letter.offset} of partition {letter.partition} is no longer the latest of "
-                    "its key; remove such dead letters with ringlog dlq purge",
+                    "its key; remove such dead letters with ringlog dlq purge, or discard them",
                 )
-            else:
-                chosen.append(letter)
             if match is not None and self._member is not None:
                 yield from self._member.wait(0)  # heartbeat if due, because `match` may be slow
         return chosen
@@ -321,7 +364,9 @@ class Redrive:
         self, number: int, letters: list[DeadLetter]
     ) -> Iterator[tuple[list[DeadLetter], bytes]]:
         """Yield (dead letters, encoded batch) pairs, and count what the topic cannot accept."""
-        if number < self._options.partitions:
+        if self._options.discards and letters:
+            yield letters, b""
+        elif number < self._options.partitions:
             for chunk in self._chunks(letters):
                 yield from self._split_to_fit(chunk)
         elif letters:
@@ -379,7 +424,7 @@ class Redrive:
         """Produce and ack one batch. Return True if work on this partition must stop."""
         member, totals = self._member, self._totals
         if member is None:
-            totals.redriven += len(letters)
+            self._count(letters)
             return False
         if number in self._unavailable:
             self._fail(number, self._unavailable[number])
@@ -424,6 +469,11 @@ class Redrive:
         """
         topic, member = self._dlq.topic, self._member
         assert member is not None, "a dry run sends nothing"
+        offsets = sorted(offset for one in letters for offset in self._repeated.offsets_of(one))
+        if self._options.discards:
+            is_full = yield from member.ack(number, offsets, handed_end)
+            self._count(letters)
+            return is_full
         body = ProduceRequest(ACKS_ALL, self._timeout_ms, [ProducePartition(topic, b"", number)])
         was_sent = number in self.in_doubt
         self.in_doubt.add(number)
@@ -443,11 +493,14 @@ class Redrive:
                 )
             self.in_doubt.remove(number)
             return error
-        offsets = [letter.record.offset for letter in letters]
         is_full = yield from member.ack(number, offsets, handed_end)
         self.in_doubt.remove(number)
-        self._totals.redriven += len(letters)
+        self._count(letters)
         return is_full
+
+    def _count(self, letters: list[DeadLetter]) -> None:
+        self._totals.redriven += len(letters)
+        self._totals.duplicates += sum(len(self._repeated.offsets_of(one)) - 1 for one in letters)
 
     def _encode_batch(
         self, letters: list[DeadLetter], compression: str | None = None, *, has_history: bool = True
@@ -455,16 +508,27 @@ class Redrive:
         generation = (
             "" if self._member is None else self._member.generations[letters[0].record.partition]
         )
-        headers = [redriven_headers(one) if has_history else _own_headers(one) for one in letters]
+        now_ms = self._wall_ms()
+        stored_ms = SET_BY_BROKER if self._options.has_append_time else now_ms
+        headers = [
+            [*redriven_headers(one), origin_header(failed_record(one), stored_ms)]
+            if has_history
+            else _own_headers(one)
+            for one in letters
+        ]
+        values = [letter.record.value for letter in letters]
+        if (new_value := self._options.new_value) is not None:
+            values = [new_value] * len(letters)
+            generation += f":{hashlib.blake2b(new_value).hexdigest()}"  # it repeats no other batch
         if self._options.only_this_group:
             # Use other producer ids, so that this epoch cannot fence a later ordinary redrive.
             generation += ":one group"
             headers = [[*one, (ONE_GROUP_HEADER, self._dlq.group_id.encode())] for one in headers]
         return encode_batch(
-            [letter.record.value for letter in letters],
+            values,
             keys=[letter.record.key for letter in letters],
             headers=headers,
-            timestamps=self._wall_ms(),
+            timestamps=now_ms,
             compression=compression,
             producer_id=batch_producer_id(self._dlq, letters, generation),
             producer_epoch=ONE_GROUP_EPOCH if self._options.only_this_group else 0,

@@ -17,7 +17,13 @@ from ringlog.client.admin.operations import AdminCalls
 from ringlog.client.admin.scheduled import ScheduledRecord
 from ringlog.client.admin.transactions import TransactionInfo
 from ringlog.client.cluster_info import BalancerStatus, ClusterInfo, ClusterStatus, Plan, StopCheck
-from ringlog.client.group_info import DeadLetter, GroupInfo, GroupListing, RedriveResult
+from ringlog.client.group_info import (
+    DeadLetter,
+    DeadLetterCounts,
+    GroupInfo,
+    GroupListing,
+    RedriveResult,
+)
 from ringlog.client.network import operations
 from ringlog.client.network.engine import wall_ms
 from ringlog.client.network.io_thread import Client, monotonic_ms
@@ -574,13 +580,65 @@ class Admin(NotCopyable):
         """
         return self._run(self._calls.count_dead_letters(topic, group_id, pending=pending))
 
-    def purge_dead_letters(self, topic: str, group_id: str) -> int:
-        """Delete all dead letters of a topic and group, redriven or not, and return the count.
+    def describe_dead_letters(self, topic: str, group_id: str) -> DeadLetterCounts:
+        """Count the stored and the pending dead letters, to show what a purge would delete.
 
         Raises:
             UnknownTopic, UnknownGroup, InvalidArgument: As for `list_dead_letters`.
         """
-        return self._run(self._calls.purge_dead_letters(topic, group_id))
+        return self._run(self._calls.describe_dead_letters(topic, group_id))
+
+    def purge_dead_letters(
+        self, topic: str, group_id: str, *, ends: Mapping[str, int] | None = None
+    ) -> int:
+        """Delete all dead letters of a topic and group, redriven or not, and return the count.
+
+        With the `ends` from `describe_dead_letters`, those that have arrived since are kept.
+
+        Raises:
+            UnknownTopic, UnknownGroup, InvalidArgument: As for `list_dead_letters`.
+        """
+        return self._run(self._calls.purge_dead_letters(topic, group_id, ends=ends))
+
+    def discard_dead_letters(
+        self,
+        topic: str,
+        group_id: str,
+        *,
+        match: Callable[[DeadLetter], object] | None = None,
+        dry_run: bool = False,
+    ) -> int:
+        """Give up on pending dead letters, so that no redrive sends them. Return their number.
+
+        They stay readable until they are purged. The arguments and errors are those of `redrive`.
+        """
+        return self._run(
+            self._calls.discard_dead_letters(topic, group_id, match=match, dry_run=dry_run)
+        )
+
+    def resend_dead_letter(
+        self,
+        topic: str,
+        group_id: str,
+        partition: int,
+        offset: int,
+        value: bytes | str,
+        *,
+        only_this_group: bool = False,
+    ) -> None:
+        """Redrive one record with a corrected value. It keeps its key, headers and `origin`.
+
+        `partition` and `offset` are those of the `DeadLetter`: where the record failed.
+
+        Raises:
+            InvalidArgument: It has no pending dead letter, or the topic cannot accept it.
+            GroupTaken, OutcomeUnknown: As for `redrive`.
+        """
+        self._run(
+            self._calls.resend_dead_letter(
+                topic, group_id, partition, offset, value, only_this_group=only_this_group
+            )
+        )
 
     def redrive(
         self,
@@ -596,7 +654,8 @@ class Admin(NotCopyable):
         """Send each dead letter back to its source topic and partition.
 
         The broker recognises a batch that an interrupted run sends again, and stores it once.
-        Groups receive the record at least once, like any other.
+        Groups receive the record at least once, like any other. A record with several pending dead
+        letters, as after a rewind, is sent once.
 
         By default, every group that reads the topic receives the redriven records. A run covers
         only the dead letters that existed when it started. A record that fails again becomes a new

@@ -155,6 +155,9 @@ class AsyncAdmin(NotCopyable):
     list_dead_letters = _async_method(Admin.list_dead_letters)
     count_dead_letters = _async_method(Admin.count_dead_letters)
     purge_dead_letters = _async_method(Admin.purge_dead_letters)
+    describe_dead_letters = _async_method(Admin.describe_dead_letters)
+    discard_dead_letters = _async_method(Admin.discard_dead_letters)
+    resend_dead_letter = _async_method(Admin.resend_dead_letter)
     redrive = _async_method(Admin.redrive)
 
     add_user = _async_method(Admin.add_user)

@@ -98,6 +98,8 @@ _ROUTES: tuple[tuple[str, View, Action | None], ...] = (
     ("/dead-letters/{topic}/{group}", dead_letters.detail, None),
     ("/dead-letters/{topic}/{group}/redrive", dead_letters.redrive_form, dead_letters.redrive),
     ("/dead-letters/{topic}/{group}/purge", dead_letters.purge_form, dead_letters.purge),
+    ("/dead-letters/{topic}/{group}/discard", dead_letters.discard_form, dead_letters.discard),
+    ("/dead-letters/{topic}/{group}/resend", dead_letters.resend_form, dead_letters.resend),
     ("/schemas", schemas.listing, None),
     ("/schemas/{subject}", schemas.detail, None),
 )

@@ -1,4 +1,4 @@
-"""The pages that explain, redrive and purge dead letters."""
+"""The pages that explain, redrive, correct, discard and purge dead letters."""
 
 import hashlib
 import re
@@ -87,7 +87,7 @@ def redrive_form(visit: Visit) -> Response:
         result=result,
         reasons=visit.page(reasons.most_common(), "reasons", 10),
         source=source,
-        previewed=" ".join(f"{where}={end}" for where, end in ends.items()),
+        previewed=_ends_field(ends),
         others=[name for name in readers if name != group_id],
     )
 
@@ -95,14 +95,10 @@ def redrive_form(visit: Visit) -> Response:
 def redrive(visit: Visit) -> Outcome:
     """Redrive the dead letters that the preview covered, and none that arrived after it."""
     topic, group_id = visit.text("topic"), visit.text("group")
-    pairs = (pair.partition("=") for pair in visit.text("previewed").split())
-    if not (ends := {where: whole_number(end, "offset") for where, _, end in pairs}):
-        raise InvalidArgument("nothing was redriven", hint="confirm the preview")
-    is_selected = _selection(visit)
     result = visit.admin.redrive(
         topic,
         group_id,
-        match=lambda one: is_selected(one) and one.record.offset < ends.get(_stored_at(one), 0),
+        match=_previewed_selection(visit, "redriven"),
         only_this_group=visit.text("receivers") == "group",
     )
     warnings = [f"The redrive stopped early: {result.stopped}"] if result.stopped else []
@@ -116,25 +112,120 @@ def redrive(visit: Visit) -> Outcome:
 def purge_form(visit: Visit) -> Response:
     """Ask for confirmation before deleting dead letters."""
     topic, group_id = visit.text("topic"), visit.text("group")
-    total = visit.admin.count_dead_letters(topic, group_id)
-    pending = visit.admin.count_dead_letters(topic, group_id, pending=True)
+    shown = visit.admin.describe_dead_letters(topic, group_id)
     return visit.render(
         "confirm",
         title="Purge dead letters",
         effect=f"This deletes all dead letters of group {group_id} in topic {topic}. It has "
-        f"{total:,} now, of which {pending:,} have not been redriven.",
+        f"{shown.total:,} now, of which {shown.pending:,} have not been redriven. "
+        "Any that arrive from now on are kept.",
+        previewed=_ends_field(shown.ends),
         name=group_id,
         back=url("dead-letters", topic, group_id),
     )
 
 
 def purge(visit: Visit) -> Outcome:
-    """Delete all dead letters of a topic and group."""
+    """Delete the dead letters that the confirmation counted."""
     topic, group_id = visit.text("topic"), visit.text("group")
     visit.require_confirmation(group_id)
-    count = visit.admin.purge_dead_letters(topic, group_id)
+    ends = _previewed_ends(visit) if "previewed" in visit.fields else None  # a script saw no page
+    count = visit.admin.purge_dead_letters(topic, group_id, ends=ends)
     text = f"Purged {plural(count, 'dead letter')} of group {group_id} in {topic}."
     return Outcome(text, url("dead-letters"))
+
+
+def discard_form(visit: Visit) -> Response:
+    """Ask for confirmation before giving up on the selected dead letters."""
+    topic = visit.text("topic")
+    group_id = visit.text("group")
+    is_selected = _selection(visit)
+    ends: dict[str, int] = {}
+
+    def note(letter: DeadLetter) -> bool:
+        ends[_stored_at(letter)] = letter.record.offset + 1
+        return is_selected(letter)
+
+    count = visit.admin.discard_dead_letters(topic, group_id, match=note, dry_run=True)
+    return visit.render(
+        "confirm",
+        title="Discard dead letters",
+        effect=f"This gives up on {plural(count, 'dead letter')} of group {group_id} in topic "
+        f"{topic}. No redrive will send them. They stay readable until they are purged.",
+        previewed=_ends_field(ends),
+        name=group_id,
+        back=url("dead-letters", topic, group_id),
+    )
+
+
+def discard(visit: Visit) -> Outcome:
+    """Discard the dead letters that the confirmation counted."""
+    topic = visit.text("topic")
+    group_id = visit.text("group")
+    visit.require_confirmation(group_id)
+    count = visit.admin.discard_dead_letters(
+        topic, group_id, match=_previewed_selection(visit, "discarded")
+    )
+    text = f"Discarded {plural(count, 'dead letter')} of group {group_id} in {topic}."
+    return Outcome(text, url("dead-letters", topic, group_id))
+
+
+def resend_form(visit: Visit) -> Response:
+    """Show a dead letter's value for editing."""
+    topic = visit.text("topic")
+    group_id = visit.text("group")
+    source = visit.required_number("partition"), visit.required_number("offset")
+    found: list[DeadLetter] = []
+
+    def keep(letter: DeadLetter) -> None:
+        if (letter.partition, letter.offset) == source:
+            found.append(letter)
+
+    visit.admin.redrive(topic, group_id, match=keep, dry_run=True)
+    if not found:
+        raise InvalidArgument("this record has no pending dead letter", hint="reload the list")
+    value = (found[0].record.value or b"").decode(errors="replace")
+    if re.search("[\0\r\ufffd]", value):  # a form would change these
+        raise InvalidArgument(
+            "this value is binary or has carriage returns, so it cannot be edited here",
+            hint="use ringlog dlq resend --value-file",
+        )
+    back = url("dead-letters", topic, group_id)
+    return visit.render("dead_letter_resend", letter=found[0], value=value, back=back)
+
+
+def resend(visit: Visit) -> Outcome:
+    """Redrive one record with the edited value."""
+    topic = visit.text("topic")
+    group_id = visit.text("group")
+    if "value" not in visit.fields:
+        raise InvalidArgument("nothing was resent", hint="enter the corrected value")
+    visit.admin.resend_dead_letter(
+        topic,
+        group_id,
+        visit.required_number("partition"),
+        visit.required_number("offset"),
+        visit.fields["value"].replace("\r\n", "\n"),  # browsers send line breaks as CRLF
+        only_this_group=visit.text("receivers") == "group",
+    )
+    return Outcome("Resent the corrected record.", url("dead-letters", topic, group_id))
+
+
+def _ends_field(ends: dict[str, int]) -> str:
+    return " ".join(f"{where}={end}" for where, end in ends.items())
+
+
+def _previewed_ends(visit: Visit) -> dict[str, int]:
+    pairs = (pair.partition("=") for pair in visit.text("previewed").split())
+    return {where: whole_number(end, "offset") for where, _, end in pairs}
+
+
+def _previewed_selection(visit: Visit, done: str) -> Callable[[DeadLetter], bool]:
+    """Return a test for the selected dead letters that existed when the form was shown."""
+    if not (ends := _previewed_ends(visit)):
+        raise InvalidArgument(f"nothing was {done}", hint="confirm the preview")
+    is_selected = _selection(visit)
+    return lambda one: is_selected(one) and one.record.offset < ends.get(_stored_at(one), 0)
 
 
 def _selection(visit: Visit) -> Callable[[DeadLetter], bool]:

@@ -21,6 +21,8 @@ _ON_TOPICS = {
     "settings": [Operation.ALTER],
     "delete": [Operation.DELETE],
     "redrive": [Operation.READ, Operation.WRITE],
+    "resend": [Operation.READ, Operation.WRITE],
+    "discard": [Operation.READ],
     "purge": [Operation.DELETE],
 }
 _Need = tuple[Operation, Resource, str]

@@ -67,7 +67,7 @@ def test_redrive_by_reason_by_record_and_of_everything(broker, browser, admin):
     fail_records(broker.address, {b"late": "after the preview"})
     page = preview.submit()
     assert pending(admin) == [b"late"]
-    assert page.follow("All, including redriven").html.count(">redriven<") == 4
+    assert page.follow("All, including redriven").html.count(">redriven or discarded<") == 4
     assert "billing.redrive" not in browser.open("/groups").text
 
 
@@ -155,6 +155,27 @@ def test_purge_needs_confirmation(broker, browser, admin):
     assert len(pending(admin)) == 4
     assert "Purged 4 dead letters" in form.submit(confirm="billing").text
     assert pending(admin) == []
+
+
+def test_purge_and_discard_keep_what_arrived_after_their_page(broker, browser, admin):
+    fail_records(broker.address, {b"old": "declined"})
+    page = browser.open("/dead-letters/orders/billing")
+    forms = {"Discarded": page.follow("Discard these"), "Purged": page.follow("Purge")}
+    fail_records(broker.address, {b"new": "declined"})
+    for done, form in forms.items():
+        assert f"{done} 1 dead letter " in form.submit(confirm="billing").text
+        (letter,) = admin.list_dead_letters("orders", "billing", pending=True)
+        assert letter.record.value == b"new"
+
+
+def test_correct_and_resend(broker, browser, admin):
+    fail_records(broker.address, {b"</textarea>wrong": "invalid"})
+    form = browser.open("/dead-letters/orders/billing").follow("Correct and resend")
+    assert "&lt;/textarea&gt;wrong" in form.html
+    assert "Resent" in form.submit(value="two\r\nlines ", receivers="all").text
+    assert pending(admin) == []
+    with Consumer(bootstrap_servers=broker.address) as consumer:
+        assert b"two\nlines " in [one.value for one in consumer.replay("orders")]
 
 
 def test_markup_in_records_reasons_and_addresses_stays_text(broker, browser):

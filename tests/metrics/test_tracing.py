@@ -11,9 +11,11 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from ringlog.client import AsyncConsumer, Consumer, Record, UnknownTopic
+from ringlog.client import Admin, AsyncConsumer, Consumer, Record, RejectRecord, UnknownTopic
 from ringlog.client.tracing import AsyncTracedProducer, TracedProducer, process_span, traced
+from ringlog.tools.cli.worker.function import Function
 from tests.fixtures.clients import make_topic
+from tests.fixtures.waiting import WAIT_TIMEOUT_S
 from tests.repo.source_tree import ROOT
 
 tracer = trace.get_tracer("application")
@@ -113,3 +115,62 @@ def test_missing_opentelemetry_names_the_extra():
         [sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, check=False
     )
     assert "pip install 'opentelemetry-api>=1.20'" in done.stderr.splitlines()[-1]
+
+
+def send_in_every_way(address):
+    with TracedProducer(address) as producer:
+        producer.send_and_wait("orders", "1", timeout=WAIT_TIMEOUT_S)
+        producer.send_many("orders", ["2"])
+        producer.schedule("orders", "3", delay_ms=0)
+        producer.schedule_and_wait("orders", "4", delay_ms=0, timeout=WAIT_TIMEOUT_S)
+    with TracedProducer(address, transactional_id="a") as producer, producer.transaction() as tx:
+        tx.send("orders", "5")
+        tx.send_many("orders", ["6"])
+
+
+async def send_in_every_way_async(address):
+    async with AsyncTracedProducer(address) as producer:
+        await producer.send_and_wait("orders", "1", timeout=WAIT_TIMEOUT_S)
+        await producer.send_many("orders", ["2"])
+        await producer.schedule("orders", "3", delay_ms=0)
+        await producer.schedule_and_wait("orders", "4", delay_ms=0, timeout=WAIT_TIMEOUT_S)
+    async with (
+        AsyncTracedProducer(address, transactional_id="b") as producer,
+        producer.transaction() as tx,
+    ):
+        await tx.send("orders", "5")
+        await tx.send_many("orders", ["6"])
+
+
+def test_a_batch_is_linked_to_every_way_of_sending(broker, spans):
+    make_topic(broker.address, "orders")
+    with tracer.start_as_current_span("request") as request:
+        send_in_every_way(broker.address)
+        asyncio.run(send_in_every_way_async(broker.address))
+    function = Function(traced(sum), int, is_async=False)
+    with Consumer("orders", bootstrap_servers=broker.address, value_type=int, **GROUP) as consumer:
+        consumer.run_batches(function.handle_batch, 12, 1000 * WAIT_TIMEOUT_S, until_end=True)
+    sends = spans("send orders")
+    (batch,) = spans("process orders")
+    assert [one.parent for one in sends] == [request.get_span_context()] * 12
+    assert {one.context.span_id for one in batch.links} == {one.context.span_id for one in sends}
+    assert batch.attributes["messaging.batch.message_count"] == 12
+
+
+def test_a_typed_function_stays_in_the_trace_after_a_redrive(broker, spans):
+    @traced
+    def charge(total):
+        raise RejectRecord(str(total + 1))
+
+    make_topic(broker.address, "orders")
+    with TracedProducer(broker.address) as producer:
+        producer.send("orders", "12")
+    with (
+        Admin(broker.address) as admin,
+        Consumer("orders", bootstrap_servers=broker.address, value_type=int, **GROUP) as consumer,
+    ):
+        for _ in range(2):
+            consumer.run(Function(charge, int, is_async=False).handler(print), until_end=True)
+            assert admin.redrive("orders", "billing", match=lambda one: one.reason == "13").redriven
+    (send,) = spans("send orders")
+    assert [one.parent.span_id for one in spans("process orders")] == [send.context.span_id] * 2

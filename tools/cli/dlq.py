@@ -1,7 +1,9 @@
-"""`ringlog dlq`: list, show, redrive and purge dead letters."""
+"""`ringlog dlq`: list, show, redrive, correct, discard and purge dead letters."""
 
+import os
 import re
 from collections.abc import Callable
+from typing import BinaryIO
 
 import click
 from msgspec.structs import replace
@@ -33,13 +35,22 @@ from ringlog.tools.launch.repeated_options import AnyPattern
 _SHOWN_BYTES = 80
 """Maximum bytes of a key or value shown in a table. `--json` does not truncate."""
 
+_SOURCE = re.compile(r"(?:(.+)-)?([0-9]{1,9})@([0-9]{1,18})")
+_record_option = click.option(
+    "--record",
+    "records",
+    multiple=True,
+    metavar="PARTITION@OFFSET",
+    help="Select a record by its source, as `show` prints it.",
+)
+
 
 @click.group(name="dlq")
 def command() -> None:
     """Manage dead letters: records that a group failed to process.
 
-    Instead of TOPIC and GROUP_ID, `show`, `redrive` and `purge` also accept the name of a
-    dead-letter topic, as printed by `list`.
+    Instead of TOPIC and GROUP_ID, the commands that act on dead letters also accept the name
+    of a dead-letter topic, as printed by `list`.
     """
 
 
@@ -168,7 +179,7 @@ def _decoded(letters: list[DeadLetter], url: str) -> list[DeadLetter]:
 
 def _print_dead_letters(letters: list[DeadLetter]) -> None:
     print_table(
-        ("time", "source", "attempts", "reason", "key", "value", "redriven"),
+        ("time", "source", "attempts", "reason", "key", "value", "redriven or discarded"),
         [
             (
                 time_text(row.parked_ms),
@@ -193,6 +204,7 @@ def _print_dead_letters(letters: list[DeadLetter]) -> None:
     metavar="REGEX",
     help="Redrive only records whose failure reason matches.",
 )
+@_record_option
 @click.option("--rate", type=FiniteRange(min=0, min_open=True), help="Maximum records per second.")
 @click.option("--dry-run", is_flag=True, help="Count the records without sending them.")
 @click.option(
@@ -206,6 +218,7 @@ def redrive(
     topic: str,
     group_id: str | None,
     match: str | None,
+    records: tuple[str, ...],
     rate: float | None,
     bootstrap_servers: str | None,
     *,
@@ -218,7 +231,7 @@ def redrive(
     receives it. Records that do not match stay available for a later run. A partition without a
     leader is skipped and reported; run the command again later.
     """
-    chosen = _matching(match)
+    chosen = _selection(topic, match, records)
     with open_admin(bootstrap_servers) as admin:
         group_id = group_id or _group_of(admin, topic)
         with bar_on_demand("redriving") as on_progress:
@@ -236,6 +249,8 @@ def redrive(
             f"{verb} {counted(found.redriven, 'record')} ({found.unmatched} did not "
             f"match, {found.already} already redriven)"
         )
+        if found.duplicates:
+            say(f"that covers {counted(found.duplicates, 'more dead letter')} of the same records")
         nothing_matched = found.unmatched and not (found.redriven or found.already or found.refused)
         if nothing_matched and match and re.escape(match) != match:
             say("--match is a regular expression: escape ( ) [ ] ? with \\ to match them literally")
@@ -260,13 +275,128 @@ def purge(topic: str, group_id: str | None, bootstrap_servers: str | None, *, ye
     """Delete all dead letters of TOPIC and GROUP_ID, redriven or not."""
     with open_admin(bootstrap_servers) as admin:
         group_id = group_id or _group_of(admin, topic)
-        question = f"Delete all dead letters of topic {topic} and group {group_id}?"
-        if not (yes or is_confirmed(question)):
+        shown = None if yes else admin.describe_dead_letters(topic, group_id)
+        if shown is not None and not is_confirmed(
+            f"Delete all dead letters of topic {topic} and group {group_id} "
+            f"({shown.total} now, {shown.pending} pending)?"
+        ):
             say("nothing was changed")
             return Exit.FAILED
-        count = admin.purge_dead_letters(topic, group_id)
+        count = admin.purge_dead_letters(
+            topic, group_id, ends=None if shown is None else shown.ends
+        )
     say(f"deleted {counted(count, 'record')}")
     return Exit.DONE
+
+
+@command.command()
+@click.argument("topic")
+@click.argument("group_id", required=False)
+@click.option(
+    "--match",
+    cls=AnyPattern,
+    metavar="REGEX",
+    help="Discard only records whose failure reason matches.",
+)
+@_record_option
+@click.option("--dry-run", is_flag=True, help="Count the dead letters without discarding them.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@bootstrap_option
+def discard(
+    topic: str,
+    group_id: str | None,
+    match: str | None,
+    records: tuple[str, ...],
+    bootstrap_servers: str | None,
+    *,
+    dry_run: bool,
+    yes: bool,
+) -> int:
+    """Give up on pending dead letters, so that no redrive sends them.
+
+    They stay readable until they are purged.
+    """
+    is_selected = _selection(topic, match, records) or (lambda _: True)
+    ends: dict[tuple[str, int], int] = {}
+
+    def preview(letter: DeadLetter) -> object:
+        ends[letter.record.topic, letter.partition] = letter.record.offset + 1
+        return is_selected(letter)
+
+    def was_previewed(letter: DeadLetter) -> object:
+        end = ends.get((letter.record.topic, letter.partition), 0)
+        return letter.record.offset < end and is_selected(letter)
+
+    with open_admin(bootstrap_servers) as admin:
+        group_id = group_id or _group_of(admin, topic)
+        count = admin.discard_dead_letters(topic, group_id, match=preview, dry_run=True)
+        if count and not dry_run:
+            question = (
+                f"Discard {counted(count, 'dead letter')} of topic {topic} and group {group_id}?"
+            )
+            if not (yes or is_confirmed(question)):
+                say("nothing was changed")
+                return Exit.FAILED
+            count = admin.discard_dead_letters(topic, group_id, match=was_previewed)
+    say(f"{'would discard' if dry_run else 'discarded'} {counted(count, 'dead letter')}")
+    return Exit.DONE
+
+
+@command.command()
+@click.argument("topic")
+@click.argument("group_id", required=False)
+@_record_option
+@click.option("--value", help="The corrected value.")
+@click.option(
+    "--value-file",
+    "files",
+    type=click.File("rb"),
+    multiple=True,
+    help="A file with its exact bytes, or - for standard input.",
+)
+@click.option("--only-this-group", is_flag=True, help="Make other groups skip the record.")
+@bootstrap_option
+def resend(
+    topic: str,
+    group_id: str | None,
+    records: tuple[str, ...],
+    value: str | None,
+    files: tuple[BinaryIO, ...],
+    bootstrap_servers: str | None,
+    *,
+    only_this_group: bool,
+) -> None:
+    """Redrive one record with a corrected value. It keeps its key and headers."""
+    if len(records) != 1 or len(files) + (value is not None) != 1:
+        raise click.UsageError("give one --record, and one --value or --value-file")
+    partition, offset = _source(topic, records[0])
+    data = files[0].read() if value is None else os.fsencode(value)
+    with open_admin(bootstrap_servers) as admin:
+        group_id = group_id or _group_of(admin, topic)
+        admin.resend_dead_letter(
+            topic, group_id, partition, offset, data, only_this_group=only_this_group
+        )
+        say("resent 1 record")
+        if not only_this_group:
+            _warn_about_other_groups(admin, topic, group_id, "will receive")
+
+
+def _source(topic: str, text: str) -> tuple[int, int]:
+    """Parse `--record`. `topic` may be the source topic or its dead-letter topic."""
+    found = _SOURCE.fullmatch(text)
+    if found is None or (found[1] and not f"{topic}.".startswith(f"{found[1]}.")):
+        raise click.UsageError(f"--record {text!r} names no record of {topic}; write it as 0@17")
+    return int(found[2]), int(found[3])
+
+
+def _selection(
+    topic: str, pattern: str | None, records: tuple[str, ...]
+) -> Callable[[DeadLetter], object] | None:
+    """Return a test for `--match` and `--record`, or None if neither was given."""
+    matches = _matching(pattern)
+    if not (sources := {_source(topic, text) for text in records}):
+        return matches
+    return lambda one: (one.partition, one.offset) in sources and (matches is None or matches(one))
 
 
 def _group_of(admin: Admin, name: str) -> str:

@@ -202,6 +202,7 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         TransactionInfo,
         group_info.DeadLetter,
         group_info.RedriveResult,
+        group_info.DeadLetterCounts,
     ),
     "BatchProducer": (
         delivery.Delivery,
@@ -213,6 +214,7 @@ _RESULTS: dict[str, tuple[type, ...]] = {
     ),
     "Consumer": (
         record.Record,
+        record.Origin,
         types.TopicPartition,
         fetcher.Lost,
         health.Health,

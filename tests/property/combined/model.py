@@ -5,11 +5,13 @@ in `Log.entries`, and must see those in `Log.required`. A record that a reader h
 from the model, so it can never come back.
 """
 
+import itertools
 from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 GROUPS = ("g", "h")
+_ORIGINS = itertools.count(1)
 
 
 class Content(NamedTuple):
@@ -29,6 +31,8 @@ class Entry:
 
     content: Content
     only_for: str | None = None
+    origin: int = 0
+    """The same number for a record and all its redriven copies."""
 
 
 @dataclass
@@ -52,8 +56,10 @@ class Log:
     written: dict = field(default_factory=dict)
     positions: dict = field(default_factory=lambda: defaultdict(int))
 
-    def append(self, content, only_for=None):
-        self.entries[self.end] = self.written[self.end] = Entry(content, only_for)
+    def append(self, content, only_for=None, origin=None):
+        self.entries[self.end] = self.written[self.end] = Entry(
+            content, only_for, origin or next(_ORIGINS)
+        )
         self.end += 1
 
     def keep(self, offsets):

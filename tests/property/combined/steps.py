@@ -201,9 +201,18 @@ def consume(run, group=None, share=None):
 
     def handle(record):
         received.append(record)
-        if Random(f"{salt} {record.partition} {record.offset}").random() < share:
+        if is_bad(record):
             rejected.add((record.partition, record.offset))
             assert consumer.reject(record, reason="bad")
+
+    def is_bad(record):
+        return Random(f"{salt} {record.partition} {record.offset}").random() < share
+
+    def handle_batch(records):
+        if len(records) > 1 and any(map(is_bad, records)):
+            raise ValueError("a record of this batch is bad")
+        for record in records:
+            handle(record)
 
     if is_interrupted and any(log.due(group) & log.required() for log in model.logs):
         with system.consumer(TOPIC, group_id=group, on_lost=id) as consumer:
@@ -212,7 +221,11 @@ def consume(run, group=None, share=None):
             assert not consumer.commit()
         restart(run)
     with system.consumer(TOPIC, group_id=group, on_lost=id) as consumer:
-        consumer.run(handle, until_end=True)
+        if salt < 0.5:
+            consumer.run(handle, until_end=True)
+        else:
+            run.note("in batches")
+            consumer.run_batches(handle_batch, 16, 5, until_end=True)
     run.groups.add(group)
 
     checks.check_logs(system, model)
@@ -266,22 +279,64 @@ def redrive(run):
     for number, log in enumerate(model.logs):
         may, must = log.entries.keys() - log.replaced(), log.required() - log.orphans()
         entries = dict(log.entries)
+        marked = set()
+        copied = set()
         for index, letter in enumerate(model.letters[group, number]):
             if letter.is_redriven:
                 continue
             letter.is_redriven = (number, index) in sent
             is_stored = entries.get(letter.offset) is letter.entry
             if letter.is_redriven:
+                # Of a record's dead letters, the first that the topic can take is sent.
+                origin = letter.entry.origin
+                marked.add(origin)
                 is_latest = is_stored and letter.offset in may
-                assert is_latest or not log.is_compacted, f"{letter} replaced a newer record"
-                log.append(letter.entry.content, only_for)
-                outcomes.append(letter)
+                if origin not in copied and (is_latest or not log.is_compacted):
+                    copied.add(origin)
+                    log.append(letter.entry.content, only_for, origin)
+                    outcomes.append(letter)
             else:
                 is_keyless = letter.entry.content.key is None
                 assert log.is_compacted, f"{letter} was not redriven: {result}"
                 assert is_keyless or not (is_stored and letter.offset in must), (letter, result)
+        assert marked == copied, "a dead letter replaced a newer record"
     assert result.redriven == len(outcomes), result
     checks.check_letters(model, group, letters)
+
+
+@step(weight=2)
+def rewind(run):
+    """Move a group back to the start, and let it fail on its records again."""
+    group = run.rng.choice(GROUPS)
+    consume(run, group)
+    run.system.admin.reset_group(group, TOPIC, "earliest", force=True)
+    for log in run.model.logs:
+        log.positions[group] = log.start
+    consume(run, group, share=0.5)
+
+
+@step(weight=1)
+def discard(run):
+    """Give up on a group's dead letters with one key."""
+    waiting = run.model.groups_with_pending_letters()
+    group = run.rng.choice(waiting or GROUPS)
+    if group not in waiting:
+        consume(run, group, share=1)
+    key = run.rng.choice(KEYS)
+    run.note(group, key)
+    chosen = [
+        letter
+        for (owner, _), row in run.model.letters.items()
+        for letter in row
+        if owner == group and letter.entry.content.key == key and not letter.is_redriven
+    ]
+    count = run.system.admin.discard_dead_letters(
+        TOPIC, group, match=lambda one: one.record.key == key
+    )
+    assert count == len(chosen)
+    for letter in chosen:
+        letter.is_redriven = True
+    checks.check_letters(run.model, group, checks.read_letters(run.system, group))
 
 
 @step(weight=3)
