@@ -22,6 +22,8 @@ PUBLIC_TESTS = (
     "tests/features/test_*.py",
     "tests/kit/test_*.py",
     "tests/schemas/test_avro.py",
+    "tests/schemas/test_types.py",
+    "tests/pubsub/test_schemas.py",
     "tests/cluster/test_cli_*.py",
 )
 MAY_FAIL = tomllib.loads(Path(__file__).with_name("released_tests.toml").read_text())

@@ -10,7 +10,7 @@ import msgspec
 import pytest
 
 from ringlog.client.errors import Busy
-from ringlog.client.group_info import DeadLetter, GroupListing, RedriveResult
+from ringlog.client.group_info import DeadLetter, DeadLetterCounts, GroupListing, RedriveResult
 from ringlog.client.record import Record
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
@@ -84,7 +84,10 @@ class Admin:
         on_progress(2, 2)
         return RedriveResult(1, 2, 3, 0, self.stopped, self.refused, "too large; make room")
 
-    def purge_dead_letters(self, topic: str, group_id: str) -> int:
+    def describe_dead_letters(self, topic, group_id):
+        return DeadLetterCounts(5, 5, {})
+
+    def purge_dead_letters(self, topic: str, group_id: str, *, ends) -> int:
         self.calls.append(("purge", topic, group_id))
         return 5
 
