@@ -322,9 +322,12 @@ def test_killing_member_and_coordinator_under_load_loses_no_records(cluster: Loc
                 return all(offsets >= everything for offsets in seen.values())
 
             until(until_all, timeout_s=WAIT_TIMEOUT_S)
-            consumer.commit()
-            for partition in range(3):
-                assert consumer.committed("load", partition) == load.rounds
+
+            def until_committed() -> bool:
+                take()  # if the short session expires, the last records are delivered again
+                return all(consumer.committed("load", one) == load.rounds for one in seen)
+
+            until(until_committed, timeout_s=WAIT_TIMEOUT_S)
     finally:
         victim.kill()
         victim.wait()

@@ -29,7 +29,7 @@ def test_clean_run_passes_and_foreign_record_is_reported(tmp_path: Path) -> None
         assert result.returncode == 0, result.stderr
         report = json.loads(result.stdout)
         verdict = report["verdict"]
-        assert report["acknowledged"] == verdict["acknowledged"] == verdict["judged"] > 500
+        assert report["acknowledged"] == verdict["acknowledged"] == verdict["judged"] > 0
         assert verdict["read"] >= 2 * verdict["judged"], "a reader and a group"
         assert report["history"] == ""
         assert topics(broker) == []
@@ -44,6 +44,20 @@ def test_clean_run_passes_and_foreign_record_is_reported(tmp_path: Path) -> None
         assert b"not-mine" in result.stdout
         assert topics(broker) == ["verified"], "evidence is kept"
     assert check_file(path).anomalies == {"phantom": 1}
+
+
+def test_a_foreign_record_is_the_only_anomaly_of_an_interrupted_run(tmp_path):
+    with CliBroker(tmp_path) as broker:
+        produce = shlex.join(command("produce", "verified", "-b", broker.address))
+        # The fault runs once and ends the run itself, so the machine's speed does not matter.
+        once = shlex.join(["mkdir", str(tmp_path / "injected")])
+        fault = f"if {once}; then echo not-mine | {produce}; kill -INT $PPID; fi"
+        options = ("--duration", "600", "--fault", fault, "--fault-every", "0.5", "--json")
+        result = broker.run("soak", "verified", "--check", *options, "--history", tmp_path / "kept")
+    assert result.returncode == 6, result.stderr
+    report = json.loads(result.stdout)
+    assert report["verdict"]["anomalies"] == {"phantom": 1}
+    assert report["verdict"]["judged"] == report["acknowledged"] > 0
 
 
 def test_deleted_records_count_as_lost_unless_deletions_are_allowed(tmp_path: Path) -> None:

@@ -10,7 +10,9 @@ import threading
 import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 from ringlog import client
 
@@ -24,8 +26,18 @@ class WithoutAdvice(mmap.mmap):
         raise OSError("this kernel has no MADV_WIPEONFORK")
 
 
+def wait_for_idle_threads():
+    """Let the threads that wait for the GIL have it; see `setswitchinterval`."""
+    while True:
+        time.sleep(0.02)
+        with suppress(FileNotFoundError, ProcessLookupError):  # a thread has just ended
+            states = [path.read_text() for path in Path("/proc/self/task").glob("*/stat")]
+            if sum(") R " in state for state in states) <= 1:
+                return
+
+
 def in_child(*calls):
-    time.sleep(0.02)  # lets the threads that wait for the GIL have it; see `setswitchinterval`
+    wait_for_idle_threads()
     if pid := fork():
         assert os.waitpid(pid, 0)[1] == 0, calls
         return

@@ -6,15 +6,13 @@ from tests.features.consumer_group import broker_with_topic, member, read, wait_
 
 
 def test_ack_succeeds_once_and_unacked_record_is_redelivered(tmp_path: Path) -> None:
-    with (
-        broker_with_topic(tmp_path, records=3) as address,
-        member(address, ack_timeout_ms=300, max_attempts=1_000) as consumer,
-    ):
+    with broker_with_topic(tmp_path, records=3) as address, member(address) as consumer:
         records = read(consumer, lambda found: len(found) >= 3)
         assert consumer.ack(records[0])
         assert not consumer.ack(records[0])
         assert consumer.ack(records[2])
-        # Record 1 is never acked, so it times out and is redelivered.
+        # Only this delivery gets a short timeout, so that no ack has to race against one.
+        assert consumer.extend(records[1], 100)
         (again,) = read(consumer, lambda found: len(found) >= 1)[:1]
         assert (again.offset, again.attempt) == (1, 2)
         consumer.ack(again)

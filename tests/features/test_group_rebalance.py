@@ -12,8 +12,7 @@ from tests.fixtures.waiting import until
 
 def test_each_join_and_leave_rebalances_the_partitions(tmp_path: Path) -> None:
     with broker_with_topic(tmp_path, partitions=4) as address, member(address) as first:
-        first.poll(0)
-        assert len(first.assignment) == 4
+        until(lambda: first.poll(0.05) == [] and len(first.assignment) == 4)
         with member(address) as second:
             second.poll(0)
             wait_for_group(

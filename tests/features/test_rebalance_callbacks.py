@@ -4,7 +4,7 @@ import time
 from pathlib import Path
 
 from ringlog.client import TopicPartition
-from tests.features.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member
+from tests.features.consumer_group import TIMEOUT_S, TOPIC, broker_with_topic, member, read
 
 
 def test_callbacks_report_assigned_and_revoked_partitions(tmp_path: Path) -> None:
@@ -15,7 +15,7 @@ def test_callbacks_report_assigned_and_revoked_partitions(tmp_path: Path) -> Non
             on_assign=lambda which: events.append(("in", len(which))),
             on_revoke=lambda which: events.append(("out", len(which))),
         )
-        first.poll(0)
+        read(first, lambda _: bool(events))
         with member(address) as second:
             until = time.monotonic() + TIMEOUT_S
             while not (len(first.assignment) == len(second.assignment) == 1):

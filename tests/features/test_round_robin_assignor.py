@@ -17,8 +17,7 @@ def test_partitions_are_assigned_round_robin(tmp_path: Path) -> None:
             address,
             lambda found: (
                 len(found.members) == 2
-                and sum(len(row.partitions) for row in found.members) == 5
-                and all(row.partitions for row in found.members)
+                and sorted(len(row.partitions) for row in found.members) == [2, 3]
             ),
             first,
             second,
