@@ -239,9 +239,30 @@ static inline bool read_record(Decoder *decoder, Input *batch)
     return is_appended;
 }
 
-static bool read_attribute(PyObject *header, const char *name, int64_t *number)
+/* The attributes of a header. Python's attribute cache finds a name by its address and keeps it
+ * alive, so a new string for each lookup would never hit, and would push other names out. */
+enum {
+    AT_BASE_OFFSET, AT_BASE_TIMESTAMP, AT_MAX_TIMESTAMP, AT_ATTRIBUTES, AT_LAST_OFFSET_DELTA,
+    AT_RECORD_COUNT, ATTRIBUTE_COUNT
+};
+static PyObject *attribute_names[ATTRIBUTE_COUNT];
+
+bool ringlog_init_decode(void)
 {
-    PyObject *object = PyObject_GetAttrString(header, name);
+    static const char *const spellings[ATTRIBUTE_COUNT] = {
+        "base_offset", "base_timestamp", "max_timestamp", "attributes", "last_offset_delta",
+        "record_count",
+    };
+    for (int i = 0; i < ATTRIBUTE_COUNT; i++) {
+        if ((attribute_names[i] = PyUnicode_InternFromString(spellings[i])) == NULL)
+            return false;
+    }
+    return true;
+}
+
+static bool read_attribute(PyObject *header, int attribute, int64_t *number)
+{
+    PyObject *object = PyObject_GetAttr(header, attribute_names[attribute]);
     bool is_valid = object != NULL && integer_of(object, -MAX_BASE, MAX_BASE, number);
     Py_XDECREF(object);
     return is_valid;
@@ -250,12 +271,12 @@ static bool read_attribute(PyObject *header, const char *name, int64_t *number)
 /* Read the arguments header, from_offset and max_headers. */
 static bool set_up(Decoder *decoder, PyObject *const *args)
 {
-    return read_attribute(args[0], "base_offset", &decoder->base_offset) &&
-           read_attribute(args[0], "base_timestamp", &decoder->base_timestamp) &&
-           read_attribute(args[0], "max_timestamp", &decoder->max_timestamp) &&
-           read_attribute(args[0], "attributes", &decoder->attributes) &&
-           read_attribute(args[0], "last_offset_delta", &decoder->last_delta) &&
-           read_attribute(args[0], "record_count", &decoder->count) &&
+    return read_attribute(args[0], AT_BASE_OFFSET, &decoder->base_offset) &&
+           read_attribute(args[0], AT_BASE_TIMESTAMP, &decoder->base_timestamp) &&
+           read_attribute(args[0], AT_MAX_TIMESTAMP, &decoder->max_timestamp) &&
+           read_attribute(args[0], AT_ATTRIBUTES, &decoder->attributes) &&
+           read_attribute(args[0], AT_LAST_OFFSET_DELTA, &decoder->last_delta) &&
+           read_attribute(args[0], AT_RECORD_COUNT, &decoder->count) &&
            integer_of(args[1], INT64_MIN, INT64_MAX, &decoder->from_offset) &&
            integer_of(args[2], 0, INT64_MAX, &decoder->headers_left);
 }

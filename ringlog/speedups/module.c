@@ -51,5 +51,6 @@ static PyModuleDef definition = {
 
 PyMODINIT_FUNC PyInit__c(void)
 {
-    return ringlog_init_append() && ringlog_init_method() ? PyModule_Create(&definition) : NULL;
+    bool is_ready = ringlog_init_append() && ringlog_init_decode() && ringlog_init_method();
+    return is_ready ? PyModule_Create(&definition) : NULL;
 }

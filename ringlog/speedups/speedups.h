@@ -161,4 +161,5 @@ PyObject *ringlog_make_ack(PyObject *module, PyObject *const *args, Py_ssize_t n
 PyObject *ringlog_make_method(PyObject *module, PyObject *const *args, Py_ssize_t nargs);
 PyObject *ringlog_watch_forks(PyObject *module, PyObject *mark);
 bool ringlog_init_append(void);
+bool ringlog_init_decode(void);
 bool ringlog_init_method(void);
