@@ -5,7 +5,7 @@ import math
 import os
 import re
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 import click
@@ -92,6 +92,18 @@ def pattern(text: str) -> str:
     return text
 
 
+class Brokers(CommaList):
+    """Addresses of ringlog brokers."""
+
+    def combine_with(self, values: list[str], options: Mapping[str, Any]) -> str:
+        """Join those of one cluster."""
+        from ringlog.tools.cli.repeated_servers import of_one_cluster  # it imports the client
+
+        key_files = options.get(f"{self.name}_credentials"), options.get("credentials")
+        credentials = next((one for one in key_files if isinstance(one, str)), None)
+        return of_one_cluster(self.opts[0], values, credentials, BOOTSTRAP_TIMEOUT_MS)
+
+
 def bootstrap_option(command: Callable[P, R]) -> Callable[P, R]:
     """Add the `-b/--bootstrap-servers` option, and `--credentials` with it."""
     command = click.option(
@@ -104,7 +116,7 @@ def bootstrap_option(command: Callable[P, R]) -> Callable[P, R]:
     return click.option(
         "-b",
         "--bootstrap-servers",
-        cls=CommaList,
+        cls=Brokers,
         metavar="HOST:PORT[,...]",
         help="Broker addresses. Default: $RINGLOG_BOOTSTRAP_SERVERS or 127.0.0.1:5555.",
     )(command)

@@ -16,6 +16,10 @@ class _Combined(click.Option):
         """Return one value for several different ones. Raises ValueError."""
         raise NotImplementedError
 
+    def combine_with(self, values: list[str], _options: Mapping[str, Any]) -> str:
+        """Like `combine`, for a class that needs the command's other options, as typed."""
+        return self.combine(values)
+
     def add_to_parser(self, parser: Any, ctx: click.Context) -> None:  # noqa: ANN401 private in click
         del ctx
         parser.add_option(obj=self, opts=self.opts, dest=self.name, action="append")
@@ -28,7 +32,7 @@ class _Combined(click.Option):
             values = list(dict.fromkeys(reversed(opts[name])))[::-1]  # the last one stays last
             is_single = len(values) == 1 or ctx.resilient_parsing
             try:
-                opts = {**opts, name: values[-1] if is_single else self.combine(values)}
+                opts = {**opts, name: values[-1] if is_single else self.combine_with(values, opts)}
             except ValueError as error:
                 raise click.BadParameter(str(error), ctx, self) from None
         return super().handle_parse_result(ctx, opts, args)
@@ -42,6 +46,21 @@ class CommaList(_Combined):
         return ",".join(filter(None, values))
 
 
+class KafkaServers(CommaList):
+    """Addresses of Kafka brokers."""
+
+    def combine(self, values: list[str]) -> str:
+        """Join the lists, with a warning."""
+        return _unchecked(self, super().combine(values))
+
+
+def _unchecked(option: click.Option, servers: str) -> str:
+    """Warn a user who meant to override the first value, since any of them may now be reached."""
+    text = f"{option.opts[0]} is repeated; using {servers!r}, which must be one cluster"
+    click.echo(f"warning: {text}", err=True)
+    return servers
+
+
 class ZooKeeperHosts(_Combined):
     """`HOST:PORT,...[/CHROOT]`."""
 
@@ -53,7 +72,8 @@ class ZooKeeperHosts(_Combined):
         chroots = sorted({f"/{chroot}" for _, _, chroot in parts if chroot})
         if len(chroots) > 1:
             raise ValueError(f"the chroots {' and '.join(chroots)} differ; give only one.")
-        return ",".join(hosts for hosts, _, _ in parts if hosts) + "".join(chroots)
+        joined = ",".join(hosts for hosts, _, _ in parts if hosts)
+        return _unchecked(self, joined + "".join(chroots))
 
 
 class AnyPattern(_Combined):

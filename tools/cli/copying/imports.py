@@ -18,9 +18,15 @@ from ringlog.client.runtime.credentials import credentials_from
 from ringlog.copying.target import Target, Topic
 from ringlog.tools.cli.copying.import_schemas import Schemas
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, json_option, pattern, require_extra
+from ringlog.tools.cli.options import (
+    BOOTSTRAP_TIMEOUT_MS,
+    Brokers,
+    json_option,
+    pattern,
+    require_extra,
+)
 from ringlog.tools.cli.output import print_json, print_table, say
-from ringlog.tools.launch.repeated_options import AnyPattern, CommaList, LastFile
+from ringlog.tools.launch.repeated_options import AnyPattern, KafkaServers, LastFile
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
 
 if TYPE_CHECKING:
@@ -40,14 +46,14 @@ def command() -> None:
 @command.command()
 @click.option(
     "--source",
-    cls=CommaList,
+    cls=KafkaServers,
     required=True,
     metavar=_ADDRESSES,
     help="Kafka's bootstrap addresses.",
 )
 @click.option(
     "--target",
-    cls=CommaList,
+    cls=Brokers,
     required=True,
     metavar=_ADDRESSES,
     help="ringlog's addresses, as for -b elsewhere.",

@@ -28,9 +28,15 @@ from ringlog.services.mirror.status import (
 )
 from ringlog.services.mirror.topics import check_pattern
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, Amount, FiniteRange, json_option
+from ringlog.tools.cli.options import (
+    BOOTSTRAP_TIMEOUT_MS,
+    Amount,
+    Brokers,
+    FiniteRange,
+    json_option,
+)
 from ringlog.tools.cli.output import escape_text, print_json, print_table, say, without_warnings
-from ringlog.tools.launch.repeated_options import AnyPattern, CommaList, ZooKeeperHosts
+from ringlog.tools.launch.repeated_options import AnyPattern, ZooKeeperHosts
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -38,7 +44,7 @@ _ADDRESSES = "HOST:PORT[,...]"
 
 _target_option = click.option(
     "--target",
-    cls=CommaList,
+    cls=Brokers,
     required=True,
     metavar=_ADDRESSES,
     help="Broker addresses of the standby site.",
@@ -82,7 +88,7 @@ def command() -> None:
 @command.command()
 @click.option(
     "--source",
-    cls=CommaList,
+    cls=Brokers,
     required=True,
     metavar=_ADDRESSES,
     help="Broker addresses of the primary site.",
@@ -241,7 +247,7 @@ _STATES = {
 @_target_option
 @click.option(
     "--source",
-    cls=CommaList,
+    cls=Brokers,
     metavar=_ADDRESSES,
     help="Broker addresses of the primary site. Default: those that the mirror used.",
 )

@@ -8,9 +8,9 @@ from ringlog.copying.selection import Selection, find_archive
 from ringlog.copying.target import Target
 from ringlog.tools.cli.copying.backup import checkpoint_options, client_config, progress_of
 from ringlog.tools.cli.exits import Exit
-from ringlog.tools.cli.options import json_option, parse_settings
+from ringlog.tools.cli.options import Brokers, json_option, parse_settings
 from ringlog.tools.cli.output import counted, print_json, print_table, say
-from ringlog.tools.launch.repeated_options import CommaList, LastFile
+from ringlog.tools.launch.repeated_options import LastFile
 
 
 @click.command(name="restore")
@@ -19,7 +19,7 @@ from ringlog.tools.launch.repeated_options import CommaList, LastFile
 )
 @click.option(
     "--target",
-    cls=CommaList,
+    cls=Brokers,
     required=True,
     metavar="HOST:PORT[,...]",
     help="The brokers to restore onto.",

@@ -7,6 +7,7 @@ import click
 import pytest
 
 from ringlog.client import Admin, BatchProducer
+from ringlog.testing import LocalBroker
 from ringlog.tools.cli import cli, main
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.launch.ports import HOST, free_port
@@ -42,8 +43,8 @@ def test_servers_and_partitions_add_up(broker, capsys):
     with BatchProducer(broker.address) as producer:
         for number in range(9):
             producer.send("t", b"", partition=number % 3)
-    chosen = ["t", "--partition=0", "--partition=2", *servers]
-    capsys.readouterr()
+    chosen = ["t", "--partition=0", "--partition=2", "-b", broker.address]
+    assert f"does not answer; using {broker.address}" in capsys.readouterr().err
     assert main(["cluster", "compare", *chosen, "--json"]) == 0
     assert [one["partition"] for one in json.loads(capsys.readouterr().out)] == [0, 2]
     with Admin(broker.address) as admin:
@@ -57,12 +58,27 @@ def test_servers_and_partitions_add_up(broker, capsys):
             assert [one.log_start for one in admin.describe_topic("t").partitions] == starts
 
 
-def test_patterns_and_zookeeper_hosts_add_up():
-    sites = "--source a:1 --source b:1,c:1 --target d:1"
+def test_servers_of_another_cluster_are_overridden(broker, capsys):
+    alias = broker.address.replace("localhost", HOST)
+    with LocalBroker() as other:
+        assert main(["topic", "create", "t", "-b", broker.address, "-b", other.address]) == 0
+        assert f"{broker.address} is in another cluster" in capsys.readouterr().err
+        assert other.records("t") == []
+        sources = f"--source {alias} --source {other.address} --source {broker.address}"
+        found = parsed("mirror run", f"{sources} --target {alias} --target {other.address}")
+        assert (found["source"], found["target"]) == (f"{alias},{broker.address}", other.address)
+        with pytest.raises(click.BadParameter, match="not in one cluster"):
+            parsed("topic list", f"-b {alias} -b {other.address} -b {HOST}:{free_port()}")
+    assert main(["topic", "list", "-b", broker.address, "-b", f"{HOST}:port"]) == Exit.USAGE
+
+
+def test_patterns_and_zookeeper_hosts_add_up(capsys):
+    sites = "--source a:1 --target d:1"
     found = parsed(
         "mirror run", f"{sites} --topics (?i)a --topics b.* --arbiter x:1/r --arbiter y:1"
     )
-    assert (found["source"], found["arbiter"]) == ("a:1,b:1,c:1", "x:1,y:1/r")
+    assert found["arbiter"] == "x:1,y:1/r"
+    assert "must be one cluster" in capsys.readouterr().err
     names = ["A", "ab", "B", "bc"]
     assert [name for name in names if re.fullmatch(found["topics"], name)] == ["A", "bc"]
 
@@ -85,3 +101,13 @@ def test_a_settings_file_that_is_not_read_gets_a_warning(tmp_path, capsys):
     (last := tmp_path / "last.toml").touch()
     assert parsed("broker", f"--config first.toml --config {last}")["config_file"] == last
     assert f"only '{last}' is read" in capsys.readouterr().err
+
+
+def test_a_server_that_refuses_the_key_is_not_replaced_by_an_earlier_one(broker, capsys):
+    with LocalBroker(keys=True) as secured:
+        assert main(["topic", "create", "t", "-b", broker.address, "-b", secured.address]) != 0
+        assert f"using {secured.address}" in capsys.readouterr().err
+        alias = secured.address.replace(HOST, "localhost")
+        given = f"--source {alias} --source {secured.address} --target {broker.address}"
+        found = parsed("mirror run", f"{given} --source-credentials {secured.credentials}")
+        assert found["source"] == f"{alias},{secured.address}"
