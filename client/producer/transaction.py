@@ -357,6 +357,7 @@ def refuse_plain_sends(producer: object) -> None:
         "send_table",
         "send_and_wait",
         "schedule",
+        "schedule_and_wait",
         "cancel_scheduled",
     ):
         setattr(producer, name, _refuse_plain_send)

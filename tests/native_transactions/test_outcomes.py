@@ -167,6 +167,7 @@ def test_mistakes_are_refused_and_leave_the_transaction_usable(pipeline):
     refuses("not begun", producer.transaction().send, sink, b"-1")
     with producer.transaction() as tx:
         refuses("cannot schedule", producer.schedule, sink, b"-1", delay_ms=0)
+        refuses("cannot schedule", producer.schedule_and_wait, sink, b"-1", delay_ms=0, timeout=1)
         refuses("nested", producer.transaction().__enter__)
         refuses("consumer first", tx.ack, record, consumer)
         refuses("one record", tx.ack, consumer, [record])
