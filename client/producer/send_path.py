@@ -340,8 +340,10 @@ class SendPath:
             )
 
 
-def _unix_ms(time: datetime) -> int:
+def _unix_ms(time: datetime) -> int | None:
     if time.tzinfo is None or time.utcoffset() is None:
+        if time != time:  # noqa: PLR0124 pandas's NaT is missing, as it is in `send_table`
+            return None
         raise InvalidArgument(
             f"the timestamp {time} has no time zone", hint="pass tzinfo=UTC, or call astimezone()"
         )

@@ -1,12 +1,14 @@
 """Read the argument of `send_table` in slices, as records. Needs the extra `arrow`."""
 
-from collections.abc import Iterator
+import re
+from collections.abc import Iterable, Iterator, Sized
 from itertools import repeat
 
 from ringlog.client.errors import InvalidArgument, some_of
 from ringlog.client.producer.bulk import ArrowStream, Row
 from ringlog.client.producer.send_path import SendPath, Serialized
 from ringlog.client.runtime import arrow_rows
+from ringlog.client.runtime.pandas_index import PandasIndex
 
 # isort: split
 import pyarrow as pa  # after `arrow_rows`, which says how to install it
@@ -28,8 +30,12 @@ class TableReader:
     ) -> None:
         """Start reading the table. Raises InvalidArgument."""
         reader = _open(table)
-        self._columns = _data_columns(reader.schema)
-        names = [reader.schema.field(number).name for number in self._columns]
+        # A pyarrow table keeps pandas's metadata even when it is sorted, but has no `index`.
+        has_index = hasattr(type(table), "index")
+        row_count = len(table) if has_index and isinstance(table, Sized) else None
+        self._index = PandasIndex(reader.schema, row_count)
+        self._rows_read = 0
+        names = self._index.names
         for argument, name in (("key", key), ("timestamp", timestamp)):
             if name is not None and (str(name) not in names):
                 raise InvalidArgument(
@@ -46,7 +52,9 @@ class TableReader:
         """Return the records of the next slice, or None at the end. This may run a query."""
         if (batch := next(self._slices, None)) is None:
             return None
-        values = arrow_rows.json_rows(batch.select(self._columns))
+        batch = self._index.apply(batch, self._rows_read)
+        self._rows_read += len(batch)
+        values = arrow_rows.json_rows(batch)
         nothing = repeat(None)
         keys = nothing if self._key is None else self._keys(batch[self._key])
         name = self._timestamp
@@ -75,6 +83,8 @@ def _open(table: ArrowStream) -> pa.RecordBatchReader:
             f"the table is of type {kind}, which does not have Arrow's stream interface",
             hint="pass a table of pyarrow, pandas, Polars or DuckDB, or use send_many",
         )
+    if kind == "DuckDBPyRelation":
+        _check_duckdb_types(getattr(table, "description", ()))
     try:
         return pa.RecordBatchReader.from_stream(table)
     except (pa.ArrowException, ValueError, OverflowError) as error:
@@ -84,13 +94,14 @@ def _open(table: ArrowStream) -> pa.RecordBatchReader:
         ) from error
 
 
-def _data_columns(schema: pa.Schema) -> list[int]:
-    """Leave out the row numbers that pandas adds as a column after filtering or sorting."""
-    return [
-        number
-        for number, field in enumerate(schema)
-        if not (field.name == "__index_level_0__" and pa.types.is_integer(field.type))
-    ]
+def _check_duckdb_types(columns: Iterable[tuple[object, ...]]) -> None:
+    """Refuse what DuckDB changes on its way to Arrow: it wraps the integer, and drops the zone."""
+    for name, kind, *_ in columns:
+        if found := re.search(r"\b(UHUGEINT|TIME WITH TIME ZONE)\b", str(kind)):
+            raise InvalidArgument(
+                f"column {name!r} holds {found[0]}, which DuckDB does not export exactly",
+                hint="cast it to VARCHAR",
+            )
 
 
 def _size_bytes(batch: pa.RecordBatch) -> int:

@@ -86,9 +86,9 @@ def timestamps_ms(array: pa.Array) -> list[int | None]:
         if pa.types.is_timestamp(array.type) or pa.types.is_date(array.type):
             in_ms = pc.CastOptions(pa.timestamp("ms", "UTC"), allow_time_truncate=True)
             array = pc.cast(array, options=in_ms)
-        elif not (pa.types.is_integer(array.type) or pa.types.is_null(array.type)):
+        elif not (pa.types.is_integer(array.type) or array.type in (pa.float64(), pa.null())):
             raise ValueError(f"its type is {array.type}")
-        return _as_list(array.cast(pa.int64()))
+        return _as_list(array.cast(pa.int64()))  # this refuses a float with a fraction
 
 
 @contextmanager
@@ -111,6 +111,9 @@ def _each_column(convert: Callable[[pa.Array], T], batch: pa.RecordBatch) -> lis
 def _key(value: object) -> bytes | None:
     if value is None or isinstance(value, bytes):
         return value
+    if isinstance(value, float) and value.is_integer():
+        # One missing id makes pandas store all as floats, which must not change their partitions.
+        value = int(value)
     return value.encode() if isinstance(value, str) else _encode(value)
 
 

@@ -94,6 +94,29 @@ def test_rows_keep_their_order_and_are_serialized_once(stored, monkeypatch, kind
     assert {one.key for one in records} == {key}
 
 
+@pytest.mark.parametrize("ids", [range(10, 40, 10), [10, 20, 31]])
+def test_a_named_pandas_index_is_a_column(stored, monkeypatch, ids):
+    import pandas as pd
+
+    monkeypatch.setattr("ringlog.client.producer.tables.SLICE_ROWS", 2)
+    with BatchProducer() as producer:
+        producer.send_table("t", pd.DataFrame({"k": "k"}, pd.Index(ids, name="id")), key="k")
+    values = [one.value for one in stored(value_deserializer="json")]
+    assert values == [{"k": "k", "id": one} for one in ids]
+
+
+def test_a_missing_value_in_pandas_changes_no_other_key_or_time(stored):
+    import pandas as pd
+
+    noon_ms = int(NOON.timestamp() * 1000)
+    frame = pd.DataFrame({"id": [42, None], "ms": [noon_ms, None], "time": [NOON, None]})
+    with BatchProducer() as producer:
+        producer.send_table("t", frame, key="id", timestamp="ms")
+        producer.send_many("t", ["a", "b"], ["42", None], timestamps=frame["time"])
+    found = [(one.key, one.timestamp == noon_ms) for one in stored()]
+    assert sorted(found, key=str) == [(None, False)] * 2 + [(b"42", True)] * 2
+
+
 def test_transactions(stored):
     async def send():
         async with AsyncBatchProducer(transactional_id="b") as other, other.transaction() as tx:
@@ -112,6 +135,8 @@ def test_mistakes_send_nothing(stored):
             ((pa.chunked_array([[1]]),), "cannot read"),
             ((from_pyarrow(), "ID"), "the columns are id, price"),
             ((from_pyarrow(), None, "price"), "timestamp column"),
+            ((from_duckdb().select("md5_number(kind) AS hash"),), "'hash' holds UHUGEINT"),
+            ((from_duckdb().select("['12:00:00+02'::TIMETZ]"),), "cast it to VARCHAR"),
         ]:
             with pytest.raises(InvalidArgument, match=message):
                 producer.send_table("t", *arguments)

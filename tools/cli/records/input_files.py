@@ -135,6 +135,10 @@ def _command_without_skip(paths: Sequence[str]) -> list[str]:
         if isinstance(option, click.Option) and is_given and name not in {"skip", "paths"}:
             for value in values[name] if option.multiple else [values[name]]:
                 words += [option.opts[0]] if option.is_flag else [option.opts[0], str(value)]
+    # The variable may have been set for this command alone, and the default is another cluster.
+    servers = os.environ.get("RINGLOG_BOOTSTRAP_SERVERS")
+    if servers and values["bootstrap_servers"] is None:
+        words += ["-b", servers]
     return words
 
 

@@ -11,6 +11,7 @@ import pyarrow.parquet as pq
 
 from ringlog.client.errors import InvalidArgument, reworded
 from ringlog.client.runtime.arrow_rows import json_rows, key_bytes
+from ringlog.client.runtime.pandas_index import PandasIndex
 from ringlog.tools.cli.records.lines import listed
 
 BATCH_ROWS = 2048
@@ -33,6 +34,7 @@ class ParquetReader:
                 coerce_int96_timestamp_unit="us",  # nanoseconds overflow after the year 2262
             )
         self.row_count: int = self._file.metadata.num_rows
+        self._index = PandasIndex(self._file.schema_arrow, self.row_count)
         self._key_field = key_field
         self._time_field = time_field
 
@@ -44,7 +46,8 @@ class ParquetReader:
         `on_read` gets the number of rows that have been read or skipped so far.
         """
         done = skip
-        for batch in self._batches(skip):
+        for stored in self._batches(skip):
+            batch = self._index.apply(stored, done)
             keys = _column(batch, self._key_field)
             times = _column(batch, self._time_field)
             try:

@@ -38,13 +38,13 @@ def test_no_selecting_option_keeps_only_its_last_value():
 
 
 def test_servers_and_partitions_add_up(broker, capsys):
-    servers = ["-b", broker.address, "-b", f"{HOST}:{free_port()}"]
+    servers = ["-b", broker.address, "-b", broker.address.replace("localhost", HOST)]
     assert main(["topic", "create", "t", "--partitions=1", "--partitions=3", *servers]) == 0
     with BatchProducer(broker.address) as producer:
         for number in range(9):
             producer.send("t", b"", partition=number % 3)
-    chosen = ["t", "--partition=0", "--partition=2", "-b", broker.address]
-    assert f"does not answer; using {broker.address}" in capsys.readouterr().err
+    chosen = ["t", "--partition=0", "--partition=2", *servers]
+    assert "warning" not in capsys.readouterr().err
     assert main(["cluster", "compare", *chosen, "--json"]) == 0
     assert [one["partition"] for one in json.loads(capsys.readouterr().out)] == [0, 2]
     with Admin(broker.address) as admin:
@@ -56,6 +56,11 @@ def test_servers_and_partitions_add_up(broker, capsys):
             options = [f"--before-offset={offset}" for offset in offsets]
             assert main(["topic", "delete-records", *chosen, *options]) == code
             assert [one.log_start for one in admin.describe_topic("t").partitions] == starts
+
+
+def test_an_earlier_server_stands_in_for_one_that_is_down(broker, capsys):
+    assert main(["topic", "list", "-b", broker.address, "-b", f"{HOST}:{free_port()}"]) == 0
+    assert f"does not answer; using {broker.address}" in capsys.readouterr().err
 
 
 def test_servers_of_another_cluster_are_overridden(broker, capsys):

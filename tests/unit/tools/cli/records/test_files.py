@@ -9,6 +9,7 @@ import shlex
 import signal
 import subprocess
 import sys
+from contextlib import redirect_stderr
 from datetime import UTC, datetime
 from decimal import Decimal
 from pathlib import Path
@@ -102,6 +103,24 @@ def test_binary_records_between_own_delimiters_stay_unchanged(shell):
     values = [gzip.compress(b"a"), gzip.compress(b"b")]
     assert "gzip" in shell.produce(b"-next-".join(values), "--delimiter", "-next-")
     assert [one.value for one in records(shell)] == values
+
+
+def test_parquet_from_pandas_keeps_a_named_index_and_no_row_numbers(shell):
+    import pandas as pd
+
+    named = pd.DataFrame({"n": 0}, pd.RangeIndex(1, 4, name="id")).to_parquet(row_group_size=2)
+    numbered = pd.DataFrame({"id": [4]}, pd.Index([7])).to_parquet(index=True)
+    shell.produce(named, saved("second", numbered), "--key-field", "id", "--skip", "1")
+    assert shell.stored() == b'2>{"n":0,"id":2}|3>{"n":0,"id":3}|4>{"id":4}|'
+
+
+def test_the_command_to_resume_names_the_servers_of_the_environment(shell, monkeypatch):
+    shell.produce(b"")
+    monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", shell.address)
+    arguments = ["produce", shell.topic, saved("rows", b"a:1\nb\n"), "--key-separator", ":"]
+    with redirect_stderr(io.StringIO()) as errors:
+        assert main(arguments) == Exit.USAGE
+    assert printed_command(errors.getvalue()) == [*arguments, "-b", shell.address, "--skip", "1"]
 
 
 def test_each_csv_file_has_its_own_header_row(shell):
