@@ -99,13 +99,13 @@ _IN_USE: Final = (*_ACCEPTING, State.FULL)
 class _Half:
     """What has been written to one half of the file."""
 
-    __slots__ = ("drivers", "used_since_ms")
+    __slots__ = ("drivers", "has_records")
 
     def __init__(self) -> None:
         self.drivers: dict[Driver, None] = {}
         """The partitions with entries here that no checkpoint has been started for."""
-        self.used_since_ms: int | None = None
-        """The time of the first entry since the half was last erased."""
+        self.has_records = False
+        """Whether it holds records, needed or released, that a later checkpoint must erase."""
 
 
 class SharedJournal:
@@ -302,8 +302,8 @@ class SharedJournal:
             self._confirm_timer = self._runtime.call_at(self._confirm_at_ms, self._confirm)
         if self._mark_timer is None and self._marking is None:
             self._set_mark_timer()
-        if self._current.used_since_ms is None:
-            self._current.used_since_ms = now_ms
+        if not self._current.has_records:
+            self._current.has_records = True
             self._set_checkpoint_timer()
 
     def _confirm(self) -> None:
@@ -355,8 +355,8 @@ class SharedJournal:
 
     def _on_checkpoint_timer(self) -> None:
         self._checkpoint_timer = None
-        is_erased = self._current.used_since_ms is None and self._other.used_since_ms is None
-        if not is_erased and self._state in _IN_USE:
+        has_records = self._current.has_records or self._other.has_records
+        if has_records and self._state in _IN_USE:
             self._is_checkpoint_due = True
             self._set_checkpoint_timer()
             self._advance()
@@ -366,6 +366,7 @@ class SharedJournal:
         assert not self._other.drivers, "the other half has entries without a checkpoint"
         self._move_to(State.CHECKPOINTING)
         file.switch()
+        self._current.has_records = bool(self._current.drivers)  # the release erases older ones
         self._current, self._other = self._other, self._current
         self._is_checkpoint_due = False
         self._checkpoint(self._other, partial(self._release, file))
@@ -390,21 +391,13 @@ class SharedJournal:
     def _release(self, file: JournalFile) -> None:
         if self._state is State.FAILED:
             return
-        since_ms = self._other.used_since_ms
-        # A busy broker refills a half within seconds. Erasing it each time would double the writes.
-        erase = (
-            since_ms is not None
-            and self._runtime.monotonic_ms() - since_ms >= CHECKPOINT_INTERVAL_MS
-        )
-        if erase:
-            self._other.used_since_ms = None
 
         def release() -> bool:
             if self._replay.apply_all():
                 return False
             if not self._replay.root.exists(JOURNAL_NAME):
                 raise FileMissing("its file was deleted while in use")
-            file.release_other_half(erase=erase)
+            file.release_other_half()
             return True
 
         def released(is_released: object, error: Exception | None) -> None:

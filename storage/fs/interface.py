@@ -104,6 +104,9 @@ class File(Protocol):
     def truncate(self, size_bytes: int) -> None:
         """Set the file size, which is durable after `sync`. Raises LogDirFailed on failure."""
 
+    def inode(self) -> int:
+        """Return a number below 2**63 that differs in most copies of the file, or 0 if unknown."""
+
     def size_bytes(self) -> int:
         """Return the current file size."""
 

@@ -193,9 +193,16 @@ class RealFile:
 
     def size_bytes(self) -> int:
         """Return the current file size."""
+        return self._stat().st_size
+
+    def inode(self) -> int:
+        """Return the low 63 bits of the inode number."""
+        return self._stat().st_ino % 2**63
+
+    def _stat(self) -> os.stat_result:
         fd = self._pin()
         try:
-            return os.fstat(fd).st_size
+            return os.fstat(fd)
         except OSError as error:
             raise self._read_failed(0, error) from error
         finally:

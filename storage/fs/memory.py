@@ -169,6 +169,10 @@ class MemoryFile:
                 self._tree.release(taken)
                 raise LogDirFailed(f"truncating {node.path}: no space is left", hint=_FULL_HINT)
 
+    def inode(self) -> int:
+        """Return 0, since these files have no numbers."""
+        return 0
+
     def size_bytes(self) -> int:
         """Return the current file size."""
         return len(self._live().content)

@@ -46,8 +46,7 @@ def report_journal(
     else:
         text = "is left from an unclean shutdown; the next start or a repair replays it"
         root_report.add(Severity.HARMLESS, JOURNAL_NAME, text)
-    if scan.copy_note:
-        root_report.add(Severity.HARMLESS, JOURNAL_NAME, scan.copy_note)
+    _report_copy(scan, root_report)
     if scan.damaged_headers == 1 and not scan.unknown_loss:
         root_report.add(Severity.HARMLESS, JOURNAL_NAME, "one of its two headers is damaged")
     if scan.recovered_tables:
@@ -70,6 +69,14 @@ def report_journal(
             first_offset=found.entry.first_offset,
             end_offset=found.entry.end_offset,
         )
+
+
+def _report_copy(scan: JournalScan, report: PartitionReport) -> None:
+    if scan.copy_note:
+        report.add(Severity.HARMLESS, JOURNAL_NAME, scan.copy_note)
+    for name in scan.incomplete:
+        text = f"was copied too long after {name}, which lacks records; copy the journal first"
+        report.add(Severity.DAMAGE, JOURNAL_NAME, text)
 
 
 def _count(found: FoundEntry, report: PartitionReport) -> None:

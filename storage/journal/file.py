@@ -50,23 +50,27 @@ class JournalMark(NamedTuple):
     """The number of the oldest frame whose batches may be missing from their segments."""
     written_end: int
     """All frames before this one were durable. 0 if release 0.4.0 wrote the journal."""
+    is_copy: bool
+    """Whether the mark was written to another file, so that this data directory is a copy."""
 
 
 def load_journal_mark(marks: DurableMarks) -> JournalMark | None:
     """Return the journal's mark, or None if there has never been one or it is lost."""
     with contextlib.suppress(DamagedState):
         if (mark := marks.get(JOURNAL_KEY)) is not None:
+            inodes = {mark.position.own, marks.found_inode}
             return JournalMark(
                 is_in_use=not mark.clean,
                 journal_id=mark.segment_base,
                 first_needed=mark.position.offset,
                 written_end=mark.position_bytes,
+                is_copy=0 not in inodes and len(inodes) > 1,
             )
     return None
 
 
-def _mark_in_use(journal_id: int, *, first_needed: int, written_end: int) -> Mark:
-    return Mark(Position(Offset(first_needed), 0), Offset(journal_id), written_end, clean=False)
+def _mark_in_use(journal_id: int, *, first_needed: int, written_end: int, inode: int = 0) -> Mark:
+    return Mark(Position(Offset(first_needed), inode), Offset(journal_id), written_end, clean=False)
 
 
 def remove_journal(root: Directory, marks: DurableMarks) -> None:
@@ -139,12 +143,14 @@ def max_frame_bytes(journal_bytes: int) -> int:
 class _Region:
     """A quarter of the file."""
 
-    __slots__ = ("begin", "end", "has_blank_page", "next", "used_end")
+    __slots__ = ("begin", "end", "has_blank_page", "next", "round_end", "used_end")
 
     def __init__(self, begin: int, size_bytes: int) -> None:
         self.begin = begin
         self.end = begin + size_bytes
         self.next = begin
+        self.round_end = begin
+        """The end of the frames from the region's latest use, as of the last switch."""
         self.used_end = begin
         """The end of everything written since the region was last erased, as of the last switch."""
         self.has_blank_page = False
@@ -167,6 +173,7 @@ class JournalFile:
         self._file_bytes = 4 * region_bytes + 2 * PAGE_BYTES
         regions = [_Region(begin, region_bytes) for begin in region_begins(self._file_bytes)]
         self._marks = marks
+        self._marks_inode = marks.inode()
         self._id = journal_id
         self._current = (regions[0], regions[2])
         self._other = (regions[1], regions[3])
@@ -244,11 +251,12 @@ class JournalFile:
         assert self._first_needed == self._first_in_current, "the other half is still needed"
         for region in self._current:
             region.used_end = max(region.used_end, region.next)
+            region.round_end = region.next
             region.next = region.begin
         self._current, self._other = self._other, self._current
         self._first_in_current = self.next_number
 
-    def release_other_half(self, *, erase: bool) -> None:
+    def release_other_half(self) -> None:
         """Record that the other half's batches are flushed in their segments. Runs on a worker.
 
         Raises:
@@ -262,15 +270,20 @@ class JournalFile:
         # the last page after the frames, so that page explains any that it finds overwritten.
         header = Header(self._id, self._file_bytes, self._first_needed)
         self.file.write(encode_header(header), self._file_bytes - PAGE_BYTES)
+        # That program may also have read a segment before this checkpoint. So the released frames
+        # stay until the half's next use, and only what that did not overwrite is erased.
         for region in self._other:
-            if erase or region.has_blank_page:
-                self._erase(region.begin, region.used_end)
-                region.used_end = region.begin
-                region.has_blank_page = False
+            kept_end = region.begin if region.has_blank_page else region.round_end
+            self._erase(kept_end, region.used_end)
+            region.used_end = kept_end
+            region.has_blank_page = False
 
     def _mark(self) -> Mark:
         return _mark_in_use(
-            self._id, first_needed=self._first_needed, written_end=self._written_end
+            self._id,
+            first_needed=self._first_needed,
+            written_end=self._written_end,
+            inode=self._marks_inode,
         )
 
     def _erase(self, begin: int, end: int) -> None:

@@ -35,7 +35,7 @@ from ringlog.storage.journal.format import JOURNAL_NAME, Entry
 from ringlog.storage.journal.scan import FoundEntry, JournalScan, scan_journal
 from ringlog.storage.journal.votes import restrict_all_votes
 from ringlog.storage.segments.checksum import crc_of
-from ringlog.storage.segments.failed_writes import discard_failed_writes
+from ringlog.storage.segments.failed_writes import check_readable, discard_failed_writes
 from ringlog.storage.segments.segment import segment_base, segment_name
 from ringlog.storage.state.durable_marks import DurableMarks, Mark, MarkKey
 from ringlog.storage.state.partition_identity import (
@@ -104,6 +104,7 @@ class JournalReplay:
         Raises:
             DamagedState: Any partition may have lost records, so none may be opened.
             WrongDirectory: The journal has a newer format.
+            DiskFull, LogDirFailed: The journal has a gap, and a write or flush failed.
         """
         scan = scan_journal(root, marks)
         if scan is not None and scan.unknown_loss:
@@ -115,6 +116,8 @@ class JournalReplay:
             )
         if scan is not None and scan.ends_at_gap:
             restrict_all_votes(root)
+            # After another crash, an entry that was left out could fit, and overwrite new records.
+            replace_journal(root, marks, *frame_contents(scan.entries))
         return cls(root, marks, scan)
 
     def add(self, entry: Entry, batches: bytes) -> None:
@@ -156,7 +159,7 @@ class JournalReplay:
         for key, entries in self._entries.items():
             with contextlib.suppress(*_PARTITION_ERRORS):
                 if (mark := self.marks.get(key)) is not None:
-                    written[key] = _extend(self.root, mark, entries, flush=False)
+                    written[key] = _extend(self.root, self.marks, mark, entries, flush=False)
         if not written or not self.root.sync_all():
             return
         for key, mark in written.items():
@@ -288,11 +291,13 @@ def _replay(root: Directory, marks: DurableMarks, key: MarkKey, entries: list[Fo
     if mark is None:
         _append_without_mark(root.subdirectory(last.directory), key, entries)
         return
-    new_mark = _extend(root, mark, entries, flush=True)
+    new_mark = _extend(root, marks, mark, entries, flush=True)
     marks.put(key, new_mark, after_sequence=last.mark_sequence)
 
 
-def _extend(root: Directory, mark: Mark, entries: list[FoundEntry], *, flush: bool) -> Mark:
+def _extend(
+    root: Directory, marks: DurableMarks, mark: Mark, entries: list[FoundEntry], *, flush: bool
+) -> Mark:
     """Write a partition's entries, and return the mark that holds once they are flushed."""
     last = entries[-1].entry
     directory = root.subdirectory(last.directory)
@@ -308,6 +313,10 @@ def _extend(root: Directory, mark: Mark, entries: list[FoundEntry], *, flush: bo
                 # An earlier write of these entries may have failed.
                 if flush:
                     file.sync()
+                newest = in_segment[-1].entry
+                has_more = file.size_bytes() > newest.position + newest.size_bytes
+                if has_more and not marks.follows_failed_flush:
+                    check_readable(file, in_segment[0].entry.position)
                 discard_failed_writes(file, in_segment[0].entry.position)
             _write(file, in_segment)
             if flush:

@@ -9,6 +9,9 @@ after its last one for that reason. The newest readable frame is the true end, u
 Anything wrong in an earlier frame is damage, with one exception. A file copy of a running broker
 reads each page at another time, so it has gaps among the frames that were written meanwhile. Those
 are newer than the mark, and their places are not blank. The journal ends at such a gap.
+
+If the mark shows that the data directory is a copy, the journal may also be older than the mark, or
+newer than the segments.
 """
 
 from collections.abc import Iterator
@@ -21,6 +24,7 @@ from crc32c import crc32c
 from ringlog.storage.errors import ReadFailed
 from ringlog.storage.fs.interface import Directory, File
 from ringlog.storage.fs.memory import MemoryDirectory
+from ringlog.storage.journal.copies import bytes_past_mark, count_before_hole
 from ringlog.storage.journal.file import JournalMark, load_journal_mark
 from ringlog.storage.journal.format import (
     JOURNAL_NAME,
@@ -34,7 +38,7 @@ from ringlog.storage.journal.format import (
     region_begins,
 )
 from ringlog.storage.segments.segment import write_whole
-from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME, DurableMarks
+from ringlog.storage.state.durable_marks import DURABLE_MARKS_NAME, DurableMarks, MarkKey
 
 _READ_BYTES: Final = 1 << 20
 
@@ -64,21 +68,24 @@ class JournalScan(msgspec.Struct):
     """Whether frames after a gap were left out. Their records may have been acknowledged."""
     is_newer_than_mark: bool = False
     """Whether a checkpoint has released frames that the mark still asks for."""
+    incomplete: list[str] = msgspec.field(default_factory=list)
+    """The partitions of a copy that lack records which may be older than the copy."""
 
     @property
     def copy_note(self) -> str:
         """Describes the signs of a copy of a running broker, or is empty."""
+        notes = []
         if self.ends_at_gap:
-            return (
+            notes.append(
                 "has a gap among its newest frames, as in a copy of a running broker, and the "
                 "records after it are left out; if this is not such a copy, check the disk"
             )
         if self.is_newer_than_mark:
-            return (
+            notes.append(
                 f"is newer than {DURABLE_MARKS_NAME}, as in a copy of a running broker; partitions "
                 "that were copied before it may lack their newest records"
             )
-        return ""
+        return "; it also ".join(notes)
 
 
 def scan_journal(root: Directory, marks: DurableMarks) -> JournalScan | None:
@@ -91,7 +98,35 @@ def scan_journal(root: Directory, marks: DurableMarks) -> JournalScan | None:
     mark = load_journal_mark(marks)
     if not root.exists(JOURNAL_NAME):
         return JournalScan(unknown_loss="it is missing") if mark and mark.is_in_use else None
-    return _scan(read_journal(root), mark, f"{root.path}/{JOURNAL_NAME}")
+    scan = _scan(read_journal(root), mark, f"{root.path}/{JOURNAL_NAME}")
+    if mark is not None and mark.is_copy and not scan.unknown_loss:
+        _end_at_holes(root, marks, scan)
+    return scan
+
+
+def _end_at_holes(root: Directory, marks: DurableMarks, scan: JournalScan) -> None:
+    """Leave out the entries of a copy that were written after their segments had been copied."""
+    by_partition: dict[MarkKey, list[Entry]] = {}
+    for found in scan.entries:
+        key = found.entry.key
+        if 0 < marks.sequence(key) <= found.entry.mark_sequence:
+            by_partition.setdefault(key, []).append(found.entry)
+    late: set[Entry] = set()
+    for key, entries in by_partition.items():
+        directory = root.subdirectory(entries[0].directory)
+        after_hole = entries[count_before_hole(directory, entries) :]
+        mark = marks.get(key)
+        if not after_hole or mark is None or (grown := bytes_past_mark(directory, mark)) < 0:
+            continue
+        # The records from before the copy are in the frames that the mark asks for. They are also
+        # in a segment that has grown since, because a write job begins with all journaled batches.
+        if grown or not scan.is_newer_than_mark:
+            late.update(after_hole)
+        else:
+            scan.incomplete.append(entries[0].directory)  # replay turns the hole into damage
+    if late:
+        scan.entries = [found for found in scan.entries if found.entry not in late]
+        scan.ends_at_gap = True
 
 
 def read_journal(root: Directory) -> memoryview:
@@ -129,7 +164,10 @@ def _scan(data: memoryview, mark: JournalMark | None, path: str) -> JournalScan:
         scan.unknown_loss = "it is from another data directory or another time"
     elif len(data) < header.size_bytes:
         scan.unknown_loss = f"it has {len(data)} of its {header.size_bytes} bytes"
-    elif header.first_needed > mark.first_needed:
+    elif header.first_needed > mark.first_needed and not (
+        # The segments of a copy may need released frames, so use those if they are still there.
+        mark.is_copy and _NeededFrames(data, mark).are_whole_before(header.first_needed)
+    ):
         scan.is_newer_than_mark = True
         mark = mark._replace(first_needed=header.first_needed)
     _NeededFrames(data, mark).read_into(scan)
@@ -151,8 +189,7 @@ class _NeededFrames:
         scan.unknown_loss = scan.unknown_loss or self._lost_end(scan)
         for number in range(self._mark.first_needed, self._newest + 1):
             entries = self._entries_of(number)
-            is_whole = entries is not None and all(one.batches is not None for one in entries)
-            if not is_whole and not scan.unknown_loss and self._is_gap_of_a_copy(number):
+            if not _is_whole(entries) and not scan.unknown_loss and self._is_gap_of_a_copy(number):
                 scan.ends_at_gap = True
                 return
             if entries is None:
@@ -161,6 +198,15 @@ class _NeededFrames:
                 continue
             scan.recovered_tables += number not in self._frames
             scan.entries += entries
+        scan.ends_at_gap = self._is_older_than_mark() and not scan.unknown_loss
+
+    def are_whole_before(self, end: int) -> bool:
+        """Return True if all needed frames before number `end` are intact."""
+        numbers = range(self._mark.first_needed, end)
+        return all(one in self._frames and _is_whole(self._entries_of(one)) for one in numbers)
+
+    def _is_older_than_mark(self) -> bool:
+        return self._newest + 1 < self._mark.written_end
 
     def _entries_of(self, number: int) -> list[FoundEntry] | None:
         """Return a frame's entries, or None if both copies of its table are lost."""
@@ -179,7 +225,7 @@ class _NeededFrames:
         if not self._mark.written_end:  # release 0.4.0 left its free pages blank
             is_wiped = scan.damaged_headers and not self._frames
             return "a header is damaged and no frame is left" if is_wiped else ""
-        if end < self._mark.written_end:
+        if self._is_older_than_mark() and not self._mark.is_copy:
             return f"frames {end} to {self._mark.written_end - 1} are missing from its end"
         if self._has_blank_place(end) and self._has_blank_place(end + 1):
             return f"it is blank from frame {end} on"
@@ -187,8 +233,16 @@ class _NeededFrames:
 
     def _is_gap_of_a_copy(self, number: int) -> bool:
         """Return True if an incomplete frame may have been read before it was written."""
-        if not self._mark.written_end or number < self._mark.written_end:
+        if not self._mark.written_end:
             return False
+        if number < self._mark.written_end:
+            # The journal must have been copied before the mark. One bad frame is still damage.
+            if not self._mark.is_copy:
+                return False
+            if self._is_older_than_mark():
+                return not self._has_blank_place(number)
+            if number + 2 in self._frames:
+                return False
         if number in self._frames:
             # If it was read during its write, its neighbour in the file was not written yet.
             number += 2
@@ -208,6 +262,10 @@ class _NeededFrames:
                 places.append(self._frames[earlier].end_position())
                 break
         return any(is_blank(self._data, place) for place in places)
+
+
+def _is_whole(entries: list[FoundEntry] | None) -> bool:
+    return entries is not None and all(one.batches is not None for one in entries)
 
 
 def _frames(data: memoryview, journal_id: int) -> dict[int, Frame]:

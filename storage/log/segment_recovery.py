@@ -22,7 +22,7 @@ from ringlog.storage.fs.interface import COPY_SUFFIX
 from ringlog.storage.log.partition_disk import PartitionDisk
 from ringlog.storage.log.producer_replay import ROLL_SNAPSHOT_NAME, producers_at
 from ringlog.storage.log.recovery_point import BATCH_COST_BYTES, load_recovery_point
-from ringlog.storage.segments.failed_writes import discard_failed_writes
+from ringlog.storage.segments.failed_writes import check_readable, discard_failed_writes
 from ringlog.storage.segments.index import SparseIndex
 from ringlog.storage.segments.ownership import reject_foreign_segment
 from ringlog.storage.segments.scan import SCAN_READ_BYTES, BrokenChain, scan_batches
@@ -384,6 +384,8 @@ def _read_end_from_disk(
     if base >= mark.segment_base and sizes[base] > mark.bytes_in(base):
         with closing(disk.files.directory.open(segment_name(base))) as file:
             file.sync()
+            if not disk.marks.follows_failed_flush:
+                check_readable(file, mark.bytes_in(base))
             discard_failed_writes(file, mark.bytes_in(base))
             if file.size_bytes() < sizes[base]:
                 report.cut_bytes = sizes[base] - file.size_bytes()

@@ -8,6 +8,16 @@ from ringlog.storage.fs.interface import SYNCED_PAGE_BYTES, File
 from ringlog.storage.segments.scan import SCAN_READ_BYTES
 
 
+def check_readable(file: File, begin: int) -> None:
+    """Raise ReadFailed if a page from `begin` on is unreadable even before it is dropped.
+
+    A failed write leaves its pages in the cache, so this is a bad sector. It must not be truncated:
+    after a power cut, acknowledged batches can be above the durable mark.
+    """
+    for position in range(begin, file.size_bytes(), SCAN_READ_BYTES):
+        file.pread(SCAN_READ_BYTES, position)
+
+
 def discard_failed_writes(file: File, durable_bytes: int) -> None:
     """Leave only what the disk has after the first `durable_bytes` of a flushed file.
 

@@ -34,7 +34,7 @@ import msgspec
 from crc32c import crc32c
 
 from ringlog.storage.errors import DamagedState, ReadFailed, WrongDirectory
-from ringlog.storage.fs.interface import Directory, File
+from ringlog.storage.fs.interface import FAILED_FLUSH_NAME, Directory, File
 from ringlog.storage.fs.state_file import TEMPORARY_SUFFIX
 from ringlog.storage.types import LOG_BEGIN, Offset, Position
 
@@ -121,6 +121,10 @@ class DurableMarks:
     def __init__(self, directory: Directory, file: File) -> None:
         self._path = f"{directory.path}/{DURABLE_MARKS_NAME}"
         self._file = file
+        self.found_inode = file.inode()
+        """The inode number of the file as the last run left it, before any repair."""
+        self.follows_failed_flush = directory.exists(FAILED_FLUSH_NAME)
+        """Whether a flush is known to have failed since the last clean shutdown."""
         # Guards the fields below. It is held during writes but never during a flush.
         self._lock = threading.Lock()
         # Held while pairs are created, including the flushes. The file then grows one page at a
@@ -198,6 +202,10 @@ class DurableMarks:
         """Make the first mark of a partition void the journal entries of a predecessor."""
         with self._lock:
             self._first_sequence = max(self._first_sequence, sequence)
+
+    def inode(self) -> int:
+        """Return the file's inode number, or 0 if it is unknown."""
+        return self._file.inode()
 
     def digest(self) -> bytes:
         """Return a hash that changes whenever a mark is written."""

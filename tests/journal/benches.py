@@ -12,9 +12,10 @@ from tests.unit.broker.core_bench import Bench, batch, ok
 SEGMENT = f"{0:020d}.log"
 
 
-def journaling(partitions=2, journal_bytes=4 * MIN_JOURNAL_BYTES, **config):
+def journaling(partitions=2, journal_bytes=4 * MIN_JOURNAL_BYTES, inode=0, **config):
     """Return a broker with the empty topic `t`, whose journal is open."""
     bench = Bench(journal_bytes=journal_bytes)
+    bench.disk.inode = inode
     bench.create("t", partitions, **config)
     bench.create("warm")
     while not bench.core.partitions.journal.is_open:

@@ -10,7 +10,7 @@ from ringlog.broker.replicas.loader import PartitionEventLogger
 from ringlog.client.errors import PartitionDamaged
 from ringlog.storage.log import recovery_point
 from ringlog.tools.simulator.disk.crash_images import CrashMode
-from ringlog.tools.simulator.disk.files import Call
+from ringlog.tools.simulator.disk.files import Call, SimulatedFile
 from tests.journal.benches import SEGMENT, journaling, power_cut, values_of, write
 from tests.unit.broker.core_bench import Bench, batch
 
@@ -75,7 +75,7 @@ def test_a_copy_of_a_running_broker_does_not_reuse_its_epoch(crashes, copy_syncs
 @pytest.mark.parametrize("is_recorded", [True, False])
 @pytest.mark.parametrize("failed", ["checkpoint", "large append"])
 def test_a_restart_after_a_failed_write_does_not_trust_the_page_cache(
-    failed, is_recorded, is_readable
+    failed, is_recorded, is_readable, monkeypatch
 ):
     bench = journaling()
     acked = [b"%d" % number * 1000 for number in range(10)] if failed == "checkpoint" else []
@@ -87,8 +87,19 @@ def test_a_restart_after_a_failed_write_does_not_trust_the_page_cache(
         bench.send_produce(batch(b"x" * 20_000))
         bench.settle()
     assert bench.failure is not None
-    if not is_readable:
+    if not is_readable and is_recorded:  # as after `log verify`, which drops the cache
+        bench.disk.directory().open("flush-failed", create=True)
         bench.disk.lose_page(f"t-0/{SEGMENT}", 9000)
+    elif not is_readable:
+        drop_cached = SimulatedFile.drop_cached
+
+        def drop_and_lose(file, position):
+            drop_cached(file, position)
+            if file.name.endswith(f"t-0/{SEGMENT}"):
+                file._disk.lose_page(f"t-0/{SEGMENT}", 9000)
+                monkeypatch.setattr(SimulatedFile, "drop_cached", drop_cached)
+
+        monkeypatch.setattr(SimulatedFile, "drop_cached", drop_and_lose)
     bench.disk.has_failed_flush = is_recorded
     after = bench.crashed(CrashMode.KILL)
     write(after, b"later")
@@ -134,3 +145,16 @@ def test_the_recovery_point_of_other_records_is_not_used(long_log, reports):
         file.truncate(0)
         file.pwrite([source.durable_bytes(f"t-0/{name}")], 0)
     assert len(values_of(long_log.restart_on(disk))) == reports[0].scanned_batches == 3600
+
+
+@pytest.mark.parametrize("journaled", [[], [b"small"]])
+def test_a_bad_sector_above_the_mark_does_not_pass_for_a_failed_write(journaled):
+    bench = journaling()
+    write(bench, *journaled)
+    marks = power_cut(bench).durable_bytes("durable-marks")
+    write(bench, b"acknowledged" * 2000)
+    disk = power_cut(bench)
+    disk.damage("durable-marks", 0, marks)  # no acknowledgement waits for their flush
+    disk.lose_page(f"t-0/{SEGMENT}", 9000)
+    with pytest.raises(PartitionDamaged):
+        values_of(bench.restart_on(disk))

@@ -95,6 +95,8 @@ class SimulatedDisk(MemoryTree):
         super().__init__(capacity_bytes)
         self.call_count = self.flush_count = 0
         self.cold = False
+        self.inode = 0
+        """The inode number of every file. Change it in an image to make that a file copy."""
         self.has_failed_flush = False
         """Whether the page cache may hold data that no flush will write."""
         self._faults: list[_Fault] = []
@@ -175,6 +177,7 @@ class SimulatedDisk(MemoryTree):
             root = after_kill(self.root, {}) if kill else after_power_cut(self.root, "", rng, mode)
             assert isinstance(root, SimulatedDirectoryNode)
             survivor.root = root
+            survivor.inode = self.inode
             survivor.has_failed_flush = kill and self.has_failed_flush
             survivor.reserve(_content_bytes(root))
         return survivor
@@ -321,6 +324,10 @@ class SimulatedFile(MemoryFile):
             self._check_not_failed()
             super().truncate(size_bytes)
             self._file.note_truncated(size_bytes)
+
+    def inode(self) -> int:
+        """Return the disk's `inode`."""
+        return self._disk.inode
 
     def size_bytes(self) -> int:
         """Return the file's size, including unflushed writes."""
