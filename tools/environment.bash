@@ -193,10 +193,13 @@ pip_install() {
 }
 
 # Print a fingerprint of the packaging configuration and the C sources. If it changes, ringlog is
-# reinstalled.
+# reinstalled. It also changes when the tests gain a compiler, because they then need the extension.
 installation_stamp() {
-    printf '%s %s %s\n' "$1" "$ROOT" \
-        "$(cat "$ROOT"/{setup.cfg,setup.py,pyproject.toml} "$ROOT"/ringlog/speedups/*.[ch] | cksum)"
+    local suffix=""
+    [[ ! "${TEST_MISSING_PACKAGES:-}" =~ gcc|libc6-dev|python3-dev ]] || suffix=" uncompiled"
+    printf '%s %s %s%s\n' "$1" "$ROOT" \
+        "$(cat "$ROOT"/{setup.cfg,setup.py,pyproject.toml} "$ROOT"/ringlog/speedups/*.[ch] | cksum)" \
+        "$suffix"
 }
 
 # Write the files needed for an installation as a tar stream. They are listed explicitly, because
@@ -234,6 +237,7 @@ prepare_environment() {
     copied="$(installation_stamp "$kind copy") $(pack_sources | cksum)"
     case "$(cat "$stamp" 2>/dev/null)" in
     "$(installation_stamp test)" | "$copied") return 0 ;;
+    "$(installation_stamp test) uncompiled") [ "$kind" = test ] || return 0 ;;
     esac
     rm -f "$stamp"
     if [ "$kind" = plain ]; then

@@ -155,6 +155,27 @@ def test_user_without_packages_runs_the_other_tests_and_gets_the_install_command
     assert machine.apt_calls == ""
 
 
+def test_ringlog_is_reinstalled_once_when_a_compiler_arrives(tmp_path):
+    script = """
+        ROOT="$1" VENV="$2"
+        source "$ROOT/tools/environment.bash"
+        make_environment() { :; }
+        pip_install() { echo "$*"; }
+        prepare_environment test
+    """
+
+    def installs(missing):
+        variables = {"PATH": os.environ["PATH"], "XDG_CACHE_HOME": str(tmp_path)}
+        variables["TEST_MISSING_PACKAGES"] = missing
+        command = ["bash", "-euc", script, "bash", ROOT, tmp_path]
+        return bool(subprocess.check_output(command, env=variables))
+
+    assert installs(missing="gcc redis-server")
+    assert not installs(missing="gcc")
+    assert installs(missing="redis-server")
+    assert not installs(missing="")
+
+
 def test_bytecode_is_cached_despite_pythondontwritebytecode(tmp_path: Path) -> None:
     steps = "choose_scratch; export_cache_folders"
     look = "import sys; print(sys.dont_write_bytecode, sys.pycache_prefix)"
