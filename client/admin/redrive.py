@@ -42,7 +42,12 @@ from ringlog.client.admin.dead_letter_topic import (
     try_list_offset_bounds,
 )
 from ringlog.client.admin.redrive_member import PartitionCheckpoint, RedriveMember
-from ringlog.client.admin.repeated_letters import RepeatedLetters, failed_record
+from ringlog.client.admin.repeated_letters import (
+    CORRECTS,
+    RepeatedLetters,
+    failed_record,
+    original_value_hash,
+)
 from ringlog.client.errors import (
     InvalidArgument,
     OffsetOutOfRange,
@@ -336,7 +341,7 @@ class Redrive:
             elif match is not None and not _is_match(match(letter)):
                 totals.unmatched += 1
             elif self._is_latest(letter):
-                chosen.append(letter)
+                chosen.append(self._repeated.corrected(letter))
                 self._covered.update(self._repeated.offsets_of(letter)[1:])
             elif record.offset == self._repeated.offsets_of(letter)[-1]:  # no copy is the latest
                 totals.refuse(
@@ -516,6 +521,10 @@ class Redrive:
             else _own_headers(one)
             for one in letters
         ]
+        for letter, pairs in zip(letters, headers, strict=True):
+            is_corrected = self._options.new_value is not None or CORRECTS in dict(letter.headers)
+            if has_history and is_corrected:
+                pairs.append((CORRECTS, original_value_hash(letter)))
         values = [letter.record.value for letter in letters]
         if (new_value := self._options.new_value) is not None:
             values = [new_value] * len(letters)

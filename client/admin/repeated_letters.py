@@ -2,15 +2,27 @@
 
 A rewound group fails on a record again, and on the copies of earlier redrives. Each failure makes a
 dead letter. A redrive sends one of them, and acks all of them in one request, so that an
-interruption cannot leave one to be sent later.
+interruption cannot leave one to be sent later. If some of them were corrected, the value is that of
+the latest correction.
 """
 
 import hashlib
 
 import msgspec
+from msgspec import structs
 
 from ringlog.client.group_info import DeadLetter
 from ringlog.client.record import Record, first_appearance
+
+CORRECTS = "ringlog.redrive.corrects"
+"""The header of a corrected copy, and of its copies, with a hash of the original value."""
+
+
+def original_value_hash(letter: DeadLetter) -> bytes:
+    """Return a hash of the value that the record had before any correction."""
+    if inherited := dict(letter.headers).get(CORRECTS):
+        return inherited
+    return hashlib.blake2b(letter.record.value or b"", digest_size=16).hexdigest().encode()
 
 
 def failed_record(letter: DeadLetter) -> Record:
@@ -32,18 +44,32 @@ class RepeatedLetters:
     def __init__(self) -> None:
         self._first: dict[bytes, int] = {}
         self._repeats: dict[int, list[int]] = {}
+        self._corrections: dict[int, DeadLetter] = {}
+        """The latest corrected copy of a record, by the offset of its first dead letter."""
 
     def add(self, letter: DeadLetter) -> None:
         """Note a pending dead letter. Call this in offset order."""
         record = failed_record(letter)
         # The content counts too: a topic that was recreated and loaded again can have another
         # record with the same offset and timestamp.
-        identity = msgspec.json.encode([first_appearance(record), record.key, record.value])
+        identity = msgspec.json.encode(
+            [first_appearance(record), record.key, original_value_hash(letter)]
+        )
         offset = letter.record.offset
         first = self._first.setdefault(hashlib.blake2b(identity, digest_size=16).digest(), offset)
         if first != offset:
             self._repeats[offset] = self._repeats.setdefault(first, [first])
             self._repeats[offset].append(offset)
+        is_correction = CORRECTS in dict(letter.headers)
+        if is_correction and letter.offset >= self._corrections.get(first, letter).offset:
+            self._corrections[first] = letter
+
+    def corrected(self, letter: DeadLetter) -> DeadLetter:
+        """Return the record's latest correction in the place of this dead letter, if it has one."""
+        if (latest := self._corrections.get(self.offsets_of(letter)[0])) is None:
+            return letter
+        record = structs.replace(latest.record, offset=letter.record.offset)
+        return structs.replace(latest, record=record)
 
     def offsets_of(self, letter: DeadLetter) -> list[int]:
         """Return the offsets of this dead letter and of the others for its record, in order."""

@@ -139,3 +139,15 @@ def test_a_value_that_the_topic_refuses_leaves_the_dead_letter_pending(broker, a
     with pytest.raises(InvalidArgument, match=r"max\.message\.bytes"):
         admin.resend_dead_letter("t", "g", 0, 0, os.urandom(5000))
     assert admin.describe_dead_letters("t", "g").pending == 1
+
+
+def test_a_corrected_record_is_sent_once_with_its_latest_value_after_a_rewind(broker, admin):
+    make_topic(broker.address, "t", 1)
+    work(broker, reject)
+    for offset, value in enumerate(["11", "12"]):
+        admin.resend_dead_letter("t", "g", 0, offset, value)
+        work(broker, reject)
+    for _ in range(2):
+        fail_again(broker, admin)
+        admin.redrive("t", "g")
+        assert [(one.origin.offset, one.value) for one in received(broker)] == [(0, b"12")]
