@@ -150,12 +150,7 @@ def process_span(record: Record) -> Iterator[trace.Span]:
     }
     token = context.attach(propagate.extract(_carrier(record), context.get_current()))
     try:
-        with _tracer.start_as_current_span(
-            f"process {record.topic}",
-            kind=trace.SpanKind.CONSUMER,
-            attributes=attributes,
-            links=_links([record]),
-        ) as span:
+        with _consumer_span(f"process {record.topic}", attributes, [record]) as span:
             yield span
     finally:
         context.detach(token)
@@ -169,9 +164,21 @@ def _batch_span(records: Sequence[Record]) -> AbstractContextManager[object]:
     if len({record.topic for record in records}) > 1:
         del attributes["messaging.destination.name"]
         name = "process"
-    return _tracer.start_as_current_span(
+    return _consumer_span(name, attributes, records)
+
+
+@contextmanager
+def _consumer_span(
+    name: str, attributes: dict[str, str | int], records: Sequence[Record]
+) -> Iterator[trace.Span]:
+    with _tracer.start_as_current_span(
         name, kind=trace.SpanKind.CONSUMER, attributes=attributes, links=_links(records)
-    )
+    ) as span:
+        try:
+            yield span
+        except Exception as error:
+            span.set_attribute("error.type", type(error).__name__)
+            raise
 
 
 def _links(records: Sequence[Record]) -> list[trace.Link]:

@@ -94,6 +94,9 @@ def test_a_job_can_terminate_its_own_processes(shop, function):
 
 
 def test_a_record_cannot_forge_lines_or_escapes(shop):
+    with (shop.folder / "shop.py").open("a") as module:  # each entry is then written twice
+        module.write("import logging\n")
+        module.write("logging.getLogger('ringlog').addHandler(logging.StreamHandler())\n")
     shop.send("\x1b[31mred\nFORGED\rFORGED\u2028FORGED")
     with shop.worker("quote", "--max-attempts=1", "--until-end") as process:
         log = log_of(process)

@@ -84,6 +84,7 @@ def test_one_trace_leads_from_the_sender_to_each_attempt(broker, spans, run):
     assert [one.parent for one in spans("work")] == [one.context for one in attempts]
     assert {one.context.trace_id for one in attempts} == {checkout.context.trace_id}
     assert [one.status.is_ok for one in attempts] == [False, True]
+    assert ["error.type" in one.attributes for one in attempts] == [True, False]
     assert [one.attributes["messaging.ringlog.attempt"] for one in attempts] == [1, 2]
     for span in (send, *attempts):
         assert span.attributes["messaging.destination.partition.id"] == "1"

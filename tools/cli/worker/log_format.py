@@ -23,6 +23,10 @@ def log_to_stderr() -> None:
     A formatter of the application's own class may write colours or JSON, so it is left alone.
     """
     logging.basicConfig(format="%(asctime)s [%(process)d] %(levelname)s %(name)s: %(message)s")
-    for handler in logging.getLogger().handlers:
-        if type(handler.formatter) is logging.Formatter:
-            handler.setFormatter(_Formatter(handler.formatter))
+    named = logging.root.manager.loggerDict.copy().values()
+    for logger in (logging.root, *(one for one in named if isinstance(one, logging.Logger))):
+        for handler in logger.handlers:
+            if type(handler.formatter) is logging.Formatter:
+                handler.setFormatter(_Formatter(handler.formatter))
+            elif handler.formatter is None and isinstance(handler, logging.StreamHandler):
+                handler.setFormatter(_Formatter(logging.Formatter()))
