@@ -42,7 +42,7 @@ class BatchHandler:
 
     def __call__(self, _first: Record) -> object:
         """Call the application with a copy of the batch, which it may change."""
-        return self._handler(self._batches.records.copy())
+        return self._handler(self._batches.given)
 
     def ack(self, _first: Record) -> bool:
         """Ack the batch."""

@@ -155,6 +155,14 @@ class PrefetchQueue:
             first.setdefault(_order_of(record, self.key_of(record), in_sequence=in_sequence), index)
         return list(first.values())
 
+    def has_other_key(self, record: Record, *, in_sequence: bool) -> bool:
+        """Return True if a queued record may be processed before this one."""
+        own = _order_of(record, self.key_of(record), in_sequence=in_sequence)
+        return any(
+            _order_of(one, self.key_of(one), in_sequence=in_sequence) != own
+            for one in self._records
+        )
+
     def take_at(self, index: int) -> Record:
         """Remove and return one record."""
         record = self._records[index]

@@ -7,7 +7,8 @@ fails alone, or that the handler names, uses an attempt.
 Splitting is of no use during an outage, so these failures pause the consumer instead:
 
 - A connection error or a timeout. If one of the records had such an error before the last success,
-  it may be the cause, and the batch is split.
+  it may be the cause, and the batch is split. The outage may also have returned, so the first such
+  failure of a record alone pauses once more.
 - The failure of several new records in a row, each alone, unless the error points to bad data.
 
 A paused consumer probes with one record at a time, which is always the oldest of its key. Nothing
@@ -15,7 +16,8 @@ is nacked, so an outage changes the order of no key. The caller holds the consum
 """
 
 import logging
-from collections.abc import Mapping
+import operator
+from collections.abc import Mapping, Sequence
 
 from ringlog.client.decisions import BadRecords, RejectRecord, RetryLater, decision_in
 from ringlog.client.fetch.prefetch import PrefetchQueue
@@ -38,6 +40,11 @@ PROBE_STRIDE = 7_919
 _YEAR_MS = 365 * 86_400_000
 
 
+def is_unchanged(items: Sequence[object], before: Sequence[object]) -> bool:
+    """Return True if a list still has the same objects at the same indexes."""
+    return len(items) == len(before) and all(map(operator.is_, items, before))
+
+
 class Batches:
     """The state of one `run_batches` call, which handles one batch at a time."""
 
@@ -47,6 +54,8 @@ class Batches:
         self.max_records = max_records
         self.records: list[Record] = []
         """The batch that began last."""
+        self.given: list[Record] = []
+        """The handler's copy of it, which the handler may change."""
         self.blamed: list[Record] = []
         """Its records that have used an attempt."""
         self._core = core
@@ -61,8 +70,9 @@ class Batches:
         self._has_paused = False
         """Whether a pause has begun since the last success."""
         self._lone_failures = 0
-        self._unreachable: dict[tuple[str, int, int], None] = {}
-        """The records of the batches that connection errors have paused, oldest first."""
+        self._last_success_was_probe = False
+        self._unreachable: dict[tuple[str, int, int], bool] = {}
+        """The records that had connection errors, oldest first, and whether each had one alone."""
         self._sort_queue()  # the handlers of an earlier `run` may have deferred some records
 
     # -- Starting a batch --------------------------------------------------------------------
@@ -102,6 +112,7 @@ class Batches:
             self._core.in_flight.begin_spans(self._spans, now_ms, limits)
             self._core.pause.on_delivered()
             self._filling_since_ms = None
+            self.given = self.records.copy()
             self.blamed = []
             return True
         return False
@@ -132,6 +143,7 @@ class Batches:
         self._core.pause.on_success()
         if self._core.aborts.limits:
             self._core.aborts.clear(self.records)
+        self._last_success_was_probe = self._is_probe
         self._has_paused = False
         self._lone_failures = 0
 
@@ -154,11 +166,14 @@ class Batches:
 
     def _culprits(self, records: list[Record], error: Reason, now_ms: int) -> Mapping[int, Reason]:
         """Return the reason for each record at fault, by `id`. Otherwise pause, or search on."""
-        if isinstance(error, BadRecords) and (named := self._named_by(error)):
-            return named
-        if isinstance(error, RetryLater):
-            return dict.fromkeys(map(id, records), error)
-        if self._is_outage(records, cause_of(error, self._core.pause.pause_on or ())):
+        if isinstance(error, BadRecords):
+            if named := self._named_by(error):
+                return named
+        elif isinstance(error, RetryLater):
+            # It may be meant for one record, so none becomes a dead letter unless it fails alone.
+            if not any(map(self._is_last_attempt, records)):
+                return dict.fromkeys(map(id, records), error)
+        elif self._is_outage(records, cause_of(error, self._core.pause.pause_on or ())):
             if not self._has_paused:
                 self._has_paused = True
                 self._core.start_pause(text_of(error), now_ms)
@@ -173,6 +188,8 @@ class Batches:
             text = "BadRecords names index %d in a batch of %d, so the batch is split instead"
             log.warning(text, max(error.reasons), len(self.records))
             return {}
+        if len(self.records) > 1 and not is_unchanged(self.given, self.records):
+            return {}  # the indexes may be from before or after the change
         return {id(self.records[index]): reason for index, reason in error.reasons.items()}
 
     def _is_outage(self, records: list[Record], cause: Cause) -> bool:
@@ -189,25 +206,31 @@ class Batches:
         return self._lone_failures >= (pause.after or PAUSE_AFTER_FAILURES)
 
     def _note_unreachable(self, records: list[Record]) -> bool:
-        """Return True if none of the records has had a connection error before."""
+        """Note a connection error. Return True if it is no sign that a record is the cause."""
         places = [(one.topic, one.partition, one.offset) for one in records]
+        is_alone = len(self.records) == 1
         is_new = self._unreachable.keys().isdisjoint(places)
-        for place in places:
-            if (
-                is_new or len(places) == 1
-            ):  # a record that fails alone is remembered for its retries
-                self._unreachable.pop(place, None)
-                self._unreachable[place] = None
+        if is_alone and self._unreachable.pop(places[0], None) is False:
+            # With no other key to probe, a pause could not end before `max_pause_ms`. That is worth
+            # it only if no part of the split batch has succeeded.
+            is_new = self._last_success_was_probe or self._prefetched.has_other_key(
+                records[0], in_sequence=self._core.is_in_sequence
+            )
+        if is_new or is_alone:
+            self._unreachable.update(dict.fromkeys(places, is_alone))
         if len(self._unreachable) > 2 * (kept := MAX_REMEMBERED + self.max_records):
-            self._unreachable = dict.fromkeys(list(self._unreachable)[-kept:])
+            self._unreachable = dict(list(self._unreachable.items())[-kept:])
         return is_new
+
+    def _is_last_attempt(self, record: Record) -> bool:
+        settings = self._core.member.group_settings
+        return settings.dead_letter_topic != "" and record.attempt >= (settings.max_attempts or 0)
 
     def _fail(self, record: Record, reason: Reason, now_ms: int) -> None:
         decision = decision_in(reason)
         kind = REJECT if isinstance(decision, RejectRecord) else NACK
         delay_ms = decision.delay_ms if isinstance(decision, RetryLater) else None
-        max_attempts = self._core.member.group_settings.max_attempts or 0
-        is_last = kind == REJECT or record.attempt >= max_attempts
+        is_last = kind == REJECT or self._is_last_attempt(record)
         self._core.fail(
             record,
             kind,

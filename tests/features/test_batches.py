@@ -16,6 +16,7 @@ from ringlog.client import (
     RejectRecord,
     RetryLater,
 )
+from ringlog.tools.cli.worker.function import Function
 from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
@@ -281,3 +282,37 @@ def test_mistakes_are_named(broker):
         work_off(broker, print, 0)
     with pytest.raises(TypeError, match="for example"):
         BadRecords([3])
+
+
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_an_index_in_a_reordered_list_blames_no_good_record(broker, is_typed):
+    def handle(items):
+        items.reverse()
+        values = items if is_typed else [one.value for one in items]
+        if 3 in values:
+            raise BadRecords({values.index(3): RejectRecord("fraud")})
+
+    fill(broker, 20, partitions=1)
+    work_off(broker, Function(handle, int, is_async=False).handle_batch if is_typed else handle)
+    assert {value: one.reason for value, one in dead_letters(broker).items()} == {3: "fraud"}
+
+
+def test_retry_later_for_one_record_dead_letters_no_other(broker):
+    table = refusing({7}, RetryLater)
+    fill(broker, 20, partitions=1)
+    work_off(broker, table)
+    assert dead_letters(broker).keys() == {7}
+    assert len(table.rows) == 19
+
+
+@pytest.mark.parametrize("count", [2, 16])
+def test_an_outage_that_returns_after_one_probe_uses_no_attempts(broker, count):
+    def check(_):
+        if len(table.sizes) in {1, *range(3, 9)}:
+            raise ConnectionError("refused")
+
+    table = Table(check)
+    fill(broker, count, partitions=1)
+    work_off(broker, table, max_attempts=1)
+    assert sorted(table.rows) == list(range(count))
+    table.assert_keys_in_order()

@@ -4,12 +4,14 @@ import inspect
 import pkgutil
 import sys
 import traceback
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
 from ringlog.client import BadRecords, Record, RejectRecord
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
+from ringlog.client.group.batches import is_unchanged
 from ringlog.client.runtime.current_records import current_records
 from ringlog.envelope import Envelope
 
@@ -57,9 +59,26 @@ class Function(NamedTuple):
         if self._takes_records:
             return self.call(records)
         current_records.set(records)
-        if self.annotation is Envelope:
-            return self.call(_envelopes(records))
-        return self.call([record.value for record in records])
+        is_envelope = self.annotation is Envelope
+        values = _envelopes(records) if is_envelope else [record.value for record in records]
+        given = values.copy()
+
+        @contextmanager
+        def reporting_changes() -> Iterator[None]:
+            try:
+                yield
+            except BadRecords:
+                if not is_unchanged(given, values):
+                    records.clear()  # `run_batches` trusts no index into a changed list
+                raise
+
+        async def finish(call: Awaitable[object]) -> object:
+            with reporting_changes():
+                return await call
+
+        with reporting_changes():
+            result = self.call(given)
+        return finish(result) if self.is_async and inspect.isawaitable(result) else result
 
     def for_batches(self) -> "Function":
         """Return the function with the annotation of its list's items, or raise InvalidArgument."""
