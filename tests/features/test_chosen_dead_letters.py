@@ -1,5 +1,6 @@
 """A record's identity through rewinds and redrives, and discarding or correcting dead letters."""
 
+import asyncio
 import os
 
 import pytest
@@ -87,6 +88,9 @@ def test_another_group_skips_the_copies_of_what_it_has_processed(broker, admin):
 
 
 def test_the_key_that_an_earlier_release_stored_for_a_copy_stays_valid(broker, admin, tmp_path):
+    async def book_async(record):
+        booked.append(record.value)
+
     booked = []
     make_topic(broker.address, "t", 2)
     work(broker, reject)
@@ -96,6 +100,7 @@ def test_the_key_that_an_earlier_release_stored_for_a_copy_stays_valid(broker, a
         book = idempotent(store, name="book")(lambda record: booked.append(record.value))
         for record in (structs.replace(first, headers=()), first, second, second):
             book(record)
+        asyncio.run(idempotent(store, name="book")(book_async)(first))
     assert booked == [b"0", b"1"]
 
 
