@@ -6,7 +6,6 @@ import mmap
 import os
 import signal
 import sys
-import threading
 import time
 import traceback
 from concurrent.futures import ThreadPoolExecutor
@@ -79,8 +78,10 @@ def producer():
     for _ in range(2):
         in_child(partial(store, "waited"))
         in_child(partial(unused.send, "t", "unused"), unused.close)
-    resume = threading.Event()
-    used._client.post(lambda _now_ms: resume.wait())  # so that the next batch stays open
+    # Block the I/O thread, so that the next batch stays open. It must not wait for a lock: from
+    # Python 3.13, the child's table of waiters would point into a stack that a new thread reuses.
+    blocked, resume = os.pipe()
+    used._client.post(lambda _now_ms: os.read(blocked, 1))
     pending = used.send("t", "parent")
     in_child(partial(is_refused, pending.result))
     in_child(partial(is_refused, partial(pending.add_done_callback, print)))
@@ -91,7 +92,7 @@ def producer():
     in_child(partial(in_child, partial(store, "grandchild")))
     for call in (from_threads, nothing_is_pending, used.flush, used.close):
         in_child(call)
-    resume.set()
+    os.write(resume, b"x")
     used.close()
     with client.Consumer() as consumer:
         stored = sorted(record.value.decode() for record in consumer.replay("t"))
