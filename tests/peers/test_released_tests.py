@@ -21,8 +21,7 @@ pytestmark = [pytest.mark.peers, pytest.mark.timeout(3600)]
 PUBLIC_TESTS = (
     "tests/features/test_*.py",
     "tests/kit/test_*.py",
-    "tests/schemas/test_avro.py",
-    "tests/schemas/test_types.py",
+    "tests/schemas/test_[at]*.py",  # Avro and types
     "tests/pubsub/test_schemas.py",
     "tests/cluster/test_cli_*.py",
 )

@@ -55,6 +55,11 @@ def _both_ways(found: Result) -> Iterator[Grid]:
     yield _rates({"Produce, records/s": found["produce"], "Consume, records/s": found["consume"]})
 
 
+def _each(**headings: str) -> Callable[[Result], Iterator[Grid]]:
+    """Return a function that makes a table of each named comparison."""
+    return lambda found: (_rates({heading: found[name]}) for name, heading in headings.items())
+
+
 def _contest(found: Result) -> Iterator[Grid]:
     brokers = msgspec.convert(found, contest.PeersFigures).brokers
     if found["produce"]:
@@ -137,6 +142,9 @@ _GRIDS: dict[str, Callable[[Result], Iterator[Grid]]] = {
     "secured": _contest,
     "replicated": _contest,
     "replicated-requests": _contest,
+    "sends": _each(bytes="Bytes, records/s", json="JSON, records/s"),
+    "handlers": _each(handlers="Records/s"),
+    "reads": _each(raw="Raw values, records/s", parsed="Parsed values, records/s"),
     "idle": _idle,
     "start": _start,
     "keys": _both_ways,

@@ -53,6 +53,9 @@ STEPS = {
         "--partitions 3 --megabytes 1",
         limit_s=700,
     ),
+    "sends": Step("sends", _FEW, takes_logs=True),
+    "handlers": Step("handlers", _FEW, takes_logs=True),
+    "reads": Step("reads", _FEW),
     "values": Step("values", "--records 200 --runs 1"),
     "schemas": Step("schemas", "--schemas 20 --runs 1"),
     "backup": Step("backup", f"{_FEW} --megabytes 1", limit_s=400, takes_logs=True),
@@ -77,7 +80,17 @@ STEPS = {
 DEFAULT_STEPS = [
     one
     for one in STEPS
-    if one not in {"secured", "replicated-requests", "recovery", "share-groups", "values"}
+    if one
+    not in {
+        "secured",
+        "replicated-requests",
+        "recovery",
+        "share-groups",
+        "values",
+        "sends",
+        "handlers",
+        "reads",
+    }
 ]
 """The default of `--only`, which stays as it was released."""
 
