@@ -95,8 +95,7 @@ SETTINGS: dict[str, Setting] = {
     ),
     "segment.bytes": Setting(
         str(32 << 20),
-        "Maximum segment size. A new segment is started when the next batch would not "
-        "fit. Recovery after a crash reads the last segment of each partition.",
+        "Maximum segment size. A new segment is started when the next batch would not fit.",
         limits=(16 << 10, 2**31 - 1),
     ),
     "segment.ms": Setting(
