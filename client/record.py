@@ -64,14 +64,16 @@ class Record(msgspec.Struct, Generic[V_co], gc=False, frozen=True):
         return Origin(self.topic, self.partition, offset)
 
 
-def first_appearance(record: Record[Any]) -> tuple[int, int]:
+def first_appearance(record: Record[Any], *, if_certain: bool = False) -> tuple[int, int]:
     """Return the offset and the timestamp of the record, or of the one that it is a copy of.
 
     An application may pass a copy's headers on to new records, which must not be taken for the same
-    one. So the header counts only in the partition and with the timestamp that it names.
+    one. So the header counts only in the partition and with the timestamp that it names. If the
+    broker has set the timestamp, that check is impossible, and `if_certain` ignores the header.
     """
     if header := dict(record.headers).get(ORIGIN_HEADER):
-        for prefix in (_prefix(record, record.timestamp), _prefix(record, SET_BY_BROKER)):
+        for timestamp_ms in [record.timestamp] if if_certain else [record.timestamp, SET_BY_BROKER]:
+            prefix = _prefix(record, timestamp_ms)
             if header.startswith(prefix):
                 with suppress(ValueError):
                     offset, timestamp = map(int, header.removeprefix(prefix).split(b":"))

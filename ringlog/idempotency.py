@@ -362,4 +362,8 @@ def _default_key(message: object) -> object:
         parts = headers.get("ce_source") or b"", event_id
         return [part.decode(errors="backslashreplace") for part in parts]
     # The timestamp tells apart records that have the same offset in a recreated topic.
-    return message.topic and (message.topic, message.partition, *first_appearance(message))
+    return message.topic and (
+        message.topic,
+        message.partition,
+        *first_appearance(message, if_certain=True),
+    )

@@ -104,6 +104,19 @@ def test_the_key_that_an_earlier_release_stored_for_a_copy_stays_valid(broker, a
     assert booked == [b"0", b"1"]
 
 
+def test_a_new_record_with_a_copys_headers_is_not_skipped_with_append_times(broker, admin):
+    booked = []
+    make_topic(broker.address, "t", 1)
+    admin.alter_topic("t", {"message.timestamp.type": "LogAppendTime"})
+    work(broker, reject)
+    admin.redrive("t", "g")
+    (copy,) = received(broker)
+    with BatchProducer(broker.address) as producer:
+        producer.send("t", "follow-up", headers=copy.headers)
+    work(broker, idempotent(MemoryStore(), name="book")(lambda one: booked.append(one.value)), "h")
+    assert booked[-1] == b"follow-up"
+
+
 def test_commands_discard_and_correct(broker, admin, capfd):
     def dlq(action, *options):
         return main(["dlq", action, "t", "g", *options, "-b", broker.address])
