@@ -92,7 +92,7 @@ def test_damage_to_unmarked_frames_does_not_pass_for_a_copy(kind):
 @pytest.mark.parametrize("seed", range(30))
 def test_a_slow_copy_has_all_that_was_acknowledged_before_it(seed):
     rng = random.Random(seed)
-    bench = journaling(journal_bytes=1 << 20)
+    bench = journaling(journal_bytes=1 << 20, inode=1)
     sent = []
 
     def work(most):
@@ -108,12 +108,15 @@ def test_a_slow_copy_has_all_that_was_acknowledged_before_it(seed):
     while piece := bench.disk.durable_bytes("journal")[len(journal) :][: 16 * PAGE_BYTES]:
         journal += piece
         work(seed)
-    copy = sudden_cut(bench)
-    copy.damage("durable-marks", 0, marks)
-    copy.damage("journal", 0, journal)
-    found = values_of(bench.restart_on(copy))
-    assert len(found) >= before
-    assert found == sent[: len(found)]
+    for inode, are_marks_first in [(1, True), (2, True), (2, False)]:
+        copy = sudden_cut(bench)
+        copy.inode = inode
+        if are_marks_first:
+            copy.damage("durable-marks", 0, marks)
+        copy.damage("journal", 0, journal)
+        found = values_of(bench.restart_on(copy))
+        assert len(found) >= before
+        assert found == sent[: len(found)]
 
 
 @pytest.fixture
