@@ -25,6 +25,12 @@ PUBLIC_TESTS = (
     "tests/pubsub/test_schemas.py",
     "tests/cluster/test_cli_*.py",
 )
+MOVED = {
+    "ringlog.tools.console": "ringlog.services.console",
+    "ringlog.tools.mirror": "ringlog.services.mirror",
+    "ringlog.tools.schema_registry": "ringlog.services.schema_registry",
+}
+"""Private packages that the fixtures of a release import under an earlier name."""
 MAY_FAIL = tomllib.loads(Path(__file__).with_name("released_tests.toml").read_text())
 RELEASE = os.environ.get("TEST_RELEASE", list(COMMITS)[-1])
 
@@ -34,6 +40,11 @@ def check_out_tests(folder):
     names = ("tests", "docs", "examples", "README.md", "setup.cfg", "pyproject.toml")
     archive = subprocess.check_output(["git", "archive", COMMITS[RELEASE], *names], cwd=ROOT)
     subprocess.run(["tar", "-x", "-C", folder], input=archive, check=True)
+    for module in folder.glob("tests/**/*.py"):
+        text = module.read_text()
+        for old, new in MOVED.items():
+            text = text.replace(old, new)
+        module.write_text(text)
     for path in ROOT.iterdir():
         if (path / "__init__.py").exists() and path.name not in names:
             (folder / path.name).symlink_to(path)

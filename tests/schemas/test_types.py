@@ -41,9 +41,10 @@ def test_a_hand_written_schema_is_used_and_extended():
     values = {"count": 1, "at": datetime(2026, 1, 1, tzinfo=UTC), "price": Decimal("1.5")}
     encode = AvroSerializer(registry, "s", old)
     assert encode(old(**values)).startswith(FIRST)
-    for wrong in ({"count": 2**31}, {"at": values["at"].replace(microsecond=1)}):
-        with pytest.raises(ValueError, match=rf"at `\$\.{min(wrong)}`"):
-            encode(old(**values | wrong))
+    with pytest.raises(ValueError, match=r"at `\$\.count`"):
+        encode(old(**values | {"count": 2**31}))
+    finer = old(**values | {"at": values["at"].replace(microsecond=1)})
+    assert encode(finer) == encode(old(**values))
 
     new = order(count=int, at=datetime, price=Decimal, a=(Size, Size.SMALL), b=(Size, Size.LARGE))
     data = AvroSerializer(registry, "s", new)(new(**values))
