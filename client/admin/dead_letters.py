@@ -171,14 +171,15 @@ class DeadLetterCalls(GroupAdminCalls):
         group_id: str,
         partition: int,
         offset: int,
-        value: object,
+        value: bytes | str,
         *,
         only_this_group: bool = False,
     ) -> Steps[None]:
         """Implement `Admin.resend_dead_letter`."""
         check_number("partition", partition, 0, 2**31 - 1)
-        check_number("offset", offset, 0, 2**63 - 1)
-        if not isinstance(value, bytes | str):
+        check_number("offset", offset, -1, 2**63 - 1)
+        given: object = value
+        if not isinstance(given, bytes | str):
             raise InvalidArgument(
                 f"the value is a {type(value).__name__}", hint="serialize it to bytes or a string"
             )

@@ -24,7 +24,7 @@ from ringlog.client.runtime.value_types import is_pydantic, names_pydantic, part
 Decode = Callable[[bytes | None], object]
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class PureDeserializer:
     """A deserializer that runs no application code, so it cannot hang and is safe to repeat."""
 
