@@ -123,8 +123,9 @@ def test_tutorial(tmp_path):
 
 def test_python_examples(tmp_path: Path) -> None:
     address = free_address()
-    code = "\n".join(block for block in blocks("python") if not is_worker(block))
-    assert code.count("127.0.0.1:5555") == 7
+    # tests/peers/test_worker_postgres.py runs the example that needs PostgreSQL.
+    code = "\n".join(one for one in blocks("python") if not is_worker(one) and "psycopg" not in one)
+    assert code.count("127.0.0.1:5555") == 6
     with broker_from("ringlog broker", tmp_path, environment(address)):
         done = subprocess.run(
             [sys.executable, "-W", "error", "-c", code.replace("127.0.0.1:5555", address)],
@@ -136,11 +137,10 @@ def test_python_examples(tmp_path: Path) -> None:
         with Admin(address) as admin:
             group = admin.describe_group("billing")
     assert done.returncode == 0, done.stderr
-    stored, read, *handled, replayed = done.stdout.splitlines()
+    stored, read, *handled = done.stdout.splitlines()
     assert re.fullmatch(r"payments \d 0", stored)
     assert read == f"{stored.split()[1]} 0 b'anna' b'12.50' (('trace_id', b'abc'),)"
     assert handled == ["b'12.50' 1"] * 3
-    assert replayed == f"{stored.split()[1]} 0 b'12.50'"
     assert (group.state, group.lag) == ("empty", 0)
 
 
