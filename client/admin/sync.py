@@ -562,7 +562,7 @@ class Admin(NotCopyable):
             group_id: The group that could not process the records.
             max_records: The maximum number to return. The default is 500, with a logged warning if
                 there are more.
-            pending: Return only dead letters that have not been redriven.
+            pending: Return only dead letters that have not been redriven or discarded.
 
         Raises:
             UnknownTopic, UnknownGroup: The topic or group does not exist and left no dead letters.

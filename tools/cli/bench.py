@@ -59,7 +59,7 @@ from ringlog.tools.cli.options import Amount, json_option, require_extra
 from ringlog.tools.cli.output import counted, print_json, print_table, say, show_info_messages
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.peer_servers import find
-from ringlog.tools.launch.repeated_options import CommaList, LastFile
+from ringlog.tools.launch.repeated_options import CommaList, LastOne
 from ringlog.tools.launch.signals import children_tied, force_exit, is_interrupted
 
 Option = Callable[[Callable[..., None]], Callable[..., None]]
@@ -123,7 +123,7 @@ _REQUESTS = 20_000
 _RATES = (_value_bytes, _runs)
 _logs = click.option(
     "--logs",
-    cls=LastFile,
+    cls=LastOne,
     type=click.Path(exists=True, file_okay=False, path_type=Path),
     help="Take the values from the *.log files in this directory. Default: generated log lines.",
 )

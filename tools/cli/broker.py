@@ -13,7 +13,7 @@ from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.broker.config.sources import build_config
 from ringlog.broker.server import run
 from ringlog.tools.cli.output import say
-from ringlog.tools.launch.repeated_options import LastFile, ZooKeeperHosts
+from ringlog.tools.launch.repeated_options import LastOne, ZooKeeperHosts
 
 MAX_CONFIG_BYTES = 1 << 20
 
@@ -87,7 +87,7 @@ Add a standalone broker to a cluster, keeping its topics:
 @click.option(
     "--config",
     "config_file",
-    cls=LastFile,
+    cls=LastOne,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="TOML settings file of at most 1 MiB (see docs/reference/settings.md). Environment "
     "variables and flags override it.",

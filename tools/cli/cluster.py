@@ -21,7 +21,7 @@ from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option, jso
 from ringlog.tools.cli.output import counted, print_json, print_table, say, time_text
 from ringlog.tools.cli.recover import recover
 from ringlog.tools.launch.cluster_command import local
-from ringlog.tools.launch.repeated_options import OnlyOne
+from ringlog.tools.launch.repeated_options import LastOne, OnlyOne
 
 MAX_SHOWN_PROBLEMS = 50
 """Maximum rows in the table of problems. `--json` lists all that the broker reported."""
@@ -325,7 +325,7 @@ def _wait_for_stop(admin: Admin, broker: int, end_s: float) -> StopCheck:
 @command.command()
 @click.option(
     "--broker",
-    cls=OnlyOne,
+    cls=LastOne,
     required=True,
     metavar="ID|HOST:PORT",
     help="Broker whose cached metadata is written to the registry.",

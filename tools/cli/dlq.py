@@ -60,7 +60,7 @@ def command() -> None:
 def list_topics(bootstrap_servers: str | None, *, as_json: bool) -> None:
     """List the dead-letter topics and their record counts.
 
-    Redriven records are counted until they are purged, and pending ones have not been redriven. A
+    Records are counted until they are purged. Pending ones are neither redriven nor discarded. A
     count is `?` (null in JSON) while a partition is unavailable.
     """
     rows = []
@@ -126,7 +126,7 @@ def create(topic: str, group: str, bootstrap_servers: str | None) -> None:
     show_default=True,
     help="Maximum records to show.",
 )
-@click.option("--pending", is_flag=True, help="Show only records that have not been redriven.")
+@click.option("--pending", is_flag=True, help="Hide the records that were redriven or discarded.")
 @default_schema_registry_option
 @bootstrap_option
 @json_option

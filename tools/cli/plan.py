@@ -32,7 +32,7 @@ from ringlog.tools.cli.output import (
     say,
     time_text,
 )
-from ringlog.tools.launch.repeated_options import OnlyOne
+from ringlog.tools.launch.repeated_options import LastOne
 
 SHOWN_MOVES = 20
 """Maximum rows in the table of moves. `--json` lists all of them."""
@@ -57,7 +57,7 @@ def group() -> None:
 
 @group.command()
 @click.option(
-    "--broker", "broker_id", cls=OnlyOne, type=int, required=True, help="ID of the new broker."
+    "--broker", "broker_id", cls=LastOne, type=int, required=True, help="ID of the new broker."
 )
 @bootstrap_option
 @json_option
@@ -74,7 +74,7 @@ def join(broker_id: int, bootstrap_servers: str | None, *, as_json: bool) -> Non
 @click.option(
     "--broker",
     "broker_id",
-    cls=OnlyOne,
+    cls=LastOne,
     type=int,
     required=True,
     help="ID of the broker to remove.",
@@ -94,12 +94,12 @@ def decommission(broker_id: int, bootstrap_servers: str | None, *, as_json: bool
 @click.option(
     "--broker",
     "broker_id",
-    cls=OnlyOne,
+    cls=LastOne,
     type=int,
     required=True,
     help="ID of the broker to replace.",
 )
-@click.option("--by", cls=OnlyOne, type=int, required=True, help="ID of the replacement broker.")
+@click.option("--by", cls=LastOne, type=int, required=True, help="ID of the replacement broker.")
 @bootstrap_option
 @json_option
 def replace(broker_id: int, by: int, bootstrap_servers: str | None, *, as_json: bool) -> None:
@@ -115,7 +115,7 @@ def replace(broker_id: int, by: int, bootstrap_servers: str | None, *, as_json: 
 @click.option(
     "--broker",
     "broker_id",
-    cls=OnlyOne,
+    cls=LastOne,
     type=int,
     required=True,
     help="ID of the broker to change.",

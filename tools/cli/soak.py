@@ -13,7 +13,7 @@ from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option, json_option
 from ringlog.tools.cli.output import escape_text, print_json, print_table, say
 from ringlog.tools.history.report import CheckResult, check_file
-from ringlog.tools.launch.repeated_options import OnlyOne
+from ringlog.tools.launch.repeated_options import LastOne
 from ringlog.tools.soak.hooks import Hooks
 from ringlog.tools.soak.load import Load
 from ringlog.tools.soak.run import Plan, Report, run
@@ -165,7 +165,7 @@ class _Options(msgspec.Struct):
 @click.option(
     "--judge",
     "judged",
-    cls=OnlyOne,
+    cls=LastOne,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="Check a saved history offline instead of running a test.",
 )

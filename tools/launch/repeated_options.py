@@ -61,6 +61,11 @@ def _unchecked(option: click.Option, servers: str) -> str:
     return servers
 
 
+def _last(option: click.Option, values: list[str]) -> str:
+    click.echo(f"warning: {option.opts[0]} is repeated; only {values[-1]!r} is read", err=True)
+    return values[-1]
+
+
 class ZooKeeperHosts(_Combined):
     """`HOST:PORT,...[/CHROOT]`."""
 
@@ -71,7 +76,7 @@ class ZooKeeperHosts(_Combined):
         parts = [value.partition("/") for value in values]
         chroots = sorted({f"/{chroot}" for _, _, chroot in parts if chroot})
         if len(chroots) > 1:
-            raise ValueError(f"the chroots {' and '.join(chroots)} differ; give only one.")
+            return _last(self, values)  # they name different clusters
         joined = ",".join(hosts for hosts, _, _ in parts if hosts)
         return _unchecked(self, joined + "".join(chroots))
 
@@ -94,17 +99,16 @@ class AnyPattern(_Combined):
 
 
 class OnlyOne(_Combined):
-    """The one thing that a command works on. Its answer would be wrong for the others."""
+    """The subject of a safety check, whose exit code 0 would be taken to cover every value."""
 
     def combine(self, values: list[str]) -> str:
         """Refuse them."""
         raise ValueError(f"the command takes one, not {' and '.join(values)}; run it for each.")
 
 
-class LastFile(_Combined):
-    """A file of settings, a folder or a store. These are not merged, which users may expect."""
+class LastOne(_Combined):
+    """Something that a command takes only one of, such as a file of settings or a broker id."""
 
     def combine(self, values: list[str]) -> str:
         """Return the last, with a warning."""
-        click.echo(f"warning: {self.opts[0]} is repeated; only {values[-1]!r} is read", err=True)
-        return values[-1]
+        return _last(self, values)

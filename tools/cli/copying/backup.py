@@ -42,7 +42,7 @@ from ringlog.tools.cli.output import (
     print_table,
     say,
 )
-from ringlog.tools.launch.repeated_options import AnyPattern, LastFile, OnlyOne
+from ringlog.tools.launch.repeated_options import AnyPattern, LastOne
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -55,7 +55,7 @@ DEFAULT_INTERVAL_MS = 300_000
 _store_option = click.option(
     "--from",
     "url",
-    cls=LastFile,
+    cls=LastOne,
     metavar="URL",
     help="The store. Default: that of the cluster at -b.",
 )
@@ -190,7 +190,7 @@ def checkpoint_options(function: Callable[P, R]) -> Callable[P, R]:
     for option in (
         click.option(
             "--cluster",
-            cls=OnlyOne,
+            cls=LastOne,
             metavar="ID",
             help="The cluster to use, if the store holds several.",
         ),
@@ -282,7 +282,7 @@ def verify(
 @_store_option
 @click.option(
     "--cluster",
-    cls=OnlyOne,
+    cls=LastOne,
     metavar="ID",
     help="List this cluster's topics, also the deleted ones.",
 )
@@ -351,7 +351,7 @@ def _topic_rows(archive: Archive) -> list[dict[str, Any]]:
 @command.command()
 @_store_option
 @click.option(
-    "--cluster", cls=OnlyOne, required=True, metavar="ID", help="The cluster that is gone."
+    "--cluster", cls=LastOne, required=True, metavar="ID", help="The cluster that is gone."
 )
 @click.option("--force", is_flag=True, help="Delete it even if it has a recent checkpoint.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")

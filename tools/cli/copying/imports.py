@@ -26,7 +26,7 @@ from ringlog.tools.cli.options import (
     require_extra,
 )
 from ringlog.tools.cli.output import print_json, print_table, say
-from ringlog.tools.launch.repeated_options import AnyPattern, KafkaServers, LastFile
+from ringlog.tools.launch.repeated_options import AnyPattern, KafkaServers, LastOne
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def command() -> None:
 )
 @click.option(
     "--source-config",
-    cls=LastFile,
+    cls=LastOne,
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="A Java or librdkafka client's properties file, for TLS (with PEM files) and SASL.",
 )

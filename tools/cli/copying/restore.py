@@ -10,12 +10,12 @@ from ringlog.tools.cli.copying.backup import checkpoint_options, client_config, 
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Brokers, json_option, parse_settings
 from ringlog.tools.cli.output import counted, print_json, print_table, say
-from ringlog.tools.launch.repeated_options import LastFile
+from ringlog.tools.launch.repeated_options import LastOne
 
 
 @click.command(name="restore")
 @click.option(
-    "--from", "url", cls=LastFile, required=True, metavar="URL", help="The brokers' `object_store`."
+    "--from", "url", cls=LastOne, required=True, metavar="URL", help="The brokers' `object_store`."
 )
 @click.option(
     "--target",

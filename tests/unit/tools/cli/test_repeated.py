@@ -92,7 +92,6 @@ def test_patterns_and_zookeeper_hosts_add_up(capsys):
     ("name", "arguments", "message"),
     [
         ("cluster can-stop", "--broker 1 --broker 2", "takes one, not 1 and 2"),
-        ("broker", "--zookeeper a:1/x --zookeeper b:1/y", "/x and /y differ"),
         ("dlq redrive", "t g --match (a --match b)", "not a regular expression"),
         ("dlq redrive", r"t g --match (a) --match (b)\1", "by its number"),
     ],
@@ -100,6 +99,18 @@ def test_patterns_and_zookeeper_hosts_add_up(capsys):
 def test_values_that_cannot_add_up_are_refused(name, arguments, message):
     with pytest.raises(click.BadParameter, match=message):
         parsed(name, arguments)
+
+
+@pytest.mark.parametrize(
+    ("name", "first", "last"),
+    [
+        ("broker", "--zookeeper a:1/x", "--zookeeper b:1/y"),
+        ("restore", "--cluster a", "--from file:///backups --cluster b --target c:1"),
+    ],
+)
+def test_an_override_still_works_and_warns(name, first, last, capsys):
+    assert parsed(name, f"{first} {last}") == parsed(name, last)
+    assert "is repeated; only" in capsys.readouterr().err
 
 
 def test_a_settings_file_that_is_not_read_gets_a_warning(tmp_path, capsys):
