@@ -4,6 +4,7 @@ A record is *finished* when the group will not deliver it again, for example bec
 dead-lettered. Unknown values are reported as -1, None or an empty string.
 """
 
+import re
 from typing import Self
 
 import msgspec
@@ -11,6 +12,7 @@ import msgspec
 from ringlog.client.protocol.group_admin import DescribeGroupResponse, GroupPartition, GroupRow
 from ringlog.client.record import Record
 from ringlog.storage.records.wrapped import WRAPPED_HEADER, unwrap
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import TopicPartition
 
 DEAD_LETTER_PREFIX = "ringlog.dlq."
@@ -313,13 +315,20 @@ _HEADER_NAMES = tuple(
 """The names of the headers that the broker appends to a dead letter, in order."""
 
 
+_RESET_OF_ANY_GROUP = re.compile(r"ringlog group reset GROUP (\S+) --offset (\S+) --force")
+
+
+def _reset(group_id: str, topic: str, offset: str) -> str:
+    return shell_command("ringlog group reset", group_id, topic, offset=offset, force=True)
+
+
 def for_group(hint: str, group_id: str) -> str:
     """Substitute the group id for the placeholder in a partition leader's hint.
 
     The leader does not know which group is fetching. The matched text arrives over the wire, also
     from brokers of release 0.1.0, so it must not be reworded.
     """
-    return hint.replace("ringlog group reset GROUP ", f"ringlog group reset {group_id} ")
+    return _RESET_OF_ANY_GROUP.sub(lambda found: _reset(group_id, found[1], found[2]), hint)
 
 
 def behind_end(
@@ -330,10 +339,10 @@ def behind_end(
         f"{topic}-{partition} ends at offset {end}, below the committed offset {committed}: its "
         "log has lost records, or a Kafka client has committed beyond its end"
     )
+    reset = _reset(group_id, topic, f"{partition}={end}")
     hint = (
         "after a loss, the group rewinds automatically once it has a member; if this message "
-        f"persists, it is skipping new records: run ringlog group reset {group_id} "
-        f"{topic} --offset {partition}={end} --force, or use the offset of the first "
+        f"persists, it is skipping new records: run {reset}, or use the offset of the first "
         "record produced after the loss"
     )
     return why, hint

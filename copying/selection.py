@@ -14,6 +14,7 @@ from ringlog.copying.backups import History, time_of
 from ringlog.copying.formats import Checkpoint, TopicBackup
 from ringlog.copying.stores import open_store
 from ringlog.copying.target import ImportRefused
+from ringlog.storage.shell import shell_command
 
 MAX_READS_FOR_HINTS = 200
 """Once all topics are found, older checkpoints are read only to point to deleted topics."""
@@ -219,7 +220,8 @@ class Selection:
                 when = "" if self._at_ms is None else f" up to {time_of(self._at_ms)}"
                 raise ImportRefused(
                     f"the backup has no checkpoint{when} with a topic that matches {part!r}",
-                    hint=f"see ringlog backup list --cluster {self.archive.cluster_id}",
+                    hint="see "
+                    + shell_command("ringlog backup list", cluster=self.archive.cluster_id),
                 )
 
 

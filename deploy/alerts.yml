@@ -82,9 +82,15 @@ groups:
           summary: "The {{ $labels.setting }} of broker {{ $labels.instance }} expires within 14 days, or has expired"
           description: "Replace the certificate and its key. The broker needs no restart. Run: ringlog doctor"
 
+      # Redirects are not errors. Nor are the answers to "create it unless it exists" and "does it
+      # exist?", the refusal of an exclusive group's standby, or a leaving member's last heartbeat.
       - alert: RinglogRequestErrors
         expr: >
-          sum by (job, instance) (rate(ringlog_requests_total{error!~"none|not_leader|not_controller"}[5m]))
+          sum by (job, instance) (
+            rate(ringlog_requests_total{error!~"none|not_leader|not_controller|topic_exists|user_exists|unknown_group|group_taken"}[5m])
+            unless rate(ringlog_requests_total{error="unknown_topic", api!~"produce|fetch"}[5m])
+            unless rate(ringlog_requests_total{error="unknown_member", api="group_heartbeat"}[5m])
+          )
           / sum by (job, instance) (rate(ringlog_requests_total[5m])) > 0.05
         for: 10m
         labels: {severity: warning}
@@ -136,6 +142,7 @@ groups:
           summary: "The standby's copy of {{ $labels.topic }} is {{ $value | humanizeDuration }} behind"
           description: "Check that ringlog mirror run is running, and read its log."
 
+  # A Kafka client's group id can be any text, so the commands below quote it for the shell.
   - name: ringlog-groups
     rules:
       - alert: RinglogGroupLagging
@@ -144,7 +151,8 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.group }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}"
-          description: "Run: ringlog group describe {{ $labels.group }}"
+          description: >-
+            Run: ringlog group describe -- '{{ reReplaceAll "'" "'\\''" $labels.group }}'
 
       - alert: RinglogTransactionUnfinished
         expr: max by (job) (ringlog_transaction_age_seconds) > 120
@@ -160,11 +168,24 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} records of {{ $labels.topic }} failed in group {{ $labels.group }}"
-          description: "Run: ringlog dlq show {{ $labels.topic }} {{ $labels.group }}"
+          description: >-
+            Run: ringlog dlq show -- {{ $labels.topic }} '{{ reReplaceAll "'" "'\\''" $labels.group }}'
 
       - alert: RinglogGroupLostRecords
-        expr: max by (job, group, topic) (increase(ringlog_group_lost_records_total[1h])) > 0
+        expr: >
+          max by (job, group, topic) (increase(ringlog_group_lost_records_total[1h])) > 0
+          and on (job, group) max_over_time(ringlog_group_members[1d]) > 0
         labels: {severity: critical}
         annotations:
           summary: "Records of {{ $labels.topic }} were deleted before group {{ $labels.group }} finished them"
           description: "Add consumers, or raise retention.ms or retention.bytes."
+
+      - alert: RinglogGroupAbandoned
+        expr: >
+          max by (job, group, topic) (increase(ringlog_group_lost_records_total[1h])) > 0
+          unless on (job, group) max_over_time(ringlog_group_members[1d]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} has had no member for a day, and records of {{ $labels.topic }} expire unread"
+          description: >-
+            Start its consumers. If it is no longer used, run: ringlog group delete -- '{{ reReplaceAll "'" "'\\''" $labels.group }}'

@@ -21,7 +21,7 @@ metadata:
   name: ringlog
 spec:
   maxUnavailable: 1
-  # A broker that is catching up is not ready, so the next drain waits for it.
+  # A broker that is catching up is not ready, so the next drain or rollout waits for it.
   unhealthyPodEvictionPolicy: IfHealthyBudget
   selector:
     matchLabels: {app.kubernetes.io/name: ringlog}
@@ -35,8 +35,11 @@ spec:
   replicas: 3
   # A pod's ordinal is its broker ID, and 0 is reserved for standalone brokers.
   ordinals: {start: 1}
-  # All pods start together. An update still replaces one at a time, and waits until it is ready.
+  # All pods start together, so one that cannot start never holds back the majority.
   podManagementPolicy: Parallel
+  # With Parallel, a RollingUpdate stops a ready broker even while another is down. So a change
+  # restarts nothing until you run kubernetes-rollout.sh, which keeps to the disruption budget.
+  updateStrategy: {type: OnDelete}
   selector:
     matchLabels: {app.kubernetes.io/name: ringlog}
   template:

@@ -21,6 +21,7 @@ from ringlog.registry.errors import (
     UserExists,
     UserMissing,
 )
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import Quota
 
 SUPERUSERS: Final = frozenset({"admin", "broker"})
@@ -196,7 +197,7 @@ def add_user(access: AccessState, name: str, fields: dict[str, Any]) -> AccessSt
     if access.users.get(name, user) != user:
         raise UserExists(
             f"user {name!r} already exists",
-            hint=f"give it a new key with ringlog user rotate {name} --out FILE",
+            hint=f"give it a new key with {shell_command('ringlog user rotate', name, out='FILE')}",
         )
     return _with_user(access, user)
 
@@ -248,7 +249,7 @@ def overlap_password(access: AccessState, name: str, fields: dict[str, Any]) -> 
     if len(old) > MAX_OLD_VERIFIERS:
         raise BadAccessChange(
             f"user {name!r} already has {MAX_OLD_VERIFIERS // 2} old passwords",
-            hint=f"remove them with ringlog user password {name} --finish",
+            hint=f"remove them with {shell_command('ringlog user password', name, finish=True)}",
         )
     return _with_user(access, replace(user, old_scram=tuple(old)))
 

@@ -40,6 +40,7 @@ from ringlog.registry.errors import (
     TopicMissing,
     TopicReplaced,
 )
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 MAX_WEIGHT = 100
@@ -410,7 +411,7 @@ def _check_same_request(present: TopicInfo, asked: TopicInfo) -> None:
     if not is_same:
         raise TopicExists(
             f"topic {present.name!r} already exists",
-            hint=f"inspect it with ringlog topic describe {present.name}",
+            hint=f"inspect it with {shell_command('ringlog topic describe', present.name)}",
         )
 
 

@@ -10,6 +10,7 @@ from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.slots import HostedTopic, ReplicaSlot, identity_of
 from ringlog.client.errors import BrokerError, LeaderNotAvailable
 from ringlog.registry.model import Assignment, TopicInfo, TopicState
+from ringlog.storage.shell import shell_command
 from ringlog.storage.state.partition_identity import PartitionIdentity
 
 DEFAULTS: Final = parse_settings({}, replication_factor=1)
@@ -166,5 +167,6 @@ def _role(partition: Partition) -> tuple[ReplicaStatus, int]:
 def _cannot_vote_error(topic: str) -> BrokerError:
     return LeaderNotAvailable(
         "cannot vote until a leader has restored its log; if all brokers are up, "
-        f"ringlog cluster recover {topic} lets the most up-to-date replica lead"
+        + shell_command("ringlog cluster recover", topic)
+        + " lets the most up-to-date replica lead"
     )

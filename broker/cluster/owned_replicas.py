@@ -8,6 +8,7 @@ from ringlog.broker.cluster.topic_lifecycle import replication_factor_of
 from ringlog.client.protocol.owned_topics import Kind, Ownership, Replicas, apparent_owner, owner_of
 from ringlog.registry.model import RegistryState, TopicState
 from ringlog.registry.plan import Move
+from ringlog.storage.shell import shell_command
 
 
 def _follows(kind: Kind) -> bool:
@@ -70,6 +71,6 @@ def left_behind_warnings(view: RegistryState) -> Iterator[str]:
         if _follows(kind) and factor < wanted:
             yield (
                 f"topic {topic.name}: replication factor {factor}, but it holds the {kind.holds} "
-                f"of topic {owning.name}, which has {wanted}; run ringlog topic alter "
-                f"{topic.name} --replication-factor {wanted}"
+                f"of topic {owning.name}, which has {wanted}; run "
+                + shell_command("ringlog topic alter", topic.name, replication_factor=wanted)
             )

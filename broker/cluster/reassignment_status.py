@@ -40,6 +40,7 @@ from ringlog.registry.errors import PlanRefused
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo
 from ringlog.registry.plan import Move, MoveState
+from ringlog.storage.shell import shell_command
 
 DISK_SPACE_HINT = (
     "free some space on that broker, lower retention.ms or retention.bytes, enlarge "
@@ -161,9 +162,11 @@ class MoveMonitor:
 
 def _start_or_recover(topic: TopicInfo, row: Assignment, offline: list[int]) -> str:
     """Return the hint for a partition that has no leader because brokers are down."""
-    lost = f"ringlog cluster recover {topic.name} continues from the remaining replicas"
+    recover = shell_command("ringlog cluster recover", topic.name)
+    lost = f"{recover} continues from the remaining replicas"
     if len(row.replicas) == 1:
-        lost += f"; if there are none, ringlog topic delete {topic.name} ends the move"
+        delete = shell_command("ringlog topic delete", topic.name)
+        lost += f"; if there are none, {delete} ends the move"
     return f"start {_brokers(offline)}; if that data is permanently lost, {lost}"
 
 
@@ -295,7 +298,8 @@ def unmovable_error(topic: TopicInfo) -> PlanRefused | None:
         return PlanRefused(
             f"topic {topic.name} has flush.policy={policy}: a power loss during the "
             "move could overwrite acknowledged records",
-            hint=f"first run ringlog topic alter {topic.name} --config flush.policy=majority",
+            hint="first run "
+            + shell_command("ringlog topic alter", topic.name, config="flush.policy=majority"),
         )
     return None
 

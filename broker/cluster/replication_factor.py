@@ -13,6 +13,7 @@ from ringlog.broker.cluster.topic_lifecycle import durability_warning, replicati
 from ringlog.client.errors import InvalidReplicationFactor
 from ringlog.client.protocol.owned_topics import Replicas, owner_of
 from ringlog.registry.model import TopicInfo
+from ringlog.storage.shell import shell_command
 
 USE_DEFAULT = -1
 DEFAULT_REPLICATION_FACTOR = 3
@@ -142,8 +143,8 @@ def internal_topic_warning(topic: TopicInfo, brokers: int) -> str:
         return ""
     return (
         f"topic {topic.name}: replication factor {factor} in a cluster of {brokers} brokers, so "
-        f"losing one broker can stop it; run ringlog topic alter {topic.name} "
-        f"--replication-factor {wanted}"
+        "losing one broker can stop it; run "
+        + shell_command("ringlog topic alter", topic.name, replication_factor=wanted)
     )
 
 

@@ -41,6 +41,7 @@ from ringlog.client.errors import (
 from ringlog.client.topic_info import FETCHED_ANEW, NO_SPACE, NOT_THERE
 from ringlog.registry.interface import NO_BROKER, Membership, Registry
 from ringlog.registry.model import BrokerInfo, TopicInfo, TopicState
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import TopicPartition
 
 NO_EPOCH = -1
@@ -232,7 +233,7 @@ class Routing:
                 )
             hint = "if this persists, ringlog cluster status shows which brokers are down"
             if not topic.is_internal:
-                hint += f", and ringlog topic delete {name} cancels the creation"
+                hint += f", and {shell_command('ringlog topic delete', name)} cancels the creation"
             return LeaderNotAvailable(f"topic {name!r} is still being created", hint=hint)
         return RegistryUnavailable(
             f"topic {name!r} is not known to broker {self._broker_id}, which cannot look it up: "

@@ -16,6 +16,7 @@ from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.client.errors import BrokerStopping, Busy, NotLeader, error_from
 from ringlog.client.group_info import NO_END_HINT, behind_end
 from ringlog.client.protocol.transactions import BLOCKED_HINT
+from ringlog.storage.shell import shell_command
 
 
 class Health(NamedTuple):
@@ -90,7 +91,9 @@ def _topic_health(context: CoordinatorContext, names: list[str]) -> Health | Non
     for name in names:
         if name not in topics:
             why = f"subscribed topic {name!r} does not exist"
-            return Health("stuck", why, f"create it with ringlog topic create {name}")
+            return Health(
+                "stuck", why, f"create it with {shell_command('ringlog topic create', name)}"
+            )
     waits = None
     for name in names:
         for number in range(topics[name].partitions):

@@ -41,6 +41,7 @@ from ringlog.registry.model import (
     folded_name,
     is_internal_name,
 )
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 HEADER_ALLOWANCE_BYTES = 64 << 10
@@ -245,7 +246,7 @@ def _check_owner(need: TopicSpec, topic: TopicInfo | None, topics: Mapping[str, 
             f"dead letters of {_format_owner(wanted, topics)} would go to {need.name!r}, "
             f"but topic {topic.name!r} {whose}",
             hint="set dead_letter_topic to another name or, if the existing topic is no "
-            f"longer needed, run ringlog topic delete {topic.name}",
+            f"longer needed, run {shell_command('ringlog topic delete', topic.name)}",
         )
 
 

@@ -10,6 +10,7 @@ from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.runtime.interface import Reply, Runtime
 from ringlog.client.errors import BrokerError, InvalidConfig, LeaderNotAvailable
 from ringlog.client.protocol.compaction import CompactRequest, CompactResponse
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import Offset, Position
 
 MAX_WAIT_MS = 1000
@@ -50,7 +51,7 @@ class CompactHandler:
 def _not_compacted(topic: str) -> InvalidConfig:
     return InvalidConfig(
         f"topic {topic} has cleanup.policy=delete, so it is not compacted",
-        hint=f"run ringlog topic alter {topic} --config cleanup.policy=compact",
+        hint="run " + shell_command("ringlog topic alter", topic, config="cleanup.policy=compact"),
     )
 
 

@@ -51,6 +51,7 @@ from ringlog.client.protocol.mirror import lineage_of
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, owner_of
 from ringlog.registry.interface import NO_BROKER
 from ringlog.registry.model import TopicInfo, TopicState
+from ringlog.storage.shell import shell_command
 
 _log = logging.getLogger(__name__)
 
@@ -365,7 +366,8 @@ def _report_timeout(
     for name in names:
         error = UnknownTopic(
             f"the controller, broker {controller_id}, did not create it in time",
-            hint=f"run ringlog topic create {name} to create it or to see the reason",
+            hint=f"run {shell_command('ringlog topic create', name)} to create it or to see "
+            "the reason",
         )
         _failure_callback(name, on_failed)(None, error)
 

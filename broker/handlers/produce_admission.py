@@ -47,6 +47,7 @@ from ringlog.client.protocol.messages import ACKS_ALL, ProduceRequest, ProduceRe
 from ringlog.registry.model import RegistryState
 from ringlog.storage.records.batch import TRANSACTIONAL_FLAG
 from ringlog.storage.records.validation import CheckResult, check_quickly, check_some
+from ringlog.storage.shell import shell_command
 
 VALID_ACKS = frozenset({ACKS_ALL, 0, 1})
 
@@ -210,7 +211,8 @@ class ProduceAdmission:
             QuotaExceeded(
                 f"user {call.user} is sending faster than the quota of {throttle.rate()} bytes "
                 "per second",
-                hint=f"send less, or run: ringlog quota set {call.user} --bytes-in RATE",
+                hint="send less, or run: "
+                + shell_command("ringlog quota set", call.user, bytes_in="RATE"),
             )
         )
 

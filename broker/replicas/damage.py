@@ -58,6 +58,7 @@ from ringlog.storage.errors import (
     RemovedFile,
     UnprovenLog,
 )
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import Offset, TopicPartition
 
 POLL_MS = 200
@@ -95,8 +96,7 @@ LOST_GROUPS_HINT = (
 )
 BLOCKED_COMMIT_HINT = (
     "start the brokers of all its replicas; if that does not help, stop this broker "
-    "until another one leads; if none does, ringlog cluster recover {0.topic} "
-    "--partition {0.partition} shows the remaining replicas"
+    "until another one leads; if none does, {} shows the remaining replicas"
 )
 
 _log = logging.getLogger(__name__)
@@ -185,15 +185,19 @@ class _DamagedRange:
         if answer is None or self.missing is None:
             hint = "start the brokers of the other replicas, which may have these records"
             if self.partition.is_leader and not self.is_committed:
-                hint = BLOCKED_COMMIT_HINT.format(key)
+                hint = BLOCKED_COMMIT_HINT.format(
+                    shell_command("ringlog cluster recover", key.topic, partition=key.partition)
+                )
             return PartitionDamaged(f"partition {key}: {self.error}", hint=hint)
         closed = self.partition.log.closed_segment(self.missing)
         if closed is None or not self.partition.is_leader or key.topic == GROUPS_TOPIC:
             return answer
         # Segment boundaries differ between replicas, and deletion goes by the leader's.
-        delete = (
-            f"ringlog topic delete-records {key.topic} --partition {key.partition} "
-            f"--before-offset {closed.segment.next_offset}"
+        delete = shell_command(
+            "ringlog topic delete-records",
+            key.topic,
+            partition=key.partition,
+            before_offset=closed.segment.next_offset,
         )
         if self.missing < self.partition.log.log_start:
             hint = (
@@ -211,14 +215,14 @@ class _DamagedRange:
             return None
         begin, end = error.first_offset, error.end_offset
         if self.missing < self.partition.log.log_start:
-            name = f"{key.topic} {key.partition}"
+            transfer = shell_command("ringlog topic transfer", key.topic, key.partition, "OTHER")
+            refetch = shell_command("ringlog cluster refetch", key.topic, key.partition, "BROKER")
             return PartitionDamaged(
                 f"offsets {begin} to {end} (exclusive) of partition {key} are damaged "
                 "on this broker and cannot be repaired: the repair needs offset "
                 f"{self.missing}, which is below the log start offset and which no "
                 "other replica still has",
-                hint="other replicas may have all valid records: run ringlog topic transfer "
-                f"{name} OTHER, then ringlog cluster refetch {name} BROKER",
+                hint=f"other replicas may have all valid records: run {transfer}, then {refetch}",
             )
         if isinstance(error, UnprovenLog):
             return PartitionDamaged(
@@ -230,7 +234,8 @@ class _DamagedRange:
                 "unchanged",
             )
         if begin <= self.missing < end:
-            # Clients match "seek" and "ringlog group reset GROUP " in this hint.
+            # Clients match "seek" and "ringlog group reset GROUP " in this hint. `for_group`
+            # fills in the group, and quotes the command.
             hint = (
                 f"seek to offset {end} to skip them; for a group: ringlog group reset "
                 f"GROUP {key.topic} --offset {key.partition}={end} --force"
@@ -244,8 +249,8 @@ class _DamagedRange:
             f"offsets {begin} to {end} (exclusive) of partition {key} are damaged on "
             "this broker and cannot be repaired: other copies of the segment cannot be "
             f"verified, because no replica can read offset {self.missing}",
-            hint="another broker may be able to read them: ringlog topic transfer "
-            f"{key.topic} {key.partition} BROKER",
+            hint="another broker may be able to read them: "
+            + shell_command("ringlog topic transfer", key.topic, key.partition, "BROKER"),
         )
 
 

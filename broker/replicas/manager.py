@@ -44,6 +44,7 @@ from ringlog.client.protocol.scheduled import SUFFIX, creation_hint
 from ringlog.registry.model import is_internal_name
 from ringlog.storage.errors import DiskFull as StorageFull
 from ringlog.storage.log.write_job import LogJob
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import Offset, TopicPartition
 
 DISK_FULL_RETRY_MS = 500
@@ -553,7 +554,8 @@ def _ignore_partition(_partition: Partition) -> None:
 
 def unknown_topic(name: str) -> UnknownTopic:
     """Return the error for a topic that does not exist."""
-    hint = f"run ringlog topic create {name}, or enable auto_create_topics on the broker"
+    create = shell_command("ringlog topic create", name)
+    hint = f"run {create}, or enable auto_create_topics on the broker"
     if name.endswith(DEAD_LETTER_SUFFIX):
         hint = (
             "it is created with the group's first dead letter: retry then, or run ringlog dlq "

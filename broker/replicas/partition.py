@@ -56,6 +56,7 @@ from ringlog.storage.records.batch import (
 )
 from ringlog.storage.records.codec import MAX_TIMESTAMP
 from ringlog.storage.records.validation import CheckResult
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import NO_PRODUCER_ID, Buffer, Offset, Position, TopicPartition
 
 MAX_TIME_MS = 1 << 62
@@ -286,8 +287,8 @@ class Partition:
         if settings.import_source:
             raise Busy(
                 f"topic {self.key.topic!r} is being imported, and is read-only until that ends",
-                hint="let ringlog import finish, or give it up with ringlog topic alter "
-                f"{self.key.topic} --default import.source",
+                hint="let ringlog import finish, or give it up with "
+                + shell_command("ringlog topic alter", self.key.topic, default="import.source"),
             )
         header = self._checked(batch, now_ms, None if checked is None else checked.header)
         is_first = False

@@ -24,6 +24,9 @@ BUCKETS_S = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.
 
 _API_NAMES = {key.value: key.name.lower() for key in ApiKey}
 _ERROR_NAMES = {code.value: code.name.lower() for code in ErrorCode}
+_PROBE_ANSWERS = frozenset({ErrorCode.UNKNOWN_PARTITION, ErrorCode.UNKNOWN_TOPIC})
+"""Clients notice new partitions by asking for the offset of one that should not exist, every few
+seconds (see `client.network.partition_watch`). These answers to ListOffsets are not errors."""
 
 
 class Durations:
@@ -56,9 +59,13 @@ class RequestMetrics:
         self, api_key: int, error: ErrorInfo | None, body: Message | None, began_s: float
     ) -> None:
         """Record a response. One with errors for single partitions counts under the first."""
-        if isinstance(body, (ProduceResponse, FetchResponse, ListOffsetsResponse)):
+        if isinstance(body, (ProduceResponse, FetchResponse)):
             for result in body.results:
                 error = error or result.error
+        elif isinstance(body, ListOffsetsResponse):
+            for offset in body.results:
+                if offset.error is not None and offset.error.code not in _PROBE_ANSWERS:
+                    error = error or offset.error
         api = _API_NAMES.get(api_key, "unknown")
         self.outcomes[api, _ERROR_NAMES.get(error.code, "unknown") if error else "none"] += 1
         self.durations[api].add_since(began_s)

@@ -14,6 +14,7 @@ from ringlog.broker.runtime.log_throttle import LimitedLog
 from ringlog.client.protocol.owned_topics import is_name_for_broker
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import check_topic_name, is_internal_name
+from ringlog.storage.shell import shell_command
 
 MAX_NAMES = 256
 MAX_REPORTED = 10
@@ -77,8 +78,8 @@ def _can_be_created(name: str) -> bool:
 
 
 def _warning(name: str) -> str:
-    argument = f"-- {name}" if name.startswith("-") else name
+    create = shell_command("ringlog topic create", name)
     return (
-        f"a client keeps asking for topic {name!r}, which does not exist; run ringlog topic create "
-        f"{argument}, or enable auto_create_topics on the brokers"
+        f"a client keeps asking for topic {name!r}, which does not exist; run {create}, "
+        "or enable auto_create_topics on the brokers"
     )

@@ -16,6 +16,7 @@ import msgspec
 from ringlog.broker.runtime.interface import Timer
 from ringlog.broker.runtime.links import Clock
 from ringlog.client.errors import LimitExceeded
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import Quota
 
 BURST_MS = 1_000
@@ -180,7 +181,8 @@ class Quotas:
             self.refused_connections[user] += 1
             return LimitExceeded(
                 f"user {user} has reached the quota of {limit} connections to this broker",
-                hint=f"close some clients, or run: ringlog quota set {user} --connections N",
+                hint="close some clients, or run: "
+                + shell_command("ringlog quota set", user, connections="N"),
             )
         self._users[sender] = user
         self.connections[user] += 1

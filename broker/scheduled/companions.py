@@ -14,6 +14,7 @@ from ringlog.client.protocol.owned_topics import owner_of
 from ringlog.registry.model import TopicInfo, TopicState
 from ringlog.storage.records.batch import HEADER_SIZE
 from ringlog.storage.records.codec import Record, record_size
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 OUTBOX_ALLOWANCE_BYTES = 1_024
@@ -42,7 +43,7 @@ def checked_target(name: str, topics: Mapping[str, TopicInfo]) -> TopicInfo:
     if other is not None and companion_of(name, topics) is None:
         raise InvalidTopicName(
             f"scheduling needs the name {other.name!r}, but an ordinary topic has it",
-            hint=f"if it is not needed, run ringlog topic delete {other.name}",
+            hint=f"if it is not needed, run {shell_command('ringlog topic delete', other.name)}",
         )
     return topic
 

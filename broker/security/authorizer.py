@@ -12,7 +12,6 @@
   to find a coordinator.
 """
 
-import shlex
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
@@ -40,6 +39,7 @@ from ringlog.registry.access import (
     User,
 )
 from ringlog.registry.model import RegistryState, is_internal_name
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 MAX_CACHED = 50_000
@@ -180,13 +180,15 @@ class Authorizer:
         if (rule := self._denial(user, missing)) is not None:
             denied = Need(rule.operation, rule.resource, rule.pattern)
             lead = "" if denied == missing else "deny what must stay denied separately, then "
-            hint = f"to allow it, {lead}run: ringlog acl remove {user} --deny {_options(denied)}"
+            remove = shell_command("ringlog acl remove", user, deny=True, **_options(denied))
+            hint = f"to allow it, {lead}run: {remove}"
             return NotAuthorized(f"{cause}: a rule denies it", hint=hint)
         lead = "to allow it"
         if missing == Need(Operation.ALTER, Resource.CLUSTER):
             lead = "ask an administrator to do it; to let the user grant itself any right"
         options = _options(missing, suggest if missing == need else "")
-        return NotAuthorized(cause, hint=f"{lead}, run: ringlog acl allow {user} {options}")
+        allow = shell_command("ringlog acl allow", user, **options)
+        return NotAuthorized(cause, hint=f"{lead}, run: {allow}")
 
     def _is_mirror(self, user: str) -> bool:
         """Return True for a mirror's user, as long as it could grant itself any right."""
@@ -265,6 +267,6 @@ def _describe(need: Need) -> str:
     return f"{need.operation} {what}"
 
 
-def _options(need: Need, operations: str = "") -> str:
-    name = "" if need.resource is Resource.CLUSTER else f" {shlex.quote(need.name)}"
-    return f"--{need.resource}{name} --operations {operations or need.operation}"
+def _options(need: Need, operations: str = "") -> dict[str, object]:
+    name = True if need.resource is Resource.CLUSTER else need.name
+    return {str(need.resource): name, "operations": operations or need.operation}

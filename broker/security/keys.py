@@ -18,6 +18,7 @@ from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.credentials import ADMIN, BROKER, PLAINTEXT, Credentials
 from ringlog.storage.errors import DiskFull
 from ringlog.storage.fs.interface import Directory
+from ringlog.storage.shell import shell_command
 
 RELOAD_MS = 1_000
 MARKER_NAME = "keys-required"
@@ -39,7 +40,7 @@ class KeyRing:
             raise ConfigError(
                 f"require_keys is off, but {config.broker_key} does not allow connections to "
                 "brokers that do not require keys",
-                hint=f"run ringlog keys trust {config.broker_key} --add {PLAINTEXT}",
+                hint="run " + shell_command("ringlog keys trust", config.broker_key, add=PLAINTEXT),
             )
 
     def superuser(self, public_key: str) -> str | None:

@@ -46,6 +46,7 @@ from ringlog.client.protocol.messages import (
 from ringlog.client.protocol.owned_topics import apparent_owner
 from ringlog.client.runtime.arguments import topic_name
 from ringlog.client.runtime.config import check_functions, check_number, check_text
+from ringlog.storage.shell import shell_command
 
 log = logging.getLogger("ringlog.client")
 
@@ -430,7 +431,7 @@ class DeadLetterCalls(GroupAdminCalls):
                 f"group {group_id!r} has never read {topic!r} (its topics: "
                 f"{', '.join(read) or 'none'})",
                 # The topic is only a guess, so suggest a read-only command.
-                hint=f"ringlog dlq show {read[0]} {group_id}"
+                hint=shell_command("ringlog dlq show", read[0], group_id)
                 if len(read) == 1
                 else "ringlog dlq list shows the topics and groups that have dead letters",
             )
@@ -446,7 +447,7 @@ class DeadLetterCalls(GroupAdminCalls):
                 dlq = yield from resolve_dead_letter_topic(row, topics, self._timeout_ms)
                 raise InvalidArgument(
                     f"{name!r} is the dead-letter topic of group {dlq.group_id!r}",
-                    hint=f"ringlog dlq {command} {dlq.topic or name} {dlq.group_id}",
+                    hint=shell_command(f"ringlog dlq {command}", dlq.topic or name, dlq.group_id),
                 )
 
     def _topic_description(self, topic: str) -> Steps[DescribeTopicResponse]:
@@ -476,11 +477,11 @@ def _warn_if_dead_lettering(topic: str, group: GroupInfo) -> None:
     if count:
         log.warning(
             "records of %s that failed in group %s are still being dead-lettered (%d) "
-            "and are not included yet; retry, or run ringlog group describe %s",
+            "and are not included yet; retry, or run %s",
             topic,
             group.group_id,
             count,
-            group.group_id,
+            shell_command("ringlog group describe", group.group_id),
         )
 
 

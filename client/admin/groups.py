@@ -62,6 +62,7 @@ from ringlog.client.protocol.messages import (
 )
 from ringlog.client.runtime.arguments import is_too_early, topic_name
 from ringlog.client.runtime.config import check_number, check_text
+from ringlog.storage.shell import shell_command
 
 log = logging.getLogger("ringlog.client")
 
@@ -193,7 +194,8 @@ class GroupAdminCalls:
         if response.error is not None and response.lost:
             raise OutcomeUnknown(
                 f"{response.error.cause}; it may have been carried out",
-                hint=f"check with ringlog group describe {group_id} before you retry",
+                hint=f"check with {shell_command('ringlog group describe', group_id)} "
+                "before you retry",
             )
         response.expect(Done)
         if read is not None and topic not in read:

@@ -70,6 +70,7 @@ from ringlog.client.record import SET_BY_BROKER, origin_header
 from ringlog.client.runtime.config import check_callback_result
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, ONE_GROUP_HEADER
+from ringlog.storage.shell import shell_command
 
 PREFIX = "ringlog.redrive."
 COUNT = PREFIX + "count"
@@ -378,8 +379,8 @@ class Redrive:
             topic = self._dlq.topic
             self._totals.refuse(
                 len(letters),
-                f"topic {topic!r} no longer has partition {number}; run ringlog topic "
-                f"add-partitions {topic} {self._dlq.partitions}",
+                f"topic {topic!r} no longer has partition {number}; run "
+                + shell_command("ringlog topic add-partitions", topic, self._dlq.partitions),
             )
 
     def _split_to_fit(self, letters: list[DeadLetter]) -> Iterator[tuple[list[DeadLetter], bytes]]:
@@ -404,7 +405,9 @@ class Redrive:
                 f"the dead letter at offset {record.offset} of "
                 f"{record.topic}-{record.partition} is {len(batch)} bytes, "
                 f"but the limit of topic {topic!r} is {largest}; run "
-                f"ringlog topic alter {topic} --config max.message.bytes={len(batch)}",
+                + shell_command(
+                    "ringlog topic alter", topic, config=f"max.message.bytes={len(batch)}"
+                ),
             )
 
     def _chunks(self, letters: list[DeadLetter]) -> Iterator[list[DeadLetter]]:

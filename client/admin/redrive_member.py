@@ -48,6 +48,7 @@ from ringlog.client.protocol.groups import (
     coordinator_partition,
 )
 from ringlog.client.protocol.messages import Message
+from ringlog.storage.shell import shell_command
 
 SESSION_MS = 30_000
 HEARTBEAT_INTERVAL_MS = 5_000
@@ -122,7 +123,8 @@ class RedriveMember:
                 raise DeadlineExceeded(
                     f"group {self._group_id!r} assigned only {len(self._ledgers)} of "
                     f"{self._dlq.partitions} partitions in time",
-                    hint=f"inspect it with ringlog group describe {self._group_id}",
+                    hint="inspect it with "
+                    + shell_command("ringlog group describe", self._group_id),
                 )
             yield from self._heartbeat(JOIN_WAIT_MS)
         numbers = list(range(self._dlq.partitions))

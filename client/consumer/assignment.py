@@ -27,6 +27,7 @@ from ringlog.client.network.requests import ANY_BROKER
 from ringlog.client.protocol.messages import EARLIEST, LATEST, MetadataRequest, MetadataResponse
 from ringlog.client.runtime.arguments import one_partition, several_partitions, topic_names
 from ringlog.client.runtime.config import check_functions
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import TopicPartition
 
 
@@ -88,14 +89,15 @@ class Assignment:
         try:
             yield from group.alter(config.settings)
         except (GroupNotEmpty, NotAuthorized) as error:
-            changes = " ".join(
-                f"--config {name}={'off' if value == '' else value}"
+            changes = [
+                f"{name}={'off' if value == '' else value}"
                 for name, value in structs.asdict(config.settings).items()
                 if value is not None
-            )
+            ]
+            alter = shell_command("ringlog group alter", config.group_id, config=changes)
             is_in_use = isinstance(error, GroupNotEmpty)
             first = "stop its consumers, then" if is_in_use else "as a user who may alter it,"
-            hint = f"{first} run: ringlog group alter {config.group_id} {changes}"
+            hint = f"{first} run: {alter}"
             raise reworded(error, about="the group has other settings", hint=hint) from error
         return (yield from join())
 

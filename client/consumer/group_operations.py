@@ -82,6 +82,7 @@ from ringlog.client.protocol.groups import (
 )
 from ringlog.client.protocol.messages import Done, Message
 from ringlog.client.record import Record
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
@@ -683,7 +684,8 @@ def _lacks_initial_offset(assigned: AssignedPartition) -> bool:
 def _no_assignment_error(group_id: str, advice: str) -> DeadlineExceeded:
     return DeadlineExceeded(
         f"group {group_id!r} has not assigned its partitions yet",
-        hint=f"{advice}; ringlog group describe {group_id} shows the current owners",
+        hint=f"{advice}; {shell_command('ringlog group describe', group_id)} shows the "
+        "current owners",
     )
 
 

@@ -42,6 +42,7 @@ from ringlog.client.protocol.groups import (
 )
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.record import Record
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import TopicPartition
 
 log = logging.getLogger("ringlog.client")
@@ -589,8 +590,8 @@ def not_assigned_error(partition: TopicPartition, why: str | None, group_id: str
     if why is not None:
         return FencedMember(
             f"{partition} is no longer assigned to this member: {why}",
-            hint="discard its records, which will be redelivered; `ringlog group describe "
-            f"{group_id}` shows the current owner",
+            hint="discard its records, which will be redelivered; "
+            f"`{shell_command('ringlog group describe', group_id)}` shows the current owner",
         )
     return InvalidArgument(
         f"{partition} is not assigned to this member",

@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from ringlog.client.protocol.struct import Int64, Message
+from ringlog.storage.shell import shell_command
 
 SUFFIX = ".ringlog-scheduled"
 """Appended to a topic's name to name its companion."""
@@ -63,9 +64,8 @@ class Pending(NamedTuple):
 
 def creation_hint(companion: str) -> str:
     """Return how a missing companion is created."""
-    return (
-        "the first schedule or cancel creates it; for Kafka producers, run ringlog scheduled "
-        f"prepare {companion.removesuffix(SUFFIX)}"
+    return "the first schedule or cancel creates it; for Kafka producers, run " + shell_command(
+        "ringlog scheduled prepare", companion.removesuffix(SUFFIX)
     )
 
 

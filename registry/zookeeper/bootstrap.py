@@ -16,6 +16,7 @@ from ringlog.registry.model import FIRST_FEATURE_LEVEL, BrokerInfo
 from ringlog.registry.zookeeper import znodes
 from ringlog.registry.zookeeper.connection import LinkLost, Reason, Rejected, ZooKeeperLink
 from ringlog.registry.zookeeper.znodes import BadZnode, Create, Journal, SetData
+from ringlog.storage.shell import quote
 
 
 class Identity(NamedTuple):
@@ -143,5 +144,5 @@ def check_acls(link: ZooKeeperLink) -> None:
             f"znode {link.chroot}{found[0]} can be written by anyone who can connect to "
             "ZooKeeper" + (f", as can {len(found) - 1} others" if len(found) > 1 else ""),
             hint=f"in zkCli.sh: addauth digest USER:PASSWORD, then setAcl -R "
-            f"{link.chroot}{znodes.ROOT} auth:USER:cdrwa",
+            f"{quote(link.chroot + znodes.ROOT)} auth:USER:cdrwa",
         )

@@ -23,6 +23,7 @@ from ringlog.registry.zookeeper.bootstrap import read_identity
 from ringlog.registry.zookeeper.connection import LinkLost, Rejected, ZooKeeperLink
 from ringlog.registry.zookeeper.resync import Comparison, Known, SyncStatus
 from ringlog.registry.zookeeper.znodes import BadZnode, Create, Delete, Journal, Op, SetData
+from ringlog.storage.shell import quote
 
 FORMAT: Final = 1
 
@@ -65,7 +66,8 @@ class Objection(msgspec.Struct, frozen=True):
         return Comparison(
             SyncStatus.DISPUTED,
             why=f"the registry was {loss}: {who} has a newer copy, at version {self.version}",
-            hint=f"run ringlog cluster republish --broker {self.broker_id} -b {self.endpoint}",
+            hint=f"run ringlog cluster republish --broker {self.broker_id} "
+            f"-b {quote(self.endpoint)}",
         )
 
 

@@ -15,6 +15,7 @@ from ringlog.client import (
 )
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.topic_info import TopicInfo
+from ringlog.storage.shell import shell_command
 
 _RETRY_S = 0.1
 _ATTEMPTS = 300
@@ -74,7 +75,7 @@ class Connection:
             await asyncio.sleep(_RETRY_S)
         raise RinglogError(
             f"topic {name!r} did not come online with {partitions} partitions",
-            hint=f"check with ringlog topic describe {name}",
+            hint=f"check with {shell_command('ringlog topic describe', name)}",
         )
 
     async def close(self) -> None:

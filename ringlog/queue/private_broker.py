@@ -3,12 +3,12 @@
 import asyncio
 import atexit
 import os
-import shlex
 import shutil
 import tempfile
 from pathlib import Path
 
 from ringlog.client import RinglogError
+from ringlog.storage.shell import quote
 from ringlog.tools.launch.broker_process import BrokerFailed, BrokerProcess
 from ringlog.tools.launch.signals import children_tied
 
@@ -37,7 +37,7 @@ class PrivateBroker:
             raise RinglogError(
                 f"the data directory {data_dir} is in use by another process",
                 hint="to share queues, run one broker with `ringlog broker --data-dir "
-                f"{shlex.quote(str(data_dir))}` and give its address to every process, as "
+                f"{quote(data_dir)}` and give its address to every process, as "
                 "init(bootstrap_servers=...) or RINGLOG_BOOTSTRAP_SERVERS; for separate queues, "
                 "pass another data_dir",
             ) from None

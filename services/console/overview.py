@@ -49,6 +49,8 @@ class Finding(NamedTuple):
     topic: str = ""
     group_id: str = ""
     is_transaction: bool = False
+    label: str = "note"
+    """For a problem in the cluster's status, its severity in words."""
 
 
 class TopicRow(NamedTuple):
@@ -117,13 +119,14 @@ class Overview:
         return sum(row.pending or 0 for row in self.dead_letters)
 
     @cached_property
-    def findings(self) -> list[Finding]:
-        """All problems, the severe ones first."""
-        found = list(_cluster_findings(self.status)) if self.status else []
-        if any(gap.is_transaction for gap in self.gaps):  # the same warnings, in more detail
-            found = [one for one in found if one.level == "bad" or not one.is_transaction]
-        found += self.gaps
-        found += [row.problem for row in self.groups.values() if row.problem]
+    def problems(self) -> list[Finding]:
+        """The list of problems in the cluster's status, with its order and severities."""
+        return list(_cluster_findings(self.status)) if self.status else []
+
+    @cached_property
+    def notes(self) -> list[Finding]:
+        """What the topics and groups show beyond the status, the severe notes first."""
+        found = [*self.gaps, *(row.problem for row in self.groups.values() if row.problem)]
         found += [
             Finding(
                 "warn",
@@ -138,17 +141,28 @@ class Overview:
         return sorted(found, key=lambda finding: finding.level != "bad")
 
     @property
+    def findings(self) -> list[Finding]:
+        """The problems, followed by the notes."""
+        return [*self.problems, *self.notes]
+
+    @property
     def health(self) -> Finding:
-        """The state of the whole cluster in one sentence."""
-        if severe := sum(finding.level == "bad" for finding in self.findings):
-            return Finding("bad", f"Not healthy: {plural(severe, 'problem')} to resolve")
-        if self.status is not None and self.status.is_at_risk:
-            return Finding("warn", f"At risk: {plural(len(self.findings), 'problem')} to resolve")
-        if self.findings:
-            return Finding("warn", f"Healthy, with {plural(len(self.findings), 'warning')}")
+        """The verdict of the cluster's status in one sentence, or else that of the notes."""
         if self.status is None:
-            return Finding("ok", "Healthy", "This covers the topics and groups that you may see.")
-        return Finding("ok", "Healthy", "All brokers are up and every partition has a leader.")
+            scope = "This covers the topics and groups that you may see."
+            if severe := sum(note.level == "bad" for note in self.notes):
+                return Finding("bad", f"Not healthy: {plural(severe, 'problem')} to resolve", scope)
+            return Finding("ok", "Healthy", scope)
+        count = len(self.problems)
+        hint = f"See also {plural(len(self.notes), 'note')}." if self.notes else ""
+        if self.status.is_stuck:
+            return Finding("bad", f"Not healthy: {plural(count, 'problem')} to resolve", hint)
+        if not self.status.is_healthy:
+            return Finding("warn", f"At risk: {plural(count, 'problem')} to resolve", hint)
+        if count:
+            return Finding("warn", f"Healthy, with {plural(count, 'warning')}", hint)
+        all_up = "All brokers are up and every partition has a leader."
+        return Finding("ok", "Healthy", hint or all_up)
 
 
 class _Progress:
@@ -471,17 +485,22 @@ def _long_transactions(admin: Admin, topics: list[TopicInfo]) -> Iterator[Findin
 def _cluster_findings(status: ClusterStatus) -> Iterator[Finding]:
     brokers = {row.broker_id: row for row in status.brokers}
     for one in status.problems:
-        level: Level = "bad" if one.severity == STUCK else "warn"
+        text, hint = one.text, ""
         match one.kind:
             case "registry":
-                yield Finding(level, f"The registry has a problem: {one.text}")
+                text = f"The registry has a problem: {one.text}"
             case "broker_down" | "broker_unregistered":
                 broker = brokers[one.broker_id]
+                text = f"Broker {broker.broker_id} is {broker_state(broker)}"
                 hint = f"It holds {plural(broker.replicas, 'replica')}. Check {broker.endpoint}."
-                yield Finding(level, f"Broker {broker.broker_id} is {broker_state(broker)}", hint)
             case "partition":
                 name = one.topic if one.partition < 0 else f"{one.topic}-{one.partition}"
-                yield Finding(level, f"{name}: {one.text}", topic=one.topic)
-            case _:
-                is_transaction = one.kind.startswith("transaction_")
-                yield Finding(level, one.text, topic=one.topic, is_transaction=is_transaction)
+                text = f"{name}: {one.text}"
+        yield Finding(
+            "bad" if one.severity == STUCK else "warn",
+            text,
+            hint,
+            topic=one.topic,
+            is_transaction=one.kind.startswith("transaction_"),
+            label=one.severity.replace("_", " "),
+        )

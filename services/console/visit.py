@@ -19,6 +19,7 @@ from ringlog.registry.access import SUPERUSERS
 from ringlog.services.console import overview, payloads
 from ringlog.services.console.clients import Clients
 from ringlog.services.console.rights import Rights
+from ringlog.storage.shell import shell_command
 
 T = TypeVar("T")
 
@@ -185,7 +186,7 @@ TEMPLATES = jinja2.Environment(
     trim_blocks=True,
     lstrip_blocks=True,
 )
-TEMPLATES.globals.update(url=url, version=__version__)
+TEMPLATES.globals.update(shell_command=shell_command, url=url, version=__version__)
 TEMPLATES.filters.update(
     broker_state=overview.broker_state,
     compact=overview.compact,

@@ -24,6 +24,7 @@ from ringlog.services.mirror.sites import (
     wait_for,
 )
 from ringlog.services.mirror.topics import set_lineage
+from ringlog.storage.shell import quote
 
 
 def _has_transactions(here: Survey) -> bool:
@@ -153,5 +154,5 @@ class Drain:
         log.warning(
             "the source stays read-only; promote the target again, or make the source writable "
             "with ringlog mirror promote --force --target %s",
-            self.source.servers,
+            quote(self.source.servers),
         )

@@ -49,6 +49,7 @@ from ringlog.storage.fs.descriptors import (
 from ringlog.storage.fs.interface import FAILED_FLUSH_NAME, Inodes, SyncedFile, check_name
 from ringlog.storage.fs.libc import RWF_NOWAIT, find_preadv2, function
 from ringlog.storage.fs.synced import FlushingFile, open_direct
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import Buffer
 
 DEFAULT_HANDLE_LIMIT: Final = 512
@@ -556,12 +557,12 @@ def _check_secret(path: str, status: os.stat_result) -> None:
     if status.st_uid not in {os.geteuid(), 0}:
         raise AccessRefused(
             f"{path} belongs to user {status.st_uid}, but this process runs as user {os.geteuid()}",
-            hint=f"chown {os.geteuid()} {path}",
+            hint=shell_command("chown", os.geteuid(), path),
         )
     is_writable = status.st_uid == os.geteuid() and status.st_mode & stat.S_IWUSR
     if status.st_mode & (0o077 if is_writable else 0o037):
         raise AccessRefused(
             f"{path} has mode {stat.S_IMODE(status.st_mode):04o}, so other users can open it",
-            hint=f"chmod 600 {path}, and replace the secret if others may have read it; "
-            + _MOUNT_HINT,
+            hint=f"{shell_command('chmod', 600, path)}, and replace the secret if others may "
+            "have read it; " + _MOUNT_HINT,
         )

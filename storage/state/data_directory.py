@@ -26,6 +26,7 @@ import msgspec
 from ringlog.storage.errors import FileMissing, WrongDirectory
 from ringlog.storage.fs.interface import FAILED_FLUSH_NAME, Directory, DirectoryLock
 from ringlog.storage.fs.state_file import TEMPORARY_SUFFIX, LoadedState, load_state, write_state
+from ringlog.storage.shell import quote
 from ringlog.storage.types import BrokerId
 
 IDENTITY_NAME: Final = "broker.json"
@@ -264,13 +265,13 @@ def _check_other_registry(
             f"{directory.path} belongs to cluster {identity.cluster_id}, but the broker "
             "was started without ZooKeeper",
             hint=f"ringlog broker --zookeeper HOST:PORT --id {identity.broker_id} "
-            f"--data-dir {directory.path}",
+            f"--data-dir {quote(directory.path)}",
         )
     if not expected.adopt:
         raise WrongDirectory(
             f"{directory.path} belongs to a standalone broker, not to a cluster",
             hint=f"ringlog broker --zookeeper HOST:PORT --id {expected.broker_id} --data-dir "
-            f"{directory.path} --adopt permanently moves its topics and records into "
+            f"{quote(directory.path)} --adopt permanently moves its topics and records into "
             "the cluster",
         )
 

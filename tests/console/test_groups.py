@@ -44,7 +44,7 @@ def test_a_stuck_group_shows_its_reason_and_members(broker, browser, admin):
         assert "Reset group billing" in preview.submit(force="on").text
         admin.delete_topic("orders")
         browser.wait_for("/groups/billing", "is stuck: subscribed topic 'orders' does not exist")
-        assert "Not healthy" in browser.open("/").text
+        assert "note Group billing is stuck" in browser.open("/").text
 
 
 def test_redrive_by_reason_by_record_and_of_everything(broker, browser, admin):

@@ -1,5 +1,6 @@
 """Tests of the overview model, the hash ring drawing and `ringlog top`."""
 
+import dataclasses
 import os
 import pty
 import re
@@ -11,6 +12,7 @@ import msgspec
 import pytest
 
 from ringlog.client import BatchProducer, Consumer
+from ringlog.client.protocol.health import problem
 from ringlog.registry.placement.ring import broker_ring
 from ringlog.services.console.charts import ring_shares
 from ringlog.services.console.overview import Monitor
@@ -95,3 +97,24 @@ def test_top_updates_in_a_terminal_and_restores_it(broker, admin):
         process.kill()
         process.wait()
         os.close(ours)
+
+
+def test_the_overview_has_the_problems_of_the_status_and_counts_no_notes(broker, admin):
+    fail_records(broker.address, {b"one": "no"})
+    monitor = Monitor(admin)
+    overview = until(lambda: monitor.refresh() or (monitor.latest().pending and monitor.latest()))
+    assert (overview.health.text, overview.health.hint) == ("Healthy", "See also 1 note.")
+
+    problems = [
+        problem("commits_stalled", "a"),
+        problem("replica_lagging", "b"),
+        problem("transaction_open", "c"),
+    ]
+    for count, verdict, labels in (
+        (3, "Not healthy: 3 problems to resolve", ["stuck", "at risk", "warning", "note"]),
+        (2, "At risk: 2 problems to resolve", ["at risk", "warning", "note"]),
+        (1, "Healthy, with 1 warning", ["warning", "note"]),
+    ):
+        status = msgspec.structs.replace(overview.status, warning_details=tuple(problems[-count:]))
+        shown = dataclasses.replace(overview, status=status)
+        assert (shown.health.text, [one.label for one in shown.findings]) == (verdict, labels)

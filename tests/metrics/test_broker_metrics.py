@@ -211,3 +211,14 @@ def test_series_limit_keeps_a_live_group_before_abandoned_ones(broker, listener,
         consumer.ack(read(consumer, 2)[0])
         scrape = scrape_when(listener, "group_lag_records", 1, **BILLING)
     assert scrape("group_lag_records", group="audit", topic="orders") is None
+
+
+def test_looking_for_new_partitions_is_no_error(broker, listener, monkeypatch):
+    monkeypatch.setattr("ringlog.client.network.partition_watch.INTERVAL_MS", 20)
+    make_topic(broker.address, "orders")
+    with BatchProducer(broker.address) as producer:
+        producer.send("orders", b"x").result(WAIT_TIMEOUT_S)
+        until(
+            lambda: (Scrape(listener)("requests_total", api="list_offsets", error="none") or 0) > 2
+        )
+    assert Scrape(listener).label_values("error") == {"none"}

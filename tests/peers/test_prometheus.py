@@ -8,7 +8,7 @@ import json
 import re
 import subprocess
 import time
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from urllib.parse import urlencode
 
 import pytest
@@ -212,3 +212,76 @@ def check_killed_brokers(cluster, prometheus, targets):
     prometheus.wait_for_alerts(
         resolved=["RinglogPartitionsLeaderless", "RinglogPartitionsUnderReplicated"]
     )
+
+
+def evaluate_rules(programs, folder, series, **expectations):
+    """Run the unchanged rules over `series`, which have a sample each minute."""
+    rows = [{"series": name, "values": values} for name, values in series.items()]
+    case = {"interval": "1m", "input_series": rows, **expectations}
+    suite = {"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [case]}
+    (folder / "suite.yml").write_text(json.dumps(suite))
+    run(programs / "promtool", "test", "rules", folder / "suite.yml")
+
+
+def firing_by(labels, at, *expected):
+    query = f'count by ({labels}) (ALERTS{{alertstate="firing"}})'
+    samples = [{"labels": one, "value": 1} for one in expected]
+    return [{"expr": query, "eval_time": at, "exp_samples": samples}]
+
+
+def test_only_unexpected_answers_raise_the_error_alert(programs, tmp_path):
+    answers = {
+        "creates": ("create_topic", "topic_exists"),
+        "looks-for-a-group": ("describe_group", "unknown_group"),
+        "looks-for-a-topic": ("describe_topic", "unknown_topic"),
+        "stands-by": ("join_group", "group_taken"),
+        "leaves": ("group_heartbeat", "unknown_member"),
+        "full": ("produce", "disk_full"),
+        "misspelled": ("produce", "unknown_topic"),
+    }
+    series = {
+        f'ringlog_requests_total{{instance="{name}", api="{api}", error="{error}"}}': "0+10x30"
+        for name, (api, error) in answers.items()
+    }
+    expected = firing_by("instance", "30m", '{instance="full"}', '{instance="misspelled"}')
+    evaluate_rules(programs, tmp_path, series, promql_expr_test=expected)
+
+
+def test_lost_records_are_critical_unless_the_group_is_abandoned(programs, tmp_path):
+    members = {"busy": "1+0x1500", "crashed": "1+0x1200 0+0x300", "it's old": "1 0+0x1500"}
+    series = {}
+    for group, values in members.items():
+        series[f'ringlog_group_members{{group="{group}"}}'] = values
+        series[f'ringlog_group_lost_records_total{{group="{group}", topic="t"}}'] = "0+1x1500"
+    expected = firing_by(
+        "group, severity",
+        "25h",
+        '{group="busy", severity="critical"}',
+        '{group="crashed", severity="critical"}',
+        """{group="it's old", severity="warning"}""",
+    )
+    abandoned = {
+        "exp_labels": {"group": "it's old", "topic": "t", "severity": "warning"},
+        "exp_annotations": {
+            "summary": "Group it's old has had no member for a day, and records of t expire unread",
+            "description": "Start its consumers. If it is no longer used, run: "
+            "ringlog group delete -- 'it'\\''s old'",
+        },
+    }
+    alerts = [{"alertname": "RinglogGroupAbandoned", "eval_time": "25h", "exp_alerts": [abandoned]}]
+    evaluate_rules(programs, tmp_path, series, promql_expr_test=expected, alert_rule_test=alerts)
+
+
+def test_a_quiet_healthy_cluster_raises_no_alert(programs, tmp_path, zookeeper):
+    options = ["--metrics-listen", f"{HOST}:0"]
+    with LocalCluster(tmp_path, zookeeper.hosts, options=options) as cluster, ExitStack() as stack:
+        admin = stack.enter_context(cluster.admin())
+        admin.create_topic("orders", 3, 3)
+        for _ in range(8):
+            stack.enter_context(BatchProducer(cluster.addresses)).send("orders", b"x").result()
+        until(lambda: not admin.cluster_status().problems)
+        targets = [metrics_address(broker) for broker in cluster.brokers]
+        with running_prometheus(programs, tmp_path, targets) as prometheus:
+            probes = 'sum(increase(ringlog_requests_total{api="list_offsets"}[5m]))'
+            prometheus.wait_for(f"{probes} > bool 24", 1)
+            assert prometheus.firing() == {}

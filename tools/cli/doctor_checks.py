@@ -12,6 +12,7 @@ from ringlog.client.cluster_info import BrokerInfo, ClusterStatus
 from ringlog.client.protocol.health import WARNING, Problem
 from ringlog.client.protocol.messages import DescribeBrokerResponse
 from ringlog.storage.portable import file_system_warning
+from ringlog.storage.shell import shell_command
 
 MAX_SKEW_MS = 1_000
 """Largest clock difference that is accepted, after allowing for the request's round trip."""
@@ -298,7 +299,8 @@ def _damage(answer: DescribeBrokerResponse) -> list[_CheckResult]:
                 f"{answer.partitions} on this broker, {_scrub_summary(answer)}",
             )
         ]
-    hint = f"stop the broker, then run ringlog log verify {answer.data_directory}"
+    verify = shell_command("ringlog log verify", answer.data_directory)
+    hint = f"stop the broker, then run {verify}"
     return [("partitions", Level.DAMAGE, f"{text}; {hint}") for text in answer.damaged]
 
 
@@ -331,7 +333,7 @@ def _scrub_summary(answer: DescribeBrokerResponse) -> str:
         return f"no damage found: all segments closed more than {since} ago have been verified"
     return (
         "no damage found so far; the first scrub has not finished; to check all data "
-        f"now, stop the broker and run ringlog log verify {answer.data_directory}"
+        "now, stop the broker and run " + shell_command("ringlog log verify", answer.data_directory)
     )
 
 

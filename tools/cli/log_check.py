@@ -69,6 +69,7 @@ from ringlog.storage.journal.replay import needed_entries
 from ringlog.storage.journal.scan import scan_journal
 from ringlog.storage.segments.rewrite import committed_rewrites, finish_rewrites
 from ringlog.storage.segments.segment import PartitionFiles
+from ringlog.storage.shell import shell_command
 from ringlog.storage.state.data_directory import (
     IDENTITY_FORMAT,
     IDENTITY_NAME,
@@ -475,8 +476,13 @@ def drop_oldest_advice(report: PartitionReport, plan: RepairPlan) -> list[str]:
     line = (
         f"OR keep offsets from {edge} on, and lose the "
         f"{max(0, edge - report.log_start)} records before them: do not repair; start "
-        "the broker and, before any consumer reads, run: ringlog topic delete-records "
-        f"{identity.topic} --partition {identity.partition} --before-offset {edge}"
+        "the broker and, before any consumer reads, run: "
+        + shell_command(
+            "ringlog topic delete-records",
+            identity.topic,
+            partition=identity.partition,
+            before_offset=edge,
+        )
     )
     return [line]
 
@@ -500,7 +506,7 @@ def check_owner(path: Path) -> None:
         raise WrongDirectory(
             f"{path} belongs to user {owner}; its broker could not open files created "
             f"by a repair as user {os.geteuid()}",
-            hint=f"sudo -u '#{owner}' ringlog log verify --repair {path}",
+            hint=f"sudo -u '#{owner}' {shell_command('ringlog log verify --repair', path)}",
         )
 
 

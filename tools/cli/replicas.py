@@ -12,6 +12,7 @@ import msgspec
 from ringlog.client import Admin
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.topic_info import NOT_THERE, PartitionInfo, TopicInfo
+from ringlog.storage.shell import shell_command
 from ringlog.tools.cli.comparison import ComparedRange, Comparison, Digest
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
@@ -107,7 +108,8 @@ def _show(topic: str, row: PartitionInfo, found: Comparison) -> None:
     outliers = {broker for one in found.differences for broker in one.outliers}
     for broker in sorted(outliers):
         say(
-            f"to replace the replica, run: ringlog cluster refetch {topic} {row.partition} {broker}"
+            "to replace the replica, run: "
+            + shell_command("ringlog cluster refetch", topic, row.partition, broker)
         )
 
 
@@ -149,4 +151,5 @@ def refetch(topic: str, partition: int, broker: int, bootstrap_servers: str | No
     """
     with open_admin(bootstrap_servers) as admin:
         admin.refetch_replica(topic, partition, broker)
-    say(f"broker {broker} is refetching {topic}-{partition}; see ringlog topic describe {topic}")
+    describe = shell_command("ringlog topic describe", topic)
+    say(f"broker {broker} is refetching {topic}-{partition}; see {describe}")

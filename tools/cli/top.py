@@ -82,7 +82,7 @@ def _screen(overview: Overview, width: int, height: int) -> Iterator[RenderableT
         (health.text, f"bold {_COLOURS[health.level]}"), (f"  {time_text(overview.time_ms)}", "dim")
     )
     for finding in overview.findings[:rows]:
-        text = escape_text(f"  {finding.text}")
+        text = escape_text(f"  {finding.label}: {finding.text}")
         yield Text(text, _COLOURS[finding.level], no_wrap=True, overflow="ellipsis")
     yield Text()
     for field, unit in (("produced", "records/s"), ("consumed", "records/s"), ("lag", "records")):

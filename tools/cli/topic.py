@@ -7,6 +7,7 @@ import msgspec
 
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
+from ringlog.storage.shell import shell_command
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin, parse_settings
 from ringlog.tools.cli.output import (
@@ -68,8 +69,8 @@ def create(
     if name.endswith(DEAD_LETTER_SUFFIX):
         say(
             "warning: groups create their own dead-letter topics and refuse to use one "
-            "created manually; if you meant to create one, run: ringlog topic delete "
-            f"{name}"
+            "created manually; if you meant to create one, run: "
+            + shell_command("ringlog topic delete", name)
         )
 
 

@@ -10,6 +10,7 @@ from ringlog.client.errors import GroupSettingsDiffer, InvalidGroup
 from ringlog.client.protocol.groups import DEFAULT_MAX_ATTEMPTS, LIMITS, GroupSettings, check_limits
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import check_topic_name, is_internal_name
+from ringlog.storage.shell import shell_command
 
 CHOICES = {
     "group_mode": ("ordered", "exclusive", "shared"),
@@ -149,7 +150,8 @@ def check_same_settings(group_id: str, settings: Settings, requested: GroupSetti
             raise GroupSettingsDiffer(
                 f"group {group_id!r} has {name}={current!r}, but this member requested {value!r}",
                 hint=f"omit the setting, use {current!r}, pass replace_group_settings=True, or "
-                f"change the group: ringlog group alter {group_id} --config {name}={text}",
+                "change the group: "
+                + shell_command("ringlog group alter", group_id, config=f"{name}={text}"),
             )
 
 

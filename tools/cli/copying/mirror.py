@@ -27,6 +27,7 @@ from ringlog.services.mirror.status import (
     with_problems,
 )
 from ringlog.services.mirror.topics import check_pattern
+from ringlog.storage.shell import quote
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
@@ -309,7 +310,7 @@ def _explain_promotion(promoted: Promoted, source: str, *, was_primary: bool) ->
         say(
             f"the target is now the primary and {source} its standby. WARNING: records that were "
             "not copied remain on that site. Leave ringlog mirror run running, and find them with "
-            f"ringlog mirror status --target {source}"
+            f"ringlog mirror status --target {quote(source)}"
         )
     elif was_primary:
         say(

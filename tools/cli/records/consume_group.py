@@ -21,6 +21,7 @@ from ringlog.client.errors import InvalidArgument, InvalidGroup, UnknownGroup
 from ringlog.client.group_info import GroupProgress
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX, DEAD_LETTERS, owner_of
 from ringlog.client.topic_info import TopicInfo
+from ringlog.storage.shell import shell_command
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS
 from ringlog.tools.cli.output import check_stdout_reader
@@ -125,8 +126,8 @@ def _reject_dead_lettering_group(admin: Admin, group_id: str, topic: str) -> Non
             raise InvalidGroup(
                 f"group {group_id!r} cannot read the dead-letter topic {topic!r}, "
                 "because it has dead-lettering enabled",
-                hint=f"use a new group, or run: ringlog group alter {group_id} --config "
-                "dead_letter_topic=off",
+                hint="use a new group, or run: "
+                + shell_command("ringlog group alter", group_id, config="dead_letter_topic=off"),
             )
 
 
@@ -206,7 +207,8 @@ def _reject_group_with_offsets(admin: Admin, group_id: str, topic: str) -> None:
     if any(row.committed >= 0 for row in _progress(admin, group_id, topic)):
         raise InvalidArgument(
             f"--from-beginning has no effect: group {group_id!r} already has offsets for {topic!r}",
-            hint=f"to start over, run: ringlog group reset {group_id} {topic} --to earliest",
+            hint="to start over, run: "
+            + shell_command("ringlog group reset", group_id, topic, to="earliest"),
         )
 
 

@@ -9,7 +9,6 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -100,12 +99,13 @@ class InputFiles:
 
     def resume_advice(self) -> Callable[[int], str]:
         """Return a function that says how to continue after a number of records."""
-        command = shlex.join(_command_without_skip(self.paths))
+        before, after = map(shlex.join, _command_around_skip(self.paths))
         # `say` escapes control characters, which would change the command.
         is_repeatable = STDIN not in self.paths and None not in self._sizes
-        is_printable = escape_text(command) == command
-        start = f"run: {command}" if is_repeatable and is_printable else "send the same input with"
-        return partial("to resume, {} --skip {}".format, start)
+        is_printable = escape_text(before + after) == before + after
+        if not (is_repeatable and is_printable):
+            return "to resume, send the same input with --skip {}".format
+        return lambda skip: f"to resume, run: {before} --skip {skip} {after}".rstrip()
 
 
 class _ProgressLines:
@@ -124,11 +124,13 @@ class _ProgressLines:
             say(f"read {self._read_bytes / 1e6:,.0f} MB{share}, {records} so far")
 
 
-def _command_without_skip(paths: Sequence[str]) -> list[str]:
+def _command_around_skip(paths: Sequence[str]) -> tuple[list[str], list[str]]:
+    """Return the words of the running command that go before `--skip N`, and those after it."""
     context = click.get_current_context()
     values = {**context.params, "credentials": os.environ.get("RINGLOG_CREDENTIALS")}
     files = [f"./{path}" if path.startswith("-") else path for path in paths]
-    words = ["ringlog", "produce", context.params["topic"], *files]
+    topic = context.params["topic"]
+    words: list[str] = []
     for option in context.command.params:
         name = option.name or ""
         is_given = context.get_parameter_source(name) is ParameterSource.COMMANDLINE
@@ -139,7 +141,9 @@ def _command_without_skip(paths: Sequence[str]) -> list[str]:
     servers = os.environ.get("RINGLOG_BOOTSTRAP_SERVERS")
     if servers and values["bootstrap_servers"] is None:
         words += ["-b", servers]
-    return words
+    if topic.startswith("-"):
+        return ["ringlog", "produce", *words], ["--", topic, *files]
+    return ["ringlog", "produce", topic, *files, *words], []
 
 
 def _ignore(_value: object) -> None:

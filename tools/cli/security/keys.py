@@ -1,7 +1,6 @@
 """`ringlog keys`: create and edit key files. These commands never contact a broker."""
 
 import os
-import shlex
 import stat
 import tempfile
 from contextlib import suppress
@@ -12,6 +11,7 @@ import click
 
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.runtime.credentials import ADMIN, BROKER, PLAINTEXT, Credentials, is_key
+from ringlog.storage.shell import quote, shell_command
 from ringlog.tools.cli.options import json_option
 from ringlog.tools.cli.output import print_json, say
 
@@ -33,10 +33,10 @@ def init(directory: Path) -> None:
 
     Example: ringlog keys init ./keys
     """
-    broker, admin = (shlex.quote(str(path)) for path in create_keys(directory))
+    broker, admin = create_keys(directory)
     say(f"wrote {broker} and {admin}")
-    say(f"start each broker with: ringlog broker --broker-key {broker}")
-    say(f"add a user with: ringlog user add NAME --out NAME.key --credentials {admin}")
+    say(f"start each broker with: ringlog broker --broker-key {quote(broker)}")
+    say(f"add a user with: ringlog user add NAME --out NAME.key --credentials {quote(admin)}")
 
 
 @command.command()
@@ -72,7 +72,7 @@ def rotate(file: Path, out: Path) -> None:
     if old.user not in {ADMIN, BROKER}:
         raise InvalidArgument(
             f"{file} is the key file of user {old.user!r}",
-            hint=f"run ringlog user rotate {shlex.quote(old.user)} --out FILE",
+            hint=f"run {shell_command('ringlog user rotate', old.user, out='FILE')}",
         )
     new = replace(old, secret_key=Credentials.generate(old.user).secret_key)
     if old.user == BROKER:

@@ -1,12 +1,12 @@
 """`ringlog user password`: set the password with which Kafka clients log in."""
 
 import secrets
-import shlex
 import sys
 
 import click
 
 from ringlog.client.protocol.passwords import MAX_LENGTH
+from ringlog.storage.shell import shell_command
 from ringlog.tools.cli.options import bootstrap_option, open_admin
 from ringlog.tools.cli.output import say
 
@@ -54,7 +54,7 @@ def command(
         click.echo(password)
     say(f"{'removed' if remove else 'set'} the password of user {name}")
     if keep_old:
-        say(f"once it is in use, run: ringlog user password {shlex.quote(name)} --finish")
+        say(f"once it is in use, run: {shell_command('ringlog user password', name, finish=True)}")
 
 
 def _read_password() -> str:

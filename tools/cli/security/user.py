@@ -1,7 +1,6 @@
 """`ringlog user`: add, list and remove users, and replace their keys."""
 
 import os
-import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,6 +11,7 @@ import msgspec
 from ringlog.client.errors import InvalidArgument, RinglogError, UnknownUser
 from ringlog.client.protocol.access import UserInfo
 from ringlog.client.runtime.credentials import Credentials, credentials_from, is_key
+from ringlog.storage.shell import shell_command
 from ringlog.tools.cli.exits import Exit, exit_of
 from ringlog.tools.cli.options import bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import counted, print_json, print_table, say
@@ -65,7 +65,8 @@ def add(
             with _new_key(name, out) as new_key:
                 admin.add_user(name, new_key)
     say(f"added user {name}" + (f" and wrote {out}" if out else ""))
-    say(f"give it rights, for example: ringlog acl allow {name} --topic NAME --operations read")
+    allow = shell_command("ringlog acl allow", name, topic="NAME", operations="read")
+    say(f"give it rights, for example: {allow}")
 
 
 @command.command()
@@ -100,7 +101,7 @@ def rotate(name: str, out: Path | None, bootstrap_servers: str | None, *, finish
     if finish:
         say(f"stopped accepting {counted(len(keys if out else keys[:-1]), 'old key')} of {name}")
     else:
-        say(f"once it is in use, run: ringlog user rotate {shlex.quote(name)} --finish")
+        say(f"once it is in use, run: {shell_command('ringlog user rotate', name, finish=True)}")
 
 
 @command.command()

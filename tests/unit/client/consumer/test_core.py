@@ -152,12 +152,14 @@ def test_reset_hint_names_the_members_own_group(mode: str) -> None:
     world = World()
     world.coordinator.settings.group_mode = mode
     world.coordinator.ends["t", 0] = 10
-    damage = PartitionDamaged("lost", hint="ringlog group reset GROUP GROUP --force")
+    damage = PartitionDamaged("lost", hint="ringlog group reset GROUP GROUP --offset 0=9 --force")
     world.broker.script = lambda request, count: (
         damage if request.api_key == ApiKey.FETCH else world.serve(request, count)
     )
     with world.broker, world.consumer() as consumer:
-        with pytest.raises(PartitionDamaged, match="reset g GROUP --force") as reported:
+        with pytest.raises(
+            PartitionDamaged, match="reset g GROUP --offset 0=9 --force"
+        ) as reported:
             consumer.poll(FAR_S)
         assert consumer.health().hint == reported.value.hint
 
