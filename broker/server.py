@@ -1,8 +1,8 @@
 """The broker's life cycle: startup, shutdown, signal handling and the exit code.
 
-- Startup: lock the data directory, bind the listeners, open the registry (and register in the
-  cluster), open the durable marks and the partitions, then start reading requests and print
-  "listening on".
+- Startup: check the settings, lock the data directory, bind the listeners, open the registry (and
+  register in the cluster), open the durable marks and the partitions, then start reading requests
+  and print "listening on".
 - Clean shutdown: reject writes, respond to pending requests, flush and close the logs, send the
   last responses, stop the threads, release the lock and exit with code 0.
 - Fatal error: stop reading requests, fail pending ones with STORAGE_FAILED, send those responses
@@ -244,6 +244,7 @@ class Server:
     def _open(self) -> None:
         config = self._config
         self._reactor.on_broken = self._begin_fatal
+        self._check_settings()
         self._load_keys()
         rng = random.SystemRandom()
         directory = RealDirectory(
@@ -254,6 +255,7 @@ class Server:
         self._directory = directory
         data = self._data = open_data(config, directory, rng, self._stop_requested.is_set)
         self._ready_file.remove()
+        self._ready_file.check()
         check_keys_kept(config, directory)
         self._reactor.limit_connections(connection_cap(config, raise_file_limit()))
         bound = self.endpoint = self._reactor.bind(config.listen_endpoint)
@@ -262,6 +264,7 @@ class Server:
         self._bind_kafka()
         self._listen_for_metrics()
         me = self._build_broker_info(data, str(config.advertise_endpoint or bound), rng)
+        # An adoption cannot be undone, so whatever can refuse a setting must come before this.
         registry = self._registry = open_registry(config, data, me, rng, self._should_abort_startup)
         # Open the marks after the registry. Marks without a registry mean that the registry was
         # lost, so a new directory must not get its marks first.
@@ -312,8 +315,15 @@ class Server:
         credentials = self._keys.credentials if self._keys else None
         return NetworkInternalClient(runtime, lambda: [own_address(listen)], credentials)
 
+    def _check_settings(self) -> None:
+        """Raise ConfigError for the settings of parts that are created after the registry."""
+        ArbiterSecurity.of(self._config)
+        if self._config.object_store:
+            from ringlog.copying.stores import open_store
+
+            open_store(self._config.object_store)  # this does not contact the store
+
     def _load_keys(self) -> None:
-        ArbiterSecurity.of(self._config)  # fail at the start, and not when a lease is needed
         if self._config.broker_key:
             self._keys = KeyRing(self._config)
             if self._config.require_keys:

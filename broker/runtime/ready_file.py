@@ -17,6 +17,13 @@ class ReadyFile:
         parent = parent or ("/" if path.startswith("/") else ".")
         self._directory = RealDirectory(parent, keep_trying=keep_trying)
 
+    def check(self) -> None:
+        """Raise StorageError now if `announce` could not create the file."""
+        if self._name:
+            temporary = f"{self._name}.tmp"
+            self._directory.open(temporary, create=True).close()
+            self._directory.unlink(temporary)
+
     def announce(self, text: str) -> None:
         """Create the file with `text` as its only line. May raise StorageError."""
         if not self._name:

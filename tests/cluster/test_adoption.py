@@ -1,5 +1,6 @@
 """`ringlog broker --adopt` permanently brings a standalone broker and its data into a cluster."""
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -177,3 +178,29 @@ def test_topic_name_conflict_prevents_adoption(
     alone.start()
     assert alone.everything_in("Orders.eu") == b"mine\n"
     assert b"other" in alone.output_of("topic", "list")
+
+
+@pytest.mark.parametrize(
+    ("option", "value", "cause"),
+    [
+        ("--object-store", "s3://bucket/x?endpoint=http://127.0.0.1:1", "bucket|obstore"),
+        ("--ready-file", "{folder}/missing/ready", "missing"),
+    ],
+)
+def test_a_bad_setting_is_refused_before_the_adoption(
+    alone, tmp_path, zookeeper, monkeypatch, option, value, cause
+) -> None:
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "")
+    with Admin(alone.address) as admin:
+        admin.create_topic("orders")
+    alone.kill()
+    done = ringlog(
+        *("broker", "--adopt", "--id", "1", "--listen", f"{HOST}:0", "--data-dir", str(alone.data)),
+        *("--peer-listen", f"{HOST}:0", "--zookeeper", zookeeper.hosts),
+        *(option, value.format(folder=tmp_path)),
+    )
+    assert done.returncode != 0
+    assert re.search(cause, done.stderr.decode())
+    alone.start()
+    with Admin(alone.address) as admin:
+        assert admin.list_topics() == ["orders"]
