@@ -50,6 +50,10 @@ class Membership(msgspec.Struct, frozen=True):
     """Wall-clock time at which `connected` or `trouble` last changed."""
     feature_level: int = FIRST_FEATURE_LEVEL
     """The level of stored formats that a broker must support to join the cluster."""
+    second_cluster: str = ""
+    """The problem to report if a broker of another cluster was refused here, or empty."""
+    objector_id: int = NO_BROKER
+    """The broker of this cluster whose objection says that it has newer metadata, if any."""
 
 
 class Registry(Protocol):

@@ -241,6 +241,24 @@ class Routing:
             hint=members.hint,
         )
 
+    def better_informed(self) -> int | None:
+        """Return a broker with newer metadata, if this one cannot get that from the registry.
+
+        A request that is passed on to that broker cannot circle, because versions only rise along
+        the way.
+        """
+        members = self._registry.membership()
+        if members.connected:
+            return None
+        version_of = self._gossip.version_seen
+        peers = [one for one in self.known_brokers if self._gossip.is_connected(one)]
+        newest = max(peers, key=version_of, default=None)
+        if newest is not None and version_of(newest) > self._registry.view().version:
+            return newest
+        # The others accept no gossip from a broker that is unregistered and holds no replicas.
+        is_other = members.objector_id not in {NO_BROKER, self._broker_id}
+        return members.objector_id if is_other else None
+
     def controller_error(self) -> BrokerError | None:
         """Return the reason why this broker cannot act as controller, or None if it can."""
         members = self._registry.membership()

@@ -8,6 +8,9 @@ With `auto_create_topics`, Metadata creates unknown topics, except those that be
 group. A broker that is not the controller forwards the names by gossip, and the controller creates
 them only if its own setting allows it. The request is answered within `AUTO_CREATE_MS`, with the
 reason for each topic that was not created.
+
+A broker that cannot follow the registry passes both requests on to a broker with newer metadata, if
+there is one. A client may be connected to no other broker, and would never find the newer topics.
 """
 
 import logging
@@ -36,11 +39,13 @@ from ringlog.client.errors import (
     UnknownTopic,
     reworded,
 )
+from ringlog.client.network.requests import AtBroker, Response
 from ringlog.client.protocol.messages import (
     MAX_NAMES,
     BrokerEndpoint,
     DescribeTopicRequest,
     DescribeTopicResponse,
+    Message,
     MetadataRequest,
     MetadataResponse,
     PartitionDescription,
@@ -60,6 +65,9 @@ MAX_AUTO_CREATED = 16
 """Maximum number of topics that one Metadata request may create."""
 
 AUTO_CREATE_MS = 5000
+
+PASS_ON_MS = 2000
+"""How long a better informed broker gets to respond, before this one responds itself."""
 
 
 class Creator(Protocol):
@@ -106,6 +114,36 @@ class MetadataHandlers:
             known = self._context.registry.view().topics
             self._context.missing_topics.note(name for name in names if name not in known)
         request = MetadataRequest(names, request.for_use, request.purpose)
+        self._ask_better_informed(
+            request, reply, partial(self._own_metadata, request, reply, now_ms)
+        )
+
+    def _ask_better_informed(
+        self, request: Message, reply: Reply, otherwise: Callable[[], None]
+    ) -> None:
+        """Respond with the answer of a broker that has newer metadata, or else call `otherwise`."""
+        broker_id = self._routing.better_informed()
+        if broker_id is None:
+            otherwise()
+            return
+
+        def answered(answer: Response) -> None:
+            if reply.done:
+                return
+            if answer.body is not None:
+                reply.send(answer.body)
+                return
+            try:
+                otherwise()
+            except BrokerError as error:
+                reply.fail(error)
+
+        self._context.internal_client.request(
+            AtBroker(broker_id), request, timeout_ms=PASS_ON_MS, on_done=answered, retry=False
+        )
+
+    def _own_metadata(self, request: MetadataRequest, reply: Reply, now_ms: int) -> None:
+        names = request.topics
         if names is not None and self._context.config.auto_create_topics:
             known = self._context.registry.view().topics
             unknown = [name for name in names if name not in known and can_auto_create(name)]
@@ -173,6 +211,14 @@ class MetadataHandlers:
     ) -> None:
         """Handle DescribeTopic. Offsets and sizes are included only for locally led partitions."""
         del frames, now_ms
+        describe_here = partial(self._own_description, request, reply)
+        # For a topic that it knows, this broker may be asked as the leader of some partitions.
+        if request.name in self._context.registry.view().topics:
+            describe_here()
+        else:
+            self._ask_better_informed(request, reply, describe_here)
+
+    def _own_description(self, request: DescribeTopicRequest, reply: Reply) -> None:
         topic = self._context.registry.view().topics.get(request.name)
         if topic is None:
             raise self._routing.unknown_topic_error(request.name)

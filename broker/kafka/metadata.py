@@ -62,8 +62,12 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
     topics = context.registry.view().topics
     names: dict[str, None] = {}
     unknown_ids = []
-    if request.topics is None or (call.header.version == 0 and not request.topics):
-        names = dict.fromkeys(visible_topics(call))
+    wants_all = request.topics is None or (call.header.version == 0 and not request.topics)
+    newer: dict[str, native.TopicMetadata] = {}
+    if wants_all or any(row.name not in topics for row in request.topics or ()):
+        newer = await _topics_known_elsewhere(call)
+    if wants_all:
+        names = dict.fromkeys([*visible_topics(call), *newer])
     for row in request.topics or ():
         if row.name:
             names[row.name] = None
@@ -77,6 +81,7 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
             names[row.name] = None
     refused = call.refused_topics(Operation.DESCRIBE, names)
     missing = [n for n in names if n not in topics and n not in refused and _is_valid(n)]
+    missing = [name for name in missing if name not in newer]
     if missing and request.allow_auto_topic_creation and context.config.auto_create_topics:
         refused |= call.refused_topics(Operation.CREATE, missing)
         with suppress(BrokerError):  # the topics are then reported as unknown
@@ -85,7 +90,12 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
         context.missing_topics.note(missing)
     nodes = nodes_of(call)
     live = {broker.broker_id for broker in gateway.core.cluster.routing.brokers()}
-    rows = [_topic(call, name, nodes, live, refused) for name in names]
+    rows = [
+        _passed_on(newer[name], nodes, live)
+        if name in newer and name not in refused
+        else _topic(call, name, nodes, live, refused)
+        for name in names
+    ]
     if request.include_topic_authorized_operations:
         rows = [replace(row, topic_authorized_operations=_rights(call, row)) for row in rows]
     return kafka.MetadataResponse(
@@ -96,6 +106,40 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
         cluster_authorized_operations=authorized_operations(
             call, Resource.CLUSTER, is_wanted=request.include_cluster_authorized_operations
         ),
+    )
+
+
+async def _topics_known_elsewhere(call: Call) -> dict[str, native.TopicMetadata]:
+    """Return the topics that this broker has missed while it could not follow the registry."""
+    if call.gateway.core.cluster.routing.better_informed() is None:
+        return {}
+    try:
+        # A request that names topics could create them.
+        response = await call.native(native.MetadataRequest(), native.MetadataResponse)
+    except BrokerError:
+        return {}
+    known = call.gateway.context.registry.view().topics
+    return {row.name: row for row in response.topics if row.name not in known and not row.error}
+
+
+def _passed_on(
+    topic: native.TopicMetadata, nodes: Mapping[int, Node], live: set[int]
+) -> kafka.MetadataResponseTopic:
+    """Translate another broker's metadata, which does not say whether a live replica lags."""
+    partitions = [
+        kafka.MetadataResponsePartition(
+            error_code=Code.NONE if row.leader in nodes else Code.LEADER_NOT_AVAILABLE,
+            partition_index=row.partition,
+            leader_id=row.leader if row.leader in nodes else -1,
+            leader_epoch=row.leader_epoch,
+            replica_nodes=row.replicas,
+            isr_nodes=[replica for replica in row.replicas if replica in live],
+            offline_replicas=[replica for replica in row.replicas if replica not in live],
+        )
+        for row in topic.partitions
+    ]
+    return kafka.MetadataResponseTopic(
+        Code.NONE, topic.name, topic.topic_uuid, partitions=partitions
     )
 
 

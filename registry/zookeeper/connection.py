@@ -66,6 +66,7 @@ class Signal(enum.Enum):
     JOURNAL = "journal"
     BROKERS = "brokers"
     CONTROLLER = "controller"
+    SECOND_CLUSTER = "second cluster"
     WAKE = "wake"
     """Sent by ringlog itself, to wake the thread that consumes the signals."""
 

@@ -68,6 +68,7 @@ class Objection(msgspec.Struct, frozen=True):
             why=f"the registry was {loss}: {who} has a newer copy, at version {self.version}",
             hint=f"run ringlog cluster republish --broker {self.broker_id} "
             f"-b {quote(self.endpoint)}",
+            objector_id=self.broker_id,
         )
 
 

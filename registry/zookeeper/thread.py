@@ -7,8 +7,8 @@ Other threads submit jobs and wait for their results.
   registered in a registry that it follows.
 - Every job succeeds, fails or times out. A job whose request had an unknown outcome is retried only
   after the next resync, when it can check whether the request was applied.
-- The broker does not register in or write to a registry that has lost data, except to object to it
-  and to republish.
+- The broker does not register in or write to a registry that has lost data, except to object to it,
+  to republish, and to leave a notice for a second cluster.
 """
 
 import logging
@@ -28,7 +28,7 @@ from ringlog.registry.errors import (
     RegistryUnreachable,
 )
 from ringlog.registry.features import Feature
-from ringlog.registry.interface import Membership
+from ringlog.registry.interface import NO_BROKER, Membership
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.zookeeper import objections
 from ringlog.registry.zookeeper.bootstrap import check_acls, raise_feature_level
@@ -45,6 +45,7 @@ from ringlog.registry.zookeeper.loss_probe import LossProbe
 from ringlog.registry.zookeeper.membership import Member
 from ringlog.registry.zookeeper.registration import NEVER, Phase, Registration
 from ringlog.registry.zookeeper.resync import SyncStatus
+from ringlog.registry.zookeeper.second_cluster import SecondClusterNotice
 from ringlog.registry.zookeeper.topic_watcher import TopicWatcher, lost_error
 from ringlog.storage.errors import DiskFull, StorageError
 from ringlog.storage.fs.interface import Directory
@@ -117,6 +118,8 @@ class RegistryThread:
         self.subscribers: list[Callable[[], None]] = []
         self._me = me
         self._objector = objections.Objector(self.link)
+        self._notice = SecondClusterNotice(self.link, me)
+        self._notice_due = False
         self._probe = LossProbe(settings, lambda: self.signals.put(Signal.WAKE))
         self._published = cached.state
         self._jobs: queue.SimpleQueue[Job] = queue.SimpleQueue()
@@ -234,7 +237,7 @@ class RegistryThread:
     def _next_work_ms(self) -> int:
         if not self.link.is_connected:
             return NEVER
-        if self._must_resync or self._journal_due:
+        if self._must_resync or self._journal_due or self._notice_due:
             return self._retry_ms
         member = self.member
         due = (member.read_brokers_ms, member.read_controller_ms, member.campaign_ms)
@@ -260,6 +263,8 @@ class RegistryThread:
                 self.member.on_brokers_signal(now_ms)
             case Signal.CONTROLLER:
                 self.member.on_controller_signal(now_ms)
+            case Signal.SECOND_CLUSTER:
+                self._notice_due = True
             case Signal.WAKE:
                 pass
 
@@ -338,6 +343,7 @@ class RegistryThread:
         self.member.read_brokers()
         self._read_controller()
         self._save_brokers()
+        self._read_notice()
         self._heartbeat_ms = monotonic_ms() + self.link.session_timeout_ms // 6
         self._must_resync = False
         self._logged_waiting = False
@@ -372,8 +378,6 @@ class RegistryThread:
         verdict = self.watcher.lost.verdict
         if verdict is SyncStatus.DISPUTED:
             return
-        if verdict is SyncStatus.FOREIGN and not self._has_registered:
-            return  # a broker with a wrong --zookeeper must not disturb the cluster that is there
         known = self.watcher.known
         objection = objections.Objection(
             format=objections.FORMAT,
@@ -384,7 +388,11 @@ class RegistryThread:
             stamp=known.stamp,
         )
         try:
-            self._objector.publish(objection)
+            if verdict is SyncStatus.FOREIGN and not self._has_registered:
+                # A broker with a wrong --zookeeper must not stop the cluster that is there.
+                self._notice.leave(known.cluster_id)
+            else:
+                self._objector.publish(objection)
         except RegistryRefused as error:
             # The broker must still serve its records. What stops this write, such as a chroot
             # without a parent, also stops a new broker, and `republish` reports it.
@@ -399,6 +407,8 @@ class RegistryThread:
             if self.watcher.lost is not None:
                 self._on_lost()
                 return
+        if self._notice_due:
+            self._read_notice()
         if now_ms >= member.read_brokers_ms:
             member.read_brokers()
             self._save_brokers()
@@ -415,6 +425,10 @@ class RegistryThread:
         if self.member.read_controller():
             _log.info("this broker is now the controller, epoch %d", self.member.controller_epoch)
             self.watcher.pull(thorough=True)  # catch up on the previous controller's changes
+
+    def _read_notice(self) -> None:
+        self._notice_due = False
+        self._notice.read(self.watcher.cached.cluster_id)
 
     def _save_brokers(self) -> None:
         self.watcher.save_brokers(tuple(self.member.brokers.values()))
@@ -501,7 +515,8 @@ class RegistryThread:
         trouble, hint = self._problem_and_hint()
         registered = self.member.registration.is_registered
         brokers = self.member.brokers
-        if self.watcher.lost is not None:
+        lost = self.watcher.lost
+        if lost is not None:
             # Brokers deregister from a lost registry, so use their cached addresses.
             brokers = {**{one.broker_id: one for one in self.watcher.cached.brokers}, **brokers}
         now = Membership(
@@ -509,11 +524,13 @@ class RegistryThread:
             self.member.controller_id,
             self.member.controller_epoch,
             connected=registered and (not trouble or trouble == self.member.problem),
-            is_lost=self.watcher.lost is not None,
+            is_lost=lost is not None,
             trouble=trouble,
             hint=hint,
             since_ms=self.membership.since_ms,
             feature_level=max(self.watcher.cached.feature_level, self.membership.feature_level),
+            second_cluster=self._notice.problem(),
+            objector_id=NO_BROKER if lost is None else lost.objector_id,
         )
         before = self.membership
         if (now.connected, now.trouble) != (before.connected, before.trouble):

@@ -13,6 +13,7 @@
       backup              {format, checkpoint, writers, ...}; created with the first backup
       plans/<plan id>     {format, kind, moves, ...}
       objections/<name>   ephemeral: {format, broker_id, version, ...}; only after a loss of data
+      second_cluster      {format, broker_id, cluster_id, ...}; left by a broker of another cluster
 
 - Znode data is untrusted. Decoders raise only BadZnode, for data that is too large, is not JSON,
   has the wrong structure, contradicts the znode's name or has a newer format version.
@@ -63,6 +64,7 @@ PLANS: Final = f"{ROOT}/plans"
 BACKUP: Final = f"{ROOT}/backup"
 BALANCE: Final = f"{ROOT}/balance"
 OBJECTIONS: Final = f"{ROOT}/objections"
+SECOND_CLUSTER: Final = f"{ROOT}/second_cluster"
 ACCESS_ITEM: Final = "access"
 ACCESS: Final = f"{ROOT}/{ACCESS_ITEM}"
 

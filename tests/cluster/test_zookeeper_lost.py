@@ -1,11 +1,15 @@
 """Broker processes lose no records when ZooKeeper is wiped or restored from an old backup."""
 
+import re
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
 import pytest
 from kazoo.client import KazooClient
 
+from ringlog.broker.kafka.messages import core as kafka
+from ringlog.client import Admin
 from ringlog.client.errors import RegistryLost
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.traffic import Traffic
@@ -28,6 +32,7 @@ from tests.fixtures.clusters import (
 from tests.fixtures.processes import ringlog
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperProcess, zookeeper_client
+from tests.kafka.wire import Wire
 
 
 @pytest.mark.parametrize("while_down", [False, True], ids=["running", "down"])
@@ -84,6 +89,38 @@ def test_restored_zookeeper_rolls_back_no_topics(
         assert read(cluster.addresses, "later") == [[b"before", b"while it was lost"]] * PARTITIONS
         with cluster.admin() as admin:
             assert admin.list_topics() == ["later", "made-since", "orders"]
+
+
+@pytest.mark.parametrize("replicas", [3, 0], ids=["with replicas", "without"])
+def test_broker_that_missed_a_topic_leads_clients_to_it(tmp_path, own_zookeeper, replicas) -> None:
+    options = ("--kafka-listen", "127.0.0.1:0")
+    cluster = LocalCluster(tmp_path, own_zookeeper.address, settings=SHORT_SESSION, options=options)
+    with cluster:
+        if replicas:
+            create_topic(cluster, "old", 1, replicas)
+        cluster.stop_broker(3)
+        own_zookeeper.stop()
+        own_zookeeper.backup()
+        own_zookeeper.start()
+        create_topic(cluster, "orders", PARTITIONS, 2, broker_ids=[1, 2])
+        own_zookeeper.kill()
+        own_zookeeper.restore()
+        own_zookeeper.start()
+        for address in cluster.addresses[:2]:
+            until(partial(_reports_registry_error, address, "rolled back"))
+        cluster.start()
+        returned = cluster.addresses[2:]
+        send(returned, b"paid")
+        assert read(returned) == [[b"paid"]] * PARTITIONS
+        with Admin(returned) as admin:
+            assert "orders" in admin.list_topics()
+        with Admin(returned) as admin:
+            assert len(admin.describe_topic("orders").partitions) == PARTITIONS
+        log = (tmp_path / "broker-3.log").read_text()
+        with closing(Wire(re.findall(r"Kafka clients can connect to (\S+)", log)[-1])) as wire:
+            request = kafka.MetadataRequest([kafka.MetadataRequestTopic(name="orders")])
+            response = wire.ask(request, kafka.MetadataResponse)
+        assert {row.leader_id for row in response.topics[0].partitions} == {1, 2}
 
 
 @pytest.mark.parametrize("is_wiped", [False, True], ids=["away", "wiped"])
