@@ -79,6 +79,8 @@ class Survey:
 
     def problems(self, broker_count: int) -> Iterator[Problem]:
         """Yield the problems that no other field of the status shows. Some may repeat."""
+        if self.members.second_cluster:
+            yield problem("second_cluster", self.members.second_cluster)
         yield from self._replica_problems()
         yield from self._full_disks()
         for text in _listener_warnings(self.members):

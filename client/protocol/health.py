@@ -22,6 +22,7 @@ KINDS: Final = {
     "site_lease": STUCK,
     "broker_down": AT_RISK,
     "broker_unregistered": AT_RISK,
+    "second_cluster": AT_RISK,
     "link": AT_RISK,
     "shared_address": AT_RISK,
     "under_replicated": AT_RISK,

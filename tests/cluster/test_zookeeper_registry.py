@@ -266,6 +266,37 @@ def test_registry_of_another_cluster_is_rejected(world: Registries) -> None:
         world.open(1, cluster_id="another")
 
 
+def refuse_broker_two(world: Registries) -> None:
+    with pytest.raises(RegistryRefused, match="belongs to cluster"):
+        world.open(2, cluster_id="another")
+
+
+def test_a_refused_broker_of_another_cluster_is_reported_and_stops_nothing(world) -> None:
+    world.fetch()
+    one = world.open(1)
+    refuse_broker_two(world)
+    text = until(lambda: one.membership().second_cluster)
+    assert "broker 2 at 127.0.0.1:5002 has the data of another cluster, another," in text
+    assert world.open(3).membership().second_cluster == text
+    assert one.membership().connected
+
+
+@pytest.mark.parametrize("end", ["deleted", "expired", "joined"])
+def test_the_report_of_another_cluster_ends(world, monkeypatch, end) -> None:
+    world.fetch()
+    one = world.open(1)
+    refuse_broker_two(world)
+    until(lambda: one.membership().second_cluster)
+    if end == "deleted":
+        with world.client() as client:
+            client.delete("/ringlog/second_cluster")
+    elif end == "expired":
+        monkeypatch.setattr("ringlog.registry.zookeeper.second_cluster.LIFETIME_MS", 0)
+    else:
+        world.open(2)
+    until(lambda: not one.membership().second_cluster)
+
+
 def test_new_broker_rejects_registry_without_cluster_id(world: Registries) -> None:
     world.fetch()
     with world.client() as client:

@@ -140,6 +140,16 @@ def lose_the_controller(_):
     cluster.elect(3)
 
 
+@scenario("second_cluster")
+def refuse_a_broker_of_another_cluster(stage):
+    yield (cluster := Replicated())
+    registry = cluster.registries[2]
+    members = registry.membership()
+    stage.patch(registry, "membership", lambda: replace(members, second_cluster="broker 9 at ..."))
+    yield
+    stage.patch(registry, "membership", lambda: members)
+
+
 @scenario("broker_down", "under_replicated")
 def kill_a_follower(_):
     yield (cluster := Replicated())
