@@ -61,6 +61,8 @@ PRODUCER_ACLS: Final = Feature(
 )
 HEALTH_REPORTS: Final = Feature(4, "report problems and in-sync replicas")
 """Stores nothing either."""
+SPREAD_FAILOVER: Final = Feature(5, "vary the order of candidates between partitions")
+"""Stores nothing. A partition uses it if the brokers of all its remaining voters support it."""
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
     "cleanup.policy=*compact*": Feature(2, "use cleanup.policy=compact"),
     "ringlog.mirror.*": Feature(2, "mirror topics"),

@@ -44,6 +44,7 @@ def on_vote(replica: Replica, candidate: str, request: Vote) -> None:
             and not _has_live_leader(replica)
             and replica.is_candidate_up_to_date(request.last_term, request.end)
         )
+        replica.refused_pre_vote = None if granted else (candidate, request)
         term = request.term if granted else replica.term
         replica.send(candidate, VoteAnswer(term, is_trial=True, granted=granted))
         return

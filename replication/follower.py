@@ -38,7 +38,7 @@ from typing import NoReturn
 
 import msgspec
 
-from ringlog.replication.candidate import campaign
+from ringlog.replication.candidate import campaign, on_vote
 from ringlog.replication.configuration import Configuration, ConfigurationHistory
 from ringlog.replication.effects import AdvanceLogStart, BatchReceived, Send, Truncated
 from ringlog.replication.entries import decode_log_start
@@ -59,7 +59,9 @@ from ringlog.replication.messages import (
     decode_start,
 )
 from ringlog.replication.state import Replica, Role, RoleName
+from ringlog.replication.succession import rotated
 from ringlog.storage.errors import CorruptBatch, LogDiscarded, WrongDirectory
+from ringlog.storage.log.segment_times import SegmentAge
 from ringlog.storage.records.batch import MAX_BATCH_BYTES, BatchHeader, check_batch, read_header
 from ringlog.storage.records.gaps import clip_gap
 from ringlog.storage.state.compaction_state import CompactionState
@@ -248,8 +250,14 @@ class Follower(Role):
             return
         replica.leader_seen_ms = None
         others = [voter for voter in replica.history.current.voters if voter != peer]
+        others = rotated(others, replica.spread)
         rank = others.index(replica.me) if replica.me in others else len(others)
         replica.restart_election_timer(rank * replica.settings.rank_step_ms)
+        # The voter that goes first may have noticed the failure a moment earlier, and was then
+        # refused because the leader still seemed alive. Without a second answer, every partition
+        # would go to the survivor that noticed last, one step late.
+        if rank and replica.refused_pre_vote is not None:
+            on_vote(replica, *replica.refused_pre_vote)
 
     def wake(self) -> None:
         """Resume the election timer, and wake the leader."""
@@ -321,7 +329,7 @@ class Follower(Role):
             end = next((entry.begin for entry in entries if isinstance(entry, ReceivedBatch)), end)
             entries = [entry for entry in entries if entry.end <= end]
         self._dropped_batches = not has_space and (self._dropped_batches or end != message.end)
-        is_new = self._append_entries(entries, Offset(message.horizon))
+        is_new = self._append_entries(entries, Offset(message.horizon), message.age)
         replica.verified = max(replica.verified, previous, end)
         self._note_commit(message.commit)
         # New entries are acknowledged later, once they are stored.
@@ -351,7 +359,9 @@ class Follower(Role):
                     return [_rest_of(entry, held), *entries[index + 1 :]]
         return []
 
-    def _append_entries(self, entries: list[Entry], horizon: Offset) -> bool:
+    def _append_entries(
+        self, entries: list[Entry], horizon: Offset, age: SegmentAge | None
+    ) -> bool:
         """Append new entries, truncating any conflicting suffix. Return True if there were any."""
         replica = self._replica
         if entries and (begin := entries[0].begin) < replica.view.end:
@@ -361,7 +371,7 @@ class Follower(Role):
         if entries and horizon != replica.view.compaction.horizon:
             self._check_horizon(horizon)
         for entry in entries:
-            self._append(entry)
+            self._append(entry, age)
         return bool(entries)
 
     def _check_horizon(self, horizon: Offset) -> None:
@@ -401,11 +411,11 @@ class Follower(Role):
             path=RAFT_LOG_NAME,
         )
 
-    def _append(self, entry: Entry) -> None:
+    def _append(self, entry: Entry, age: SegmentAge | None) -> None:
         replica = self._replica
         assert entry.begin == replica.view.end, f"{entry.begin} is not the log end"
         if isinstance(entry, ReceivedBatch):
-            replica.view.append_batch(entry.data, entry.header, entry.term)
+            replica.view.append_batch(entry.data, entry.header, entry.term, age)
             replica.perform(BatchReceived(len(entry.data)))
             return
         replica.view.append_control(entry.row.kind, entry.term, entry.row.body)

@@ -262,9 +262,11 @@ class Leader(Role):
         rows = tuple(
             ControlRow(entry.offset, entry.term, entry.kind, entry.body) for entry in piece.own
         )
+        # A follower that keeps up gets each batch before it commits, and its own clock will do.
+        age = replica.view.age_of(piece) if begin.offset < replica.commit.offset else None
         message = Append(
             replica.term, begin, replica.view.term_before(begin), piece.end, replica.commit, rows,
-            horizon=replica.view.compaction.horizon,
+            horizon=replica.view.compaction.horizon, age=age,
         )  # fmt: skip
         replica.send(peer, message, tuple(piece.batches))
         progress.sent(piece.end, piece.size_bytes)

@@ -14,6 +14,7 @@ import msgspec
 from ringlog.replication.entries import decode_log_start
 from ringlog.replication.entry_cache import CacheBudget, EntryCache
 from ringlog.storage.log.partition_log import PartitionLog
+from ringlog.storage.log.segment_times import SegmentAge
 from ringlog.storage.records.batch import BatchHeader
 from ringlog.storage.state.compaction_state import CompactionState
 from ringlog.storage.state.raft_log import ControlEntry, EntryKind
@@ -171,9 +172,15 @@ class RaftView:
         """Append a control entry and return its end position."""
         return self._log.append_own(kind, term, body)
 
-    def append_batch(self, batch: Buffer, header: BatchHeader, term: LeaderEpoch) -> None:
-        """Append a validated batch that was received from the leader."""
-        offset = self._log.append(batch, header, leader_epoch=term, now_ms=self.wall_ms)
+    def append_batch(
+        self, batch: Buffer, header: BatchHeader, term: LeaderEpoch, age: SegmentAge | None = None
+    ) -> None:
+        """Append a validated batch that was received from the leader. Without `age` it is new."""
+        log = self._log
+        if age is None:
+            offset = log.append(batch, header, leader_epoch=term, now_ms=self.wall_ms)
+        else:
+            offset = log.append_copy(batch, header, age, leader_epoch=term, now_ms=self.wall_ms)
         self.cache_batch(batch, offset)
 
     def cache_batch(self, batch: Buffer, begin: Offset) -> None:
@@ -206,6 +213,10 @@ class RaftView:
         """Build a slice from batches read from disk, which span `begin` to `next_offset`."""
         own, _limit = self._control_entries_from(begin)
         return self._join(begin, own, next_offset, [data] if data else [])
+
+    def age_of(self, piece: Slice) -> SegmentAge | None:
+        """Return the times of the segment with the slice's last batch, if it has any batch."""
+        return self._log.age_at(Offset(piece.end.offset - 1)) if piece.batches else None
 
     def read_limit(self, begin: Position) -> Offset:
         """Return the offset (exclusive) up to which batches may be read for `slice_read`."""

@@ -42,6 +42,7 @@ import msgspec
 from crc32c import crc32c
 from msgspec import Meta
 
+from ringlog.storage.log.segment_times import SegmentAge
 from ringlog.storage.records.batch import KEEP_GIL
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.state.start_state import StartState
@@ -93,6 +94,8 @@ class Append(msgspec.Struct, array_like=True, frozen=True, tag=0):
     """The leader's log start offset, for followers low on disk space. Set only in probes."""
     horizon: LogOffset = 0
     """The offset below which tombstones may be missing from the leader's log."""
+    age: SegmentAge | None = None
+    """The times of the last batch's segment. Set only for a follower that is catching up."""
 
 
 class Accepted(msgspec.Struct, array_like=True, frozen=True, gc=False, tag=1):

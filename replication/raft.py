@@ -302,8 +302,13 @@ class Raft:
         replica.role.on_deadline()
         return replica.take_effects()
 
-    def on_peer(self, peer: str, now_ms: int, *, is_up: bool) -> list[Effect]:
-        """Handle the broker of replica `peer` becoming reachable or going down."""
+    def on_peer(self, peer: str, now_ms: int, *, is_up: bool, spread: float = 0.0) -> list[Effect]:
+        """Handle the broker of replica `peer` becoming reachable or going down.
+
+        `spread` selects the voter that campaigns first if `peer` was the leader. The remaining
+        voters should pass the same value. See `replication.succession`.
+        """
+        self._replica.spread = spread
         effects = self.wake_for(peer, now_ms)
         self._replica.role.on_peer(peer, is_up=is_up)
         return effects + self._replica.take_effects()

@@ -31,7 +31,7 @@ import msgspec
 from ringlog.replication.configuration import Configuration, ConfigurationHistory
 from ringlog.replication.effects import Commit, Effect, LeaderChanged, SaveState, Send
 from ringlog.replication.log_view import RaftView
-from ringlog.replication.messages import Message, Payload
+from ringlog.replication.messages import Message, Payload, Vote
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.state.raft_state import MAY_VOTE, RaftState
 from ringlog.storage.types import LOG_BEGIN, LeaderEpoch, Position
@@ -138,6 +138,8 @@ class Replica:
         liveness: The broker heartbeats, or None if the replica never sleeps.
         is_asleep: Whether broker heartbeats have replaced the replica's timer.
         has_slept: Whether the replica has ever slept or told others to.
+        refused_pre_vote: The last pre-vote that was refused under this leader, with its sender.
+        spread: The argument of `rotated` for the order in which the voters replace a dead leader.
     """
 
     __slots__ = (
@@ -160,10 +162,12 @@ class Replica:
         "me",
         "must_verify",
         "now_ms",
+        "refused_pre_vote",
         "rng",
         "role",
         "role_name",
         "settings",
+        "spread",
         "state",
         "stored",
         "verified",
@@ -201,6 +205,8 @@ class Replica:
         self.now_ms = 0
         self.deadline_ms: int | None = None
         self.liveness: Liveness | None = None
+        self.spread = 0.0
+        self.refused_pre_vote: tuple[str, Vote] | None = None
         self.is_asleep = self.has_slept = self.has_resumed_term = False
         self._contact_ms = self._timeout_ms = 0
         self._is_saved = True
@@ -337,6 +343,7 @@ class Replica:
             self._disk_wait_ms = 0
         if leader != self.leader:
             self.leader = leader
+            self.refused_pre_vote = None
             self.perform(LeaderChanged(leader, self.term))
 
     def restart_election_timer(self, timeout_ms: int | None = None) -> None:

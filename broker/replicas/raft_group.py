@@ -23,6 +23,7 @@ from ringlog.replication.messages import Held, Message, Payload, RepairMessage, 
 from ringlog.replication.quorum import is_majority
 from ringlog.replication.raft import Raft
 from ringlog.replication.state import RoleName
+from ringlog.replication.succession import rotated, spread_of
 from ringlog.storage.state.partition_identity import PartitionIdentity
 from ringlog.storage.types import LeaderEpoch, Position
 
@@ -49,6 +50,9 @@ class Links(Protocol):
 
     def is_up(self, directory: str) -> bool:
         """Return True if the broker with this directory UUID is reachable."""
+
+    def spreads_failover(self, directory: str) -> bool:
+        """Return False if that broker's release orders the candidates alike in every partition."""
 
 
 class GroupListener(Protocol):
@@ -386,15 +390,16 @@ class RaftGroup:
     def successor(self, avoid: Container[str] = ()) -> str | None:
         """Return the most up-to-date other voter that is reachable and may lead, or None.
 
-        The directories in `avoid` are chosen only as a last resort.
+        The directories in `avoid` are chosen only as a last resort. Among equals, the choice
+        varies between partitions.
         """
-        best: tuple[bool, Position, str] | None = None
+        merits: dict[str, tuple[bool, Position]] = {}
         for voter in self.configuration.voters:
             match = self._raft.successor_match(voter)
             if match is not None and self._links.is_up(voter):
-                this = (voter not in avoid, match, voter)
-                best = max(best or this, this)
-        return best[2] if best is not None else None
+                merits[voter] = (voter not in avoid, match)
+        order = rotated(list(merits), spread_of(self._topic_uuid, self._key.partition))
+        return max(order, key=merits.__getitem__, default=None)
 
     # -- transport events
 
@@ -424,7 +429,8 @@ class RaftGroup:
 
     def on_peer(self, peer: str, *, is_up: bool) -> None:
         """Notify Raft that a member's broker became reachable or unreachable."""
-        self._perform(lambda now_ms: self._raft.on_peer(peer, now_ms, is_up=is_up))
+        spread = 0.0 if is_up else self._failover_spread(peer)
+        self._perform(lambda now_ms: self._raft.on_peer(peer, now_ms, is_up=is_up, spread=spread))
         if is_up and self.on_peer_up is not None and not self._left:
             self.on_peer_up(peer)
 
@@ -475,6 +481,17 @@ class RaftGroup:
         self._timer = self._runtime.call_at(deadline_ms, self._tick)
 
     # -- internals
+
+    def _failover_spread(self, lost: str) -> float:
+        """Return the `spread` on which the voters other than `lost` agree.
+
+        Releases up to 0.4.0 always use 0. With another order beside theirs, two voters would both
+        go first and might split the vote, or both would wait for the other.
+        """
+        remaining = (voter for voter in self.configuration.voters if voter != lost)
+        if all(map(self._links.spreads_failover, remaining)):
+            return spread_of(self._topic_uuid, self._key.partition)
+        return 0.0
 
     def _update_restriction(self) -> None:
         if self._raft.is_restricted != self.is_restricted:

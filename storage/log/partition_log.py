@@ -35,8 +35,14 @@ from ringlog.storage.log.config import LogConfig
 from ringlog.storage.log.partition_disk import PartitionDisk, mark_at
 from ringlog.storage.log.read import ReadPlan, ReadResult
 from ringlog.storage.log.recovery_point import BATCH_COST_BYTES, SaveRecoveryPoint, is_point_due
-from ringlog.storage.log.retention import first_kept, is_due, must_roll, retention_pause
-from ringlog.storage.log.segment_times import SegmentTimes, load_segment_times
+from ringlog.storage.log.retention import (
+    MAX_PAUSE_MS,
+    first_kept,
+    is_due,
+    must_roll,
+    retention_pause,
+)
+from ringlog.storage.log.segment_times import SegmentAge, SegmentTimes, load_segment_times
 from ringlog.storage.log.tail import Tail
 from ringlog.storage.log.time_lookup import TimeSearch
 from ringlog.storage.log.truncation import UnwrittenBatches, shorten
@@ -295,6 +301,52 @@ class PartitionLog:
         if self.markers is not None and (header.is_control or not header.is_transactional):
             self.markers.decided_end = self.end.offset
         return offset
+
+    def append_copy(
+        self,
+        payload: Buffer,
+        header: BatchHeader,
+        age: SegmentAge,
+        *,
+        leader_epoch: LeaderEpoch,
+        now_ms: int,
+    ) -> Offset:
+        """Like `append`, for a batch that the leader has in the segment of `age`, or before it.
+
+        The log rolls where the leader's did, and takes over its times. Those also hold for any
+        earlier records of the active segment, which were appended before this batch.
+        """
+        appended_ms = min(age.appended_ms or now_ms, now_ms)
+        active = self._segments.active
+        # The age of the active segment causes no roll here, or every old batch would cause one.
+        is_full = must_roll(active, self.config, header.size_bytes, active.created_ms)
+        if active.size_bytes and (is_full or self.end.offset == age.base_offset):
+            active = self._roll(appended_ms)
+        active.created_ms = min(active.created_ms, age.created_ms)
+        offset = self.append(payload, header, leader_epoch=leader_epoch, now_ms=active.created_ms)
+        if age.appended_ms:
+            self._times = SegmentTimes.of(active, appended_ms)
+            if self.end.offset == age.next_offset:  # until then, the next batch brings the times
+                self._pending.append(self._times)
+        if age.paused_until_ms > now_ms:
+            until_ms = min(age.paused_until_ms, now_ms + MAX_PAUSE_MS)
+            self._pause = (self.config.retention_ms, until_ms)
+        return offset
+
+    def age_at(self, offset: Offset) -> SegmentAge:
+        """Return the times of the segment that contains `offset`, for `append_copy`."""
+        segment, times = self._segments.containing(offset), self._times
+        appended_ms = segment.rolled_ms or 0
+        if not segment.is_sealed and times is not None and times.covers(segment):
+            appended_ms = times.appended_ms
+        paused_retention_ms, until_ms = self._pause
+        return SegmentAge(
+            base_offset=segment.base_offset,
+            next_offset=segment.next_offset,
+            created_ms=max(0, segment.created_ms),
+            appended_ms=max(0, appended_ms),
+            paused_until_ms=until_ms if paused_retention_ms == self.config.retention_ms else 0,
+        )
 
     def _note_transactional(self, header: BatchHeader) -> None:
         if self.markers is None:

@@ -6,10 +6,12 @@ never before the last append, and costs appends nothing.
 
 The file is a cache, and is not flushed. If it is lost, or the segment has changed since it was
 written, retention counts from the next check.
+
+A replica that catches up gets the leader's times as a `SegmentAge`, so copying makes no record new.
 """
 
 from contextlib import suppress
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
 
@@ -17,9 +19,12 @@ from ringlog.storage.errors import DamagedState, DiskFull, FileMissing, ReadFail
 from ringlog.storage.fs.state_file import encode_state, read_state
 from ringlog.storage.log.partition_disk import PartitionDisk
 from ringlog.storage.segments.segment import PartitionFiles, Segment, write_whole
+from ringlog.storage.types import MAX_NUMBER
 
 SEGMENT_TIMES_NAME: Final = "segment-times"
 SEGMENT_TIMES_FORMAT: Final = 1
+
+_Number = Annotated[int, msgspec.Meta(ge=0, le=MAX_NUMBER)]
 
 
 class SegmentTimes(msgspec.Struct, frozen=True):
@@ -48,6 +53,18 @@ class SegmentTimes(msgspec.Struct, frozen=True):
         data = encode_state(self, format=SEGMENT_TIMES_FORMAT, seed=disk.files.seed)
         with suppress(DiskFull):
             write_whole(disk.files.directory, SEGMENT_TIMES_NAME, data)
+
+
+class SegmentAge(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """What retention needs to know about one of the leader's segments. Times are Unix times."""
+
+    base_offset: _Number
+    next_offset: _Number
+    created_ms: _Number
+    appended_ms: _Number
+    """A time by which all records below `next_offset` had been appended, or 0 if none is known."""
+    paused_until_ms: _Number
+    """The end of the leader's `retention_pause`, or 0."""
 
 
 def load_segment_times(files: PartitionFiles) -> SegmentTimes | None:

@@ -410,6 +410,18 @@ def test_leader_failure_starts_staggered_elections() -> None:
     assert waits == {"b": 0, "c": SETTINGS.rank_step_ms}
 
 
+def test_voter_that_notices_the_failure_late_still_elects_the_first_candidate() -> None:
+    bench = Bench("abc")
+    bench.elect("a")
+    bench.cut_off.add("a")
+    bench["b"].peer("a", is_up=False)
+    bench.pass_time(1)
+    assert bench["b"].role == "pre-candidate"
+    bench["c"].peer("a", is_up=False)
+    bench.settle()
+    assert bench["b"].role == "leader"
+
+
 def test_failure_of_another_follower_starts_no_election() -> None:
     bench = Bench("abc")
     bench.elect("a")
