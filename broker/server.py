@@ -255,7 +255,6 @@ class Server:
         self._directory = directory
         data = self._data = open_data(config, directory, rng, self._stop_requested.is_set)
         self._ready_file.remove()
-        self._ready_file.check()
         check_keys_kept(config, directory)
         self._reactor.limit_connections(connection_cap(config, raise_file_limit()))
         bound = self.endpoint = self._reactor.bind(config.listen_endpoint)
@@ -264,6 +263,7 @@ class Server:
         self._bind_kafka()
         self._listen_for_metrics()
         me = self._build_broker_info(data, str(config.advertise_endpoint or bound), rng)
+        self._ready_file.check()
         # An adoption cannot be undone, so whatever can refuse a setting must come before this.
         registry = self._registry = open_registry(config, data, me, rng, self._should_abort_startup)
         # Open the marks after the registry. Marks without a registry mean that the registry was

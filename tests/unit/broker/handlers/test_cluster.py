@@ -246,6 +246,7 @@ def test_disconnected_leader_is_a_problem_even_if_registered() -> None:
     assert found.troubles == [c.TopicTrouble("t", 0, reported)]
     assert describe(cluster.bench(3)).troubles == []
     cluster = Replicated()
+    cluster.bench(3).hold_calls = True  # or its vote would elect a successor at once
     cluster.kill(1, expired=False)
     cluster.settle()
     assert describe(cluster.bench(2)).troubles == [c.TopicTrouble("t", 0, reported)], "it is dead"
