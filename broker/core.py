@@ -429,7 +429,8 @@ class BrokerCore:
                 return
             if self.site.may_expire(partition.key.topic):
                 is_copy = self.site.follows_log_start(partition.key.topic)
-                partition.apply_retention(now_ms, is_copy=is_copy)
+                keeps_all = is_copy or self._cleaner.goes_before_retention(partition)
+                partition.apply_retention(now_ms, keeps_all=keeps_all)
                 self._cleaner.check(partition)
             self.partitions.on_state_change(partition)
         self._schedule_retention(left[RETENTION_SLICE:])

@@ -57,6 +57,8 @@ class Cleaner:
         self._waiting: dict[Partition, None] = {}
         self._forced: set[Partition] = set()
         self._running: tuple[Partition, CompactionPass] | None = None
+        self._goals: dict[tuple[bytes, int], int] = {}
+        """For each partition above its size limit, how far it is compacted before retention."""
         self._pause_ms = 0.0
         self._stopped = False
         self.failures: dict[TopicPartition, BrokerError] = {}
@@ -84,6 +86,39 @@ class Cleaner:
             )
             partition.pump()
         self._schedule(partition)
+
+    def goes_before_retention(self, partition: Partition) -> bool:
+        """Compact a log that has outgrown `retention.bytes`, and return True until that is done.
+
+        A restore, an import or a mirror can write overwritten values that the source has long
+        removed. They must not push out the only record of another key.
+
+        If the log is still too large afterwards, retention works as usual until it is below the
+        limit again. So a full topic is not rewritten at each check, and a slow or failing
+        compaction cannot turn the limit off.
+        """
+        log, settings = partition.log, partition.settings
+        key = (partition.topic_uuid, partition.key.partition)
+        is_limited = settings.is_compacted and not settings.in_memory
+        if not is_limited or not 0 <= log.config.retention_size_bytes < log.size_bytes:
+            self._goals.pop(key, None)
+            return False
+        if partition.closed_by is not None or not partition.is_ready:
+            return False
+        if settings.import_source:  # more is coming, and the import deletes what its source has
+            self._goals.pop(key, None)
+            return True
+        if key not in self._goals:
+            partition.close_segment(self._runtime.now_ms())
+            self._goals[key] = log.end.offset
+        goal = self._goals[key]
+        if log.compaction.target < goal:
+            self.check(partition, force=True)
+        if partition.key in self.failures or partition.waits_for_space:
+            return False
+        # `min.compaction.lag.ms` can keep the target below the goal. That is not waited for.
+        is_behind = log.compaction.clean < min(goal, log.compaction.target)
+        return is_behind or partition.stable_end < goal
 
     def progress(self, partition: Partition) -> float:
         """Return the share of the partition's running pass that is done, or 0 if none runs."""

@@ -468,10 +468,11 @@ class Partition:
         self._propose_log_start(before_offset)
         self.pump()
 
-    def apply_retention(self, now_ms: int, *, is_copy: bool = False) -> None:
+    def apply_retention(self, now_ms: int, *, keeps_all: bool = False) -> None:
         """Roll the active segment if it is due, and propose deleting the expired segments.
 
-        `now_ms` is wall-clock time. A copy on disk leaves the deletion to its mirror.
+        `now_ms` is wall-clock time. With `keeps_all`, nothing is deleted from a log on disk, as
+        when a mirror does that, or compaction goes first.
         """
         if self.closed_by is not None:
             return
@@ -479,7 +480,7 @@ class Partition:
         if self.is_ready and self._driver.leads:
             self.log.roll(now_ms, if_due=True)
             log_start = self.log.proposed_log_start(now_ms)
-            if log_start is not None and (not is_copy or self.settings.in_memory):
+            if log_start is not None and (not keeps_all or self.settings.in_memory):
                 self._retained_from = min(log_start, self.stable_end)
                 self._propose_log_start(self._retained_from)
         self.pump()

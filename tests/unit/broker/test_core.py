@@ -194,10 +194,11 @@ def test_retention_pass_is_split_into_slices() -> None:
         def expire_producers(self) -> bool:
             return False
 
-        def apply_retention(self, now_ms: int, *, is_copy: bool) -> None:
+        def apply_retention(self, now_ms: int, *, keeps_all: bool) -> None:
             looked_at.append(bench.clock_ms)
 
     bench.core.partitions.on_state_change = bench.core._cleaner.check = lambda _spy: None
+    bench.core._cleaner.goes_before_retention = lambda _spy: False
     bench.core._open_partitions = lambda: [Spy()] * (RETENTION_SLICE + 10)  # type: ignore[method-assign, list-item]  # a spy
     bench.advance(1300)
     assert len(looked_at) == RETENTION_SLICE + 10
