@@ -33,6 +33,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from ringlog.broker.backup.absence import AbsentBackup
 from ringlog.broker.cluster.bootstrap import open_data, open_registry
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.config.arbiter import ArbiterSecurity
@@ -153,7 +154,7 @@ class Server:
         self._dispatcher: Dispatcher | None = None
         self._metrics: MetricsListener | None = None
         self._kafka: KafkaListener | None = None
-        self._backup: BackupAgent | None = None
+        self._backup: BackupAgent | AbsentBackup | None = None
         self._reactor = Reactor(config)
         self._workers = Workers(self._reactor.post, threads=config.worker_threads)
         self._writer = SyncedWriter(self._reactor.post)
@@ -359,6 +360,8 @@ class Server:
             from ringlog.broker.backup.agent import BackupAgent
 
             self._backup = BackupAgent(context, internal_client.new_client())
+        else:
+            self._backup = AbsentBackup(context)
 
     def _state(self) -> str:
         if self._stopping or self._ended or self._stop_requested.is_set():
@@ -470,6 +473,7 @@ class Server:
             self._announce(f"metrics on http://{self._metrics.endpoint}/metrics")
         if self._backup is not None:
             self._backup.start()
+        if self._config.object_store:
             self._announce(f"backup to {self._config.object_store}")
         self._announce(f"listening on {self.endpoint}")
         self._ready_file.announce(str(self.endpoint))

@@ -2,17 +2,24 @@
 
 Checkpoints are numbered, and a number can be created only once. Of two brokers that both act as
 controller, one therefore fails to write its checkpoint, and its packs are never referred to.
+
+The winner then writes a spare copy of the checkpoint. It is read if the first is damaged, and it
+shows that the checkpoint existed if the first is missing.
 """
 
+import errno
+import heapq
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from itertools import islice
+from itertools import groupby, islice
 from typing import NamedTuple
 
 from ringlog.client.errors import RinglogError
 from ringlog.copying import formats
-from ringlog.copying.formats import Checkpoint, Extent, Span
+from ringlog.copying.formats import Checkpoint, Span
+from ringlog.copying.packs import Pack, decode_pack
+from ringlog.copying.store_errors import BucketError
 from ringlog.copying.stores import PAGE_KEYS, ObjectStore
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.types import Buffer
@@ -43,10 +50,25 @@ def _trying_to(what: str) -> Iterator[None]:
     try:
         yield
     except OSError as error:
-        raise StoreFailed(
-            f"cannot {what} in the object store: {error}",
-            hint="check its URL, its keys and permissions, and its free space",
-        ) from None
+        hint = "check its URL, its keys and permissions, and its free space"
+        if isinstance(error, BucketError):
+            hint = error.hint
+        raise StoreFailed(f"cannot {what} in the object store: {error}", hint=hint) from None
+
+
+@contextmanager
+def _reading(key: str) -> Iterator[None]:
+    """Raise DamagedState for a fault of this one object, and StoreFailed for any other."""
+    with _trying_to(f"read {key}"):
+        try:
+            yield
+        except FileNotFoundError:
+            raise formats.missing(key) from None
+        except OSError as error:
+            if error.errno not in {errno.EIO, errno.EBADMSG}:  # how a disk reports a bad sector
+                raise
+            cause = f"the object cannot be read: {error.strerror}"
+            raise DamagedState(cause, path=key, hint=formats.SKIP_HINT) from None
 
 
 class Archive:
@@ -65,7 +87,7 @@ class Archive:
 
     def exists(self) -> bool:
         """Return True if a cluster has written here. The probe is its first and last object."""
-        return self._has(f"{self.cluster_id}/probe") or any(self.ascending())
+        return self.has(f"{self.cluster_id}/probe") or any(self.ascending())
 
     def probe(self) -> None:
         """Refuse a store that lets an object be created twice."""
@@ -78,19 +100,47 @@ class Archive:
 
     def ascending(self) -> Iterator[int]:
         """Yield the numbers of the checkpoints, oldest first. Pages are listed on demand."""
+        both = heapq.merge(self._numbers_in("checkpoints"), self._numbers_in("spares"))
+        return (number for number, _ in groupby(both))
+
+    def _numbers_in(self, folder: str) -> Iterator[int]:
         with _trying_to("list the checkpoints"):
-            for key in self._store.under(f"{self.cluster_id}/checkpoints"):
+            for key in self._store.under(f"{self.cluster_id}/{folder}"):
                 if re.fullmatch(r"/[0-9]{12}", key[-13:]):
                     yield int(key[-12:])
 
     def has_checkpoint(self, number: int) -> bool:
         """Return True if a checkpoint exists, even if it is corrupt."""
-        return self._has(self.checkpoint_key(number))
+        return self.has(self.checkpoint_key(number)) or self.has(self.spare_key(number))
 
     def checkpoint(self, number: int) -> Checkpoint:
-        """Read a checkpoint. Raises DamagedState if it is missing or corrupt."""
+        """Read a checkpoint. Raises DamagedState if both copies are missing or corrupt."""
         key = self.checkpoint_key(number)
-        return formats.decode_checkpoint(key, self._read(key))
+        try:
+            return formats.decode_checkpoint(key, self._read(key))
+        except DamagedState:
+            with suppress(DamagedState):
+                spare = self.spare_key(number)
+                return formats.decode_checkpoint(spare, self._read(spare))
+            raise
+
+    def check_mounted(self, checkpoint: Checkpoint) -> None:
+        """Raise StoreFailed unless the store still has a checkpoint that was read from it.
+
+        Every object is missing from a share that has been unmounted, which is not damage.
+        """
+        with suppress(DamagedState):
+            if self.checkpoint(checkpoint.number).writer == checkpoint.writer:
+                return
+        raise StoreFailed(
+            f"checkpoint {checkpoint.number} has disappeared from the store",
+            hint="check that the store is mounted, and try again",
+        )
+
+    def check(self, key: str) -> None:
+        """Read an object in little memory. Raises DamagedState if it is missing or corrupt."""
+        with _reading(key):
+            formats.check_object(key, self._store.chunks(key))
 
     def last_intact(
         self, numbers: Sequence[int], on_damage: Callable[[DamagedState], None]
@@ -122,16 +172,23 @@ class Archive:
         """Write a checkpoint, unless its number is taken."""
         key = self.checkpoint_key(checkpoint.number)
         self.create(key, formats.encode_checkpoint(key, checkpoint))
+        if checkpoint.has_spare:
+            key = self.spare_key(checkpoint.number)
+            self.create(key, formats.encode_checkpoint(key, checkpoint))
 
-    def pack(self, topic_uuid: bytes, span: Span, index: int) -> list[tuple[Extent, memoryview]]:
-        """Read a pack. Raises DamagedState if it is missing or corrupt."""
+    def pack(self, topic_uuid: bytes, span: Span, index: int) -> Pack:
+        """Read a pack, or what is left of it."""
         key = self.pack_key(topic_uuid, span, index)
-        return list(formats.decode_pack(key, self._read(key)))
+        try:
+            return decode_pack(key, self._read(key))
+        except DamagedState as error:
+            return Pack([], error)
 
-    def packs(self, after: str = "") -> Iterator[PackName]:
-        """Yield the packs in the order of their keys. Pages are listed on demand."""
+    def packs(self, after: str = "", topic_uuid: bytes = b"") -> Iterator[PackName]:
+        """Yield the packs of all topics or one, by their keys. Pages are listed on demand."""
+        folder = f"{self.cluster_id}/topics/{topic_uuid.hex()}".rstrip("/")
         with _trying_to("list the packs"):
-            for key in self._store.under(f"{self.cluster_id}/topics", after):
+            for key in self._store.under(folder, after):
                 if name := _PACK.fullmatch(key.rpartition("/")[2]):
                     yield PackName(
                         key=key,
@@ -155,12 +212,17 @@ class Archive:
     def delete_all(self) -> int:
         """Delete the backup, and return the number of objects. It can be repeated."""
         count = self.delete(self._store.under(f"{self.cluster_id}/checkpoints"))
+        count += self.delete(self._store.under(f"{self.cluster_id}/spares"))
         count += self.delete(pack.key for pack in self.packs())
         return count + self.delete([f"{self.cluster_id}/probe"])
 
     def checkpoint_key(self, number: int) -> str:
         """Return the key of a checkpoint."""
         return f"{self.cluster_id}/checkpoints/{number:012}"
+
+    def spare_key(self, number: int) -> str:
+        """Return the key of a checkpoint's second copy."""
+        return f"{self.cluster_id}/spares/{number:012}"
 
     def span_prefix(self, topic_uuid: bytes, span: Span) -> str:
         """Return the start of the keys of a span's packs."""
@@ -170,7 +232,8 @@ class Archive:
         """Return the key of a pack."""
         return f"{self.span_prefix(topic_uuid, span)}-{index:03}"
 
-    def _has(self, key: str) -> bool:
+    def has(self, key: str) -> bool:
+        """Return True if an object can be read, even if it is corrupt."""
         try:
             self._read(key)
         except DamagedState:
@@ -178,12 +241,8 @@ class Archive:
         return True
 
     def _read(self, key: str) -> Buffer:
-        with _trying_to(f"read {key}"):
-            try:
-                return self._store.read(key)
-            except FileNotFoundError:
-                cause = "the object is missing"
-                raise DamagedState(cause, path=key, hint=formats.REPAIR_HINT) from None
+        with _reading(key):
+            return self._store.read(key)
 
     def create(self, key: str, data: bytes) -> None:
         """Write an object, unless its key is taken."""

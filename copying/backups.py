@@ -4,21 +4,16 @@ from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from datetime import UTC, datetime
+from typing import NamedTuple
 
 from ringlog.copying.archive import Archive
-from ringlog.copying.formats import Checkpoint, Extent, Span, TopicBackup
+from ringlog.copying.formats import Checkpoint, Span, TopicBackup, missing, time_of
+from ringlog.copying.missing import Coverage, Missing
+from ringlog.copying.packs import Pack
 from ringlog.copying.target import ImportRefused
 from ringlog.storage.errors import DamagedState
 
 READ_AHEAD = 3
-
-Pack = list[tuple[Extent, memoryview]]
-
-
-def time_of(ms: int) -> str:
-    """Format a time so that `--at` accepts it and finds the same checkpoint."""
-    return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds")[:-6] + "Z"
 
 
 class History:
@@ -38,13 +33,12 @@ class History:
         return self._archive.last_intact(self.numbers[::-1], self._on_damage)
 
     def at(self, at_ms: int | None) -> Checkpoint:
-        """Return the last intact checkpoint up to a time. With None, the newest must be intact."""
+        """Return the last intact checkpoint, or the last one up to a time."""
         if at_ms is None:
-            try:
-                return self._archive.checkpoint(max(self.numbers, default=0))
-            except DamagedState as error:
-                error.hint = "add --at now to use the newest checkpoint that is intact"
-                raise
+            if found := self.newest_intact():
+                return found
+            key = self._archive.checkpoint_key(max(self.numbers, default=0))
+            raise DamagedState("no checkpoint of the backup is intact", path=key)
         if found := self._archive.last_up_to(self.numbers, at_ms, self._on_damage):
             return found
         oldest = self.oldest_intact()
@@ -53,12 +47,24 @@ class History:
             hint=f"the oldest is from {time_of(oldest.time_ms)}" if oldest else "none is intact",
         )
 
+    def is_damaged(self, number: int) -> bool:
+        """Return True for a checkpoint that cannot be read, although it has not expired.
+
+        Numbers have no holes, and the lowest ones expire first.
+        """
+        if not self.numbers or not self.numbers[0] <= number <= self.numbers[-1]:
+            return False
+        try:
+            self._archive.checkpoint(number)
+        except DamagedState:
+            return True
+        return False
+
     def back_from(self, checkpoint: Checkpoint | None) -> Iterator[Checkpoint]:
         """Yield a checkpoint, and then each earlier one that may be the last of some topic."""
         while checkpoint is not None:
             yield checkpoint
-            number = checkpoint.number - 1 if checkpoint.earlier is None else checkpoint.earlier
-            earlier = self.numbers[: bisect_right(self.numbers, number)]
+            earlier = self.numbers[: bisect_right(self.numbers, checkpoint.link)]
             checkpoint = self._archive.last_intact(earlier, self._on_damage)
 
     def _on_damage(self, error: DamagedState) -> None:
@@ -83,16 +89,36 @@ def read_packs(
         pool.shutdown(cancel_futures=True)
 
 
-def damaged_objects(
+class Findings(NamedTuple):
+    """What a verification has found."""
+
+    damage: list[tuple[str, DamagedState]]
+    """Each damaged pack, after the name of its topic."""
+    missing: list[Missing]
+
+
+def verify_packs(
     archive: Archive, topics: Sequence[TopicBackup], on_progress: Callable[[int, int], None]
-) -> list[str]:
-    """Read every pack of the topics, and describe those that are missing or corrupt."""
+) -> Findings:
+    """Read every pack of the topics."""
     spans = [(topic, span) for topic in topics for span in topic.spans]
-    done, total, found = 0, sum(span.size_bytes for _, span in spans), []
+    coverages = {topic.name: Coverage(topic, topic.name) for topic in topics}
+    found = Findings([], [])
+    done, total = 0, sum(span.size_bytes for _, span in spans)
     for topic, size_bytes, pack in read_packs(archive, spans):
-        try:
-            pack.result()
-        except DamagedState as error:
-            found.append(f"topic {topic.name!r}: {error}")
+        found.missing.extend(coverages[topic.name].add(pack.result()))
         on_progress(done := done + size_bytes, total)
+    for name, coverage in coverages.items():
+        found.missing.extend(coverage.finish())
+        found.damage.extend((name, error) for error in coverage.damage)
+    found.missing.sort()
     return found
+
+
+def absent_packs(archive: Archive, topic: TopicBackup) -> Iterator[DamagedState]:
+    """Yield an error for each pack of a topic that the store does not list. None is read."""
+    if topic.spans:
+        listed = {one.key for one in archive.packs(topic_uuid=topic.topic_uuid)}
+        for span in topic.spans:
+            keys = (archive.pack_key(topic.topic_uuid, span, n) for n in range(span.packs))
+            yield from (missing(key) for key in keys if key not in listed)

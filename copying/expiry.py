@@ -40,7 +40,8 @@ def expire(
     oldest = archive.last_up_to(candidates, before_ms, lambda _error: None) or Checkpoint()
     if first < oldest.number:  # checkpoints go first, so that none ever lacks a pack
         expired = [first, *takewhile(lambda number: number < oldest.number, numbers)]
-        archive.delete(map(archive.checkpoint_key, expired), check)
+        keys = (key(one) for one in expired for key in (archive.spare_key, archive.checkpoint_key))
+        archive.delete(keys, check)
 
     kept = {span.name for _, span in (*oldest.spans(), *newest.spans())}
     counts = {span.name: 0 for _, span in newest.spans()}

@@ -1,11 +1,11 @@
 """The objects of a backup. Field names and orders are a stored format.
 
     <cluster id>/checkpoints/<number>          what can be restored, and from which packs
+    <cluster id>/spares/<number>               a second copy of that checkpoint
     <cluster id>/topics/<UUID>/<span>-<index>  a pack: record batches of one topic
 
 Each object begins with `RLBK`, the format, and a CRC-32C of its key and the rest. In a checkpoint
-the rest is compressed MessagePack. In a pack it is the size of the list of extents, that list in
-MessagePack, and the batches of each extent.
+the rest is compressed MessagePack. `copying/packs.py` describes the rest of a pack.
 
 Format 2 adds tails. Only a checkpoint that has one is written in it, because release 0.3.0 can
 safely ignore the other fields that it does not know.
@@ -13,7 +13,9 @@ safely ignore the other fields that it does not know.
 
 import struct
 import zlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import UTC, datetime
+from itertools import chain
 
 import msgspec
 from crc32c import crc32c
@@ -28,23 +30,12 @@ FIRST_FORMAT = 1
 FORMAT = 2
 _MAGIC = b"RLBK"
 _HEADER = struct.Struct(">4sHI")
-_SIZE = struct.Struct(">I")
+HEADER_BYTES = _HEADER.size
 
 ORIGIN = "backup "
 """The start of `import.source` in a topic that is being restored."""
 
-REPAIR_HINT = (
-    "restore the other topics with --topics, or an earlier state with --at; if the cluster is "
-    "still running, ringlog backup now --full makes a new copy"
-)
-
-
-class Extent(msgspec.Struct, frozen=True, array_like=True):
-    """The result of one fetch in a pack: a partition's batches up to the offset `end`."""
-
-    partition: int
-    end: int
-    size_bytes: int
+SKIP_HINT = "ringlog restore --skip-damaged restores all that is intact, and lists what is missing"
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):
@@ -159,11 +150,18 @@ class Checkpoint(msgspec.Struct, frozen=True):
     """
     is_of_standby: bool = False
     """A mirror copies each partition on its own, so a standby can have part of a transaction."""
+    has_spare: bool = False
+    """Whether its writer stores a second copy of it. Releases up to 0.4.0 do not."""
 
     @property
     def size_bytes(self) -> int:
         """The size of the packs that a restore reads."""
         return sum(span.size_bytes for topic in self.topics for span in topic.spans)
+
+    @property
+    def link(self) -> int:
+        """The number of the next checkpoint to read in a search for deleted topics, or 0."""
+        return self.number - 1 if self.earlier is None else self.earlier
 
     def spans(self) -> Iterator[tuple[bytes, Span]]:
         """Yield each span that it refers to, with the UUID of its topic."""
@@ -181,49 +179,51 @@ class Checkpoint(msgspec.Struct, frozen=True):
 def encode_checkpoint(key: str, checkpoint: Checkpoint) -> bytes:
     """Return the object for a checkpoint."""
     version = FORMAT if any(one.tail for one in checkpoint.topics) else FIRST_FORMAT
-    return _seal(key, version, [zlib.compress(msgspec.msgpack.encode(checkpoint))])
+    return seal(key, version, [zlib.compress(msgspec.msgpack.encode(checkpoint))])
 
 
 def decode_checkpoint(key: str, data: Buffer) -> Checkpoint:
     """Return the checkpoint in an object. Raises DamagedState."""
-    return msgspec.msgpack.decode(zlib.decompress(_unseal(key, data)), type=Checkpoint)
+    return msgspec.msgpack.decode(zlib.decompress(unseal(key, data)), type=Checkpoint)
 
 
-def encode_pack(key: str, parts: Sequence[tuple[Extent, Buffer]]) -> bytes:
-    """Return the object for extents and their batches."""
-    extents = msgspec.msgpack.encode([extent for extent, _ in parts])
-    batches = (data for _, data in parts)
-    return _seal(key, FIRST_FORMAT, [_SIZE.pack(len(extents)), extents, *batches])
+def time_of(ms: int) -> str:
+    """Format a time so that `--at` accepts it and finds the same checkpoint."""
+    return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="milliseconds")[:-6] + "Z"
 
 
-def decode_pack(key: str, data: Buffer) -> Iterator[tuple[Extent, memoryview]]:
-    """Yield the extents of a pack with their batches. Raises DamagedState."""
-    body = _unseal(key, data)
-    position = _SIZE.size + _SIZE.unpack_from(body)[0]
-    for extent in msgspec.msgpack.decode(body[_SIZE.size : position], type=list[Extent]):
-        yield extent, body[position : position + extent.size_bytes]
-        position += extent.size_bytes
+def missing(key: str) -> DamagedState:
+    """Return the error for an object that the store does not have."""
+    return DamagedState("the object is missing", path=key, hint=SKIP_HINT)
 
 
-def _checksum(key: str, version: int, parts: Sequence[Buffer]) -> int:
+def _checksum(key: str, version: int, parts: Iterable[Buffer]) -> int:
     value = crc32c(f"{version} {key}".encode())
     for part in parts:
         value = crc32c(part, value)
     return value
 
 
-def _seal(key: str, version: int, parts: Sequence[Buffer]) -> bytes:
+def seal(key: str, version: int, parts: Sequence[Buffer]) -> bytes:
+    """Return an object: the header, and these parts."""
     return b"".join([_HEADER.pack(_MAGIC, version, _checksum(key, version, parts)), *parts])
 
 
-def _unseal(key: str, data: Buffer) -> memoryview:
-    body = memoryview(data)[_HEADER.size :]
-    magic, version, checksum = _HEADER.unpack_from(data) if body else (b"", 0, 0)
-    if magic != _MAGIC or checksum != _checksum(key, version, [body]):
-        raise DamagedState("the object is corrupt", path=key, hint=REPAIR_HINT)
+def check_object(key: str, chunks: Iterator[Buffer]) -> None:
+    """Raise DamagedState unless these pieces are an intact object. The first holds the header."""
+    first = next(chunks, b"")
+    body = memoryview(first)[HEADER_BYTES:]
+    magic, version, checksum = _HEADER.unpack_from(first) if body else (b"", 0, 0)
+    if magic != _MAGIC or checksum != _checksum(key, version, chain([body], chunks)):
+        raise DamagedState("the object is corrupt", path=key, hint=SKIP_HINT)
     if version > FORMAT:
         raise StorageError(
             f"the object {key} has format {version}, but this release reads only up to {FORMAT}",
             hint="upgrade ringlog",
         )
-    return body
+
+
+def unseal(key: str, data: Buffer) -> memoryview:
+    """Return what follows the header of an object. Raises DamagedState."""
+    check_object(key, iter([data]))
+    return memoryview(data)[HEADER_BYTES:]

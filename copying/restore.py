@@ -2,6 +2,7 @@
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec.structs import astuple, replace
@@ -25,8 +26,10 @@ from ringlog.client.protocol.scheduled import (
     PrepareScheduleRequest,
     PrepareScheduleResponse,
 )
-from ringlog.copying.backups import Pack, read_packs, time_of
-from ringlog.copying.formats import ORIGIN, Copy, TopicBackup
+from ringlog.copying.backups import absent_packs, read_packs
+from ringlog.copying.formats import ORIGIN, Copy, TopicBackup, time_of
+from ringlog.copying.missing import Coverage, Missing
+from ringlog.copying.packs import Pack
 from ringlog.copying.schemas import check_schemas
 from ringlog.copying.selection import Chosen, Selection, sources_in
 from ringlog.copying.target import TIMEOUT_MS, Batch, Chunk, ImportRefused, Key, Target, Topic
@@ -39,11 +42,16 @@ from ringlog.storage.records.batch import (
     pack_header,
     read_header,
 )
-from ringlog.storage.records.gaps import clip_gap
+from ringlog.storage.records.gaps import MAX_GAP, clip_gap, gap_batch
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH
 from ringlog.storage.types import NO_PRODUCER_ID, Buffer, Offset
 
 _MIN_INSYNC = "min.insync.replicas"
+_WITH_GAPS = " with gaps"
+"""Ends the origin of a topic that has got a gap in place of damaged records.
+
+A later run skips what the target has. Only this tells it that the topic is not whole.
+"""
 
 
 class Choice(NamedTuple):
@@ -54,6 +62,8 @@ class Choice(NamedTuple):
     config: Mapping[str, str]
     with_schemas: bool = True
     """Whether to bring the schemas along, or check them if the target has its own."""
+    skips_damage: bool = False
+    """Whether to go on with gaps, or with an older checkpoint, where objects are damaged."""
 
 
 class Restored(NamedTuple):
@@ -82,8 +92,12 @@ class Restore:
         self, selection: Selection, target: Target, choice: Choice, warn: Callable[[str], None]
     ) -> None:
         """Make the plan. Nothing is written before `run`."""
-        self.problems = list(selection.problems())
+        self.problems = [*selection.fallbacks, *selection.problems()]
         """What is not restored as it was asked for."""
+        self.missing: list[Missing] = []
+        """The ranges that `run` has left out, because their objects are damaged."""
+        self.is_damaged = bool(selection.fallbacks)
+        """Whether damage to the backup is among the problems."""
         self._selection = selection
         self._target = target
         self._choice = choice
@@ -118,6 +132,8 @@ class Restore:
     def check(self) -> None:
         """Raise ImportRefused if the plan is in doubt, or the target is not ready for it."""
         selection = self._selection
+        if not self._choice.skips_damage:
+            selection.refuse_fallbacks()
         selection.point_to_deleted()
         if not selection.topics and not selection.checkpoint.access.users:
             raise ImportRefused(
@@ -136,6 +152,13 @@ class Restore:
         for registry in self._unrestored_schemas:
             topics = [one.saved for one in self._items]
             check_schemas(selection.archive, registry, topics, self._target)
+
+    def find_absent_packs(self) -> None:
+        """Add a problem for each pack that the store does not list, without reading any."""
+        for one in self._items:
+            for error in absent_packs(self._selection.archive, one.saved):
+                self.problems.append(f"topic {one.saved.name!r}: {error}")
+                self.is_damaged = True
 
     def run(self, on_progress: Callable[[int, int], None]) -> None:
         """After `check`, restore and open the topics to producers. Raises ImportRefused."""
@@ -231,9 +254,13 @@ class Restore:
             config[_MIN_INSYNC] = str(replicas // 2 + 1)  # brokers refuse more than a majority
         # A later checkpoint does not continue a tail: it may have the transactions left out here.
         version = saved.tail.span.name if saved.tail else copy.generation
+        origin = f"{ORIGIN}{saved.topic_uuid.hex()} {version}"
+        with suppress(NotAuthorized):  # `check` reports this if the topic is needed
+            if self._target.origin_of(saved.name + choice.suffix) == origin + _WITH_GAPS:
+                origin += _WITH_GAPS
         topic = Topic(
             name=saved.name + choice.suffix,
-            origin=f"{ORIGIN}{saved.topic_uuid.hex()} {version}",
+            origin=origin,
             partitions=partitions,
             config=config,
             replication_factor=factor or None,
@@ -306,19 +333,67 @@ class Restore:
             for span in saved.spans
             if any(target.ends[topic.name, n] < end for n, end in span.ends.items())
         ]
+        coverages = {one.topic.name: self._begin_topic(one) for one in items}
         done, total = 0, sum(span.size_bytes for _, span in spans)
         for saved, size_bytes, pack in read_packs(self._selection.archive, spans):
-            target.write(self._chunks(by_uuid[saved.topic_uuid], pack.result()))
+            item = by_uuid[saved.topic_uuid]
+            coverage = coverages[item.topic.name]
+            holes = coverage.add(pack.result())
+            self._give_up(item, holes, coverage)
+            target.write(_with_gaps(self._chunks(item, pack.result()), holes))
             on_progress(done := done + size_bytes, total)
+        for item in items:
+            coverage = coverages[item.topic.name]
+            holes = coverage.finish()
+            self._give_up(item, holes, coverage)
+            target.write(_with_gaps({}, holes))
+            self._report_damage(item, coverage)
         ends = {(one.topic.name, n): end for one in items for n, end in enumerate(one.saved.ends)}
         target.write({key: Chunk([], end) for key, end in ends.items()})
         rows = {(one.topic.name, n): p for one in items for n, p in enumerate(one.copy.partitions)}
         target.trim({key: one.start for key, one in rows.items()})
 
+    def _begin_topic(self, item: _Item) -> Coverage:
+        """Note the gaps that an earlier run has left in a topic, and continue from its ends."""
+        name = item.topic.name
+        if item.topic.origin.endswith(_WITH_GAPS):
+            self.missing += [Missing(name, *one) for one in self._target.lost_ranges(name)]
+        ends = [self._target.ends[name, number] for number in range(len(item.saved.ends))]
+        return Coverage(item.saved, name, ends)
+
+    def _give_up(self, item: _Item, holes: Sequence[Missing], coverage: Coverage) -> None:
+        """Prepare to write gaps for these ranges. Raises DamagedState unless that was asked for."""
+        if not holes:
+            return
+        self._selection.archive.check_mounted(self._selection.topics[item.saved.name].checkpoint)
+        if not self._choice.skips_damage:
+            error = coverage.damage[-1]
+            error.hint = (
+                f"{holes[0]}; put the object back and run this again, or add --skip-damaged to "
+                "restore all that is intact, with gaps that cannot be filled later"
+            )
+            raise error
+        origin = item.topic.origin.removesuffix(_WITH_GAPS) + _WITH_GAPS
+        self._target.change_origin(item.topic.name, origin)
+        self.missing += holes
+
+    def _report_damage(self, item: _Item, coverage: Coverage) -> None:
+        name = item.topic.name
+        for error in coverage.damage:
+            self._warn(f"topic {item.saved.name!r}: {error}")
+        if not self._target.topics[name].origin.endswith(_WITH_GAPS):
+            return
+        self.is_damaged = True
+        self.missing.sort(key=lambda one: one[:3])
+        ranges = [str(one) for one in self.missing if one.topic == name]
+        self.problems += ranges or [f"an earlier restore of topic {name!r} may have left gaps"]
+        if "compact" in item.saved.config.get("cleanup.policy", ""):
+            self._warn(f"in topic {name!r}, a key whose last record is missing has an older value")
+
     def _chunks(self, item: _Item, pack: Pack) -> dict[Key, Chunk]:
         """Return the batches that the target lacks, without those that had been deleted."""
         batches, ends = defaultdict[Key, list[Batch]](list), dict[Key, int]()
-        for extent, stored in pack:
+        for extent, stored in pack.parts:
             data = stored
             if item.saved.tail and extent.end > item.copy.partitions[extent.partition].end:
                 outcomes = item.saved.tail.outcomes[extent.partition]
@@ -338,7 +413,7 @@ class Restore:
                     batch = _without_producer(header, data[at : at + header.size_bytes])
                     batches[key].append(Batch(begin, end, batch))
                 elif header.is_lost:  # compaction merges empty batches, so they can overlap
-                    first = max(begin, offset)
+                    first = max(begin, offset, start)
                     batches[key].append(Batch(first, end, clip_gap(header, first, end)))
             ends[key] = max(offset, extent.end)
         return {key: Chunk(batches[key], end) for key, end in ends.items() if batches[key]}
@@ -363,6 +438,20 @@ class Restore:
         for part in chunk_slices(acls) if acls else ():
             change = a.AlterAclsRequest(acls[part], [], TIMEOUT_MS)
             self._target.call(AT_CONTROLLER, change).expect(m.Done)
+
+
+def _with_gaps(chunks: dict[Key, Chunk], holes: Sequence[Missing]) -> dict[Key, Chunk]:
+    """Add batches that tell consumers that these ranges are lost, and not merely empty."""
+    for hole in holes:
+        key = (hole.topic, hole.partition)
+        chunk = chunks.get(key, Chunk([], 0))
+        batches = list(chunk.batches)
+        for begin in range(hole.begin, hole.end, MAX_GAP):
+            end = min(hole.end, begin + MAX_GAP)
+            batches.append(Batch(begin, end, gap_batch(begin, end, 0, lost=True)))
+        batches.sort(key=lambda batch: batch.begin)
+        chunks[key] = Chunk(batches, max(chunk.end, hole.end))
+    return chunks
 
 
 def _as_ancestor(saved: TopicBackup) -> Ancestor:

@@ -8,7 +8,7 @@ import msgspec
 from ringlog.client.errors import NotAuthorized, UnknownTopic
 from ringlog.client.protocol.owned_topics import SCHEMAS, owner_of
 from ringlog.copying.archive import Archive
-from ringlog.copying.backups import read_packs
+from ringlog.copying.backups import read_packs, verify_packs
 from ringlog.copying.formats import TopicBackup
 from ringlog.copying.target import ImportRefused, Target
 from ringlog.storage.records.batch import iter_batches
@@ -98,6 +98,10 @@ def check_schemas(
 
     The topics are read only if the two registries differ.
     """
+    if (found := verify_packs(archive, [registry], lambda _done, _total: None)).missing:
+        error = found.damage[0][1]
+        error.hint = "the schemas cannot be compared with the target's; add --without-schemas"
+        raise error
     saved = (one for batch in _batches(archive, registry) for one in decode_records(batch))
     ours = _Registry((one.offset, one.value) for one in saved)
     try:
@@ -127,7 +131,7 @@ def _check_topic(
 
 def _batches(archive: Archive, topic: TopicBackup) -> Iterator[Buffer]:
     for _, _, pack in read_packs(archive, [(topic, span) for span in topic.spans]):
-        for _, data in pack.result():
+        for _, data in pack.result().parts:
             for at, header in iter_batches(data):
                 if not header.is_empty:
                     yield data[at : at + header.size_bytes]

@@ -10,10 +10,11 @@ from typing import NamedTuple
 from ringlog.client.protocol.ancestors import SAVED_OFFSETS
 from ringlog.client.protocol.owned_topics import DEAD_LETTERS, SCHEMAS, Ownership, owner_of
 from ringlog.copying.archive import Archive
-from ringlog.copying.backups import History, time_of
-from ringlog.copying.formats import Checkpoint, TopicBackup
+from ringlog.copying.backups import History
+from ringlog.copying.formats import Checkpoint, TopicBackup, time_of
 from ringlog.copying.stores import open_store
 from ringlog.copying.target import ImportRefused
+from ringlog.storage.errors import DamagedState
 from ringlog.storage.shell import shell_command
 
 MAX_READS_FOR_HINTS = 200
@@ -108,6 +109,11 @@ class Selection:
         """For each name, the last deleted topic that had records and is not chosen."""
         self.checkpoint = self._history.at(at_ms)
         """The newest checkpoint that is used."""
+        self.fallbacks: list[str] = []
+        """Why a topic may come from an older checkpoint than the one that was meant."""
+        self._unread = 0
+        """The first damaged checkpoint that the search for deleted topics has passed over."""
+        self._check_not_older()
         self._search()
         self._check_all_found()
         if pattern is not None:
@@ -118,6 +124,15 @@ class Selection:
         used = {one.checkpoint.number: one.checkpoint for one in self.topics.values()}
         used[self.checkpoint.number] = self.checkpoint
         return [used[number] for number in sorted(used, reverse=True)]
+
+    def refuse_fallbacks(self) -> None:
+        """Raise DamagedState if damage has led to an older checkpoint, and no time was given."""
+        if self.fallbacks and self._at_ms is None:
+            raise DamagedState(
+                "; ".join(self.fallbacks[:MAX_NAMED]),
+                path=self.archive.cluster_id,
+                hint="nothing was changed; to accept this, add --skip-damaged, or choose with --at",
+            )
 
     def add_followers(self) -> None:
         """Add what belongs to the chosen topics, from the same checkpoints."""
@@ -169,11 +184,27 @@ class Selection:
         for text in texts:
             self._warn(text)
 
+    def _check_not_older(self) -> None:
+        """Note if the next checkpoint is damaged, so that it may be the one that was meant."""
+        found = self.checkpoint
+        if self._at_ms != found.time_ms and self._history.is_damaged(found.number + 1):
+            self._fall_back("everything", found.number + 1, found)
+
+    def _fall_back(self, what: str, damaged: int, used: Checkpoint) -> None:
+        self.fallbacks.append(
+            f"checkpoint {damaged} is missing or corrupt, so {what} comes from the older "
+            f"checkpoint {used.number} (--at {time_of(used.time_ms)})"
+        )
+
     def _search(self) -> None:
         names = self._plain_names()
         if self.pattern is None:
             self.topics = {one.name: Chosen(one, self.checkpoint) for one in self.checkpoint.topics}
+        link = self.checkpoint.number
         for count, checkpoint in enumerate(self._history.back_from(self.checkpoint)):
+            if checkpoint.number != link:
+                self._pass_over(link)
+            link = checkpoint.link
             is_all_found = self.pattern is None or (names and self.topics.keys() >= set(names))
             if count > MAX_READS_FOR_HINTS and is_all_found:
                 when = time_of(checkpoint.time_ms)
@@ -186,6 +217,17 @@ class Selection:
                 # copy must not hide the complete one when the restore is run again.
                 if not saved.is_being_restored:
                     self._consider(Chosen(saved, checkpoint))
+        if self._history.is_damaged(link):
+            self._pass_over(link)
+
+    def _pass_over(self, number: int) -> None:
+        """Note a damaged checkpoint, which was the last one of some deleted topic."""
+        self._unread = self._unread or number
+        text = f"checkpoint {number} is missing or corrupt, and may be the last one of some topic"
+        if self.pattern is not None and not self._plain_names():
+            self.fallbacks.append(f"{text} that matches")
+        else:
+            self._warn(text)
 
     def _consider(self, found: Chosen) -> None:
         name = found.saved.name
@@ -196,6 +238,8 @@ class Selection:
             is_taken = chosen.saved.is_being_restored
         if is_taken:
             self.topics[name] = found
+            if self._unread:
+                self._fall_back(f"topic {name!r}", self._unread, found.checkpoint)
         elif found.saved.offsets and not (chosen and _is_same(chosen.saved, found.saved)):
             self._deleted.setdefault(name, found)
 
@@ -217,6 +261,12 @@ class Selection:
             return
         for part in _alternatives(self.pattern):
             if not any(re.fullmatch(part, name) for name in self.topics):
+                if self._unread:
+                    raise DamagedState(
+                        f"the checkpoint is missing or corrupt, and no intact one has a topic that "
+                        f"matches {part!r}",
+                        path=self.archive.checkpoint_key(self._unread),
+                    )
                 when = "" if self._at_ms is None else f" up to {time_of(self._at_ms)}"
                 raise ImportRefused(
                     f"the backup has no checkpoint{when} with a topic that matches {part!r}",

@@ -2,16 +2,17 @@
 
 import importlib.util
 import os
-import re
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from datetime import timedelta
 from typing import Any, Protocol
 
 from ringlog._extras import install_command
 from ringlog.client.runtime.config_error import ConfigError
+from ringlog.copying.store_errors import CA_VARIABLE, as_os_error
 from ringlog.copying.store_url import URL_HINT, StoreUrl, parse_store_url
-from ringlog.storage.fs.object_folder import ObjectFolder
+from ringlog.storage.errors import StorageError
+from ringlog.storage.fs.local import read_certificate_file
+from ringlog.storage.fs.object_folder import CHUNK_BYTES, ObjectFolder
 from ringlog.storage.types import Buffer
 
 PAGE_KEYS = 1_000
@@ -23,8 +24,8 @@ VERSIONS_NOTE = (
 )
 
 _KEY_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
-_VARYING = re.compile(r" in [\d.]+.?s\b|<(RequestId|HostId)>.*?</\1>")
-"""Parts of an error that differ with each attempt, so that it would be reported again and again."""
+_TIMEOUT = timedelta(minutes=2)
+_RETRIES = 5
 
 
 class ObjectStore(Protocol):
@@ -38,6 +39,9 @@ class ObjectStore(Protocol):
 
     def read(self, key: str) -> Buffer:
         """Return an object, or raise FileNotFoundError."""
+
+    def chunks(self, key: str) -> Iterator[Buffer]:
+        """Yield an object in small pieces, or raise FileNotFoundError."""
 
     def under(self, prefix: str, after: str = "") -> Iterator[str]:
         """Yield the keys below a folder that sort after `after`, in order."""
@@ -68,8 +72,9 @@ def open_store(text: str) -> ObjectStore:
         )
     try:
         return _Bucket(url)
-    except OSError as error:
-        raise ConfigError(f"cannot use bucket {url.bucket!r}: {error}") from None
+    except (OSError, ValueError) as error:
+        hint = f"check the URL, {CA_VARIABLE} and the other AWS_ variables"
+        raise ConfigError(f"cannot use bucket {url.bucket!r}: {error}", hint=hint) from None
 
 
 class _Bucket:
@@ -81,19 +86,20 @@ class _Bucket:
         config["checksum_algorithm"] = "SHA256"  # a bucket with Object Lock requires one
         if endpoint := config.get("endpoint"):
             config["aws_endpoint_url_s3"] = endpoint  # or the environment's would take precedence
-        with _as_os_error():
+        options: Any = {"allow_http": True, "timeout": _TIMEOUT, **_authorities()}
+        with as_os_error():
             self._store = S3Store(
                 url.bucket,
                 prefix=url.path or None,
                 config=config,
-                client_options={"allow_http": True, "timeout": timedelta(minutes=2)},
-                retry_config={"max_retries": 5, "retry_timeout": timedelta(seconds=30)},
+                client_options=options,
+                retry_config={"max_retries": _RETRIES, "retry_timeout": timedelta(seconds=30)},
             )
 
     def create(self, key: str, data: Buffer) -> bool:
         from obstore.exceptions import AlreadyExistsError
 
-        with _as_os_error():
+        with as_os_error():
             try:
                 result = self._store.put(key, data, mode="create")
             except AlreadyExistsError:
@@ -102,10 +108,15 @@ class _Bucket:
         return True
 
     def read(self, key: str) -> Buffer:
-        with _as_os_error():
+        with as_os_error():
             result = self._store.get(key)
             self._note_version(result.meta["version"])
             return memoryview(result.bytes())
+
+    def chunks(self, key: str) -> Iterator[Buffer]:
+        with as_os_error():
+            for chunk in self._store.get(key).stream(min_chunk_size=CHUNK_BYTES):
+                yield memoryview(chunk)
 
     def _note_version(self, version: str | None) -> None:
         if version not in {None, "", "null"}:
@@ -113,7 +124,7 @@ class _Bucket:
 
     def under(self, prefix: str, after: str = "") -> Iterator[str]:
         previous = ""
-        with _as_os_error():
+        with as_os_error():
             for page in self._store.list(prefix, offset=after or None, chunk_size=PAGE_KEYS):
                 for key in (one["path"] for one in page):
                     # With versioning, SeaweedFS repeats the key after which it should start.
@@ -122,21 +133,23 @@ class _Bucket:
                     previous = key
 
     def folders(self) -> list[str]:
-        with _as_os_error():
+        with as_os_error():
             return list(self._store.list_with_delimiter()["common_prefixes"])
 
     def delete(self, keys: Sequence[str]) -> None:
-        with _as_os_error():
+        with as_os_error():
             self._store.delete(keys)
 
 
-@contextmanager
-def _as_os_error() -> Iterator[None]:
-    from obstore.exceptions import BaseError
-
+def _authorities() -> dict[str, bytes]:
+    """Return the client option for the certificates that are trusted besides the system's."""
+    if not (path := os.environ.get(CA_VARIABLE)):
+        return {}
+    hint = "give the path of a PEM file with the certificate of the server's authority"
     try:
-        yield
-    except (BaseError, FileNotFoundError) as error:
-        kind = FileNotFoundError if isinstance(error, FileNotFoundError) else OSError
-        text = " ".join(str(error).partition("\n\nDebug source")[0].split())
-        raise kind(_VARYING.sub("", text)[:600]) from None
+        data = read_certificate_file(path)
+    except StorageError as error:
+        raise ConfigError(f"cannot read {CA_VARIABLE}: {error}", hint=hint) from None
+    if b"-----BEGIN CERTIFICATE-----" not in data:
+        raise ConfigError(f"{CA_VARIABLE}={path} holds no certificate", hint=hint)
+    return {"root_certificate": data}

@@ -11,7 +11,7 @@ Call `open`, then `write`, `trim` and `write_groups` as often as needed, and at 
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple, Self
 
@@ -42,6 +42,7 @@ from ringlog.client.protocol.ancestors import (
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.copying.consistency import cut_off
+from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.gaps import MAX_GAP, gap_batch
 from ringlog.storage.types import Buffer
 
@@ -183,6 +184,20 @@ class Target:
                 hint="stop it, and delete the topic there",
             )
 
+    def origin_of(self, name: str) -> str:
+        """Return the origin of the import that a topic has or last had, or ""."""
+        try:
+            config = self.admin.describe_topic(name).config
+        except UnknownTopic:
+            return ""
+        return config.get(mi.IMPORT_SOURCE) or config.get(mi.IMPORT_FINISHED, "").rpartition(" ")[0]
+
+    def change_origin(self, name: str, origin: str) -> None:
+        """Give an open topic another origin, which a later import must name to continue it."""
+        if self.topics[name].origin != origin:
+            self.admin.alter_topic(name, {mi.IMPORT_SOURCE: origin})
+            self.topics[name] = self.topics[name]._replace(origin=origin)
+
     def write(self, chunks: Mapping[Key, Chunk]) -> None:
         """Append what the target lacks of each chunk, and return when that is committed."""
         while due := {
@@ -246,11 +261,21 @@ class Target:
         for response in self._call_all(requests):
             response.expect(m.DeleteRecordsResponse)
 
-    def read(self, key: Key, offset: int) -> Buffer:
-        """Return the batch that contains an offset, or nothing if it has been deleted."""
-        where = m.FetchPartition(key[0], self._uuids[key[0]], key[1], offset, 1)
+    def read(self, key: Key, offset: int, max_bytes: int = 1) -> Buffer:
+        """Return batches from the one that contains an offset, or nothing if it was deleted."""
+        where = m.FetchPartition(key[0], self._uuids[key[0]], key[1], offset, max_bytes)
         response = self._client.call(*partition_read(where), timeout_ms=TIMEOUT_MS)
         return batches_in(response, offset)
+
+    def lost_ranges(self, name: str) -> Iterator[tuple[int, int, int]]:
+        """Read an open topic, and yield the partition, begin and end of each lost range."""
+        for row in self.admin.describe_topic(name).partitions:
+            key, offset = (name, row.partition), row.log_start
+            while offset < self.ends[key] and (data := self.read(key, offset, APPEND_BYTES // 4)):
+                for _, header in iter_batches(data):
+                    if header.is_lost:
+                        yield row.partition, max(offset, header.base_offset), header.next_offset
+                    offset = header.next_offset
 
     def values(self, topic: str) -> list[tuple[int, bytes | None]]:
         """Return the offsets and values in the first partition of a small topic."""

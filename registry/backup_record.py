@@ -10,6 +10,15 @@ import msgspec
 RECORD_FORMAT: Final = 1
 
 
+class Damage(msgspec.Struct, frozen=True):
+    """An object of the backup that is missing or corrupt."""
+
+    key: str
+    cause: str
+    needed_ms: int
+    """When it was found, or when the newest checkpoint last needed it if that was later."""
+
+
 class BackupRecord(msgspec.Struct, frozen=True):
     """The stored record. A cluster that has never stored one has the defaults."""
 
@@ -20,3 +29,12 @@ class BackupRecord(msgspec.Struct, frozen=True):
     """The ids of the latest controllers. Each is stored before its first checkpoint is written."""
     expiry_error: str = ""
     """Why the last attempt to delete expired objects failed."""
+    complete_ms: int = 0
+    """The time of the last complete checkpoint. Release 0.4.0 drops this and the fields below."""
+    is_off: bool = False
+    """Whether someone has said that the checkpoints have stopped on purpose."""
+    damage: tuple[Damage, ...] = ()
+    checked_key: str = ""
+    """The last object that the running pass has read back."""
+    checked_ms: int = 0
+    """When the last pass ended."""

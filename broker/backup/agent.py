@@ -2,7 +2,8 @@
 
 It is an ordinary client of the cluster, so no produce request ever waits for it. Its state is the
 newest checkpoint in the store, from which any broker can continue, and a record in the registry by
-which it recognises that store. A second thread deletes expired objects.
+which it recognises that store. A second thread deletes expired objects, and a third reads the
+backup back. A copy with a damaged object is replaced by the next rounds.
 """
 
 import logging
@@ -14,11 +15,13 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from ringlog.broker.backup.checker import Checker
 from ringlog.broker.backup.continuity import WrongStore, check_store, with_writer
 from ringlog.broker.backup.rounds import Round
 from ringlog.broker.backup.source import Source
 from ringlog.broker.backup.uploader import Writer
 from ringlog.broker.cluster.context import Context
+from ringlog.broker.runtime.backup_state import unit_of
 from ringlog.client.errors import RinglogError
 from ringlog.client.network.io_thread import Client
 from ringlog.client.protocol.backup import BackupStatus
@@ -35,7 +38,8 @@ from ringlog.storage.errors import DamagedState, StorageError
 PAUSE_S = 0.2
 """The shortest time between two rounds."""
 RETRY_S = 10
-EXPIRY_INTERVAL_S = 86_400
+HOUSEKEEPING_INTERVAL_S = 86_400
+MAX_STORED_DAMAGE = 100
 STOP_S = 1
 
 _log = logging.getLogger(__name__)
@@ -57,13 +61,15 @@ class BackupAgent:
         self._archive = Archive(self._store, context.cluster_id)
         self._client = client
         self._interval_s = config.backup_interval_ms / 1000
+        self._housekeeping_s = min(HOUSEKEEPING_INTERVAL_S, config.backup_retention_ms / 7_000)
+        """The time between two expiries, and between two passes that read the backup back."""
         self._writer: Writer | None = None
         self._writer_id = secrets.token_hex(8)
         self._record: BackupRecord | None = None
         self._last = Checkpoint()
         self._last_reset_ms = 0
         self._housekeeper: threading.Thread | None = None
-        self._incomplete_spans: set[str] = set()
+        self._reader: threading.Thread | None = None
         self._round_due_s = self._expiry_due_s = self._read_due_s = 0.0
         self._wake, self._stop = threading.Event(), threading.Event()
         self._thread = threading.Thread(target=self._run, name="ringlog-backup", daemon=True)
@@ -83,7 +89,7 @@ class BackupAgent:
         """End the thread, but do not wait for a store that hangs."""
         self.stop()
         self._client.close(0)
-        for thread in (self._thread, self._housekeeper):
+        for thread in (self._thread, self._housekeeper, self._reader):
             if thread is not None and thread.is_alive():
                 thread.join(STOP_S)
 
@@ -120,6 +126,8 @@ class BackupAgent:
                 self._writer, self._round_due_s, self._state.status = None, 0, BackupStatus()
                 self._record = None
                 self._state.expiry_error = ""
+                self._state.due_from_ms = 0
+                self._state.damage = {}
                 self._expiry_due_s = 0
                 self._wake.wait()
             elif wait_s > 0 and self._state.wanted_ms <= self._last.complete_ms:
@@ -133,12 +141,15 @@ class BackupAgent:
         """Run a round, and report what fails."""
         began_ms = self.now_ms()
         reset_ms = self._state.reset_ms
+        # A store that hangs gives neither a checkpoint nor an error, so the clock starts now.
+        self._state.due_from_ms = self._state.due_from_ms or began_ms
         # A client that still waits asks again.
         self._state.wanted_ms = 0
         self._state.reset_ms = 0
         try:
             self._make_checkpoint(reset_ms)
             self._start_housekeeping()
+            self._start_reading_back()
         except _Interrupted:
             self._writer = None
             raise
@@ -168,7 +179,9 @@ class BackupAgent:
         # If a share was unmounted during the round, the checkpoint is on the local disk.
         if previous and not self._archive.has_checkpoint(previous):
             raise StoreFailed(f"checkpoint {previous} has disappeared from the store")
-        self._remember(replace(self._record, checkpoint=checkpoint.number))
+        self._remember(
+            replace(self._record, checkpoint=checkpoint.number, complete_ms=checkpoint.complete_ms)
+        )
         self._last = checkpoint
         self._round_due_s = 0 if work.has_backlog else began_s + self._interval_s
         self._report(checkpoint.problems)
@@ -185,14 +198,14 @@ class BackupAgent:
         registry.require_feature_level(BACKUP)
         record = BackupRecord() if is_reset else self._stored_record()
         if self._record is None:
-            self._state.expiry_error = record.expiry_error
+            self._recall(record)
         numbers = list(self._archive.ascending())
         intact = self._archive.last_intact(numbers, lambda error: _log.warning("backup: %s", error))
         newest = intact or Checkpoint()
         if is_reset:
-            self._writer_id = secrets.token_hex(
-                8
-            )  # so that the former store is refused from now on
+            # A new id makes the cluster refuse the former store from now on.
+            self._writer_id = secrets.token_hex(8)
+            self._state.damage = {}
         else:
             check_store(record, numbers, newest)
         self._archive.probe()
@@ -212,14 +225,34 @@ class BackupAgent:
                 hint="check the store with ringlog backup list, and run ringlog backup reset",
             ) from None
 
+    def _recall(self, record: BackupRecord) -> None:
+        """Take over what the previous controller knew."""
+        state = self._state
+        state.expiry_error = record.expiry_error
+        state.checked_key = record.checked_key
+        state.checked_ms = record.checked_ms
+        if record.complete_ms and not record.is_off:
+            state.due_from_ms = record.complete_ms
+        for one in record.damage:
+            state.damage.setdefault(unit_of(one.key), one)
+
     def _remember(self, record: BackupRecord) -> None:
         self._pause()
-        self._record = replace(record, expiry_error=self._state.expiry_error)
+        state = self._state
+        damage = sorted(state.damage.copy().values(), key=lambda one: not state.is_listed(one.key))
+        self._record = replace(
+            record,
+            expiry_error=state.expiry_error,
+            is_off=False,
+            damage=tuple(damage[:MAX_STORED_DAMAGE]),
+            checked_key=state.checked_key,
+            checked_ms=state.checked_ms,
+        )
         self._context.registry.store_backup_record(self._record)
 
     def _is_spoiled(self, copy: Copy) -> bool:
-        is_incomplete = any(span.name in self._incomplete_spans for span in copy.spans)
-        return is_incomplete or copy.began_ms < self._state.renew_ms
+        is_damaged = any(span.name in self._state.damage for span in copy.spans)
+        return is_damaged or copy.began_ms < self._state.renew_ms
 
     def _report(self, problems: tuple[str, ...], *, stopped_ms: int = 0) -> None:
         last = self._last
@@ -234,6 +267,7 @@ class BackupAgent:
             problems=problems,
             stopped_ms=stopped_ms,
         )
+        self._state.units = frozenset([str(last.number), *(one.name for _, one in last.spans())])
 
     # -- the second thread -----------------------------------------------------------------
 
@@ -246,6 +280,7 @@ class BackupAgent:
 
     def _keep_house(self, newest: Checkpoint) -> None:
         self._state.notes = tuple(self._notes())
+        self._forget_expired_damage()
         if time.monotonic() < self._expiry_due_s:
             return
         try:
@@ -259,6 +294,15 @@ class BackupAgent:
                 _log.warning("backup: %s", text)
             if self._is_controller():
                 self._state.expiry_error = text
+
+    def _forget_expired_damage(self) -> None:
+        """Drop the note on a damaged object a retention period after it was last needed."""
+        damage, now_ms = self._state.damage, self.now_ms()
+        for unit, one in damage.copy().items():
+            if unit in self._state.units:
+                damage[unit] = replace(one, needed_ms=now_ms)
+            elif one.needed_ms + self._config.backup_retention_ms < now_ms:
+                del damage[unit]
 
     def _notes(self) -> Iterator[str]:
         if self._store.keeps_versions:
@@ -275,14 +319,40 @@ class BackupAgent:
             )
 
     def _expire(self, newest: Checkpoint) -> None:
-        retention_ms = self._config.backup_retention_ms
-        before_ms = self.now_ms() - retention_ms
-        self._incomplete_spans = expire(self._archive, newest, before_ms, self._pause)
-        self._expiry_due_s = time.monotonic() + min(EXPIRY_INTERVAL_S, retention_ms / 7_000)
-        if self._incomplete_spans:
-            _log.warning("the backup lacks objects, so some topics are copied again")
-            self._state.wanted_ms = self.now_ms()
-            self._wake.set()
+        before_ms = self.now_ms() - self._config.backup_retention_ms
+        lacking = expire(self._archive, newest, before_ms, self._pause)
+        self._expiry_due_s = time.monotonic() + self._housekeeping_s
+        if lacking:
+            self._archive.check_mounted(newest)
+        for topic_uuid, span in newest.spans():
+            if span.name in lacking:
+                key = f"{self._archive.span_prefix(topic_uuid, span)}-*"
+                self._state.add_damage(key, "one of these objects is missing", self.now_ms())
+
+    # -- the third thread ------------------------------------------------------------------
+
+    def _start_reading_back(self) -> None:
+        is_running = self._reader is not None and self._reader.is_alive()
+        if self._config.backup_check_bytes_per_second and not is_running:
+            self._reader = threading.Thread(
+                target=self._read_back, name="ringlog-check", daemon=True
+            )
+            self._reader.start()
+
+    def _read_back(self) -> None:
+        """Make passes until one fails. The next checkpoint then starts this again."""
+        state, rate = self._state, self._config.backup_check_bytes_per_second
+        checker = Checker(self._archive, state, rate, pause=self._pause, now_ms=self.now_ms)
+        try:
+            while True:
+                if not state.checked_key:
+                    waited_s = max(0, self.now_ms() - state.checked_ms) / 1000
+                    self._pause(self._housekeeping_s - waited_s)
+                checker.run_pass(lambda: self._last)
+        except (_Interrupted, StoreFailed):
+            pass  # the rounds report a store that is unavailable
+        except Exception as error:  # noqa: BLE001 the backup must outlive any failure
+            _log.warning("the backup is not read back: %s", _describe(error))
 
 
 def _describe(error: Exception) -> str:

@@ -4,7 +4,8 @@ import threading
 from collections.abc import Sequence
 
 from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.formats import Extent, Span, encode_pack
+from ringlog.copying.formats import Span
+from ringlog.copying.packs import Extent, encode_pack
 from ringlog.storage.types import Buffer
 
 MAX_PACKS = 32

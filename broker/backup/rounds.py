@@ -79,7 +79,7 @@ class Round:
         turns = self._copy_topics(cut, is_spoiled)
         stored = self._writer.finish_round()
         if error := self._writer.packs.error:
-            self._problems.insert(0, error.cause)
+            self._problems.insert(0, "; ".join(filter(None, (error.cause, error.hint))))
         topics, groups = self._consistent_state(cut, turns, stored)
         access = registry.view().access
         if access.error:
@@ -98,6 +98,7 @@ class Round:
             interval_ms=self._context.config.backup_interval_ms,
             earlier=self._last.link_from(topics),
             is_of_standby=site is not None and site.role == "standby",
+            has_spare=True,
         )
 
     # -- copying ---------------------------------------------------------------------------

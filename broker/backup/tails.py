@@ -6,13 +6,14 @@ that was open counts as aborted. It may commit later, so a tail belongs to a sin
 the next round reads these offsets again.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 from ringlog.broker.backup.uploader import FETCH_BYTES, PACK_BYTES, Writer, batches_below
 from ringlog.client.errors import RinglogError
-from ringlog.copying.formats import Extent, Span, Tail
+from ringlog.copying.formats import Span, Tail
+from ringlog.copying.packs import Extent, checked_extent
 from ringlog.registry.model import TopicInfo
-from ringlog.storage.records.batch import check_batch, iter_batches, read_header
+from ringlog.storage.records.batch import BatchHeader, read_header
 from ringlog.storage.records.markers import marker_batch
 from ringlog.storage.state.transaction_state import TransactionState
 from ringlog.storage.types import Buffer, Offset
@@ -44,8 +45,10 @@ def copy_tail(
                 raise TailChanged("some were deleted during the round")
             if not may_go_on(len(data)):
                 raise RinglogError("they are too many to copy within backup_interval_ms")
-            state, offset = _after(state, data)
-            parts.append((Extent(number, offset, len(data)), data))
+            extent, headers = checked_extent(number, data)
+            state = _after(state, headers)
+            offset = extent.end
+            parts.append((extent, data))
             pending_bytes += len(data)
             if pending_bytes >= PACK_BYTES:
                 span = writer.packs.add(topic.topic_uuid, span, parts)
@@ -64,12 +67,10 @@ def copy_tail(
     return Tail(span, outcomes)
 
 
-def _after(state: TransactionState, data: Buffer) -> tuple[TransactionState, int]:
-    """Check batches, and return the state and the offset after them."""
-    for position, header in iter_batches(data):
-        check_batch(data, position, max_bytes=len(data), header=header)
+def _after(state: TransactionState, headers: Sequence[BatchHeader]) -> TransactionState:
+    for header in headers:
         if header.is_lost:
             state = state.after_loss(header.base_offset, header.next_offset)
         elif header.is_transactional:
             state = state.after(header, Offset(header.base_offset))
-    return state, header.next_offset
+    return state

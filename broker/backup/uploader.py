@@ -20,9 +20,10 @@ from ringlog.broker.backup.pack_queue import PackQueue
 from ringlog.broker.backup.source import Bounds, Source
 from ringlog.broker.config.topic import max_batch_bytes_of
 from ringlog.copying.archive import Archive
-from ringlog.copying.formats import Copy, Extent, PartitionCopy, Span
+from ringlog.copying.formats import Copy, PartitionCopy, Span
+from ringlog.copying.packs import Extent, checked_extent
 from ringlog.registry.model import TopicInfo
-from ringlog.storage.records.batch import BatchHeader, check_batch, iter_batches, read_header
+from ringlog.storage.records.batch import BatchHeader, iter_batches, read_header
 from ringlog.storage.records.gaps import clip_gap
 from ringlog.storage.types import Buffer
 
@@ -157,16 +158,14 @@ class Upload:
         return has_time
 
     def _add(self, number: int, data: Buffer) -> None:
-        last, one = read_header(data), self._read[number]
-        self._overlaps |= not last.is_empty and last.base_offset < one.end
+        extent, headers = checked_extent(number, data)
+        one = self._read[number]
+        self._overlaps |= not headers[0].is_empty and extent.begin < one.end
         mark, marked_end = one.mark, one.end - one.gap
-        for position, last in iter_batches(data):
-            check_batch(data, position, max_bytes=len(data), header=last)
-            if not last.is_empty:
-                mark, marked_end = _mark(last), last.next_offset
-        gap = last.next_offset - marked_end
-        self._read[number] = replace(one, end=last.next_offset, mark=mark, gap=gap)
-        self._parts.append((Extent(number, last.next_offset, len(data)), data))
+        if last := next((header for header in reversed(headers) if not header.is_empty), None):
+            mark, marked_end = _mark(last), last.next_offset
+        self._read[number] = replace(one, end=extent.end, mark=mark, gap=extent.end - marked_end)
+        self._parts.append((extent, data))
         self._pending_bytes += len(data)
 
     def _upload(self) -> None:

@@ -361,6 +361,12 @@ class BrokerConfig:
     backup_bytes_per_second: int = setting(
         64 * MIB, "Maximum rate at which records are uploaded.", limits=(64 << 10, 2**40)
     )
+    backup_check_bytes_per_second: int = setting(
+        MIB,
+        "Rate at which the controller reads the backup back to find damaged objects. It reads "
+        "each about once a day, or less often if this rate does not allow that. 0 turns it off.",
+        limits=(0, 2**40),
+    )
     replica_copy_bytes_per_second: int = setting(
         32 * MIB,
         "Maximum total rate at which this broker copies logs to new replicas. Applies "

@@ -5,7 +5,10 @@ from msgspec.structs import replace
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.runtime.interface import Handler, Reply
-from ringlog.client.protocol.backup import BackupRequest
+from ringlog.client.errors import InvalidConfig, InvalidRequest
+from ringlog.client.protocol.backup import MAX_DAMAGED, BackupRequest
+
+MAX_TEXT = 600
 
 
 def backup_handler(context: Context, routing: Routing) -> Handler:
@@ -15,6 +18,10 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
         if (error := routing.controller_error()) is not None:
             raise error
         state, config, now_ms = context.backup, context.config, context.runtime.now_ms()
+        if request.turns_off:
+            _turn_off(context)
+        if request.damaged:
+            _take_damage(context, request)
         if wanted_ms := min(request.wanted_ms, now_ms):
             state.wanted_ms = max(state.wanted_ms, wanted_ms)
             if request.is_full:
@@ -22,12 +29,18 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
                 if request.is_reset:
                     state.reset_ms = wanted_ms
             state.wake()
+        # In this order, no response pairs a damaged checkpoint with the news that it is replaced.
+        damaged = state.damaged(listed=True)
         status = state.status
+        problems = (state.absence, *damaged, *status.problems, state.expiry_error)
         reply.send(
             replace(
                 status,
-                problems=tuple(filter(None, (*status.problems, state.expiry_error))),
-                notes=state.notes,
+                problems=tuple(filter(None, problems)),
+                notes=(*state.notes, *state.damaged(listed=False)),
+                damaged=damaged,
+                checked_ms=state.checked_ms,
+                is_off=state.is_off,
                 object_store=config.object_store,
                 cluster_id=context.cluster_id,
                 now_ms=now_ms,
@@ -36,3 +49,25 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
         )
 
     return handle
+
+
+def _turn_off(context: Context) -> None:
+    if context.config.object_store:
+        raise InvalidConfig(
+            f"the controller, broker {context.broker_id}, still makes the backup",
+            hint="first restart every broker without the setting object_store",
+        )
+    context.backup.wants_off = True
+    context.backup.wake()
+
+
+def _take_damage(context: Context, request: BackupRequest) -> None:
+    if not context.config.object_store or len(request.damaged) > MAX_DAMAGED:
+        raise InvalidRequest(f"the controller has no store, or over {MAX_DAMAGED} keys were sent")
+    for key, cause in request.damaged:
+        text = key + cause
+        is_ours = key.startswith(f"{context.cluster_id}/")
+        if not is_ours or len(text) > MAX_TEXT or not text.isprintable():
+            raise InvalidRequest(f"{key[:MAX_TEXT]!r} is not an object of this cluster's backup")
+    for key, cause in request.damaged:
+        context.backup.add_damage(key, cause, context.runtime.now_ms())

@@ -239,7 +239,13 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     c.DescribeBalancerRequest: INSPECT,
     c.PauseBalancerRequest: ADMINISTER,
     c.RepublishRequest: ADMINISTER,
-    BackupRequest: Permission([lambda one: [Need(ALTER if one.wanted_ms else DESCRIBE, CLUSTER)]]),
+    BackupRequest: Permission(
+        [
+            lambda one: [
+                Need(ALTER if one.wanted_ms or one.damaged or one.turns_off else DESCRIBE, CLUSTER)
+            ]
+        ]
+    ),
     r.TransferLeaderRequest: ADMINISTER,
     r.DigestReplicaRequest: Permission([cluster(DESCRIBE), topic(READ)]),
     r.RefetchReplicaRequest: ADMINISTER,

@@ -4,6 +4,8 @@ from ringlog.client.protocol.struct import Int64, Message
 
 OVERDUE_INTERVALS = 3
 """A backup is overdue if no checkpoint was complete for this many intervals."""
+MAX_DAMAGED = 1_000
+"""The most objects that one request may report."""
 
 
 class BackupRequest(Message):
@@ -15,6 +17,10 @@ class BackupRequest(Message):
     """Copy everything again, instead of continuing the copies that began before `wanted_ms`."""
     is_reset: bool = False
     """With `is_full`, accept a store that does not continue this cluster's backup."""
+    damaged: tuple[tuple[str, str], ...] = ()
+    """The key and the fault of each object that the client has found damaged. At most 1,000."""
+    turns_off: bool = False
+    """On a controller without a store, record that the backup has stopped on purpose."""
 
 
 class BackupStatus(Message):
@@ -36,4 +42,10 @@ class BackupStatus(Message):
     stopped_ms: Int64 = 0
     """If the store does not continue this cluster's backup, when that was last checked."""
     notes: tuple[str, ...] = ()
-    """What keeps deleted records in the store: other clusters' backups, or versioning."""
+    """Other clusters' backups, versioning, and damage that only older checkpoints have."""
+    damaged: tuple[str, ...] = ()
+    """Those of `problems` that are about damaged objects of the checkpoint."""
+    checked_ms: Int64 | None = None
+    """When the controller last finished reading the backup back. None from release 0.4.0."""
+    is_off: bool = False
+    """Whether the controller has no store, and the cluster expects no backup."""

@@ -8,6 +8,8 @@ from pathlib import Path
 
 from ringlog.storage.types import Buffer
 
+CHUNK_BYTES = 512 << 10
+
 
 class ObjectFolder:
     """Stores each object as the file that its key names. Methods raise OSError."""
@@ -40,6 +42,14 @@ class ObjectFolder:
     def read(self, key: str) -> Buffer:
         """Return an object, or raise FileNotFoundError."""
         return (self._root / key).read_bytes()
+
+    def chunks(self, key: str) -> Iterator[Buffer]:
+        """Yield an object in pieces, from the disk and not the page cache where that can be had."""
+        with (self._root / key).open("rb", buffering=0) as file:
+            if hasattr(os, "posix_fadvise"):
+                os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            while chunk := file.read(CHUNK_BYTES):
+                yield chunk
 
     def under(self, prefix: str, after: str = "") -> Iterator[str]:
         """Yield a folder's keys after `after` in order, including files that a crash has left."""

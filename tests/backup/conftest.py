@@ -61,6 +61,13 @@ def site(tmp_path, capfd, monkeypatch):
     return Site(tmp_path, capfd)
 
 
+def flip(path, marker):
+    """Flip a bit in the first occurrence of some bytes in a file."""
+    data = bytearray(path.read_bytes())
+    data[data.index(marker)] ^= 1
+    path.write_bytes(data)
+
+
 def contents(broker, topic="t", **options):
     """Return every record of a topic, and each partition's first and next offset."""
     with (

@@ -400,6 +400,9 @@ def test_a_backup_continues_through_an_upgrade_and_a_rollback(release, warns, tm
     try:
         assert ("for new queues" in site.restore(broker)) == warns
         assert (contents(broker)[1], len(site.packs())) == ([(0, 4)], 4)
+        words = ["restore", "--from", site.url, "--target", broker.address, "--suffix", ".old"]
+        subprocess.run([*python(release, RUN_CLI), *words], check=True)
+        assert contents(broker, "t.old") == contents(broker)
     finally:
         broker.stop()
 

@@ -67,6 +67,8 @@ CASES = [
     Case(c.DescribeBalancerRequest(WAIT), DESCRIBE, "NEEDS_CLUSTER"),
     Case(c.PauseBalancerRequest(True, WAIT), ALTER, "NEEDS_CLUSTER"),
     Case(BackupRequest(), DESCRIBE),
+    Case(BackupRequest(turns_off=True), ALTER),
+    Case(BackupRequest(damaged=(("key", "corrupt"),)), ALTER, "INVALID_REQUEST"),
     Case(PrepareScheduleRequest("t", False, WAIT), "topic:t:describe"),
     Case(c.RepublishRequest(WAIT), ALTER, "NEEDS_CLUSTER"),
     Case(r.TransferLeaderRequest("t", b"", 0, 0, WAIT), ALTER),
@@ -190,7 +192,7 @@ def test_no_request_is_answered_or_executed_without_an_accepted_key(broker):
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: type(case.request).__name__)
 def test_request_needs_exactly_its_rights(broker, case):
-    user = type(case.request).__name__
+    user = f"{type(case.request).__name__}{CASES.index(case)}"
     needed = [a.Acl(user, "allow", *right.split(":")) for right in case.rights.split()]
     with broker.client_as(broker.add_user(user)) as client, broker.admin() as admin:
 

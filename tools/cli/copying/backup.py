@@ -3,26 +3,32 @@
 import os
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from typing import Any, ParamSpec, TypeVar
 
 import click
 import msgspec
 
-from ringlog.client.errors import DeadlineExceeded, InvalidConfig
+from ringlog.client.errors import DeadlineExceeded, InvalidConfig, RinglogError, UnsupportedVersion
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
-from ringlog.client.protocol.backup import OVERDUE_INTERVALS, BackupRequest, BackupStatus
+from ringlog.client.protocol.backup import (
+    MAX_DAMAGED,
+    OVERDUE_INTERVALS,
+    BackupRequest,
+    BackupStatus,
+)
 from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
 from ringlog.client.runtime.credentials import credentials_from
 from ringlog.client.runtime.units import DURATION
 from ringlog.copying import backups
 from ringlog.copying.archive import Archive
-from ringlog.copying.formats import REPAIR_HINT, Checkpoint
+from ringlog.copying.formats import SKIP_HINT, Checkpoint, time_of
 from ringlog.copying.selection import Selection, find_archive
 from ringlog.copying.stores import VERSIONS_NOTE, open_store
 from ringlog.copying.target import ImportRefused
+from ringlog.storage.errors import DamagedState
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
@@ -49,8 +55,12 @@ R = TypeVar("R")
 
 POLL_S = 0.1
 PROGRESS_INTERVAL_S = 5
+OFF_TIMEOUT_S = 30
 DEFAULT_INTERVAL_MS = 300_000
 """Assumed for the checkpoints of release 0.3.0, which do not state their interval."""
+
+_TOLD_HINT = "the cluster copies again what it still has, and ringlog backup now waits for that"
+_REPAIR_HINT = f"if the cluster is running, run ringlog backup now --full; otherwise {SKIP_HINT}"
 
 _store_option = click.option(
     "--from",
@@ -88,6 +98,8 @@ def client_config(servers: str | None, option: str, credentials: str | None = No
 
 def _ask(client: Client, request: BackupRequest) -> BackupStatus:
     found = client.call(AT_CONTROLLER, request).expect(BackupStatus)
+    if not found.object_store and found.problems:
+        raise InvalidConfig(found.problems[0])
     if not found.object_store:
         raise InvalidConfig(
             "the controller makes no backup",
@@ -113,12 +125,16 @@ def _print_status(found: BackupStatus, *, as_json: bool) -> None:
     lines = [f"cluster {found.cluster_id} {verb} backed up to {found.object_store}"]
     if found.checkpoint:
         size = f"{counted(found.topics, 'topic')}, {found.size_bytes / 1e6:,.1f} MB"
-        lines.append(f"checkpoint {found.checkpoint} at {backups.time_of(found.time_ms)}: {size}")
+        lines.append(f"checkpoint {found.checkpoint} at {time_of(found.time_ms)}: {size}")
     if found.complete_ms:
         age_s = max(0, found.now_ms - found.complete_ms) / 1000
-        lines.append(f"complete up to {backups.time_of(found.complete_ms)}, {age_s:,.0f} s ago")
+        lines.append(f"complete up to {time_of(found.complete_ms)}, {age_s:,.0f} s ago")
     elif not found.stopped_ms:
         lines.append("no checkpoint is complete yet")
+    if found.checked_ms:
+        lines.append(
+            f"the last pass that read the objects back ended at {time_of(found.checked_ms)}"
+        )
     lines += [f"problem: {text}" for text in found.problems]
     lines += [f"note: {text}" for text in found.notes]
     for line in lines:
@@ -131,7 +147,8 @@ def _print_status(found: BackupStatus, *, as_json: bool) -> None:
 def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
     """Show the newest checkpoint, and what keeps it from being complete.
 
-    Exits with 1 if something has failed, or if no checkpoint was complete for three intervals.
+    Exits with 1 if something has failed or is damaged, or if no checkpoint was complete for three
+    intervals.
     """
     found = _status_of(bootstrap_servers)
     _print_status(found, as_json=as_json)
@@ -141,11 +158,14 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
 
 @command.command()
 @bootstrap_option
-@click.option("--full", is_flag=True, help="Copy all records again, to replace damaged objects.")
+@click.option("--full", is_flag=True, help="Copy all records again.")
 @_timeout_option
 @json_option
 def now(bootstrap_servers: str | None, timeout: float, *, full: bool, as_json: bool) -> None:
-    """Wait for a checkpoint with everything that has been acknowledged so far."""
+    """Wait for a checkpoint with everything that has been acknowledged so far.
+
+    It also waits until the objects that are known to be damaged have been replaced.
+    """
     found = _await_checkpoint(bootstrap_servers, BackupRequest(is_full=full), timeout)
     _print_status(found, as_json=as_json)
 
@@ -164,13 +184,40 @@ def reset(bootstrap_servers: str | None, timeout: float, *, as_json: bool) -> No
     _print_status(_await_checkpoint(bootstrap_servers, request, timeout), as_json=as_json)
 
 
+@command.command()
+@bootstrap_option
+@json_option
+def off(bootstrap_servers: str | None, *, as_json: bool) -> None:
+    """Tell the cluster that its backup has stopped on purpose, so that this is no problem.
+
+    First restart every broker without `object_store`. The store is not changed, and the backup
+    continues there if the setting returns.
+    """
+    deadline_s = time.monotonic() + OFF_TIMEOUT_S
+    request = BackupRequest(turns_off=True)
+    with closing(Client(client_config(bootstrap_servers, "-b"))) as client:
+        while not (found := client.call(AT_CONTROLLER, request).expect(BackupStatus)).is_off:
+            if found.checked_ms is None:
+                raise UnsupportedVersion("the controller is too old for this", hint="upgrade it")
+            if time.monotonic() > deadline_s:
+                raise DeadlineExceeded(
+                    f"the controller has not recorded it within {OFF_TIMEOUT_S} s",
+                    hint="see ringlog cluster status, and try again",
+                )
+            time.sleep(POLL_S)
+    if as_json:
+        print_json({"cluster_id": found.cluster_id, "is_off": True})
+    else:
+        click.echo(f"cluster {found.cluster_id} has no backup, and expects none")
+
+
 def _await_checkpoint(servers: str | None, request: BackupRequest, timeout: float) -> BackupStatus:
     deadline_s = time.monotonic() + timeout
     said: set[str] = set()
     with closing(Client(client_config(servers, "-b"))) as client:
         request.wanted_ms = _ask(client, BackupRequest()).now_ms + 1
         time.sleep(0.002)
-        while (found := _ask(client, request)).complete_ms < request.wanted_ms:
+        while (found := _ask(client, request)).complete_ms < request.wanted_ms or found.damaged:
             if found.stopped_ms >= request.wanted_ms and not request.is_reset:
                 raise ImportRefused(found.problems[0])
             for text in sorted(set(found.problems) - said):
@@ -244,8 +291,8 @@ def verify(
 ) -> int:
     """Read every object of a checkpoint, and name those that are missing or corrupt.
 
-    With --from, no broker is needed. Exit codes: 0 intact; 1 intact, but a part of the cluster is
-    missing or out of date; 6 damaged.
+    The cluster is told of them, and copies them again. With --from, no broker is used or told.
+    Exit codes: 0 intact; 1 intact, but a part of the cluster is missing or out of date; 6 damaged.
     """
     found = BackupStatus()
     if url is None:
@@ -261,21 +308,57 @@ def verify(
         problems.append(f"the store lacks checkpoint {found.checkpoint}, which the cluster wrote")
     chosen = [one.saved for one in selection.topics.values()]
     with progress_of("verifying") as on_progress:
-        damaged = backups.damaged_objects(selection.archive, chosen, on_progress)
+        findings = backups.verify_packs(selection.archive, chosen, on_progress)
+    errors = list(_damaged_checkpoints(selection))
+    damaged = [*selection.fallbacks, *map(str, errors)]
+    damaged += [f"topic {name!r}: {error}" for name, error in findings.damage]
+    errors += [error for _, error in findings.damage]
+    if errors:
+        selection.archive.check_mounted(checkpoint)
+    is_told = bool(errors) and cluster == found.cluster_id and _tell(bootstrap_servers, errors)
     size_bytes = sum(span.size_bytes for one in chosen for span in one.spans)
     if as_json:
         head = {"checkpoint": checkpoint.number, "time_ms": checkpoint.time_ms}
         sizes = {"topics": len(chosen), "size_bytes": size_bytes}
-        print_json({**head, **sizes, "damaged": damaged, "problems": problems})
+        faults = {"damaged": damaged, "missing": [one._asdict() for one in findings.missing]}
+        print_json({**head, **sizes, **faults, "problems": problems})
     else:
-        for line in (*damaged, *(f"problem: {text}" for text in problems)):
+        for line in (*damaged, *map(str, findings.missing), *(f"problem: {t}" for t in problems)):
             click.echo(escape_text(line))
         click.echo(
-            f"checkpoint {checkpoint.number} at {backups.time_of(checkpoint.time_ms)}: "
+            f"checkpoint {checkpoint.number} at {time_of(checkpoint.time_ms)}: "
             f"{counted(len(chosen), 'topic')}, {size_bytes / 1e6:,.1f} MB, "
-            + (f"damaged; {REPAIR_HINT}" if damaged else "intact")
+            + (f"damaged; {_TOLD_HINT if is_told else _REPAIR_HINT}" if damaged else "intact")
         )
     return Exit.DAMAGED if damaged else Exit.FAILED if problems else Exit.DONE
+
+
+def _damaged_checkpoints(selection: Selection) -> Iterator[DamagedState]:
+    """Yield an error for each bad copy of the checkpoints that are used."""
+    archive = selection.archive
+    for one in selection.checkpoints():
+        spares = [archive.spare_key(one.number)] if one.has_spare else []
+        for key in (archive.checkpoint_key(one.number), *spares):
+            if key in spares and not archive.has(key):
+                _warn(f"checkpoint {one.number} has no spare copy, or none yet")
+                continue
+            try:
+                archive.check(key)
+            except DamagedState as error:
+                yield error
+
+
+def _tell(servers: str | None, errors: Sequence[DamagedState]) -> bool:
+    """Report damaged objects to the controller, and return True if it will replace them."""
+    pairs = [(one.path, str(one).removeprefix(f"{one.path}: ")) for one in errors]
+    with closing(Client(client_config(servers, "-b"))) as client:
+        try:
+            for at in range(0, len(pairs), MAX_DAMAGED):
+                found = _ask(client, BackupRequest(damaged=tuple(pairs[at : at + MAX_DAMAGED])))
+        except RinglogError as error:  # the findings must still be printed
+            _warn(f"the cluster was not told of the damage: {error.cause}")
+            return False
+    return found.checked_ms is not None
 
 
 @command.command(name="list")
@@ -324,7 +407,7 @@ def _backup_row(archive: Archive) -> dict[str, Any]:
     return {
         "cluster_id": archive.cluster_id,
         "checkpoints": len(history.numbers),
-        **{name: backups.time_of(ms) if ms else "" for name, ms in times.items()},
+        **{name: time_of(ms) if ms else "" for name, ms in times.items()},
         "topics": len(newest.topics),
         "size_bytes": newest.size_bytes,
     }
@@ -343,7 +426,7 @@ def _topic_rows(archive: Archive) -> list[dict[str, Any]]:
                     "partitions": len(one.ends),
                     "offsets": one.offsets,
                     "checkpoint": checkpoint.number,
-                    "time": backups.time_of(checkpoint.time_ms),
+                    "time": time_of(checkpoint.time_ms),
                 }
     return sorted(rows.values(), key=lambda row: row["topic"])
 
@@ -378,7 +461,7 @@ def delete(
             f"{url} holds no backup of cluster {cluster!r}", hint="see ringlog backup list"
         )
     newest = backups.History(archive, _warn).newest_intact() or Checkpoint()
-    when = backups.time_of(newest.time_ms)
+    when = time_of(newest.time_ms)
     recent_ms = OVERDUE_INTERVALS * (newest.interval_ms or DEFAULT_INTERVAL_MS)
     if not force and time.time() * 1000 < newest.time_ms + recent_ms:
         raise ImportRefused(

@@ -2,7 +2,7 @@
 
 import click
 
-from ringlog.copying import backups
+from ringlog.copying.formats import SKIP_HINT, time_of
 from ringlog.copying.restore import Choice, Restore
 from ringlog.copying.selection import Selection, find_archive
 from ringlog.copying.target import Target
@@ -45,7 +45,16 @@ from ringlog.tools.launch.repeated_options import LastOne
     is_flag=True,
     help="Do not bring the schema registry's topic along, or compare it with the target's.",
 )
-@click.option("--dry-run", is_flag=True, help="Print and check the plan, and change nothing.")
+@click.option(
+    "--skip-damaged",
+    is_flag=True,
+    help="Go on past missing or corrupt objects: restore every intact record, and list the rest.",
+)
+@click.option(
+    "--dry-run",
+    is_flag=True,
+    help="Print and check the plan, look for missing objects, and change nothing.",
+)
 @json_option
 def command(  # noqa: PLR0913  one for each option
     *,
@@ -58,6 +67,7 @@ def command(  # noqa: PLR0913  one for each option
     suffix: str,
     config: tuple[str, ...],
     without_schemas: bool,
+    skip_damaged: bool,
     dry_run: bool,
     as_json: bool,
 ) -> int:
@@ -72,7 +82,9 @@ def command(  # noqa: PLR0913  one for each option
 
     Example: ringlog restore --from s3://backups/ringlog --target broker1:5555 --topics orders
     """
-    choice = Choice(suffix, parse_settings(config), with_schemas=not without_schemas)
+    choice = Choice(
+        suffix, parse_settings(config), with_schemas=not without_schemas, skips_damage=skip_damaged
+    )
     warnings: list[str] = []
 
     def warn(text: str) -> None:
@@ -87,25 +99,31 @@ def command(  # noqa: PLR0913  one for each option
         restore = Restore(selection, written, choice, warn)
         _print_plan(selection, restore, as_json=as_json)
         restore.check()
-        if not dry_run:
-            known = len(restore.problems)
-            with progress_of("restoring") as on_progress:
-                restore.run(on_progress)
-            for text in restore.problems[known:]:
-                say(f"problem: {text}")
+        _run(restore, dry_run=dry_run)
     if as_json:
         print_json({**_summary(selection, restore), "warnings": warnings, "dry_run": dry_run})
     elif dry_run:
-        say("dry run: nothing was changed")
+        say("dry run: nothing was changed" + (f"; {SKIP_HINT}" if restore.is_damaged else ""))
     else:
         but = f", with {counted(len(restore.problems), 'problem')}" if restore.problems else ""
         say(f"restored {counted(len(restore.plan()), 'topic')}{but}")
-    return Exit.FAILED if restore.problems else Exit.DONE
+    return Exit.DAMAGED if restore.is_damaged else Exit.FAILED if restore.problems else Exit.DONE
+
+
+def _run(restore: Restore, *, dry_run: bool) -> None:
+    known = len(restore.problems)
+    if dry_run:
+        restore.find_absent_packs()
+    else:
+        with progress_of("restoring") as on_progress:
+            restore.run(on_progress)
+    for text in restore.problems[known:]:
+        say(f"problem: {text}")
 
 
 def _print_plan(selection: Selection, restore: Restore, *, as_json: bool) -> None:
     checkpoint = selection.checkpoint
-    when = backups.time_of(checkpoint.time_ms)
+    when = time_of(checkpoint.time_ms)
     say(f"cluster {selection.archive.cluster_id}, checkpoint {checkpoint.number}, from {when}")
     if as_json:  # standard output is for the result
         for one in restore.plan():
@@ -124,4 +142,5 @@ def _summary(selection: Selection, restore: Restore) -> dict[str, object]:
         "time_ms": selection.checkpoint.time_ms,
         "topics": [one._asdict() for one in restore.plan()],
         "problems": restore.problems,
+        "missing": [one._asdict() for one in restore.missing],
     }

@@ -1,0 +1,80 @@
+"""Reads the objects of the newest checkpoint back, slowly, and reports those that are damaged.
+
+A *pass* goes through them in the order of their keys. Its position is stored with each checkpoint,
+so a new controller continues it. Packs that only older checkpoints list are not read: the brokers
+no longer have their records.
+"""
+
+from collections.abc import Callable, Iterator
+
+from ringlog.broker.runtime.backup_state import BackupState
+from ringlog.copying.archive import Archive, StoreFailed
+from ringlog.copying.formats import Checkpoint
+from ringlog.storage.errors import DamagedState
+
+MIN_OBJECT_BYTES = 256 << 10
+"""A smaller object counts as this large, so that the rate also limits the requests."""
+ATTEMPTS = 3
+RETRY_S = 10
+
+
+class Checker:
+    """Makes passes over one backup. Its methods block."""
+
+    def __init__(
+        self,
+        archive: Archive,
+        state: BackupState,
+        bytes_per_second: int,
+        *,
+        pause: Callable[[float], None],
+        now_ms: Callable[[], int],
+    ) -> None:
+        """`pause` waits for some seconds, and may raise to end the work."""
+        self._archive = archive
+        self._state = state
+        self._bytes_per_second = bytes_per_second
+        self._pause = pause
+        self._now_ms = now_ms
+
+    def run_pass(self, newest: Callable[[], Checkpoint]) -> None:
+        """Continue the pass to its end. Raises StoreFailed if the whole store is unavailable."""
+        state, checkpoint = self._state, newest()
+        if not checkpoint.number:
+            raise StoreFailed("the backup has stopped")
+        for key, size_bytes in sorted(self._objects(checkpoint)):
+            if key <= state.checked_key or not state.is_listed(key):
+                continue
+            cause = self._fault_of(key, newest)
+            # A pack may have been dropped, and have expired, while it was being read.
+            if cause and state.is_listed(key):
+                state.add_damage(key, cause, self._now_ms())
+            state.checked_key = key
+            self._pause(max(size_bytes, MIN_OBJECT_BYTES) / self._bytes_per_second)
+        state.checked_key = ""
+        state.checked_ms = self._now_ms()
+
+    def _objects(self, checkpoint: Checkpoint) -> Iterator[tuple[str, int]]:
+        """Yield each key with an estimate of the object's size."""
+        yield self._archive.checkpoint_key(checkpoint.number), 0
+        if checkpoint.has_spare:
+            yield self._archive.spare_key(checkpoint.number), 0
+        for topic_uuid, span in checkpoint.spans():
+            for index in range(span.packs):
+                yield self._archive.pack_key(topic_uuid, span, index), span.size_bytes // span.packs
+
+    def _fault_of(self, key: str, newest: Callable[[], Checkpoint]) -> str:
+        """Return what is wrong with an object while the rest of the store works, or ""."""
+        for attempt in range(ATTEMPTS):
+            self._pause(attempt * RETRY_S)
+            try:
+                self._archive.check(key)
+            except DamagedState as error:
+                self._archive.check_mounted(newest())
+                return str(error).removeprefix(f"{key}: ")
+            except StoreFailed as error:
+                self._archive.check_mounted(newest())
+                cause = error.cause
+            else:
+                return ""
+        return cause
