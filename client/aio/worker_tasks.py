@@ -12,16 +12,18 @@
   finished. It is undone and affects no record.
 - No worker exits unnoticed. A nonzero `Task.cancelling()` alone never stops a worker or fails a
   record, because before Python 3.13 a `TaskGroup` with a failed child leaves that count raised.
-- A worker yields to the event loop between records, even if the handler never awaits.
+- A worker yields to the event loop after each record or burst, even if the handler never awaits.
 """
 
 import asyncio
 import inspect
 import sys
 import types
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 
 from ringlog.client.aio.waiting import suppress_destroy_warning
+from ringlog.client.consumer.bursts import BURST_MS
 from ringlog.client.consumer.scheduler import HandlerScheduler
 from ringlog.client.consumer.worker_threads import Acknowledger, ack_if_run, answer_failure
 from ringlog.client.fetch.prefetch import RunningRecord
@@ -142,8 +144,13 @@ class AsyncWorkers:
         assert isinstance(task, _Worker), "workers run in _Worker tasks"
         job: RunningRecord | None = None
         try:
-            while (job := await self._next(job, task)) is not None:
-                await self._handle(job.record, task)
+            while (work := await self._next(job, task)) is not None:
+                job, records = work
+                cancels = task.cancels
+                for record in records:
+                    await self._handle(record, task)
+                    if task.cancels > cancels:
+                        break  # a pending cancellation must not reach the next record's handler
                 await self._between_records(lambda: asyncio.sleep(0), task)
         except BaseException as error:
             with self._scheduler.changed:
@@ -153,17 +160,27 @@ class AsyncWorkers:
                 self._scheduler.end(error)  # re-raised by `__aexit__`
                 self._scheduler.leave(job)
 
-    async def _next(self, before: RunningRecord | None, task: _Worker) -> RunningRecord | None:
-        """Mark `before` as done and wait for the next record. Return None to stop the worker."""
+    async def _next(
+        self, before: RunningRecord | None, task: _Worker
+    ) -> tuple[RunningRecord, Iterable[Record]] | None:
+        """Mark `before` as done and wait for the next job. Return None to stop the worker."""
+        scheduler = self._scheduler
+        wait: Callable[[], Awaitable[object]]
         while True:
-            with self._scheduler.changed:  # other threads may pause, seek or ack
-                if self._scheduler.retires(before):
+            with scheduler.changed:  # other threads may pause, seek or ack
+                if scheduler.retires(before):
                     return None
-                job = self._scheduler.next(before, monotonic_ms())
-            if job is not None or self._scheduler.is_over:
-                return job
+                now_ms = monotonic_ms()
+                if before is None and scheduler.bursts.is_under_way(now_ms):
+                    wait = partial(asyncio.sleep, BURST_MS / 1000)
+                elif (job := scheduler.next(before, now_ms)) is not None:
+                    return job, scheduler.records_for(job)
+                elif scheduler.is_over:
+                    return None
+                else:
+                    wait = self._work_available.acquire
             before = None
-            await self._between_records(self._work_available.acquire, task)
+            await self._between_records(wait, task)
 
     async def _between_records(self, wait: Callable[[], Awaitable[object]], task: _Worker) -> None:
         """Await `wait()`, ignoring a cancellation unless all workers are being cancelled."""

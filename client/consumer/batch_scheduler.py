@@ -4,7 +4,7 @@ The worker sees a batch as a job for its first record. `BatchHandler` turns that
 nack into those of the whole batch, so cancellation, time limits and closing work as in `run`.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.scheduler import HandlerScheduler, IdleSemaphore, log
@@ -93,6 +93,9 @@ class _BatchScheduler(HandlerScheduler):
         if job is None or is_low or self._core.member.hanging is not None:
             self.changed.notify_all()
         return job
+
+    def records_for(self, job: RunningRecord) -> Iterable[Record]:
+        return (job.record,)
 
     def check_handlers(self, now_ms: int) -> int:
         until_ms = super().check_handlers(now_ms)

@@ -413,6 +413,7 @@ class ConsumerCore(NotCopyable, InFlightOwner):
         if self._agent.changed.is_owned:
             return group.defer_ack(partial(self.extend, record, time_ms))
         with self._agent.changed:
+            self._prefetched.end_burst()  # that would later replace the extended deadline
             return self._in_flight.extend(record, monotonic_ms(), time_ms)
 
     def _fail(self, call: str, record: Record, kind: int, delay_ms: int, reason: Reason) -> bool:

@@ -7,18 +7,20 @@ called with the consumer's lock held.
   expired. Nor is one started while an event is pending, such as a revocation or a failure that
   blocks the partition, because unstarted records have to be taken back first.
 - Idle workers are woken one at a time. Each wakes the next when it starts a record and more remain.
+- Quick records are started in bursts, as described in `client.consumer.bursts`.
 - Hung handlers are treated as described in `client.group.processing_limits`.
 - A record that failed to deserialize does not time out while `run` waits to raise the error. If
   `run` raises something else, the record is redelivered without counting an attempt.
 """
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from operator import attrgetter
 from typing import Protocol
 
+from ringlog.client.consumer.bursts import Bursts
 from ringlog.client.consumer.poller import ITERATION_RECORDS
 from ringlog.client.decisions import decision_in
 from ringlog.client.errors import DeserializationFailed, RinglogError
@@ -85,6 +87,7 @@ class HandlerScheduler:
         self.min_prefetched = 1
         """With fewer queued records, the polling thread prefetches `prefetch_size` more."""
         self.prefetch_size = ITERATION_RECORDS
+        self.bursts = Bursts(core, ahead, size)
         self._core = core
         self._prefetched = ahead
         self._idle_semaphore = idle_semaphore
@@ -181,6 +184,10 @@ class HandlerScheduler:
             # Wake the polling thread to prefetch more, or to report that a hung handler returned.
             self.changed.notify_all()
         return job
+
+    def records_for(self, job: RunningRecord) -> Iterable[Record]:
+        """Return what the worker iterates over, without the lock, to handle its new job."""
+        return self.bursts.begin(job, self._limits)
 
     def leave(self, before: RunningRecord | None) -> None:
         """Finish the job `before`, possibly early, without taking another."""
@@ -334,6 +341,7 @@ class HandlerScheduler:
     def end(self, error: BaseException | None = None) -> None:
         """Stop starting records and wake all idle workers. Only the first `error` is kept."""
         self.is_over = True
+        self._prefetched.end_burst()
         self.error = self.error or error
         self._core.member.set_hanging(None)
         self._core.member.handlers = 1

@@ -15,10 +15,12 @@
 
 import logging
 import threading
+import time
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Protocol
 
+from ringlog.client.consumer.bursts import BURST_MS
 from ringlog.client.consumer.scheduler import HandlerScheduler
 from ringlog.client.decisions import RejectRecord, decision_in
 from ringlog.client.errors import InvalidArgument, RinglogError
@@ -137,24 +139,36 @@ class Workers:
         self._scheduler.enter()
         job: RunningRecord | None = None
         try:
-            while (job := self._next(job)) is not None:
-                self._handle(job.record)
+            while (work := self._next(job)) is not None:
+                job, records = work
+                for record in records:
+                    self._handle(record)
         except BaseException as error:  # noqa: BLE001 re-raised when the `with` block exits
             with self._scheduler.changed:
                 self._scheduler.end(error)
                 self._scheduler.leave(job)
 
-    def _next(self, before: RunningRecord | None) -> RunningRecord | None:
+    def _next(self, before: RunningRecord | None) -> tuple[RunningRecord, Iterable[Record]] | None:
         """Finish the job `before` and wait for the next. Return None when the run has ended."""
+        scheduler = self._scheduler
         while True:
-            with self._scheduler.changed:
-                if self._scheduler.retires(before):
+            with scheduler.changed:
+                if scheduler.retires(before):
                     return None
-                job = self._scheduler.next(before, monotonic_ms())
-                if job is not None or self._scheduler.is_over or self._is_closing():
-                    return job
+                now_ms = monotonic_ms()
+                if before is None and scheduler.bursts.is_under_way(now_ms):
+                    is_standing_by = True
+                elif (job := scheduler.next(before, now_ms)) is not None:
+                    return job, scheduler.records_for(job)
+                elif scheduler.is_over or self._is_closing():
+                    return None
+                else:
+                    is_standing_by = False
             before = None
-            self._idle_semaphore.acquire()
+            if is_standing_by:
+                time.sleep(BURST_MS / 1000)  # noqa: TID251 it waits for a time, not for an event
+            else:
+                self._idle_semaphore.acquire()
 
     def _handle(self, record: Record) -> None:
         try:

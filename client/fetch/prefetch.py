@@ -19,13 +19,17 @@ Rules:
   deferred.
 - A record is not started again while its previous handler is still running, unless that handler was
   abandoned. The redelivery's ack timeout runs during this wait.
+- In a *burst*, the only running handler pops records without the lock, and its `RunningRecord` is
+  out of date. Every method that reads that entry or changes the front of the queue therefore ends
+  the burst first. See `client.consumer.bursts`.
 """
 
 import sys
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from itertools import chain, repeat, starmap
+from dataclasses import dataclass
+from itertools import chain, islice, repeat, starmap
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -35,7 +39,8 @@ from ringlog.storage.types import TopicPartition
 MAX_DEFERRED = 2_000
 
 
-class RunningRecord(NamedTuple):
+@dataclass(slots=True)
+class RunningRecord:
     """A record that a handler is processing, with the order key that it blocks."""
 
     order: object
@@ -50,14 +55,26 @@ class RunningRecord(NamedTuple):
         return self.batch or (self.record,)
 
 
+class _Burst(NamedTuple):
+    entry: RunningRecord
+    records: list[Record]
+    """The records that the handler may pop. They stay in the queue until it does."""
+    permits: Iterator[tuple[()]]
+    """Has one item for each of those records that is not popped yet."""
+    start: Callable[[Record], bool]
+    in_sequence: bool
+
+
 class PrefetchQueue:
     """Holds prefetched records and assigns them to handlers in key order."""
 
     __slots__ = (
         "_abandoned",
+        "_burst",
         "_deferred",
         "_deferred_count",
         "_has_deferred",
+        "_is_reordered",
         "_largest_bytes",
         "_records",
         "_running",
@@ -93,6 +110,9 @@ class PrefetchQueue:
         """Size of the largest record deferred since the last time that none was deferred."""
         self._has_deferred = False
         """True if any record has ever been deferred."""
+        self._is_reordered = False
+        """True if a record has been deferred since the last time that none was queued."""
+        self._burst: _Burst | None = None
 
     def __len__(self) -> int:
         """Return the number of queued records, excluding deferred ones."""
@@ -101,10 +121,12 @@ class PrefetchQueue:
     @property
     def waiting(self) -> list[Record]:
         """All records that have not been started, including deferred ones."""
+        self.end_burst()
         return [*self._records.copy(), *chain(*self._deferred.values())]
 
     def put_back(self, records: list[Record]) -> None:
         """Atomically put records back at the front of the queue."""
+        self.end_burst()
         self._records.extendleft(reversed(records))
 
     def take(self, most: int) -> list[Record]:
@@ -114,6 +136,7 @@ class PrefetchQueue:
 
     def take_next(self, most: int) -> list[Record]:
         """Remove and return up to `most` records, leaving the deferred ones in place."""
+        self.end_burst()
         taken: list[Record] = []
         with suppress(IndexError):  # another thread has called `pop`
             taken.extend(starmap(self.pop, repeat((), min(most, len(self._records)))))
@@ -121,6 +144,7 @@ class PrefetchQueue:
 
     def first_offset(self, partition: TopicPartition) -> int | None:
         """Return the lowest queued offset of a partition, or None if it has no queued record."""
+        self.end_burst()
         self._merge_deferred()
         found = (
             one.offset for one in self._records.copy() if (one.topic, one.partition) == partition
@@ -188,6 +212,8 @@ class PrefetchQueue:
             now_ms: Monotonic time.
             in_sequence: True to process the records of each partition one at a time.
         """
+        self.end_burst()
+        self._is_reordered &= bool(self._records or self._deferred)
         order: object
         while before is not None and not (self._abandoned and self._pop_abandoned(before)):
             order = before.order
@@ -230,6 +256,7 @@ class PrefetchQueue:
             deferred.insert(max(earlier, default=0), record)
         self._deferred_count += 1
         self._has_deferred = True
+        self._is_reordered = True
 
     @property
     def _is_full(self) -> bool:
@@ -238,6 +265,7 @@ class PrefetchQueue:
 
     def done(self, entry: RunningRecord) -> None:
         """Release a finished record's order key and requeue the records deferred behind it."""
+        self.end_burst()
         if self._pop_abandoned(entry):
             return
         self._running.pop(entry.order, None)
@@ -254,6 +282,7 @@ class PrefetchQueue:
     @property
     def in_progress(self) -> list[RunningRecord]:
         """The records whose handlers are running, including abandoned handlers."""
+        self.end_burst()
         return [*self._running.values(), *self._abandoned]
 
     @property
@@ -288,6 +317,51 @@ class PrefetchQueue:
             while True:
                 records.append(self._records.popleft())
         self._records.extend(sorted(records, key=attrgetter("offset")))
+
+    # -- Bursts --
+
+    def burst_candidates(self, most: int) -> list[Record]:
+        """Return up to `most` records that may follow the running one, in order of delivery.
+
+        There are none beside another handler, whose key they might have.
+        """
+        if self._is_reordered or self.running != 1:
+            return []
+        return list(islice(self._records, most))
+
+    def begin_burst(
+        self,
+        entry: RunningRecord,
+        records: list[Record],
+        start: Callable[[Record], bool],
+        *,
+        in_sequence: bool,
+    ) -> Iterator[Record]:
+        """Let the handler of `entry` pop these `burst_candidates`, by iterating without the lock.
+
+        One step of the iterator uses a permit and pops a record. No Python code runs in between, so
+        `end_burst` on another thread finds that both have happened, or neither.
+        """
+        permits = repeat((), len(records))
+        self._burst = _Burst(entry, records, permits, start, in_sequence)
+        return starmap(self.pop, permits)
+
+    @property
+    def burst_since_ms(self) -> int | None:
+        """When the current burst began, or None if there is none."""
+        return None if self._burst is None else self._burst.entry.since_ms
+
+    def end_burst(self) -> None:
+        """End any burst, and leave the state as if its latest record had been started by `next`."""
+        if (burst := self._burst) is None:
+            return
+        self._burst = None  # first, or after Ctrl-C a second call would count all permits as used
+        if popped := len(burst.records) - len(list(burst.permits)):
+            entry, record = burst.entry, burst.records[popped - 1]
+            entry.record = record
+            entry.order = _order_of(record, self.key_of(record), in_sequence=burst.in_sequence)
+            self._running = {entry.order: entry}
+            burst.start(record)
 
 
 def stored_bytes(record: Record) -> int:

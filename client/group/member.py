@@ -149,6 +149,7 @@ class GroupCore:
     def stop(self) -> None:
         """Stop delivering records."""
         self._stopped = True
+        self.backlog.prefetched.end_burst()
         self.marks.touch_all()
         self._update_gates(0, set())
 
@@ -344,6 +345,7 @@ class GroupCore:
 
     def step(self, now_ms: int) -> list[CoordinatorRequest]:
         """Advance the state machine and return the requests that the caller must now send."""
+        self.backlog.prefetched.end_burst()  # the step must know which records are in use
         requests = [CoordinatorRequest(*row) for row in self._groups_topic.take_requests()]
         self._heartbeat(requests, now_ms)
         self._follow_member(now_ms)
@@ -409,6 +411,7 @@ class GroupCore:
             self.marks.touch_all()
 
     def _collect(self, now_ms: int) -> None:
+        self.backlog.prefetched.end_burst()  # while the block with its record's key still exists
         self.in_flight.note_isolation(is_active=self._isolation.is_active)
         if self.in_flight.collect(now_ms, self.ack_timeout_ms, self.max_processing_ms):
             self.pause.on_success()

@@ -45,12 +45,14 @@ class PrefetchedRecords:
                 set_hanging=lambda _hanging: None,
             ),
             is_in_sequence=False,
+            has_events=False,
             pause=SimpleNamespace(why=""),
             backlog=LeaseBacklog(),
             take_back=self.back.extend,
             may_begin=lambda _now_ms: self.is_open,
             in_flight=SimpleNamespace(
                 begin=self.begin,
+                spans_of=self.spans_of,
                 late_ms=lambda _record: None,
                 is_over=False,
                 request_step=lambda: None,
@@ -67,6 +69,9 @@ class PrefetchedRecords:
     def begin(self, record: Record, _now_ms: int, limits: ProcessingLimits) -> bool:
         self.given.append((record.offset, limits.late_ms))
         return record.offset not in self.over
+
+    def spans_of(self, records):
+        return [one for one in records if one.offset not in self.over], []
 
     def left(self) -> list[int]:
         """Remove and return the offsets that no handler has started."""

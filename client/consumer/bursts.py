@@ -1,0 +1,95 @@
+"""Let a worker of `run` handle a series of quick records for one round of locks and bookkeeping.
+
+Starting a record takes the consumer's lock, claims the record's key and sets its deadline. That
+costs several times as much as a quick handler. So a worker whose last records were quick gets a
+*burst* with its next one: it may pop some of the following records without the lock. They are
+checked together, as a batch of `run_batches` is.
+
+- The handler still gets one record at a time, and each is acked or nacked when it returns. A crash
+  is therefore blamed on the same record as without bursts.
+- A burst begins only while no other handler runs, and ends before another starts. No key is
+  handled twice at once, although the burst claims none.
+- Whatever needs to know which record is running calls `PrefetchQueue.end_burst` first, which makes
+  up for the bookkeeping of that one record. Its time limits count from the start of the burst.
+- A burst starts no record after `BURST_MS`, or while an event such as a revocation is pending.
+- A slow record delays other keys by at most two `BURST_MS`. A worker that is woken during a burst
+  does not end it at once, but stands by and comes back after that time.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from time import monotonic_ns
+
+from ringlog.client.fetch.prefetch import PrefetchQueue, RunningRecord
+from ringlog.client.group.member import GroupCore
+from ringlog.client.group.processing_limits import ProcessingLimits
+from ringlog.client.record import Record
+
+BURST_MS = 2
+MIN_RECORDS = 8
+"""How many records in a row must be quick before the first burst."""
+MAX_RECORDS = 500
+
+QUICK_NS = 30_000
+"""The time of a quick record. A slower handler may wait for I/O, which workers can overlap."""
+QUICK_ALONE_NS = 250_000
+"""The same for a single worker. Above it, a burst would gain little."""
+
+
+class Bursts:
+    """Decides on the bursts of one `run` call."""
+
+    def __init__(self, core: GroupCore, prefetched: PrefetchQueue, workers: int) -> None:
+        self._core = core
+        self._prefetched = prefetched
+        self._quick_ns = QUICK_NS if workers > 1 else QUICK_ALONE_NS
+        self._quick_records = 0
+        """How many records in a row were quick, which is the size of the next burst.
+
+        Workers update it without the lock. A lost update changes only that size.
+        """
+
+    def is_under_way(self, now_ms: int) -> bool:
+        """Return True if a worker has a burst whose time is not up. Call this with the lock."""
+        since_ms = self._prefetched.burst_since_ms
+        return since_ms is not None and now_ms < since_ms + BURST_MS
+
+    def begin(self, job: RunningRecord, limits: ProcessingLimits) -> Iterator[Record]:
+        """Return a new job's record, followed by its burst if it gets one.
+
+        Call this with the lock, and iterate without it.
+        """
+        core = self._core
+        following = None
+        if self._quick_records >= MIN_RECORDS and (records := self._choose(job)):
+            following = self._prefetched.begin_burst(
+                job,
+                records,
+                lambda record: core.in_flight.begin(record, job.since_ms, limits),
+                in_sequence=core.is_in_sequence,
+            )
+        return self._timed(job, following)
+
+    def _choose(self, job: RunningRecord) -> list[Record]:
+        """Return the records of a job's burst, if all are in flight and the session outlasts it."""
+        records = self._prefetched.burst_candidates(self._quick_records)
+        if not records or not self._core.may_begin(job.since_ms + BURST_MS):
+            return []
+        in_flight, _ = self._core.in_flight.spans_of(records)
+        return records if len(in_flight) == len(records) else []
+
+    def _timed(self, job: RunningRecord, following: Iterator[Record] | None) -> Iterator[Record]:
+        core = self._core
+        until_ns = (job.since_ms + BURST_MS) * 1_000_000
+        began_ns = monotonic_ns()
+        count = 1
+        yield job.record
+        if following is not None:
+            with suppress(StopIteration, IndexError):  # an iteration may have emptied the queue
+                while not core.has_events and monotonic_ns() < until_ns:
+                    yield next(following)
+                    count += 1
+        if monotonic_ns() - began_ns > count * self._quick_ns:
+            self._quick_records = 0
+        else:
+            self._quick_records = min(MAX_RECORDS, self._quick_records + count)
