@@ -11,7 +11,7 @@ from functools import partial
 import msgspec
 
 from ringlog.client.aio.shutdown import run_callback
-from ringlog.client.aio.waiting import wait_for_completion
+from ringlog.client.aio.waiting import clock_s, wait_for_completion, wait_until_readable
 from ringlog.client.errors import RinglogError
 from ringlog.client.producer.batch import Batch
 from ringlog.client.producer.bulk import BulkDeliveryCore
@@ -25,6 +25,16 @@ from ringlog.client.producer.delivery import (
 )
 from ringlog.client.runtime.arguments import optional_timeout
 from ringlog.client.runtime.config import check_callback_result, check_function
+from ringlog.client.runtime.steps import run_in_task
+
+
+async def _wait_for(batch: Batch, timeout: float | None) -> bool:
+    """Wait for a batch, sending it on the short path if possible. Return False on timeout."""
+    if (owner := batch.owner) is not None and not batch.done:
+        began_s = clock_s()
+        await run_in_task(owner.send_now(batch, timeout, wait_until_readable))
+        timeout = timeout and max(0.0, timeout - (clock_s() - began_s))
+    return await wait_for_completion(batch, timeout)
 
 
 class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
@@ -45,7 +55,7 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
     def __await__(self) -> Generator[object, None, RecordMetadata]:
         batch = self.batch
         if not batch.done:
-            yield from wait_for_completion(batch, None).__await__()
+            yield from _wait_for(batch, None).__await__()
         return outcome(batch, self.index)
 
     def done(self) -> bool:
@@ -62,7 +72,7 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
                 Catch the two errors above first, because they are subclasses of this one.
             RinglogError: Any other error means that the record was definitely not stored.
         """
-        if not await wait_for_completion(self.batch, optional_timeout(timeout)):
+        if not await _wait_for(self.batch, optional_timeout(timeout)):
             raise not_ended(timeout)
         return outcome(self.batch, self.index)
 
@@ -72,7 +82,7 @@ class AsyncDelivery(msgspec.Struct, gc=False, eq=False):
         Raises:
             DeadlineExceeded: This wait timed out. The delivery continues.
         """
-        if not await wait_for_completion(self.batch, optional_timeout(timeout)):
+        if not await _wait_for(self.batch, optional_timeout(timeout)):
             raise not_ended(timeout)
         return failure(self.batch, self.index)
 

@@ -51,6 +51,11 @@ from ringlog.client.errors import (
     InvalidArgument,
     RinglogError,
 )
+from ringlog.client.network.direct_connection import (
+    DirectConnection,
+    EncryptedConnection,
+    connect_directly,
+)
 from ringlog.client.network.engine import (
     Agent,
     Engine,
@@ -169,6 +174,8 @@ class AsyncClient(Engine):
         self._due_ms: int | None = None
         """When the next I/O iteration is due, in monotonic ms. Used to detect a blocked loop."""
         self._files: dict[Transport, tuple[int, int]] = {}
+        self._encrypted: weakref.WeakSet[EncryptedConnection] = weakref.WeakSet()
+        """The direct connections that have sockets in the ZeroMQ context."""
         self._connect_tasks: set[asyncio.Task[ProbeResult]] = set()
         self._context_closed: asyncio.Future[None] | None = None
         """Completes when the sockets have finished lingering and the ZeroMQ context is closed."""
@@ -283,6 +290,27 @@ class AsyncClient(Engine):
         assert self._loop is None, "agents must be attached before the first call"
         self._agents.append(agent)
 
+    def connect_directly(self, broker_id: int) -> DirectConnection | None:
+        """Open a second connection to a connected broker, if possible. The caller must close it."""
+        connection = connect_directly(
+            broker_id,
+            self.network,
+            self._transports,
+            self._transport_factory,
+            self.config.client_id,
+        )
+        if isinstance(connection, EncryptedConnection):
+            self._encrypted.add(connection)
+        return connection
+
+    def _close_encrypted(self) -> None:
+        """Close these connections even if a task is using one.
+
+        The context cannot end before they do, and that task's loop may never run again.
+        """
+        for connection in list(self._encrypted):
+            connection.close()
+
     def check_loop(self) -> None:
         """Check that the caller is running in this client's event loop.
 
@@ -336,6 +364,7 @@ class AsyncClient(Engine):
         if not self._was_interrupted:
             for address in list(self._transports):
                 self._drop(address)
+            self._close_encrypted()
             self._transport_factory.close()
         hint = "create a separate client in each event loop, and close it before the loop ends"
         self._end(ClientClosed("the client is closed because its event loop was closed", hint=hint))
@@ -431,6 +460,7 @@ class AsyncClient(Engine):
             self._unwatch(connection)
         for address in [*self._transports, *self._probes]:
             self._drop(address)
+        self._close_encrypted()
         maker, self._transport_factory = (
             self._transport_factory,
             TransportFactory(self.config.connect_timeout_ms, self.config.ping_ms),
@@ -517,6 +547,7 @@ class AsyncClient(Engine):
         if self._was_interrupted:
             self._call_logging_errors(self._recover_from_interrupt)
         super()._end(error)
+        self._close_encrypted()
         for future in self._calls:  # an interrupted iteration may have lost track of some calls
             _complete_future(future, Response(error=error, lost=True), 0)
         for task in list(self._connect_tasks):

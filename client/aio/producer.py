@@ -27,6 +27,7 @@ from ringlog.client.aio import operations
 from ringlog.client.aio import shutdown as at_loop_end
 from ringlog.client.aio.delivery import AsyncBulkDelivery, AsyncDelivery, AsyncScheduledDelivery
 from ringlog.client.aio.io_loop import AsyncClient
+from ringlog.client.aio.lone_sends import send_alone
 from ringlog.client.aio.waiting import (
     YIELD_INTERVAL_S,
     LoopWaiter,
@@ -54,6 +55,7 @@ from ringlog.client.producer.bulk import (
 )
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
 from ringlog.client.producer.delivery import Delivery, RecordMetadata, outcome
+from ringlog.client.producer.lone_sender import LoneSender, may_send_alone
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer.scheduling import Draft, Scheduling, cancellation
 from ringlog.client.producer.send_path import (
@@ -155,6 +157,8 @@ class AsyncBatchProducer(NotCopyable):
             self._transactional_id = TransactionalId(self._client, self._agent)
             self._turn = asyncio.Lock()
             refuse_plain_sends(self)
+        elif may_send_alone(config, connections):
+            self._agent.lone = LoneSender(self._client, self._agent)
 
     def _assemble(self, send_path: SendPath, batch_size: int) -> None:
         self._send_path = send_path
@@ -365,7 +369,8 @@ class AsyncBatchProducer(NotCopyable):
         delivery: Delivery | AsyncDelivery | None = None
         if cached is not None and self._agent.is_connected:
             record.partition = send_path.choose_partition(cached, record, partition)
-            delivery = self._accumulator.offer(cached, record.partition, record)
+            delivery = await send_alone(self._agent, cached, record, timeout)
+            delivery = delivery or self._accumulator.offer(cached, record.partition, record)
         if delivery is None:
             delivery = await self._add_within(topic, record, partition, timeout)
         batch = delivery.batch

@@ -6,10 +6,11 @@ notification wakes all waiters, and each must check its own condition again.
 
 import asyncio
 import contextlib
+import os
 import sys
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from typing import TypeVar
 
@@ -134,6 +135,25 @@ async def wait_for_release(waiter: LoopWaiter, timeout: float | None) -> None:
         await waiter.future
     finally:
         timer.cancel()
+
+
+async def wait_until_readable(descriptors: Sequence[int], timeout_ms: int) -> None:
+    """Wait until a descriptor is readable, for at most `timeout_ms`.
+
+    The loop watches copies. The originals may be closed meanwhile and their numbers used again,
+    and removing such a number from the loop would remove another socket's reader.
+    """
+    loop, waiter = asyncio.get_running_loop(), LoopWaiter()
+    copies: list[int] = []
+    try:
+        for descriptor in descriptors:
+            copies.append(os.dup(descriptor))
+            loop.add_reader(copies[-1], waiter.release)
+        await wait_for_release(waiter, timeout_ms / 1000)
+    finally:
+        for copy in copies:
+            loop.remove_reader(copy)
+            os.close(copy)
 
 
 def suppress_destroy_warning(task: "asyncio.Task[T]") -> "asyncio.Task[T]":

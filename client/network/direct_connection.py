@@ -1,6 +1,6 @@
-"""A second connection to a broker, on which an application thread waits for its own request.
+"""A second connection to a broker, on which a thread or task waits for its own request.
 
-Only one thread may use it at a time. After any failure or interruption it is never used again, so a
+Only one may use it at a time. After any failure or interruption it is never used again, so a
 half-written message or a late response does no harm. Connecting never blocks.
 
 ZeroMQ passes each message through its own thread in each direction. So it is used only for
@@ -12,19 +12,25 @@ import errno
 import select
 import socket
 import struct
+from collections.abc import Awaitable, Mapping
 
 import zmq
 
+from ringlog import __version__
 from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.network.network_client import NetworkClient
 from ringlog.client.network.poller import new_poller
 from ringlog.client.network.zmq_transport import (
     NOBLOCK,
     NOBLOCK_SNDMORE,
     READABLE,
     Transport,
+    TransportFactory,
     is_readable,
     send_copy,
 )
+from ringlog.client.protocol.messages import ApiKey
+from ringlog.client.runtime.steps import Steps, Wait
 
 CHECK_MS = 1_000
 IDLE_MS = 60_000
@@ -74,14 +80,22 @@ class DirectConnection:
         self.check_ms = now_ms + CHECK_MS if is_ready else 0
         return is_ready
 
-    def request(self, header: bytes, payload: bytes, until_ms: int) -> bytes | None:
-        """Return the response's header, or None if it does not arrive by `until_ms`."""
+    def request(
+        self, header: bytes, payload: bytes, until_ms: int, wait: Wait | None
+    ) -> Steps[bytes | None]:
+        """Return the response's header, or None if it does not arrive by `until_ms`.
+
+        Without `wait`, this blocks and never yields. With it, it always yields, so that a task that
+        sends in a loop lets the other tasks run.
+        """
         self._is_intact = False
         self.expires_ms = 0  # as in `check`
         try:
             self._send(header, payload)
             while (left_ms := until_ms - monotonic_ms()) > 0:
-                if (response := self._receive(left_ms)) is not None:
+                if wait is not None:
+                    yield from self._readable(wait, left_ms).__await__()
+                if (response := self._receive(left_ms if wait is None else 0)) is not None:
                     self.expires_ms = until_ms + IDLE_MS
                     self._has_worked = True
                     self._is_intact = True
@@ -110,6 +124,10 @@ class DirectConnection:
         raise NotImplementedError
 
     def _send(self, header: bytes, payload: bytes) -> None:
+        raise NotImplementedError
+
+    def _readable(self, wait: Wait, timeout_ms: int) -> Awaitable[None]:
+        """Wait until `_receive` may find something."""
         raise NotImplementedError
 
     def _receive(self, timeout_ms: int) -> bytes | None:
@@ -149,6 +167,12 @@ class EncryptedConnection(DirectConnection):
     def _send(self, header: bytes, payload: bytes) -> None:
         send_copy(self._transport.dealer, header, NOBLOCK_SNDMORE)
         send_copy(self._transport.dealer, payload, NOBLOCK)
+
+    def _readable(self, wait: Wait, timeout_ms: int) -> Awaitable[None]:
+        transport = self._transport
+        # The descriptors are edge-triggered, and report only what arrives after this look.
+        has_input = transport.has_message() or is_readable(transport.monitor)
+        return wait(transport.descriptors(), 0 if has_input else timeout_ms)
 
     def _receive(self, timeout_ms: int) -> bytes | None:
         if self._transport.dealer in dict(self._poller.poll(timeout_ms)):
@@ -197,6 +221,9 @@ class PlainConnection(DirectConnection):
         last = _LONG_PREFIX.pack(_LONG, len(payload))
         self._socket.sendall(b"".join((first, header, last, payload)))  # it fits the empty buffer
 
+    def _readable(self, wait: Wait, timeout_ms: int) -> Awaitable[None]:
+        return wait([self._socket.fileno()], timeout_ms)
+
     def _receive(self, timeout_ms: int) -> bytes | None:
         if not self._poller.poll(timeout_ms):
             return None
@@ -228,6 +255,30 @@ class PlainConnection(DirectConnection):
             return None
         self._received = data[end:]
         return data[0], data[start:end]
+
+
+def connect_directly(
+    broker_id: int,
+    network: NetworkClient,
+    transports: Mapping[str, Transport],
+    factory: TransportFactory,
+    client_id: str,
+) -> DirectConnection | None:
+    """Open a second connection to a connected broker, if possible. The caller must close it."""
+    usual = network.ready_broker(broker_id)
+    if usual is None or (transport := transports.get(usual.address)) is None:
+        return None
+    if transport.keys and usual.may_limit_connections:
+        return None  # it could lock out another client of the same user
+    version = usual.version_of(ApiKey.PRODUCE, __version__)
+    handshake = usual.handshake_request(client_id, __version__, is_optional=True)
+    try:
+        if not transport.keys:
+            return PlainConnection(version, transport.endpoint, handshake)
+        second = factory.connect(transport.endpoint, transport.keys)
+    except OSError:
+        return None
+    return EncryptedConnection(version, second, handshake)
 
 
 def _command(body: bytes) -> bytes:

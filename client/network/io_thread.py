@@ -26,13 +26,11 @@ from functools import partial
 
 import zmq
 
-from ringlog import __version__
 from ringlog.client.errors import InternalError, InvalidArgument, RinglogError
 from ringlog.client.network.connection import NO_THREAD
 from ringlog.client.network.direct_connection import (
     DirectConnection,
-    EncryptedConnection,
-    PlainConnection,
+    connect_directly,
 )
 from ringlog.client.network.engine import (
     Agent,
@@ -48,7 +46,7 @@ from ringlog.client.network.pool import no_broker_error
 from ringlog.client.network.probe import ProbeState, connect_failure_reason, probe_address
 from ringlog.client.network.requests import Request, Response, Route
 from ringlog.client.network.zmq_transport import Transport
-from ringlog.client.protocol.messages import ApiKey, Message
+from ringlog.client.protocol.messages import Message
 from ringlog.client.runtime import forks, signal_safe
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.client.runtime.forks import FORK_MARK
@@ -281,20 +279,13 @@ class Client(Engine):
 
     def connect_directly(self, broker_id: int) -> DirectConnection | None:
         """Open a second connection to a connected broker, if possible. The caller must close it."""
-        usual = self.network.ready_broker(broker_id)
-        if usual is None or (transport := self._transports.get(usual.address)) is None:
-            return None
-        if transport.keys and usual.may_limit_connections:
-            return None  # it could lock out another client of the same user
-        version = usual.version_of(ApiKey.PRODUCE, __version__)
-        handshake = usual.handshake_request(self.config.client_id, __version__, is_optional=True)
-        try:
-            if not transport.keys:
-                return PlainConnection(version, transport.endpoint, handshake)
-            second = self._transport_factory.connect(transport.endpoint, transport.keys)
-        except OSError:
-            return None
-        return EncryptedConnection(version, second, handshake)
+        return connect_directly(
+            broker_id,
+            self.network,
+            self._transports,
+            self._transport_factory,
+            self.config.client_id,
+        )
 
     def _run(self, wake_in: socket.socket, wake_out: socket.socket, begun: Completion) -> None:
         mine = threading.current_thread()

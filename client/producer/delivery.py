@@ -23,6 +23,7 @@ from ringlog.client.producer.callback_watch import callback_timeout_error
 from ringlog.client.runtime import forks
 from ringlog.client.runtime.arguments import optional_timeout
 from ringlog.client.runtime.config import check_callback_result, check_function
+from ringlog.client.runtime.steps import run_blocking
 
 
 class RecordMetadata(msgspec.Struct, frozen=True, gc=False):
@@ -92,7 +93,7 @@ def wait_for(batch: Batch, timeout: float | None) -> None:
         return
     forks.notice()
     began_ms = monotonic_ms()
-    owner.send_now(batch, timeout)
+    run_blocking(owner.send_now(batch, timeout, None))
     if batch.done:
         return
     left_s = timeout and max(0, timeout - (monotonic_ms() - began_ms) / 1000)

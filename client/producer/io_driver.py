@@ -54,6 +54,7 @@ from ringlog.client.protocol.messages import (
     ProduceResponse,
 )
 from ringlog.client.runtime.backoff import Backoff
+from ringlog.client.runtime.steps import Steps, Wait
 
 if TYPE_CHECKING:
     from ringlog.client.producer.lone_sender import LoneSender
@@ -139,10 +140,13 @@ class ProducerAgent:
         """Notify the sender of a new batch."""
         self._client.post(partial(self._register, batch))
 
-    def send_now(self, batch: Batch, timeout: float | None) -> None:
-        """Send `batch` on this thread if it can take the short path."""
+    def send_now(self, batch: Batch, timeout: float | None, wait: Wait | None) -> Steps[None]:
+        """Let the caller send `batch` if it can take the short path."""
         if self.lone is not None:
-            self.lone.send_batch(batch, math.inf if timeout is None else 1000 * timeout)
+            if wait is not None:
+                self._client.check_not_io_thread("waiting for a delivery")  # nor in another loop
+            timeout_ms = math.inf if timeout is None else 1000 * timeout
+            yield from self.lone.send_batch(batch, timeout_ms, wait)
 
     def on_lone_success(
         self, queue: PartitionQueue, size_bytes: int, sent_ms: int, now_ms: int
@@ -303,6 +307,8 @@ class ProducerAgent:
 
     def recover(self) -> None:
         """Rebuild the sender after an exception interrupted the event loop. Idempotent."""
+        if self.lone is not None:
+            self.lone.reclaim(self._now_ms)  # this gives its batch a sequence number
         accumulator, sender = self._accumulator(), self._new_sender()
         for batch in list(accumulator.live):
             _resume_completion(batch)

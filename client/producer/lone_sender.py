@@ -1,6 +1,6 @@
-"""The short path: a thread that waits for the producer's only record sends that record itself.
+"""The short path: a caller that waits for the producer's only record sends that record itself.
 
-The thread *holds* the record's batch, and makes one attempt on a `DirectConnection`. That saves a
+The caller *holds* the record's batch, and makes one attempt on a `DirectConnection`. That saves a
 hand-off to the I/O thread in each direction, and all the scheduling of the `Sender`.
 `send_and_wait` holds its batch from the start. `Delivery.result` can hold one that the I/O thread
 has not seen yet, so a record that nobody waits for is never delayed.
@@ -12,21 +12,25 @@ has not seen yet, so a record that nobody waits for is never delayed.
 - The caller handles nothing but success. It changes shared state only in atomic sections (see the
   `batch` module) that first check that the batch is still held, so it may be interrupted anywhere.
 - A reclaimed batch that may have been sent is sent again with the same sequence number.
+
+The caller is a thread or an asyncio task (see `client.runtime.steps`), and a cancellation is one
+more interruption. For an asyncio producer, "I/O thread" means the I/O iterations in its event loop.
 """
 
 import contextlib
 import threading
+from typing import Protocol
 
 import msgspec
 
 from ringlog.client.errors import ClientClosed, ErrorInfo, error_from
 from ringlog.client.network.connection import HANDSHAKE_ID
 from ringlog.client.network.direct_connection import DirectConnection
-from ringlog.client.network.engine import monotonic_ms, wall_ms
-from ringlog.client.network.io_thread import Client
+from ringlog.client.network.engine import Driver, monotonic_ms, wall_ms
 from ringlog.client.network.requests import UNKNOWN_OUTCOME
 from ringlog.client.producer.accumulator import Record, Topic
 from ringlog.client.producer.batch import Batch
+from ringlog.client.producer.config import ProducerConfig
 from ringlog.client.producer.io_driver import ProducerAgent
 from ringlog.client.producer.partition_queue import SEQUENCES, PartitionQueue
 from ringlog.client.protocol.framing import (
@@ -44,6 +48,8 @@ from ringlog.client.protocol.messages import (
     ProduceRequest,
     ProduceResponse,
 )
+from ringlog.client.runtime.config import ClientConfig
+from ringlog.client.runtime.steps import Steps, Wait
 from ringlog.storage.records.codec import EncodedRecords, encode_body, seal_batch
 from ringlog.storage.types import NO_PRODUCER_ID
 
@@ -61,10 +67,23 @@ _WRITTEN = bytes | None
 _decoder = msgspec.msgpack.Decoder(ProduceResponse)
 
 
-class LoneSender:
-    """Serves a producer with idempotence and `acks=all`, and without a standby."""
+class DirectClient(Driver, Protocol):
+    """A client that can open direct connections."""
 
-    def __init__(self, client: Client, agent: ProducerAgent) -> None:
+    def connect_directly(self, broker_id: int) -> DirectConnection | None:
+        """Open a second connection to a connected broker, if possible."""
+
+
+def may_send_alone(config: ProducerConfig, connections: ClientConfig) -> bool:
+    """Return True for a producer with idempotence and `acks=all`, and without a standby."""
+    may_resend = config.enable_idempotence and config.wire_acks == ACKS_ALL
+    return may_resend and not connections.standby_servers
+
+
+class LoneSender:
+    """Serves a producer that `may_send_alone`."""
+
+    def __init__(self, client: DirectClient, agent: ProducerAgent) -> None:
         assert agent.accumulator is not None
         self.caller: int | None = None
         """The id of the thread that is on the short path."""
@@ -80,26 +99,44 @@ class LoneSender:
         self._held: Batch | None = None
         self._has_ended = False
         self._last_id = HANDSHAKE_ID
+        self._was_crowded = False
 
-    # -- Called from application threads --
+    # -- Called from application threads and tasks --
 
     def send_record(
-        self, topic: Topic, partition: int, record: Record, timeout_ms: float
-    ) -> Batch | None:
+        self, topic: Topic, partition: int, record: Record, timeout_ms: float, wait: Wait | None
+    ) -> Steps[Batch | None]:
         """Return the record's batch, which may not be done yet, or None if it was not accepted."""
-        if self._accumulator.live or record.size_bytes > MAX_RECORD_BYTES:
+        is_alone = not self._accumulator.live
+        if wait is not None:
+            is_alone = self._stays_alone(is_alone=is_alone)
+        if not is_alone or record.size_bytes > MAX_RECORD_BYTES:
             return None
         batch = self._accumulator.single_batch(topic, partition, record)
-        self._hold_and_send(batch, timeout_ms, record)
+        yield from self._hold_and_send(batch, timeout_ms, record, wait)
         return batch if batch.is_taken else None
 
-    def send_batch(self, batch: Batch, timeout_ms: float) -> None:
+    def send_batch(self, batch: Batch, timeout_ms: float, wait: Wait | None) -> Steps[None]:
         """Try to complete a batch of the accumulator. If it is not done then, wait as usual."""
-        is_lone = not batch.is_taken and len(self._accumulator.live) == 1 and batch.claimed() == 1
-        if is_lone and not self._client.is_io_thread:
-            self._hold_and_send(batch, timeout_ms, None)
+        is_alone = not batch.is_taken and len(self._accumulator.live) == 1 and batch.claimed() == 1
+        if wait is not None:
+            is_alone = self._stays_alone(is_alone=is_alone)
+        if is_alone and not self._client.is_io_thread:
+            yield from self._hold_and_send(batch, timeout_ms, None, wait)
 
-    def _hold_and_send(self, batch: Batch, timeout_ms: float, new: Record | None) -> None:
+    def _stays_alone(self, *, is_alone: bool) -> bool:
+        """Return True if a task's record is alone, and the previous one was too.
+
+        The tasks of one batch resume together. The first to send again would always seem alone, and
+        its record would be sent a second time when the others follow.
+        """
+        was_crowded = self._was_crowded
+        self._was_crowded = not is_alone
+        return is_alone and not was_crowded
+
+    def _hold_and_send(
+        self, batch: Batch, timeout_ms: float, new: Record | None, wait: Wait | None
+    ) -> Steps[None]:
         """`new` is the record of a batch that the accumulator does not count yet."""
         accumulator = self._accumulator
         thread_id = threading.get_ident()
@@ -119,7 +156,7 @@ class LoneSender:
         self.caller = thread_id
         try:
             try:
-                self._send(batch, timeout_ms, may_connect=new is not None)
+                yield from self._send(batch, timeout_ms, wait, may_connect=new is not None)
             finally:
                 self._in_use = None
                 self.caller = None
@@ -138,7 +175,9 @@ class LoneSender:
         if self._has_ended:
             self._close_connections()
 
-    def _send(self, batch: Batch, timeout_ms: float, *, may_connect: bool) -> None:
+    def _send(
+        self, batch: Batch, timeout_ms: float, wait: Wait | None, *, may_connect: bool
+    ) -> Steps[None]:
         timeout_ms = int(min(timeout_ms, TIMEOUT_MS, self._agent.config.delivery_timeout_ms / 2))
         if timeout_ms < MIN_TIMEOUT_MS or (queue := self._settled_queue(batch)) is None:
             return
@@ -156,7 +195,9 @@ class LoneSender:
         )
         if self._held is not batch:
             return  # the sequence number may be another batch's
-        offset = self._request(batch, queue, connection, payload, timeout_ms)
+        header = self._header(batch, queue, connection, payload)
+        response = yield from connection.request(header, payload, batch.sent_ms + timeout_ms, wait)
+        offset = -1 if response is None else self._offset_in(response, batch, connection)
         now_ms = monotonic_ms()
         # Atomic section. Callbacks and other waiters are left to the I/O thread.
         if offset < 0 or self._held is not batch or batch.callbacks or batch.waiters:
@@ -204,22 +245,17 @@ class LoneSender:
         batch.outcome_unknown = True
         return body
 
-    def _request(
-        self,
-        batch: Batch,
-        queue: PartitionQueue,
-        connection: DirectConnection,
-        payload: bytes,
-        timeout_ms: int,
-    ) -> int:
-        """Return the offset at which the batch was stored, or -1."""
+    def _header(
+        self, batch: Batch, queue: PartitionQueue, connection: DirectConnection, payload: bytes
+    ) -> bytes:
         self._last_id += 1
         target = ProducePartition(batch.topic, queue.topic_uuid, batch.partition)
         body = ProduceRequest(ACKS_ALL, TIMEOUT_MS, [target])
         header = encode_request(_PRODUCE, connection.version, self._last_id, body)
-        header = add_checksum(header, [payload])
-        if (response := connection.request(header, payload, batch.sent_ms + timeout_ms)) is None:
-            return -1
+        return add_checksum(header, [payload])
+
+    def _offset_in(self, response: bytes, batch: Batch, connection: DirectConnection) -> int:
+        """Return the offset at which the batch was stored, or -1."""
         try:
             offset, error = _result_in(response, self._last_id)
         except MalformedFrame:

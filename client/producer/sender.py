@@ -302,10 +302,12 @@ class Sender:
             for batch in _unfinished_parts(whole):
                 batch.close()
                 batch.registered, batch.outstanding, batch.request = True, False, None
+                batch.is_taken = True
                 batch.outcome_unknown = batch.sent_ms >= 0
                 (queue.in_flight if batch.outcome_unknown else queue.pending).append(batch)
                 self._set_deadline(queue, batch)
-                if batch.outcome_unknown and not self._may_resend(queue):
+                # A batch of the short path has no payload if `adopt` was interrupted.
+                if batch.outcome_unknown and not (batch.payload and self._may_resend(queue)):
                     self._fail(queue, batch, interrupted_error())
 
     def _may_resend(self, queue: PartitionQueue) -> bool:

@@ -50,7 +50,7 @@ from ringlog.client.producer.bulk import (
 from ringlog.client.producer.callback_watch import POLL_INTERVAL_MS, callback_timeout_error
 from ringlog.client.producer.config import MIB, Acks, Compression, configure
 from ringlog.client.producer.delivery import Delivery, RecordMetadata, ScheduledDelivery
-from ringlog.client.producer.lone_sender import LoneSender
+from ringlog.client.producer.lone_sender import LoneSender, may_send_alone
 from ringlog.client.producer.partitioners import Partitioner, PartitionerName
 from ringlog.client.producer.scheduling import Scheduling, cancellation
 from ringlog.client.producer.send_path import (
@@ -63,7 +63,6 @@ from ringlog.client.producer.send_path import (
 from ringlog.client.producer.serializers import HeadersLike, Serializer
 from ringlog.client.producer.transaction import OPEN, TransactionCore, refuse_plain_sends
 from ringlog.client.producer.transactional_id import TransactionalId
-from ringlog.client.protocol.messages import ACKS_ALL
 from ringlog.client.protocol.scheduled import SUFFIX
 from ringlog.client.runtime import forks, signal_safe
 from ringlog.client.runtime.arguments import check_timeout, existing_topic, optional_timeout
@@ -72,6 +71,7 @@ from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.client.runtime.forks import FORK_MARK
 from ringlog.client.runtime.future import Completion
 from ringlog.client.runtime.no_copy import NotCopyable
+from ringlog.client.runtime.steps import run_blocking
 
 CLOSE_TIMEOUT_S = 5.0
 """Maximum time that `close` waits for the I/O thread to stop after flushing."""
@@ -153,12 +153,11 @@ class BatchProducer(NotCopyable):
         # The generator is used only for jitter and sticky partitions.
         send_path = self._new_send_path(self._client, rng=new_rng())
         self._assemble(send_path)
-        may_resend = config.enable_idempotence and config.wire_acks == ACKS_ALL
         if config.transactional_id is not None:
             self._transactional_id = TransactionalId(self._client, self._agent)
             self._turn = signal_safe.Lock()
             refuse_plain_sends(self)
-        elif may_resend and not connections.standby_servers:
+        elif may_send_alone(config, connections):
             self._agent.lone = LoneSender(self._client, self._agent)
 
     def _assemble(self, send_path: SendPath) -> None:
@@ -386,8 +385,11 @@ class BatchProducer(NotCopyable):
         if cached is None or not self._agent.is_connected:
             cached = self._look_up_by(topic, until_ms, timeout)
         chosen = self._send_path.choose_partition(cached, record, partition)
-        lone = self._agent.lone
-        if lone and (batch := lone.send_record(cached, chosen, record, until_ms - monotonic_ms())):
+        batch = None
+        if lone := self._agent.lone:
+            left_ms = until_ms - monotonic_ms()
+            batch = run_blocking(lone.send_record(cached, chosen, record, left_ms, None))
+        if batch is not None:
             delivery = Delivery(batch, 0)
         else:
             accumulator = self._accumulator

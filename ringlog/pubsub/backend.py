@@ -124,6 +124,14 @@ class Sender(ABC):
         """
         raise NotImplementedError
 
+    async def send_alone(self, body: bytes, properties: Mapping[str, str]) -> bool | None:  # noqa: ARG002 for subclasses
+        """Make one attempt to send a message from the event loop, without blocking it.
+
+        It must not raise. Return whether the message was stored, or None if it was not tried and
+        should go to `send_all`.
+        """
+        return None
+
     def flush(self) -> None:  # noqa: B027 optional
         """Wait until buffered q0 messages have been sent."""
 

@@ -2,7 +2,8 @@
 
 Everything that is queued goes to `Sender.send_all` as one batch, and the next batch starts when it
 has finished. A message that was not stored that way takes the blocking path, with its retries and
-errors, before any later batch. The messages therefore keep their order.
+errors, before any later batch. The messages therefore keep their order. A batch of one message is
+first offered to `Sender.send_alone`, which needs no thread.
 """
 
 import asyncio
@@ -72,19 +73,25 @@ class SendQueue:
     async def _send_all(self) -> None:
         while self._sends:
             count, batch = self._next_batch()
-            stored: list[bool] = []
-            if self._batches and batch:
-                result: Future[list[bool]] = Future()
-                result.set_running_or_notify_cancel()
-                messages = [(send.body, send.properties) for send in batch]
-                self._threads.submit(self._producer.send_all, messages, result.set_result)
-                stored = await asyncio.wrap_future(result)
+            stored = await self._try_once(batch) if self._batches and batch else []
             for index, send in enumerate(batch):
                 is_stored = index < len(stored) and stored[index]
                 _finish(send, None if is_stored or send.done.done() else await self._send(send))
             for _ in range(count):
                 self._sends.popleft()
         self._on_end()
+
+    async def _try_once(self, batch: list[_Send]) -> list[bool]:
+        """Return whether each message was stored. The list may stop short."""
+        messages = [(send.body, send.properties) for send in batch]
+        if len(messages) == 1:
+            is_stored = await self._producer.send_alone(*messages[0])
+            if is_stored is not None:
+                return [is_stored]
+        result: Future[list[bool]] = Future()
+        result.set_running_or_notify_cancel()
+        self._threads.submit(self._producer.send_all, messages, result.set_result)
+        return await asyncio.wrap_future(result)
 
     def _next_batch(self) -> tuple[int, list[_Send]]:
         """Return how many sends the batch covers, and those of them that were not cancelled."""

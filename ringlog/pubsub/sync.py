@@ -150,6 +150,12 @@ class Producer(_Closing, Generic[T]):
         else:
             sender.send_all(whole, on_done)
 
+    async def send_alone(self, body: bytes, properties: Mapping[str, str]) -> bool | None:
+        """See `Sender.send_alone`. For the asyncio API."""
+        if (sender := self._link.current) is None or self._needs_chunks(body):
+            return None
+        return await sender.send_alone(body, properties)
+
     def _needs_chunks(self, body: bytes) -> bool:
         return self._chunking and len(body) > (self._backend.max_body_bytes or math.inf)
 

@@ -176,7 +176,7 @@ def test_a_record_sent_during_the_request_gets_the_next_sequence_number(service,
     request = direct_connection.DirectConnection.request
 
     def request_and_send(connection, *arguments):
-        response = request(connection, *arguments)
+        response = yield from request(connection, *arguments)
         service.send().result(WAIT_TIMEOUT_S)
         return response
 

@@ -80,20 +80,22 @@ def test_a_paced_send_stays_on_its_thread(kind, tmp_path, monkeypatch):
     assert threads == {threading.get_ident()}
 
 
-def test_an_asyncio_send_takes_two_iterations(address):
+def test_an_asyncio_send_needs_no_iteration(address, monkeypatch):
+    monkeypatch.setattr(lone_sender, "TIMEOUT_MS", 20_000)
+
     async def costs():
         async with AsyncBatchProducer(address) as producer:
+            found = []
             with Calls() as calls:
-                return [
+                for _ in range(RECORDS):
+                    await asyncio.sleep(0.015)
                     await producer.send_and_wait(*RECORD, timeout=WAIT_TIMEOUT_S)
-                    and calls.take()[0]
-                    for _ in range(RECORDS)
-                ]
+                    found.append(calls.take()[0])
+            return found
 
     python = min(asyncio.run(costs()), key=len)
-    assert len(python) <= 330
-    assert python.count("AsyncClient._run_iteration") <= 2
-    assert python.count("is_readable") <= 5
+    assert len(python) <= 125
+    assert "AsyncClient._run_iteration" not in python
 
 
 def consume_blocking(settings, on_record):

@@ -12,6 +12,7 @@ from time import monotonic
 from typing import Any
 
 from ringlog import client
+from ringlog.client.aio.lone_sends import SharedProducer
 from ringlog.client.consumer.shared_consumer import SharedConsumer
 from ringlog.client.network.shared_io import SharedIo
 from ringlog.client.protocol.owned_topics import CHUNKS_SUFFIX, DEAD_CHUNKS_SUFFIX
@@ -98,6 +99,13 @@ class _Sender(Sender):
             check()
         except client.ClientForked:
             on_done([])
+
+    async def send_alone(self, body: bytes, properties: Mapping[str, str]) -> bool | None:
+        try:
+            is_sent = await self._backend.producer.store_alone(self._topic.flat, body, properties)
+        except client.RinglogError:  # `send` raises it again
+            return False
+        return True if is_sent else None
 
     def flush(self) -> None:
         if self._last is not None:
@@ -334,7 +342,7 @@ class RinglogBackend(Backend):
         super().__init__(config)
         servers, credentials = config.ringlog_bootstrap_servers, config.ringlog_credentials
         self.admin = client.Admin(servers, credentials=credentials, client_id="ringlog-pubsub")
-        self.producer = client.BatchProducer(
+        self.producer = SharedProducer(
             servers,
             credentials=credentials,
             client_id="ringlog-pubsub",
