@@ -71,7 +71,7 @@ def test_every_record_shape_is_produced_and_consumed(tmp_path: Path) -> None:
 def test_handlers_benchmark_has_every_way_of_processing(tmp_path):
     found = handlers.measure(tmp_path, records=500, logs=None, runs=1)
     names = [side.name for side in found["handlers"].sides]
-    assert names == ["run_batches", "poll and ack", "run"]
+    assert names == ["run_batches", "poll and ack", "run", "run, 8 threads"]
 
 
 def test_sends_benchmark_has_every_way_of_sending(tmp_path: Path) -> None:

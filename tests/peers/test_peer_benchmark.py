@@ -70,3 +70,15 @@ def test_redis_flushes_stores_and_acks_every_record(tmp_path):
         row[:2] for row in rows
     ]
     assert (group["last-delivered-id"], group["pending"]) == (entries[-1][0], 0)
+
+
+def test_json_jobs_compare_kafka_with_both_codecs(tmp_path):
+    options = ["--only", "json", "--brokers", "kafka", "--records", "2048", "--runs", "1"]
+    options += ["--warm-up", "1", "--install", "--json", "--data-dir", tmp_path]
+    command = [sys.executable, "-m", "ringlog", "bench", "peers", *options]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    jobs = json.loads(done.stdout)["json_jobs"]
+    assert list(jobs) == ["ingest", "group", "replay"]
+    for job in jobs.values():
+        assert [side["name"] for side in job["sides"]][-2:] == ["Kafka, json", "Kafka, msgspec"]

@@ -8,6 +8,7 @@ By default, CPU time is measured for this process and all its descendants. It is
 wall-clock time to other load on the machine.
 """
 
+import gc
 import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -65,12 +66,20 @@ class Comparison(msgspec.Struct):
 def in_turns(
     what: str, sides: Sequence[T], runs: int, *, warm_up: bool = True
 ) -> Iterator[tuple[bool, T]]:
-    """Yield each side once per round, with a flag that is False during the warm-up round."""
-    for number in range(0 if warm_up else 1, runs + 1):
-        _log.info("%s: %s", what, f"run {number} of {runs}" if number else "warm-up")
-        begin = number % len(sides)
-        for side in (*sides[begin:], *sides[:begin]):
-            yield number > 0, side
+    """Yield each side once per round, with a flag that is False during the warm-up round.
+
+    Meanwhile the garbage collector skips the objects that exist already. Scanning the test data
+    would cost some clients more than others, and no application has that cost.
+    """
+    gc.freeze()
+    try:
+        for number in range(0 if warm_up else 1, runs + 1):
+            _log.info("%s: %s", what, f"run {number} of {runs}" if number else "warm-up")
+            begin = number % len(sides)
+            for side in (*sides[begin:], *sides[:begin]):
+                yield number > 0, side
+    finally:
+        gc.unfreeze()
 
 
 def compare(

@@ -525,6 +525,9 @@ def _peers(
     `kafka` acknowledges records before it flushes them, as it does by default. All other brokers,
     including `kafka-flush`, flush first. `kafka-listener` is ringlog with Kafka's client. Brokers
     that are not installed are skipped.
+
+    The part `json` compares ringlog with Kafka in ingest, a group and a replay, with JSON values.
+    Kafka's client runs with the standard `json` module and with msgspec.
     """
     parts = set(_chosen(only, contest.PARTS, "part", "--only"))
     if sizes["requests"]:
@@ -542,6 +545,7 @@ def _peers(
         raise ProcessFailed("none of the brokers is installed", hint="see the lines above")
     found = contest.measure(data_dir, brokers=present, rows=rows, parts=parts, **sizes)
     compared = (found.produce, found.consume, *found.small_requests.values(), found.transactions)
+    compared += tuple(found.json_jobs.values())
     rates = of_comparisons({one.what: one for one in compared if one is not None})
     codec = speedups.describe()
     more = {"missing": absent, "record_kind": "bare" if bare else "real", "codec": codec}
@@ -561,7 +565,9 @@ def _contestants(
         raise click.UsageError(f"--only needs some of {', '.join(contest.PARTS)}.")
     if is_replicated + keys + ("transactions" in parts) > 1:
         raise click.UsageError("Choose only one of --keys, --replicas 3 and transactions.")
-    if "transactions" in parts:
+    if keys and "json" in parts:
+        raise click.UsageError("--only json cannot be combined with --keys.")
+    if parts & {"transactions", "json"}:
         require_extra("this benchmark", "bench", "confluent_kafka")
     known = peer_brokers.CLUSTERS if is_replicated else peer_brokers.BROKERS
     if keys:

@@ -4,6 +4,7 @@ Each run reads the same six partitions in a new group, and adds up the lengths o
 timed from the assignment until the consumer has stored its acks and closed.
 """
 
+import threading
 import time
 import uuid
 from collections.abc import Callable
@@ -29,12 +30,17 @@ class _Work:
         self.left = records
         self.value_bytes = 0
         self.finished: Future[None] = Future()
+        self._lock = threading.Lock()
 
     def one(self, record: Record[Any]) -> None:
         self.value_bytes += len(record.value)
         self.left -= 1
         if not self.left:
             self.finished.set_result(None)
+
+    def one_of_many(self, record: Record[Any]) -> None:
+        with self._lock:
+            self.one(record)
 
     def many(self, records: list[Record[Any]]) -> None:
         self.value_bytes += sum([len(record.value) for record in records])
@@ -54,6 +60,7 @@ _WAYS: dict[str, Callable[[Consumer, _Work], None]] = {
     "run_batches": lambda consumer, work: consumer.run_batches(work.many),
     "poll and ack": _poll,
     "run": lambda consumer, work: consumer.run(work.one),
+    "run, 8 threads": lambda consumer, work: consumer.run(work.one_of_many, 8),
 }
 
 
@@ -68,7 +75,6 @@ def measure(
             admin.create_topic(TOPIC, partitions=PARTITIONS)
             for value, key, headers in rows:
                 producer.send(TOPIC, value, key, headers)
-        del rows  # the garbage collector would keep scanning them
         sides = [Side(name, partial(_rate, name, address, records, value_bytes)) for name in _WAYS]
         title = "log lines with a key and a header, in a group"
         size = value_bytes // records

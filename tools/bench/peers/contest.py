@@ -27,7 +27,7 @@ from ringlog.tools.bench.process_usage import peak_rss_bytes
 from ringlog.tools.bench.scenarios.consume import rate_of
 from ringlog.tools.bench.scenarios.produce import cap_batch_records, raw_rate
 
-PARTS = ("bulk", "latency", "requests", "transactions")
+PARTS = ("bulk", "latency", "requests", "transactions", "json")
 TRANSACTION_RECORDS = 1000
 RAW_BATCH_RECORDS = 1024
 LATENCY_TURNS = 4
@@ -44,6 +44,8 @@ class PeersFigures(msgspec.Struct):
     small_requests: dict[str, Comparison] = {}
     """Single-record requests in Kafka's protocol, by the number of partitions."""
     transactions: Comparison | None = None
+    json_jobs: dict[str, Comparison] = {}
+    """The jobs "ingest", "group" and "replay", with JSON values."""
     warm_ups: list[WarmUp] = []
 
 
@@ -73,6 +75,10 @@ def measure(
             from ringlog.tools.bench.peers import transactions
 
             found.transactions = transactions.measure(entrants, TRANSACTION_RECORDS, runs)
+        if "json" in parts:
+            from ringlog.tools.bench.peers import json_jobs
+
+            found.json_jobs = json_jobs.measure(entrants, runs)
         for one in entrants:
             found.brokers.append(one.figures)
             found.warm_ups += one.warm_ups

@@ -4,6 +4,7 @@ import random
 from collections.abc import Iterator, Sequence
 from itertools import cycle, islice
 from pathlib import Path
+from typing import Any
 
 from ringlog.client.errors import RinglogError
 
@@ -55,6 +56,23 @@ def bare(count: int, value_bytes: int) -> list[Row]:
     distinct = min(count, max(1, (16 << 20) // max(1, value_bytes)))
     rows: list[Row] = [(rng.randbytes(value_bytes), None, None) for _ in range(distinct)]
     return list(islice(cycle(rows), count))
+
+
+def as_events(rows: Sequence[Row]) -> list[dict[str, Any]]:
+    """Return a JSON object with seven fields for each row. Its `host` is the row's key."""
+    return [_event(number, line, key or b"") for number, (line, key, _) in enumerate(rows)]
+
+
+def _event(number: int, line: bytes, key: bytes) -> dict[str, object]:
+    return {
+        "id": number,
+        "host": key.decode(),
+        "level": "INFO",
+        "took": number % 977 / 8,
+        "ok": True,
+        "tags": ["web", "eu"],
+        "line": line.decode(errors="replace"),
+    }
 
 
 def total_value_bytes(rows: Sequence[Row]) -> int:

@@ -78,6 +78,11 @@ def _peers(found: Result) -> Iterator[Grid]:
     yield _grid(("Start-up, s",), {one["name"]: (one["start_s"],) for one in found["brokers"]})
 
 
+def _json_jobs(found: Result) -> Iterator[Grid]:
+    for job, rates in found["json_jobs"].items():
+        yield _rates({f"{job.capitalize()}, records/s": rates})
+
+
 def _warnings(found: Result) -> list[str]:
     """Return a paragraph for each warm-up that ended before Kafka had reached its full speed."""
     warm_ups = msgspec.convert(found.get("warm_ups", []), list[WarmUp])
@@ -138,6 +143,7 @@ def _pubsub(found: Result) -> Iterator[Grid]:
 
 
 _GRIDS: dict[str, Callable[[Result], Iterator[Grid]]] = {
+    "json": _json_jobs,
     "peers": _peers,
     "secured": _contest,
     "replicated": _contest,

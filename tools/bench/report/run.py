@@ -28,6 +28,12 @@ class Step(NamedTuple):
 _FEW = "--records 200 --runs 1"
 _FEW_REQUESTS = f"{_FEW} --warm-up 0 --requests 200"
 STEPS = {
+    "json": Step(
+        "peers --only json --brokers kafka --records 100000 --runs 5",
+        f"{_FEW} --warm-up 0",
+        limit_s=600,
+        takes_logs=True,
+    ),
     "peers": Step(
         "peers --only bulk,latency,requests,transactions --runs 3",
         _FEW_REQUESTS,
@@ -82,6 +88,7 @@ DEFAULT_STEPS = [
     for one in STEPS
     if one
     not in {
+        "json",
         "secured",
         "replicated-requests",
         "recovery",

@@ -5,7 +5,6 @@ Each run fills a new topic of six partitions, and is timed from its first record
 """
 
 import asyncio
-import gc
 import importlib.util
 import time
 from collections.abc import Callable, Sequence
@@ -26,7 +25,7 @@ from ringlog.client import (
 )
 from ringlog.tools.bench.cluster_processes import running_broker
 from ringlog.tools.bench.comparison import Comparison, Side, compare
-from ringlog.tools.bench.peers.records import real, total_value_bytes
+from ringlog.tools.bench.peers.records import as_events, real, total_value_bytes
 from ringlog.tools.bench.scenarios.produce import FLUSH_TIMEOUT_S, TOPIC
 from ringlog.tools.bench.workdir import working_directory
 
@@ -42,7 +41,7 @@ def measure(
 ) -> dict[str, Comparison]:
     """Return a comparison for "bytes" and one for "json"."""
     rows = real(records, logs)
-    events = [_event(number, line, key or b"") for number, (line, key, _) in enumerate(rows)]
+    events = as_events(rows)
     as_bytes = _ways(rows)
     as_json = _ways([(one, one["host"], None) for one in events], value_serializer="json")
     json_bytes = len(msgspec.json.encode(events))
@@ -57,35 +56,19 @@ def measure(
             return [Side(name, partial(_rate, way, address, records)) for name, way in ways.items()]
 
         run = partial(compare, runs=runs, records=records)
-        gc.freeze()
-        try:
-            return {
-                "bytes": run(
-                    "log lines with a key and a header",
-                    sides(as_bytes),
-                    value_bytes=total_value_bytes(rows) // records,
-                ),
-                "json": run(
-                    "seven fields as JSON, with a key",
-                    sides(as_json),
-                    value_bytes=json_bytes // records,
-                    settings=notes,
-                ),
-            }
-        finally:
-            gc.unfreeze()
-
-
-def _event(number: int, line: bytes, key: bytes) -> dict[str, object]:
-    return {
-        "id": number,
-        "host": key.decode(),
-        "level": "INFO",
-        "took": number % 977 / 8,
-        "ok": True,
-        "tags": ["web", "eu"],
-        "line": line.decode(errors="replace"),
-    }
+        return {
+            "bytes": run(
+                "log lines with a key and a header",
+                sides(as_bytes),
+                value_bytes=total_value_bytes(rows) // records,
+            ),
+            "json": run(
+                "seven fields as JSON, with a key",
+                sides(as_json),
+                value_bytes=json_bytes // records,
+                settings=notes,
+            ),
+        }
 
 
 def _ways(rows: _Rows, **settings: object) -> dict[str, _Way]:
