@@ -92,6 +92,16 @@ class BrokerInfo(msgspec.Struct, frozen=True):
     kafka_external_endpoint: str = ""
     """The same for Kafka clients."""
 
+    @property
+    def host(self) -> str:
+        """The machine, as named in the address for other brokers. All of loopback is `localhost`.
+
+        It is derived and not registered, because earlier releases ignore a registration with an
+        unknown field. That way it is also known for their brokers.
+        """
+        name = (self.peer_endpoint or self.endpoint).rpartition(":")[0].strip("[]").lower()
+        return "localhost" if name == "::1" or re.fullmatch(r"127(\.\d+){3}", name) else name
+
 
 class Moving(msgspec.Struct, frozen=True):
     """A partition reassignment in progress.

@@ -191,6 +191,12 @@ class BrokerConfig:
         "defaults to the host name.",
         longest=255,
     )
+    brokers_per_host: int = setting(
+        1,
+        "Number of brokers that this host runs from these settings, each with its own "
+        "`--instance`. They divide the memory limits among them.",
+        limits=(1, 64),
+    )
     broker_key: str = setting(
         "",
         "The `broker.key` file from `ringlog keys init`, with mode 0600 or 0440. With it, "

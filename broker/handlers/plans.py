@@ -45,6 +45,7 @@ from ringlog.registry.placement.planner import (
     make_assignment_plan,
     make_plan,
     make_replication_plan,
+    make_spread_plan,
     with_owned_topics,
 )
 from ringlog.registry.plan import Move, MoveState, Plan, PlanKind, PlanState, by_state, state_of
@@ -72,7 +73,7 @@ class PlanHandlers:
         del frames
         self._check_controller()
         try:
-            kind = PlanKind(request.kind)
+            kind = PlanKind.ASSIGNMENT if request.kind == "spread" else PlanKind(request.kind)
         except ValueError:
             kinds = ", ".join(PlanKind)
             raise InvalidRequest(
@@ -82,7 +83,10 @@ class PlanHandlers:
 
         def work() -> PlanDescription:
             plan_id = f"{rng.getrandbits(64):016x}"
-            if kind in {PlanKind.REPLICATION, PlanKind.ASSIGNMENT}:
+            if request.kind == "spread":
+                view = movable(registry.view())
+                plan = make_spread_plan(view, self._takers(request), plan_id, now_ms)
+            elif kind in {PlanKind.REPLICATION, PlanKind.ASSIGNMENT}:
                 plan = self._replication_plan(request, plan_id, now_ms)
             else:
                 plan = make_plan(
@@ -101,7 +105,7 @@ class PlanHandlers:
             if any(move.shrinks for move in plan.moves):
                 registry.require_feature_level(FEWER_REPLICAS)
             registry.store_plan(plan)
-            return self._describe(plan, {})
+            return self._describe(plan, {}, is_spread=request.kind == "spread")
 
         respond_from_worker(
             self._context.runtime, work, reply, request.timeout_ms, "creating the plan"
@@ -248,7 +252,9 @@ class PlanHandlers:
         work = balancer.guarded(lambda: self._describe(balancer.note(change()), active_moves))
         respond_from_worker(self._context.runtime, work, reply, timeout_ms, "changing the plan")
 
-    def _describe(self, plan: Plan, active_moves: Mapping[Key, Progress]) -> PlanDescription:
+    def _describe(
+        self, plan: Plan, active_moves: Mapping[Key, Progress], *, is_spread: bool = False
+    ) -> PlanDescription:
         view = self._registry.view()
         return PlanDescription(
             plan_id=plan.plan_id,
@@ -271,7 +277,7 @@ class PlanHandlers:
             state=_state(plan, view),
             max_bytes_per_second=plan.max_bytes_per_second,
             waits_because=self._waits_because(plan, view),
-            left_out=tuple(sorted(_left_out(plan, view))[:MAX_LEFT_OUT]),
+            left_out=tuple(sorted(_left_out(plan, view, is_spread=is_spread))[:MAX_LEFT_OUT]),
         )
 
     def _waits_because(self, plan: Plan, view: RegistryState) -> str:
@@ -281,9 +287,9 @@ class PlanHandlers:
         return self._cluster.move_space.next_moves(by_state(plan.moves, view), view, at_once)[1]
 
 
-def _left_out(plan: Plan, view: RegistryState) -> set[str]:
+def _left_out(plan: Plan, view: RegistryState, *, is_spread: bool) -> set[str]:
     """Return the topics that a plan concerns but does not move."""
-    if plan.kind in {PlanKind.JOIN, PlanKind.WEIGHT}:
+    if is_spread or plan.kind in {PlanKind.JOIN, PlanKind.WEIGHT}:
         return view.topics.keys() - movable(view).topics.keys()
     moved = {(move.topic, move.partition) for move in plan.moves}
     return {

@@ -59,6 +59,11 @@ class Survey:
         self._without_spare_vote = Counter[int]()
         self._refilled = defaultdict[int, list[str]](list)
         self._lagging = defaultdict[int, list[str]](list)
+        hosts = {key: one.host for key, one in self._routing.registrations().items()}
+        # A cluster on one host is a trial, and with one broker on each host nothing is shared.
+        self._hosts = hosts if 1 < len(set(hosts.values())) < len(hosts) else {}
+        self._majorities = defaultdict[str, list[str]](list)
+        """By host, the partitions that have most of their replicas on it."""
 
     def scan(self) -> Iterator[None]:
         """Look at every partition, and yield after each."""
@@ -72,6 +77,7 @@ class Survey:
                 self._check_leader(topic, number, leader)
                 if len(topic.partitions[number].replicas) > 1:
                     self._check_replicas(topic, number, leader)
+                    self._check_hosts(topic, number)
                 yield None
             for number, row in enumerate(topic.partitions):
                 if row.creating:
@@ -83,6 +89,7 @@ class Survey:
             yield problem("second_cluster", self.members.second_cluster)
         yield from self._replica_problems()
         yield from self._full_disks()
+        yield from self._shared_hosts()
         for text in _listener_warnings(self.members):
             yield problem("listener", text)
         for text in _shared_addresses(self.members):
@@ -191,6 +198,23 @@ class Survey:
                 "other broker, and check its disk and links if this lasts"
             )
             yield problem("replica_lagging", text, broker_id=broker)
+
+    def _check_hosts(self, topic: TopicInfo, number: int) -> None:
+        replicas = topic.partitions[number].replicas
+        hosts = [self._hosts[broker] for broker in replicas if broker in self._hosts]
+        for host in set(hosts):
+            if 2 * hosts.count(host) > len(replicas):
+                self._majorities[host].append(f"{topic.name}-{number}")
+
+    def _shared_hosts(self) -> Iterator[Problem]:
+        first = "add a third host, then " if len(set(self._hosts.values())) < 3 else ""
+        for host, names in sorted(self._majorities.items()):
+            text = (
+                f"host {host} holds a majority of the replicas in {some_partitions(names)}, so "
+                f"losing it stops {'it' if len(names) == 1 else 'them'}; {first}run "
+                "ringlog cluster plan spread"
+            )
+            yield problem("shared_host", text)
 
     # -- leaders
 

@@ -490,6 +490,11 @@ class AdminCalls(TransactionCalls):
         )
         return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
 
+    def make_spread_plan(self) -> Steps[Plan]:
+        """Implement `Admin.make_spread_plan`."""
+        body = MakePlanRequest("spread", -1, -1, 0, self._timeout_ms)
+        return Plan.of((yield from self._ask(AT_CONTROLLER, body)).expect(PlanDescription))
+
     def make_replication_plan(
         self, topic: str, replication_factor: int, *, allow_fewer: bool = False
     ) -> Steps[Plan]:

@@ -335,6 +335,17 @@ class Admin(NotCopyable):
         """
         return self._run(self._calls.make_plan(kind, broker_id, by, weight))
 
+    def make_spread_plan(self) -> Plan:
+        """Compute and store a plan that separates replicas which share a rack or a host.
+
+        Its kind is `assignment`. Start it with `apply_plan`.
+
+        Raises:
+            InvalidRequest: No move would help, a broker with replicas is down, or the controller
+                runs release 0.4.0 or earlier.
+        """
+        return self._run(self._calls.make_spread_plan())
+
     def make_replication_plan(
         self, topic: str, replication_factor: int, *, allow_fewer: bool = False
     ) -> Plan:

@@ -130,6 +130,7 @@ class AsyncAdmin(NotCopyable):
     cluster_status = _async_method(Admin.cluster_status)
     can_stop = _async_method(Admin.can_stop)
     make_plan = _async_method(Admin.make_plan)
+    make_spread_plan = _async_method(Admin.make_spread_plan)
     make_replication_plan = _async_method(Admin.make_replication_plan)
     apply_plan = _async_method(Admin.apply_plan)
     cancel_plan = _async_method(Admin.cancel_plan)

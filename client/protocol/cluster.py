@@ -95,9 +95,9 @@ class MakePlanRequest(Message):
     """Compute and store a reassignment plan without applying it. Sent to the controller."""
 
     kind: str
-    """`join`, `decommission`, `replace`, `weight`, `replication` or `assignment`."""
+    """`join`, `decommission`, `replace`, `weight`, `replication`, `assignment` or `spread`."""
     broker_id: Int64
-    """-1 for `replication` and `assignment`."""
+    """-1 for the last three."""
     by_broker_id: Int64
     """The replacement broker for `replace`, otherwise -1."""
     weight: Int64

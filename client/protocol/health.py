@@ -40,6 +40,7 @@ KINDS: Final = {
     "listener": WARNING,
     "missing_topic": WARNING,
     "durability": WARNING,
+    "shared_host": WARNING,
     "other": WARNING,
 }
 """The severity of each kind of problem. A later release may add kinds."""

@@ -6,7 +6,8 @@ clockwise from its point on the hash ring that satisfy these rules, in order of 
 
 1. The replicas of a partition are on different brokers.
 2. They are on different racks. If there are too few racks, replicas are spread as evenly as
-   possible over the racks that have a free broker. A broker's default rack is its host.
+   possible over the racks that have a free broker. A broker's default rack is its host. Within
+   that, they are spread over hosts in the same way.
 3. No broker has more than ceil(1.25 x its share) of the topic's replicas or preferred leaders. The
    `shares` module defines a share. A new topic can always meet this bound if there are enough
    racks. Existing partitions are never moved, so if they make the bound impossible, the bounds of

@@ -5,7 +5,7 @@ replica and leader counts are updated whenever a row changes. Topics that are be
 out.
 
 A broker that holds replicas but is not registered counts as a member with weight 1 and an unknown
-rack. It never receives replicas.
+rack and host. It never receives replicas.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
@@ -15,11 +15,14 @@ from ringlog.registry.model import BrokerInfo, RegistryState, TopicInfo, TopicSt
 from ringlog.registry.placement.assign import loads, sizes
 from ringlog.registry.placement.shares import (
     Bounds,
+    Crowding,
     Member,
     leader_shares,
     load_bounds,
     members_of,
+    on_host_of,
     placeholder_rack,
+    shared_hosts,
     topic_share,
 )
 from ringlog.registry.plan import Move
@@ -96,6 +99,7 @@ class Layout:
         )
         self.members: Members = tuple(sorted((*self.registered, *absent)))
         self._racks = {member.broker_id: member.rack for member in self.members}
+        self._hosts = shared_hosts(self.members)
 
     def rack(self, broker_id: int) -> str:
         """Return the rack of a member."""
@@ -105,6 +109,11 @@ class Layout:
         """Count the brokers in `row`, excluding `without`, that are in the rack of `broker_id`."""
         rack = self._racks[broker_id]
         return sum(self._racks[other] == rack for other in row if other != without)
+
+    def crowding(self, row: Sequence[int], broker_id: int, *, without: int) -> Crowding:
+        """Like `in_rack_of`, for both the rack and the host."""
+        in_rack = self.in_rack_of(row, broker_id, without=without)
+        return Crowding(in_rack, on_host_of(self._hosts, row, broker_id, without))
 
     def set_row(self, topic: TopicLayout, number: int, after: Sequence[int]) -> None:
         """Replace one partition's replica list and update the counts."""

@@ -21,7 +21,10 @@ not registered count with weight 1.
 - Raising a replication factor only adds replicas, each to the least loaded broker in the rack with
   the fewest. Preferred leaders then shift from brokers that have more than their share.
 - Lowering one only removes replicas: first those of brokers that are down or drained, then those
-  that share a rack, then those of the most loaded brokers.
+  that share a rack or a host, then those of the most loaded brokers.
+- Wherever racks leave a choice, a replica goes to a host with the fewest of its partition. Hosts
+  never stop a decommission, a replacement or healing.
+- A spread plan moves only replicas that then share their rack or host with fewer others.
 - A plan that would move nothing is rejected.
 """
 
@@ -34,7 +37,7 @@ from ringlog.registry.errors import PlanRefused, PlanStale, TopicMissing
 from ringlog.registry.model import MAX_WEIGHT, BrokerInfo, RegistryState, TopicState
 from ringlog.registry.placement.assign import check_chosen
 from ringlog.registry.placement.layout import Layout, TopicLayout, load_keys, with_weight, without
-from ringlog.registry.placement.rebalance import attract, release_all, release_some
+from ringlog.registry.placement.rebalance import attract, release_all, release_some, spread_out
 from ringlog.registry.placement.shares import leader_shares
 from ringlog.registry.plan import Move, Plan, PlanKind
 from ringlog.storage.types import TopicPartition
@@ -253,6 +256,29 @@ def make_assignment_plan(
     return Plan(plan_id, kind, NO_BROKER, NO_BROKER, 0, state.version, now_ms, moves, replicas)
 
 
+def make_spread_plan(
+    state: RegistryState, brokers: Sequence[BrokerInfo], plan_id: str, now_ms: int
+) -> Plan:
+    """Plan the moves that separate replicas which share a rack or a host. Raises PlanRefused.
+
+    It is stored as an assignment plan, which earlier releases can read and carry out.
+    """
+    layout = Layout(state, brokers)
+    if absent := sorted(layout.load.keys() - {one.broker_id for one in brokers}):
+        raise PlanRefused(
+            f"these brokers hold replicas, but are down or drained: {_names(absent)}",
+            hint="start them, or finish their decommission first",
+        )
+    spread_out(layout)
+    if not (moves := layout.moves()):
+        raise PlanRefused(
+            "no replica can be moved to a rack or host that has fewer of its partition",
+            hint="to survive the loss of a host, three replicas need three hosts",
+        )
+    kind, replicas = PlanKind.ASSIGNMENT, layout.replicas
+    return Plan(plan_id, kind, NO_BROKER, NO_BROKER, 0, state.version, now_ms, moves, replicas)
+
+
 def check_fits(plan: Plan, state: RegistryState) -> None:
     """Check that every move of the plan starts from the currently stored assignment.
 
@@ -306,7 +332,7 @@ def _add_replicas(layout: Layout, topic: TopicLayout, wanted: int) -> list[int]:
             keys = load_keys(layout.registered, topic.load, layout.load)
             taker = min(
                 (other for other in keys if other not in row),
-                key=lambda other: (layout.in_rack_of(row, other, without=NO_BROKER), keys[other]),
+                key=lambda other: (layout.crowding(row, other, without=NO_BROKER), keys[other]),
             )
             layout.set_row(topic, number, [*row, taker])
     return short
@@ -323,7 +349,7 @@ def _remove_replicas(layout: Layout, topic: TopicLayout, wanted: int) -> list[in
                 row,
                 key=lambda one: (
                     one not in usable,
-                    layout.in_rack_of(row, one, without=one),
+                    layout.crowding(row, one, without=one),
                     keys[one],
                 ),
             )

@@ -4,7 +4,7 @@
 
 - Replicas and leaderships move only to the target broker, up to its share by weight and within each
   topic's bounds.
-- No partition ends up with more replicas in one rack than before.
+- No partition ends up with more replicas in one rack or on one host than before.
 - Replicas come from the broker with the most per unit of weight, first within the topic and then
   overall.
 - The target becomes the preferred leader only of partitions that it has just received.
@@ -12,7 +12,8 @@
 `release_all` and `release_some` serve a decommission or a weight decrease:
 
 - Only the source broker's replicas move. Each goes to a registered broker that has no replica of
-  the partition, in an available rack with the fewest of the partition's replicas.
+  the partition, in an available rack with the fewest of the partition's replicas, and there on a
+  host with the fewest.
 - A topic's replica or leader bounds are exceeded only if that is unavoidable.
 - Replicas and leaderships go to the broker with the fewest per unit of weight, first within the
   topic and then overall.
@@ -115,20 +116,21 @@ class _IncomingReplicas:
     def _movable(self) -> tuple[dict[int, list[int]], dict[int, list[int]]]:
         """Return each donor broker's movable partitions: those it follows and those it leads.
 
-        The lists are popped from the end, so moves that improve the rack spread are placed last.
+        The lists are popped from the end, so moves that improve the spread are placed last.
         """
-        found: tuple[dict[int, list[tuple[int, int]]], ...] = ({}, {})
-        count = self._layout.in_rack_of
+        found: tuple[dict[int, list[tuple[int, int, int]]], ...] = ({}, {})
+        crowding = self._layout.crowding
         for number, row in enumerate(self.topic.rows):
             if self._broker in row:
                 continue
             for place, donor in enumerate(row):
-                gain = count(row, donor, without=donor) - count(row, self._broker, without=donor)
-                if gain >= 0:
+                before = crowding(row, donor, without=donor)
+                after = crowding(row, self._broker, without=donor)
+                if after.is_within(before):
                     stack = found[place == 0].setdefault(donor, [])
-                    stack.append((gain, -number))
+                    stack.append((before.rack - after.rack, before.host - after.host, -number))
         followers, leaders = (
-            {donor: [-number for _, number in sorted(stack)] for donor, stack in stacks.items()}
+            {donor: [-number for *_, number in sorted(stack)] for donor, stack in stacks.items()}
             for stacks in found
         )
         return followers, leaders
@@ -224,7 +226,7 @@ class _OutgoingReplicas:
         movable = [
             number
             for number, row in enumerate(topic.rows)
-            if broker_id in row and _can_move(layout, row, broker_id)
+            if broker_id in row and _keeps_hosts_apart(layout, row, broker_id)
         ]
         self._led = [number for number in movable if topic.rows[number][0] == broker_id]
         self._followed = [number for number in movable if topic.rows[number][0] != broker_id]
@@ -258,6 +260,45 @@ def _can_move(layout: Layout, row: Sequence[int], broker_id: int) -> bool:
         for other in layout.registered
         if other.broker_id not in row
     )
+
+
+def _keeps_hosts_apart(layout: Layout, row: Sequence[int], broker_id: int) -> bool:
+    """Like `_can_move`, for hosts too. Healing does not ask this, since it restores a lost copy."""
+    held = layout.crowding(row, broker_id, without=broker_id)
+    takers = (one.broker_id for one in layout.registered if one.broker_id not in row)
+    best = min((layout.crowding(row, one, without=broker_id) for one in takers), default=None)
+    return best is not None and best.is_within(held)
+
+
+def spread_out(layout: Layout) -> None:
+    """Move each replica that shares a rack or a host to a broker where it shares less."""
+    for topic in layout.topics:
+        for number in range(len(topic.rows)):
+            # Each move lowers the number of pairs that share a rack or a host, so this ends.
+            while (after := _spread_by_one_move(layout, topic, topic.rows[number])) is not None:
+                layout.set_row(topic, number, after)
+
+
+def _spread_by_one_move(layout: Layout, topic: TopicLayout, row: list[int]) -> list[int] | None:
+    """Return the row after the best move, or None if none helps. Followers move first."""
+    crowded = {one: held for one in row if any(held := layout.crowding(row, one, without=one))}
+    if not crowded:
+        return None
+    keys = load_keys(layout.registered, topic.load, layout.load)
+    for donor in sorted(
+        crowded, key=lambda one: (crowded[one], one != row[0], keys[one]), reverse=True
+    ):
+        better = [
+            (after, keys[taker], taker)
+            for taker in keys
+            if taker not in row
+            and (after := layout.crowding(row, taker, without=donor)) != crowded[donor]
+            and after.is_within(crowded[donor])
+        ]
+        if better:
+            *_, taker = min(better)
+            return [taker if one == donor else one for one in row]
+    return None
 
 
 def _reassign_replicas(

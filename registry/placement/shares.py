@@ -2,7 +2,7 @@
 
 A broker's share is normally replicas x weight / total weight. However, a broker cannot hold two
 replicas of one partition, and a rack cannot hold more than an even spread over the racks gives it.
-Any excess is divided among the others by weight.
+Any excess is divided among the others by weight. Hosts do not affect the shares.
 
 A topic's replica shares add up to its number of replicas, and its leader shares to its number of
 partitions. A broker's leader share never exceeds its replica share. A bound is ceil(1.25 x share),
@@ -10,6 +10,7 @@ computed with exact fractions.
 """
 
 import functools
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from fractions import Fraction
 from typing import NamedTuple
@@ -28,6 +29,19 @@ class Member(NamedTuple):
     broker_id: int
     rack: str
     weight: int
+    host: str = ""
+    """Empty if unknown."""
+
+
+class Crowding(NamedTuple):
+    """How many other replicas of a partition share a broker's rack and host. Lower is better."""
+
+    rack: int
+    host: int
+
+    def is_within(self, other: "Crowding") -> bool:
+        """Return True if neither number is higher than that of `other`."""
+        return self.rack <= other.rack and self.host <= other.host
 
 
 class Bounds(msgspec.Struct, frozen=True):
@@ -46,12 +60,29 @@ def members_of(brokers: Sequence[BrokerInfo]) -> tuple[Member, ...]:
     """Convert brokers to members sorted by id. Each broker without a rack gets its own."""
     found = {
         broker.broker_id: Member(
-            broker.broker_id, broker.rack or placeholder_rack(broker.broker_id), broker.weight
+            broker.broker_id,
+            broker.rack or placeholder_rack(broker.broker_id),
+            broker.weight,
+            broker.host,
         )
         for broker in brokers
     }
     assert len(found) == len(brokers), "each broker id must appear only once"
     return tuple(found[broker_id] for broker_id in sorted(found))
+
+
+def shared_hosts(members: Sequence[Member]) -> dict[int, str]:
+    """Return the host of each member that shares it, or nothing if all are on one host."""
+    sizes = Counter(member.host for member in members if member.host)
+    if len(sizes) < 2:
+        return {}
+    return {one.broker_id: one.host for one in members if sizes[one.host] > 1}
+
+
+def on_host_of(hosts: Mapping[int, str], row: Sequence[int], broker_id: int, without: int) -> int:
+    """Count the brokers in `row`, excluding `without`, that share the host of `broker_id`."""
+    host = hosts.get(broker_id)
+    return sum(hosts.get(other) == host for other in row if other != without) if host else 0
 
 
 @functools.lru_cache(maxsize=64)

@@ -1,7 +1,8 @@
 """Rack-aware assignment of replicas and leaders to brokers with bounded loads.
 
 A *row* is the list of one partition's brokers. A row never contains a broker twice, and each new
-replica goes to an available rack with the fewest of the row's replicas.
+replica goes to an available rack with the fewest of the row's replicas, and among those racks to a
+host with the fewest.
 
 If every eligible broker is full, the search looks for a chain of moves, among the replicas assigned
 here, that frees a slot. Only if there is none are the bounds raised, for all the brokers that the
@@ -12,10 +13,12 @@ a maximum flow (Ford and Fulkerson, 1956).
 """
 
 from abc import ABC, abstractmethod
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
-from ringlog.registry.placement.shares import Member, placeholder_rack
+from ringlog.registry.placement.shares import Member, on_host_of, placeholder_rack, shared_hosts
+
+_Key = tuple[int, str, str]
 
 
 class _Bounded(ABC):
@@ -28,14 +31,14 @@ class _Bounded(ABC):
         """
         self.load = {broker: load.get(broker, 0) for broker in bound}
         self._bound = dict(bound)
-        self._given: dict[int, dict[tuple[int, str], None]] = {broker: {} for broker in bound}
+        self._given: dict[int, dict[_Key, None]] = {broker: {} for broker in bound}
 
     def has_capacity(self, broker: int) -> bool:
         """Return True if the broker is below its bound."""
         return self.load[broker] < self._bound[broker]
 
     @abstractmethod
-    def _key(self, row: int, broker: int) -> tuple[int, str]:
+    def _key(self, row: int, broker: int) -> _Key:
         """Return the key of an assigned item.
 
         A broker has at most one item per key, and a search expands each key once.
@@ -74,7 +77,7 @@ class _Bounded(ABC):
         """
         queue = deque(parents)
         unvisited = [broker for broker in self.load if broker not in parents]
-        expanded: set[tuple[int, str]] = set()
+        expanded: set[_Key] = set()
         while queue:
             broker = queue.popleft()
             if self.has_capacity(broker):
@@ -117,6 +120,7 @@ class Followers(_Bounded):
         super().__init__(load, {member.broker_id: bound[member.broker_id] for member in members})
         self._rows = rows
         self._racks = {member.broker_id: member.rack for member in members}
+        self._hosts = shared_hosts(members)
         self._rack_sizes: dict[str, int] = {}
         for member in members:
             self._rack_sizes[member.rack] = self._rack_sizes.get(member.rack, 0) + 1
@@ -124,25 +128,32 @@ class Followers(_Bounded):
     def add(self, row: int, order: Iterable[int]) -> None:
         """Append the first eligible broker in `order`, which must list all members, to the row."""
         replicas = self._rows[row]
-        racks = [self._rack(broker) for broker in replicas]
-        least = self._least(replicas, racks)
+        is_eligible = self._eligibility(replicas)
         for broker in order:
-            if (
-                self.has_capacity(broker)
-                and broker not in replicas
-                and racks.count(self._racks[broker]) == least
-            ):
+            if self.has_capacity(broker) and is_eligible(broker):
                 break
         else:
-            broker = self._free_slot(
-                [
-                    other
-                    for other, rack in self._racks.items()
-                    if other not in replicas and racks.count(rack) == least
-                ]
-            )
+            broker = self._free_slot(list(filter(is_eligible, self._racks)))
         replicas.append(broker)
         self._record(row, broker)
+
+    def _eligibility(self, replicas: Sequence[int]) -> Callable[[int], bool]:
+        """Return a test for the brokers that spread the row best over racks, then over hosts."""
+        racks = [self._rack(broker) for broker in replicas]
+        least = self._least(replicas, racks)
+
+        def is_in_best_rack(broker: int) -> bool:
+            return broker not in replicas and racks.count(self._racks[broker]) == least
+
+        if not self._hosts:
+            return is_in_best_rack
+        taken = Counter(self._hosts[broker] for broker in replicas if broker in self._hosts)
+        fewest = len(replicas)
+        for broker in filter(is_in_best_rack, self._racks):
+            fewest = min(fewest, taken[self._hosts.get(broker, "")])
+            if not fewest:
+                break
+        return lambda one: is_in_best_rack(one) and taken[self._hosts.get(one, "")] == fewest
 
     def _rack(self, broker: int) -> str:
         return self._racks.get(broker) or placeholder_rack(broker)
@@ -158,17 +169,22 @@ class Followers(_Bounded):
         free = (rack for rack, size in self._rack_sizes.items() if size > taken.get(rack, 0))
         return min((racks.count(rack) for rack in free), default=0)
 
-    def _key(self, row: int, broker: int) -> tuple[int, str]:
-        return row, self._racks[broker]
+    def _key(self, row: int, broker: int) -> _Key:
+        return row, self._racks[broker], self._hosts.get(broker, "")
 
     def _others(self, row: int, broker: int, unvisited: Sequence[int]) -> Iterator[int]:
         replicas = self._rows[row]
         racks = [self._rack(other) for other in replicas]
         own = self._racks[broker]
         held = racks.count(own)
+        on_own_host = on_host_of(self._hosts, replicas, broker, broker)
         for other in unvisited:
             rack = self._racks[other]
-            if other not in replicas and (rack == own or racks.count(rack) < held):
+            if (
+                other not in replicas
+                and (rack == own or racks.count(rack) < held)
+                and on_host_of(self._hosts, replicas, other, broker) <= on_own_host
+            ):
                 yield other
 
     def _exchange(self, row: int, before: int, after: int) -> None:
@@ -198,8 +214,8 @@ class Leaders(_Bounded):
         self.chosen[row] = broker
         self._record(row, broker)
 
-    def _key(self, row: int, broker: int) -> tuple[int, str]:  # noqa: ARG002  override
-        return row, ""
+    def _key(self, row: int, broker: int) -> _Key:  # noqa: ARG002  override
+        return row, "", ""
 
     def _others(
         self,

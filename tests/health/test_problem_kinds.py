@@ -184,6 +184,15 @@ def advertise_the_address_of_another_broker(_):
     register(cluster, broker)
 
 
+@scenario("shared_host")
+def move_a_broker_to_the_host_of_another(_):
+    yield (cluster := Replicated())
+    broker = cluster.shared.brokers[3]
+    register(cluster, replace(broker, peer_endpoint="b1:5566"))
+    yield
+    register(cluster, broker)
+
+
 @scenario("listener")
 def give_one_broker_a_kafka_listener(_):
     yield (cluster := Replicated())

@@ -10,6 +10,7 @@ from typing import Any
 import click
 
 from ringlog.broker.config.broker import BrokerConfig, ConfigError
+from ringlog.broker.config.instances import for_instance
 from ringlog.broker.config.sources import build_config
 from ringlog.broker.server import run
 from ringlog.tools.cli.output import say
@@ -111,6 +112,12 @@ Add a standalone broker to a cluster, keeping its topics:
 )
 @click.option("--rack", metavar="NAME", help="Failure domain. Default in a cluster: the host name.")
 @click.option(
+    "--instance",
+    type=int,
+    metavar="N",
+    help="Run the Nth of brokers_per_host brokers, and derive its ID, ports and directory.",
+)
+@click.option(
     "--adopt",
     is_flag=True,
     help="Bring a standalone data directory into the cluster. Cannot be undone.",
@@ -148,7 +155,9 @@ Add a standalone broker to a cluster, keeping its topics:
 @click.option(
     "--ready-file", metavar="FILE", help="Write HOST:PORT to this file when the broker is ready."
 )
-def command(config_file: Path | None, *, insecure: bool, adopt: bool, **flags: object) -> int:
+def command(
+    config_file: Path | None, *, instance: int | None, insecure: bool, adopt: bool, **flags: object
+) -> int:
     """Merge the config file, environment and flags, and run the broker until it stops."""
     config = build_config(
         toml=_read_config_file(config_file) if config_file else "",
@@ -158,7 +167,7 @@ def command(config_file: Path | None, *, insecure: bool, adopt: bool, **flags: o
         flags={**flags, "insecure": insecure or None, "adopt": adopt or None},
         warn=_warn,
     )
-    return run(_with_home_expanded(config))
+    return run(for_instance(_with_home_expanded(config), instance))
 
 
 def _warn(text: str) -> None:

@@ -136,6 +136,18 @@ def weight(
         _show_new(admin.make_plan("weight", broker_id, weight=new_weight), as_json=as_json)
 
 
+@group.command()
+@bootstrap_option
+@json_option
+def spread(bootstrap_servers: str | None, *, as_json: bool) -> None:
+    """Plan separating replicas that share a rack or a host.
+
+    Example: ringlog cluster plan spread
+    """
+    with open_admin(bootstrap_servers) as admin:
+        _show_new(admin.make_spread_plan(), as_json=as_json)
+
+
 @group.command(name="list")
 @bootstrap_option
 @json_option
