@@ -13,7 +13,7 @@ import pytest
 from ringlog.client import Admin
 from ringlog.tools.launch.ports import HOST
 from tests.deploy.containers import DEPLOY
-from tests.fixtures.processes import environment, running
+from tests.fixtures.processes import environment, ringlog, running
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 TEMPLATE = (DEPLOY / "ringlog@.service").read_text()
@@ -67,3 +67,5 @@ def test_the_template_starts_a_healthy_cluster_on_one_host(tmp_path, zookeeper):
             admin.create_topic("orders", 3, 3)
             until(lambda: not admin.cluster_status().problems)
             assert [one.broker_id for one in admin.cluster_status().brokers] == [101, 102, 103]
+        refused = ringlog("cluster", "plan", "spread", "-b", ready.read_text().strip())
+        assert b"three replicas need three hosts" in refused.stderr
