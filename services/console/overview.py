@@ -496,6 +496,8 @@ def _cluster_findings(status: ClusterStatus) -> Iterator[Finding]:
             case "partition":
                 name = one.topic if one.partition < 0 else f"{one.topic}-{one.partition}"
                 text = f"{name}: {one.text}"
+            case _:
+                pass
         yield Finding(
             "bad" if one.severity == STUCK else "warn",
             text,
