@@ -6,7 +6,6 @@ on the ID, so a changed `broker_id` is refused by the data directory and starts 
 """
 
 import dataclasses
-from pathlib import Path
 from typing import Any
 
 from ringlog.broker.config.broker import BrokerConfig, setting_names
@@ -42,7 +41,7 @@ def for_instance(config: BrokerConfig, instance: int | None) -> BrokerConfig:
     _check_ports(config)
     changes: dict[str, Any] = _memory_limits(config)
     changes["broker_id"] = config.broker_id + instance - 1
-    changes["data_dir"] = str(Path(config.data_dir, str(instance)))
+    changes["data_dir"] = f"{config.data_dir.rstrip('/')}/{instance}"
     if config.ready_file:
         changes["ready_file"] = f"{config.ready_file}.{instance}"
     for name, address in _addresses(config, [*_LISTENERS, *_ADVERTISED]).items():
