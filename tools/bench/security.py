@@ -4,7 +4,7 @@ import subprocess
 from pathlib import Path
 from typing import NamedTuple
 
-from ringlog.tools.launch import peer_servers
+from ringlog.tools.launch import downloads
 from ringlog.tools.launch.broker_process import PROGRAM
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.ports import HOST
@@ -45,7 +45,7 @@ def make_certificate(folder: Path) -> tuple[Path, Path]:
     """Create a self-signed certificate for loopback. Return its path and that of its key."""
     certificate = folder.absolute() / "tls.crt"
     key = folder.absolute() / "tls.pem"
-    peer_servers.run(
+    downloads.run(
         *("openssl", "req", "-x509", "-newkey", "rsa:2048", "-nodes", "-subj", "/CN=bench"),
         *("-addext", f"subjectAltName=IP:{HOST}", "-keyout", key, "-out", certificate),
     )

@@ -57,8 +57,8 @@ from ringlog.tools.bench.watch import abort_handler
 from ringlog.tools.cli.exits import exit_of, one_line
 from ringlog.tools.cli.options import Amount, json_option, require_extra
 from ringlog.tools.cli.output import counted, print_json, print_table, say, show_info_messages
+from ringlog.tools.launch.downloads import find
 from ringlog.tools.launch.errors import ProcessFailed
-from ringlog.tools.launch.peer_servers import find
 from ringlog.tools.launch.repeated_options import CommaList, LastOne
 from ringlog.tools.launch.signals import children_tied, force_exit, is_interrupted
 

@@ -1,18 +1,26 @@
 """`ringlog cluster local`: run ZooKeeper and several brokers on loopback, in the foreground."""
 
+import fcntl
+import importlib.util
 import os
 import shlex
+import signal
 import sys
 import time
 from pathlib import Path
 
 import click
 
+from ringlog._extras import install_command
+from ringlog.tools.launch.broker_process import PROGRAM, SHOWN_LOG_LINES
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.local_cluster import PORTS_PER_BROKER, LocalBroker, LocalCluster
+from ringlog.tools.launch.peer_servers import Server
+from ringlog.tools.launch.ports import HOST, is_free
 from ringlog.tools.launch.repeated_options import ZooKeeperHosts
 from ringlog.tools.launch.signals import interruptible
-from ringlog.tools.launch.zookeeper_server import ZooKeeperServer
+from ringlog.tools.launch.zookeeper_install import install_missing
+from ringlog.tools.launch.zookeeper_server import ZooKeeperServer, find_class_path, find_java
 
 _POLL_INTERVAL_S = 0.25
 
@@ -55,6 +63,13 @@ _POLL_INTERVAL_S = 0.25
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     help="Require keys, with this broker.key from `ringlog keys init`.",
 )
+@click.option(
+    "--install",
+    is_flag=True,
+    help="First install ZooKeeper and Java into the user's cache, if they are missing.",
+)
+@click.option("--install-only", is_flag=True, help="Like --install, but start nothing.")
+@click.option("--console", is_flag=True, help="Also start the web console (extra `console`).")
 def local(
     brokers: int,
     base_port: int,
@@ -62,22 +77,39 @@ def local(
     data_dir: Path,
     zookeeper: str | None,
     broker_key: Path | None = None,
+    *,
+    install: bool = False,
+    install_only: bool = False,
+    console: bool = False,
 ) -> int:
     """Run a trial cluster on this machine until Ctrl-C.
 
     The brokers listen on 127.0.0.1. Unless you pass --zookeeper, the command also starts ZooKeeper.
     That needs Java and either Debian's `libzookeeper-java` package or an unpacked ZooKeeper release
-    in $ZOOKEEPER_HOME.
+    in $ZOOKEEPER_HOME. --install gets what is missing without root, with Maven, `apt-get download`
+    or micromamba. Later runs find it without the option.
 
     If a broker exits, the others keep running and the command that restarts it is printed.
 
-    Exit codes: 0 after a clean shutdown; 1 if a server failed to start, crashed or did not stop
-    cleanly.
+    Exit codes: 0 after a clean shutdown; 1 if the installation failed, or a server failed to start,
+    crashed or did not stop cleanly.
 
-    Example: ringlog cluster local --brokers 3
+    Example: ringlog cluster local --install --console
     """
-    run = ClusterRun(data_dir.absolute(), brokers, base_port, kafka_port, broker_key)
+    if install_only:
+        install_missing(_print_error)
+        click.echo(f"Java: {find_java()}\nZooKeeper: {os.pathsep.join(find_class_path())}")
+        return 0
+    if console and not all(map(importlib.util.find_spec, ("starlette", "uvicorn", "jinja2"))):
+        raise ProcessFailed(
+            "--console needs the extra `console`", hint=f"run {install_command('console')}"
+        )
+    run = ClusterRun(
+        data_dir.absolute(), brokers, base_port, kafka_port, broker_key, console=console
+    )
     with interruptible():
+        if install and zookeeper is None:
+            install_missing(_print_error)
         run.run(zookeeper)
     return 1 if run.has_crashes else 0
 
@@ -92,7 +124,12 @@ class ClusterRun:
         base_port: int,
         kafka_port: int | None = None,
         broker_key: Path | None = None,
+        *,
+        console: bool = False,
     ) -> None:
+        self._console_port = base_port + PORTS_PER_BROKER * brokers + 1 if console else None
+        """The port after ZooKeeper's."""
+        self._console: Server | None = None
         self._broker_key = broker_key and broker_key.absolute()
         self._folder = folder
         self._brokers = brokers
@@ -113,7 +150,8 @@ class ClusterRun:
             ProcessFailed: A port is in use or above 65535, or a server did not start or stop.
         """
         for option, first in (("--base-port", self._base_port), ("--kafka-port", self._kafka_port)):
-            if first is not None and first + PORTS_PER_BROKER * self._brokers > 65_535:
+            highest = 65_534 if self._console_port else 65_535
+            if first is not None and first + PORTS_PER_BROKER * self._brokers > highest:
                 raise ProcessFailed(
                     f"{self._brokers} brokers do not fit between port {first} and 65535",
                     hint=f"choose a lower {option}",
@@ -134,24 +172,36 @@ class ClusterRun:
             options=("--broker-key", str(self._broker_key)) if self._broker_key else (),
         )
         taken = cluster.taken_ports()
+        if self._console_port and not is_free(self._console_port):
+            taken.append(f"{HOST}:{self._console_port}")
         if taken:
             raise ProcessFailed(
                 f"address already in use: {', '.join(taken)}",
                 hint="choose other ports with --base-port"
                 + (" or --kafka-port" if self._kafka_port else ""),
             )
+        lock = _lock(self._folder)
         try:
             if self._zookeeper is not None:
                 self._zookeeper.start()
             cluster.start()
+            self._start_console(cluster)
             self._show(cluster, hosts)
             self._watch(cluster)
         finally:
             self._stop(cluster)
+            os.close(lock)
 
     def _zookeeper_port(self) -> int:
         """Return ZooKeeper's port, which follows the brokers' ports and is stable across runs."""
         return self._base_port + PORTS_PER_BROKER * self._brokers
+
+    def _start_console(self, cluster: LocalCluster) -> None:
+        if port := self._console_port:
+            options = ["--listen", f"{HOST}:{port}", "-b", cluster.bootstrap_servers]
+            console = Server(self._folder, [*PROGRAM, "console", *options], port, name="console")
+            console.start()
+            self._console = console
 
     def _show(self, cluster: LocalCluster, hosts: str) -> None:
         rows = [("broker", "clients", "brokers", "process", "data")]
@@ -172,11 +222,17 @@ class ClusterRun:
         if self._kafka_port is not None:
             addresses = ",".join(broker.place.kafka_address for broker in cluster.brokers)
             lines.append(f"Kafka clients {addresses}")
+        if self._console is not None:
+            lines.append(f"console http://{self._console.address}/")
         lines.append(f"logs {self._folder}/broker-N.log")
+        lines += ["", "Try this in another terminal:"]
+        programs = Path(sys.executable).parent
+        if sys.prefix != sys.base_prefix and (programs / "ringlog").exists():
+            lines.append(f'export PATH={shlex.quote(str(programs))}:"$PATH"')
         lines.append(f"export RINGLOG_BOOTSTRAP_SERVERS={cluster.bootstrap_servers}")
         if self._broker_key and (admin_key := self._broker_key.with_name("admin.key")).exists():
             lines.append(f"export RINGLOG_CREDENTIALS={shlex.quote(str(admin_key))}")
-        lines.append("Press Ctrl-C to stop.")
+        lines += [*_next_steps(cluster), "", "Press Ctrl-C to stop."]
         print("\n".join(lines), flush=True)
 
     def _watch(self, cluster: LocalCluster) -> None:
@@ -188,6 +244,7 @@ class ClusterRun:
             for broker in cluster.died():
                 self._report(broker)
             self._report_zookeeper()
+            self._report_console(cluster)
             if not any_running:
                 reason = self._reason_to_keep_running(cluster)
                 if not reason:
@@ -232,14 +289,59 @@ class ClusterRun:
             f"hint: restart it with: {shlex.join(restart)}"
         )
 
+    def _report_console(self, cluster: LocalCluster) -> None:
+        console = self._console
+        if console is None or console.is_running:
+            return
+        self._console = None
+        self.has_crashes = True
+        log = "\n".join(console.log().splitlines()[-SHOWN_LOG_LINES:])
+        _print_error(
+            f"error: the console exited; last log lines:\n{log}\nhint: restart it with: "
+            f"ringlog console --listen {console.address} -b {cluster.bootstrap_servers}"
+        )
+
     def _stop(self, cluster: LocalCluster) -> None:
         for broker in cluster.died():  # already reported, so `stop` must not report it again
             broker.kill()
         try:
+            if self._console is not None:
+                self._console.stop(signal.SIGKILL)  # it stores nothing
             cluster.stop()
         finally:
             if self._zookeeper is not None:
                 self._zookeeper.stop()
+
+
+def _lock(folder: Path) -> int:
+    """Lock the directory until the returned descriptor is closed. ZooKeeper locks nothing."""
+    descriptor = os.open(folder, os.O_RDONLY)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        os.close(descriptor)
+        raise ProcessFailed(
+            f"another cluster is running in {folder}", hint="stop it, or choose another --data-dir"
+        ) from None
+    except OSError:
+        pass  # NFS cannot lock a directory
+    return descriptor
+
+
+def _next_steps(cluster: LocalCluster) -> list[str]:
+    """Return commands that can be pasted as they are, so without comments, which zsh rejects."""
+    steps = [
+        "ringlog topic create trial --partitions 3 --if-not-exists",
+        "seq 1000 | ringlog produce trial",
+        "ringlog topic describe trial",
+    ]
+    read = "ringlog consume trial --from-beginning --until-end | wc -l"
+    kill = f"kill -9 {cluster.brokers[0].pid}"
+    if len(cluster.brokers) >= 3:
+        text = "Then kill broker 1. The others take over, and no record is lost:"
+        return [*steps, "", text, kill, "ringlog cluster status", read]
+    text = "Then kill broker 1. With fewer than 3 brokers, writes stop until you restart it:"
+    return [*steps, read, "", text, kill]
 
 
 def _print_error(text: str) -> None:

@@ -7,24 +7,21 @@ Kafka and RabbitMQ are installed into the user's cache directory on first use: K
 RabbitMQ with micromamba.
 """
 
-import fcntl
 import os
-import shutil
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Self
 
+from ringlog.tools.launch.downloads import cached, from_conda_forge, from_maven, run
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.ports import HOST, free_port
 from ringlog.tools.launch.signals import child_preexec_fn
 
-CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ringlog" / "servers"
 KAFKA_VERSION = "4.1.1"
 RABBITMQ_VERSION = "4.2"
 KAFKA_PACKAGE = f"kafka_2.13-{KAFKA_VERSION}"
@@ -51,16 +48,17 @@ class Server:
         *,
         variables: Mapping[str, str] | None = None,
         is_ready: Callable[[], bool] | None = None,
+        name: str = "",
     ) -> None:
         """Configure the server. By default it counts as ready once it listens on `port`."""
         self.port = port
         self.address = f"{HOST}:{port}"
-        self.log_path = folder / f"server-{port}.log"
+        self.log_path = folder / (f"{name}.log" if name else f"server-{port}.log")
         self.started_at = 0.0
         """The value of `time.monotonic()` when the process was last started."""
         self._folder = folder
         self._command = [str(part) for part in command]
-        self._name = Path(self._command[0]).name
+        self._name = name or Path(self._command[0]).name
         self._environment = {**os.environ, **(variables or {})}
         self._is_ready = is_ready or (lambda: _is_listening(port))
 
@@ -75,6 +73,11 @@ class Server:
     def pid(self) -> int:
         """The process id. The server must have been started."""
         return self._process.pid
+
+    @property
+    def is_running(self) -> bool:
+        """True if the process is alive. The server must have been started."""
+        return self._process.poll() is None
 
     def start(self) -> None:
         """Start the server and wait until it is ready, or raise ProcessFailed."""
@@ -140,65 +143,17 @@ def _is_listening(port: int) -> bool:
         return probe.connect_ex((HOST, port)) == 0
 
 
-def find(name: str) -> str | None:
-    """Find a program in this interpreter's environment (activated or not), and then on PATH."""
-    # Do not resolve symlinks: a virtual environment's Python links to a file outside it.
-    own = str(Path(sys.executable).parent)
-    return shutil.which(name, path=os.pathsep.join([own, *os.get_exec_path()]))
-
-
 def write_settings(path: Path, settings: Mapping[str, object], separator: str = "=") -> Path:
     """Write one setting on each line of a file, and return its path."""
     path.write_text("".join(f"{name}{separator}{value}\n" for name, value in settings.items()))
     return path
 
 
-def run(program: str, *arguments: object, cwd: Path | None = None) -> None:
-    """Run a program to its end. Raise ProcessFailed if it is missing or fails."""
-    if (path := find(program)) is None:
-        raise ProcessFailed(f"{program} is not on PATH", hint=f"install {program}")
-    command = [path, *map(str, arguments)]
-    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
-    if done.returncode:
-        log = (done.stdout + done.stderr)[-_SHOWN_LOG_CHARACTERS:].strip()
-        last = log.rpartition("\n")[2]
-        raise ProcessFailed(
-            f"{program} exited with code {done.returncode}", hint=f"last output: {last}", log=log
-        )
-
-
-def is_cached(name: str) -> bool:
-    """Return True if a package, such as `KAFKA_PACKAGE`, is completely installed in the cache."""
-    return (CACHE / f"{name}.complete").exists()
-
-
-def cached(name: str, install: Callable[[Path], None]) -> Path:
-    """Return a cache directory, after calling `install(directory)` unless it is complete."""
-    folder = CACHE / name
-    if not is_cached(name):
-        CACHE.mkdir(parents=True, exist_ok=True)
-        with (CACHE / "lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
-            if not is_cached(name):
-                shutil.rmtree(folder, ignore_errors=True)
-                install(folder)
-                (CACHE / f"{name}.complete").touch()
-    return folder
-
-
 def class_path(group: str, artifact: str, version: str) -> str:
     """Return the Java class path of a Maven artifact and its dependencies, installing them once."""
 
     def install(folder: Path) -> None:
-        folder.mkdir()
-        (folder / "pom.xml").write_text(
-            "<project><modelVersion>4.0.0</modelVersion><groupId>ringlog</groupId>"
-            "<artifactId>server</artifactId><version>1</version><dependencies><dependency>"
-            f"<groupId>{group}</groupId><artifactId>{artifact}</artifactId>"
-            f"<version>{version}</version></dependency></dependencies></project>"
-        )
-        options = ("-DoutputDirectory=lib", "-DincludeScope=runtime")
-        run("mvn", "-B", "-q", "dependency:copy-dependencies", *options, cwd=folder)
+        from_maven(folder, f"{group}:{artifact}:{version}")
 
     return f"{cached(f'{artifact}-{version}', install)}/lib/*"
 
@@ -212,8 +167,7 @@ def rabbitmq_prefix() -> Path:
     """Return the directory that holds RabbitMQ and Erlang, installing them once."""
 
     def install(folder: Path) -> None:
-        package = f"rabbitmq-server={RABBITMQ_VERSION}"
-        run("micromamba", "create", "-qy", "-p", folder, "-cconda-forge", package)
+        from_conda_forge(folder, f"rabbitmq-server={RABBITMQ_VERSION}")
 
     return cached(RABBITMQ_PACKAGE, install)
 

@@ -17,6 +17,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from ringlog.tools.launch.downloads import installed
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.ports import HOST, is_free
 from ringlog.tools.launch.signals import child_preexec_fn
@@ -24,7 +25,13 @@ from ringlog.tools.launch.signals import child_preexec_fn
 DEBIAN_JARS = Path("/usr/share/java")
 HOME_VARIABLE = "ZOOKEEPER_HOME"
 CONFIG_VARIABLE = "ZOOCFGDIR"
-INSTALL = "sudo apt-get install -y --no-install-recommends default-jre-headless libzookeeper-java"
+CACHED_JAVA = "java"
+CACHED_ZOOKEEPER = "zookeeper"
+"""The names under which `zookeeper_install` puts the two into the user's cache."""
+INSTALL = (
+    "sudo apt-get install -y --no-install-recommends default-jre-headless libzookeeper-java, or "
+    "without root: ringlog cluster local --install"
+)
 MAIN_CLASS = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
 START_DEADLINE_S = 60.0
 STOP_DEADLINE_S = 10.0
@@ -74,7 +81,7 @@ class Settings:
 
 
 def find_java(environment: Mapping[str, str] = os.environ) -> str:
-    """Return the path of `java`, from JAVA_HOME if that is set and from PATH otherwise.
+    """Return the path of `java`, from JAVA_HOME if set, else from PATH or the user's cache.
 
     Raises:
         ZooKeeperFailed: Java was not found.
@@ -82,10 +89,12 @@ def find_java(environment: Mapping[str, str] = os.environ) -> str:
     home = environment.get("JAVA_HOME")
     search = str(Path(home) / "bin") if home else environment.get("PATH", os.defpath)
     java = shutil.which("java", path=search)
+    if java is None and not home and (cached := installed(CACHED_JAVA, environment)):
+        java = str(cached / "bin/java")
     if java is None:
         raise ZooKeeperFailed(
             f"no java in {search}, and ZooKeeper needs Java",
-            hint=INSTALL,
+            hint=f"correct or unset JAVA_HOME; to get Java: {INSTALL}" if home else INSTALL,
         )
     return java
 
@@ -93,7 +102,7 @@ def find_java(environment: Mapping[str, str] = os.environ) -> str:
 def find_class_path(
     environment: Mapping[str, str] = os.environ, debian: Path = DEBIAN_JARS
 ) -> list[str]:
-    """Return the server's class path, from ZOOKEEPER_HOME if set, else from Debian's packages.
+    """Return the server's class path, from ZOOKEEPER_HOME, Debian's packages or the user's cache.
 
     ZOOKEEPER_HOME is an unpacked release, or any directory with the jars in it or in its `lib`.
     ZOOCFGDIR may name a directory with a logging configuration.
@@ -114,10 +123,11 @@ def find_class_path(
         logging = [str(home / "conf")] if not front and (home / "conf").is_dir() else []
         return [*front, *logging, str(home / "*"), str(home / "lib" / "*")]
     if not (debian / "zookeeper.jar").exists():
+        if cached := installed(CACHED_ZOOKEEPER, environment):
+            return [*front, str(cached / "lib" / "*")]
         raise ZooKeeperFailed(
             f"ZooKeeper is not installed: no {debian / 'zookeeper.jar'}",
-            hint=f"{INSTALL} (on other systems, unpack a release and set {HOME_VARIABLE} to "
-            "its directory)",
+            hint=f"{INSTALL} (or unpack a release and set {HOME_VARIABLE} to its directory)",
         )
     extra = [debian / f"{name}.jar" for name in _DEBIAN_EXTRA]
     return [*front, str(debian / "zookeeper.jar"), *(str(jar) for jar in extra if jar.exists())]

@@ -40,7 +40,7 @@ def test_bad_options_are_explained(options, message, tmp_path, monkeypatch, caps
 
 def test_missing_brokers_come_with_install_instructions(tmp_path, monkeypatch):
     monkeypatch.setattr("shutil.which", lambda *_, **__: None)
-    monkeypatch.setattr("ringlog.tools.launch.peer_servers.CACHE", tmp_path)
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     missing = brokers.missing(list(brokers.BROKERS.values()))
     assert "ringlog" not in missing
     assert "no java (sudo apt-get install" in missing["Kafka"]

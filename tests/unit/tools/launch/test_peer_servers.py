@@ -4,8 +4,9 @@ from pathlib import Path
 
 import pytest
 
+from ringlog.tools.launch.downloads import find
 from ringlog.tools.launch.errors import ProcessFailed
-from ringlog.tools.launch.peer_servers import Server, find
+from ringlog.tools.launch.peer_servers import Server
 from ringlog.tools.launch.ports import free_port
 
 
