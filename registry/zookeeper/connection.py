@@ -314,6 +314,27 @@ class ZooKeeperLink:
                 hint=f"create {parent} with zkCli.sh, or correct the chroot path in --zookeeper",
             ) from error
 
+    def add_credentials(self, credentials: tuple[str, str]) -> None:
+        """Authenticate the session with another password too. May raise LinkLost."""
+        self._wait(self._client.add_auth_async("digest", ":".join(credentials)), "/")
+
+    def transfer_rights(self, path: str, new: tuple[str, str]) -> bool:
+        """Replace this link's credentials with `new` in a znode's ACL, and keep other entries.
+
+        Return True if the ACL now has `new`. May raise LinkLost or RegistryRefused.
+        """
+        assert self._settings.credentials is not None
+        old_id = make_digest_acl(*self._settings.credentials).id
+        new_id = make_digest_acl(*new).id
+        try:
+            before, _ = self._wait(self._client.get_acls_async(path), path)
+            after = [ACL(acl.perms, new_id) if acl.id == old_id else acl for acl in before]
+            if after != before:
+                self._wait(self._client.set_acls_async(path, after), path)
+        except NoNodeError:
+            return False
+        return any(acl.id == new_id for acl in after)
+
     def transact(self, operations: Sequence[Op]) -> list[int]:
         """Apply the operations atomically, and return one number per operation.
 

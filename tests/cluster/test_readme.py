@@ -16,6 +16,7 @@ from ringlog.client import Admin, BatchProducer
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import ringlog
+from tests.fixtures.software import ZOOKEEPER, needs
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperChroot
 
@@ -25,7 +26,8 @@ BLOCK = re.compile(r"^```(console|python|sh)\n(.*?)^```", re.MULTILINE | re.DOTA
 NOT_RUN = {
     "tools/quickstart",
     "tools/test",
-    "ringlog cluster local --brokers 3",  # tests/cluster/test_tools_cluster.py
+    "tools/quickstart --cluster",
+    "ringlog cluster local --install",  # tests/cluster/test_tools_cluster.py
     "python3 -m venv .venv && . .venv/bin/activate",
     "pip install .",
 }
@@ -268,9 +270,16 @@ def test_quickstart_round_trips_a_file(tmp_path: Path, last_byte: bytes) -> None
     assert list((tmp_path / "cache").rglob("quickstart.*")) == []
 
 
-def test_quickstart_keep_leaves_broker_running(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("options", "data", "crash"),
+    [
+        ([], "ringlog-data", "killing the broker"),
+        pytest.param(["--cluster"], "ringlog-data.cluster", "taken over", marks=needs(*ZOOKEEPER)),
+    ],
+)
+def test_quickstart_shows_the_jobs_and_keeps_running(tmp_path, options, data, crash):
     shell = {**os.environ, "RINGLOG_VENV": sys.prefix, "XDG_CACHE_HOME": str(tmp_path / "cache")}
-    command = [str(ROOT / "tools/quickstart"), "--keep"]
+    command = [str(ROOT / "tools/quickstart"), "--keep", *options]
     done = subprocess.run(
         command, cwd=tmp_path, env=shell, capture_output=True, text=True, check=False
     )
@@ -278,8 +287,10 @@ def test_quickstart_keep_leaves_broker_running(tmp_path: Path) -> None:
     (pid,) = re.findall(r"kill (\d+)$", done.stdout, re.MULTILINE)
     (again,) = re.findall(r"read again: +(.*)$", done.stdout, re.MULTILINE)
     try:
+        for result in (crash, "1 dead letter", "replayed 100,000 of 100,000"):
+            assert result in done.stdout
         read = subprocess.run(["bash", "-c", again], capture_output=True, check=True).stdout
         assert read == (ROOT / "README.md").read_bytes()
-        assert (tmp_path / "ringlog-data").is_dir()
+        assert (tmp_path / data).is_dir()
     finally:
         os.kill(int(pid), signal.SIGTERM)

@@ -6,6 +6,7 @@ import signal
 import socket
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -124,6 +125,28 @@ def test_cluster_stops_cleanly_and_restarts_with_its_data(tmp_path: Path) -> Non
         assert produce(kafka, [{"partition": n} for n in range(3)], "orders") == [0, 0, 0]
         run.process.terminate()
         assert run.end() == (0, "")
+
+
+def test_printed_steps_work_and_the_console_serves(tmp_path, zookeeper):
+    options = ["--base-port", str(free_base_port(3)), "--zookeeper", zookeeper.hosts]
+    with script(tmp_path, *options, "--console", "--install") as run:
+        run.wait_until_it_serves()
+        (url,) = re.findall(r"^console (.*)", run.text, re.MULTILINE)
+        steps = re.findall(r"^(?:export|ringlog|seq|kill) .*", run.text, re.MULTILINE)
+        assert f"kill -9 {run.pids[0]}" in steps
+        done = subprocess.run(
+            ["bash", "-c", "\n".join(steps)], capture_output=True, text=True, check=True
+        )
+        assert done.stdout.split()[-1] == "1000"
+        with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT_S) as page:
+            assert b"ringlog" in page.read()
+        with script(tmp_path, "--base-port", str(free_base_port(3))) as second:
+            code, stderr = second.end()
+        assert code == 1
+        assert f"another cluster is running in {tmp_path}" in stderr
+        run.process.terminate()
+        assert "broker 1 died: signal 9" in run.end()[1]
+    assert is_free(int(url.rstrip("/").rpartition(":")[2]))
 
 
 def test_dead_broker_is_reported_and_others_keep_running(

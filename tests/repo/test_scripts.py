@@ -198,7 +198,7 @@ def test_help_lists_every_option_and_installs_nothing(script: str, tmp_path: Pat
     assert done.returncode == 0
     options = {
         "tools/test": ["--long", "--keep-going", "--thorough", "quick", "full", "peers"],
-        "tools/quickstart": ["--keep", "FILE"],
+        "tools/quickstart": ["--keep", "--cluster", "FILE"],
         "tools/cluster": ["--brokers", "--base-port", "--data-dir", "--zookeeper"],
     }
     for option in options[script]:

@@ -159,15 +159,21 @@ def command(
     config_file: Path | None, *, instance: int | None, insecure: bool, adopt: bool, **flags: object
 ) -> int:
     """Merge the config file, environment and flags, and run the broker until it stops."""
+    # Pass None for a flag that was not given, so that it does not override the environment.
+    flags = {**flags, "insecure": insecure or None, "adopt": adopt or None}
+    return run(for_instance(load_config(config_file, flags), instance))
+
+
+def load_config(config_file: Path | None, flags: dict[str, object]) -> BrokerConfig:
+    """Return the settings from a config file, the environment and flags."""
     config = build_config(
         toml=_read_config_file(config_file) if config_file else "",
         toml_name=str(config_file),
         environment=os.environ,
-        # Pass None for a flag that was not given, so that it does not override the environment.
-        flags={**flags, "insecure": insecure or None, "adopt": adopt or None},
+        flags=flags,
         warn=_warn,
     )
-    return run(for_instance(_with_home_expanded(config), instance))
+    return _with_home_expanded(config)
 
 
 def _warn(text: str) -> None:

@@ -21,6 +21,7 @@ from ringlog.tools.cli.doctor_checks import (
     cluster_checks,
     view_checks,
 )
+from ringlog.tools.cli.doctor_zookeeper import zookeeper_checks
 from ringlog.tools.cli.exits import Exit, one_line
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, json_option
 from ringlog.tools.cli.output import print_json, print_table
@@ -36,6 +37,9 @@ def command(bootstrap_servers: str | None, *, as_json: bool) -> int:
     space, file system, open-file limit, flush policy, certificates and known damage, and reports
     the problems of `ringlog cluster status`. Whatever is stuck or at risk fails the check. It does
     not read the logs; use `ringlog log verify` for that.
+
+    It also contacts the brokers' ZooKeeper servers. A single server, or one that does not answer,
+    gets a note, which does not change the exit code.
 
     Exit codes: 0 no problems; 1 problems found; 4 no broker reachable; 6 a partition is damaged.
 
@@ -88,7 +92,9 @@ def _run_checks(addresses: Sequence[str]) -> list[Check]:
             seen.add(identity)
             checks += broker_checks(one, __version__)
     all_probes = list(probes.values())
-    return checks + cluster_checks(all_probes) + view_checks(all_probes)
+    return (
+        checks + cluster_checks(all_probes) + view_checks(all_probes) + zookeeper_checks(all_probes)
+    )
 
 
 def _query_broker(address: str) -> tuple[BrokerProbe, Sequence[BrokerInfo]]:

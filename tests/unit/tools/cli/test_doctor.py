@@ -39,6 +39,7 @@ class Cluster:
 def cluster(monkeypatch: pytest.MonkeyPatch) -> Cluster:
     made = Cluster()
     monkeypatch.setattr(doctor, "_query_broker", made.ask)
+    monkeypatch.setattr(doctor, "zookeeper_checks", lambda _probes: [])
     return made
 
 

@@ -36,9 +36,10 @@ def test_java_home_takes_precedence_over_path(tmp_path: Path) -> None:
 @pytest.mark.parametrize("variable", ["PATH", "JAVA_HOME"])
 def test_missing_java_hint_names_the_packages(tmp_path: Path, variable: str) -> None:
     with pytest.raises(ZooKeeperFailed, match="no java in") as failure:
-        find_java({"PATH": "", variable: str(tmp_path)})
-    assert failure.value.hint.startswith("sudo apt-get install")
-    assert failure.value.hint.endswith("default-jre-headless libzookeeper-java")
+        find_java({"PATH": "", "XDG_CACHE_HOME": str(tmp_path), variable: str(tmp_path)})
+    assert "sudo apt-get install" in failure.value.hint
+    assert "default-jre-headless libzookeeper-java" in failure.value.hint
+    assert "ringlog cluster local --install" in failure.value.hint
 
 
 def test_debian_class_path_includes_tls_and_logging_jars(tmp_path: Path) -> None:
@@ -50,7 +51,7 @@ def test_debian_class_path_includes_tls_and_logging_jars(tmp_path: Path) -> None
 
 def test_missing_jars_hint_names_the_package_and_the_variable(tmp_path: Path) -> None:
     with pytest.raises(ZooKeeperFailed, match="ZooKeeper is not installed") as failure:
-        find_class_path({}, tmp_path)
+        find_class_path({"XDG_CACHE_HOME": str(tmp_path)}, tmp_path)
     assert "libzookeeper-java" in failure.value.hint
     assert "ZOOKEEPER_HOME" in failure.value.hint
 
