@@ -176,7 +176,8 @@ def test_password_is_changed_while_records_flow(ensemble, cluster, tmp_path):
     new.write_text("ringlog:a new password\n")
     new.chmod(0o600)
     settings = {**ensemble.broker_settings(), "zookeeper": cluster.broker(1).place.zookeeper}
-    (tmp_path / "broker.toml").write_text("".join(f'{k} = "{v}"\n' for k, v in settings.items()))
+    lines = ["broker_id = 4", *(f'{name} = "{value}"' for name, value in settings.items())]
+    (tmp_path / "broker.toml").write_text("\n".join(lines))
     change = commands_with("zookeeper-password").replace("/etc/ringlog", str(tmp_path))
     servers = ("-b", cluster.bootstrap_servers)
     with producing(cluster) as deliveries:
@@ -198,5 +199,5 @@ def test_password_is_changed_while_records_flow(ensemble, cluster, tmp_path):
         admin.delete_topic("orders")
     old = ("--config", str(tmp_path / "broker.toml"), "--data-dir", str(tmp_path / "broker-4"))
     ports = ("--listen", f"{HOST}:{free_port()}", "--peer-listen", f"{HOST}:{free_port()}")
-    refused = ringlog("broker", "--id", "4", *old, *ports)
+    refused = ringlog("broker", *old, *ports)
     assert b"ZooKeeper denied this broker access" in refused.stderr

@@ -116,10 +116,11 @@ def from_apt(folder: Path, *packages: str) -> None:
             run("apt-get", "download", *packages, cwd=work)
         except ProcessFailed:
             # The system's package lists may be missing or stale, and only root can update them.
-            (work / "lists/partial").mkdir(parents=True)
-            own_lists = ("-o", f"Dir::State::Lists={work}/lists", "-o", f"Dir::Cache={work}")
-            run("apt-get", *own_lists, "update")
-            run("apt-get", *own_lists, "download", *packages, cwd=work)
+            own = cache_directory() / "apt"
+            (own / "partial").mkdir(parents=True, exist_ok=True)
+            options = (f"-oDir::State::Lists={own}", f"-oDir::Cache={work}")
+            run("apt-get", *options, "-oAcquire::Languages=none", "update")
+            run("apt-get", *options, "download", *packages, cwd=work)
         for archive in work.glob("*.deb"):
             run("dpkg", "--extract", archive, folder)
     # Packages link to their own files by absolute paths, as Java does to its settings in /etc.
