@@ -12,7 +12,8 @@ from kazoo.exceptions import NoAuthError
 from kazoo.security import make_acl, make_digest_acl
 
 from ringlog.broker.config.endpoint import Endpoint
-from ringlog.tools.cli import doctor_zookeeper, main
+from ringlog.tools.cli import main
+from ringlog.tools.cli.zookeeper import server_checks
 from ringlog.tools.launch.local_cluster import LocalCluster
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.waiting import until
@@ -46,9 +47,9 @@ def test_doctor_notes_servers_that_do_not_answer(tmp_path, zookeeper, capsys):
 
 
 def test_frozen_server_does_not_count_as_answering(monkeypatch):
-    monkeypatch.setattr(doctor_zookeeper, "TIMEOUT_S", 0.1)
+    monkeypatch.setattr(server_checks, "TIMEOUT_S", 0.1)
     with socket.create_server((HOST, 0)) as frozen:
-        answer = doctor_zookeeper.ask(Endpoint(*frozen.getsockname()))
+        answer = server_checks.ask(Endpoint(*frozen.getsockname()))
     assert answer.trouble == "does not answer: timed out"
 
 
@@ -59,7 +60,7 @@ def test_proxy_without_a_server_does_not_count_as_answering():
 
     with socket.create_server((HOST, 0)) as proxy:
         threading.Thread(target=hang_up, daemon=True).start()
-        answer = doctor_zookeeper.ask(Endpoint(*proxy.getsockname()))
+        answer = server_checks.ask(Endpoint(*proxy.getsockname()))
     assert answer.trouble == "closes the connection without an answer"
 
 

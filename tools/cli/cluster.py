@@ -20,7 +20,7 @@ from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Amount, FiniteRange, bootstrap_option, json_option, open_admin
 from ringlog.tools.cli.output import counted, print_json, print_table, say, time_text
 from ringlog.tools.cli.recover import recover
-from ringlog.tools.cli.security import zookeeper_password
+from ringlog.tools.cli.zookeeper import password as zookeeper_password
 from ringlog.tools.launch.cluster_command import local
 from ringlog.tools.launch.repeated_options import LastOne, OnlyOne
 

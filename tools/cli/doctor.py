@@ -21,10 +21,10 @@ from ringlog.tools.cli.doctor_checks import (
     cluster_checks,
     view_checks,
 )
-from ringlog.tools.cli.doctor_zookeeper import zookeeper_checks
 from ringlog.tools.cli.exits import Exit, one_line
 from ringlog.tools.cli.options import BOOTSTRAP_TIMEOUT_MS, bootstrap_option, json_option
 from ringlog.tools.cli.output import print_json, print_table
+from ringlog.tools.cli.zookeeper.server_checks import zookeeper_checks
 
 
 @click.command(name="doctor")

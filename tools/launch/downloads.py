@@ -63,7 +63,7 @@ def installed(name: str, environment: Mapping[str, str] = os.environ) -> Path | 
     """Return a package's directory in the cache, or None unless it is completely installed."""
     folder = cache_directory(environment) / name
     # Unlike `Path.exists`, this does not raise if the cache belongs to another user.
-    paths = (folder, f"{folder}.complete")
+    paths = (str(folder), f"{folder}.complete")
     return folder if all(map(os.path.exists, paths)) else None
 
 

@@ -1,0 +1,1 @@
+"""The parts of the `ringlog` command that connect to ZooKeeper itself."""
