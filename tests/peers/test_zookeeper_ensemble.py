@@ -94,7 +94,7 @@ class Ensemble:
         }
 
 
-@pytest.fixture(scope="module", params=[ZOOKEEPER_VERSION, "3.8.7"])
+@pytest.fixture(scope="module", params=[ZOOKEEPER_VERSION, "3.8.6"])
 def ensemble(request, tmp_path_factory):
     made = Ensemble(tmp_path_factory.mktemp("ensemble"), request.param)
     with ExitStack() as running:

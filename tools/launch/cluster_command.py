@@ -225,14 +225,14 @@ class ClusterRun:
         if self._console is not None:
             lines.append(f"console http://{self._console.address}/")
         lines.append(f"logs {self._folder}/broker-N.log")
-        lines += ["", "Try this in another terminal:"]
+        lines.append("Try this in another terminal:")
         programs = Path(sys.executable).parent
         if sys.prefix != sys.base_prefix and (programs / "ringlog").exists():
             lines.append(f'export PATH={shlex.quote(str(programs))}:"$PATH"')
         lines.append(f"export RINGLOG_BOOTSTRAP_SERVERS={cluster.bootstrap_servers}")
         if self._broker_key and (admin_key := self._broker_key.with_name("admin.key")).exists():
             lines.append(f"export RINGLOG_CREDENTIALS={shlex.quote(str(admin_key))}")
-        lines += [*_next_steps(cluster), "", "Press Ctrl-C to stop."]
+        lines += [*_next_steps(cluster), "Press Ctrl-C to stop."]
         print("\n".join(lines), flush=True)
 
     def _watch(self, cluster: LocalCluster) -> None:
@@ -339,9 +339,9 @@ def _next_steps(cluster: LocalCluster) -> list[str]:
     kill = f"kill -9 {cluster.brokers[0].pid}"
     if len(cluster.brokers) >= 3:
         text = "Then kill broker 1. The others take over, and no record is lost:"
-        return [*steps, "", text, kill, "ringlog cluster status", read]
+        return [*steps, text, kill, "ringlog cluster status", read]
     text = "Then kill broker 1. With fewer than 3 brokers, writes stop until you restart it:"
-    return [*steps, read, "", text, kill]
+    return [*steps, read, text, kill]
 
 
 def _print_error(text: str) -> None:
