@@ -274,7 +274,7 @@ def test_quickstart_round_trips_a_file(tmp_path: Path, last_byte: bytes) -> None
     ("options", "data", "crash"),
     [
         ([], "ringlog-data", "killing the broker"),
-        pytest.param(["--cluster"], "ringlog-data.cluster", "taken over", marks=needs(*ZOOKEEPER)),
+        pytest.param(["--cluster"], "ringlog-data.cluster", "taken over", marks=pytest.mark.long),
     ],
 )
 def test_quickstart_shows_the_jobs_and_keeps_running(tmp_path, options, data, crash):
@@ -294,3 +294,17 @@ def test_quickstart_shows_the_jobs_and_keeps_running(tmp_path, options, data, cr
         assert (tmp_path / data).is_dir()
     finally:
         os.kill(int(pid), signal.SIGTERM)
+
+
+@needs(*ZOOKEEPER)
+def test_quickstart_cluster_shows_the_jobs_and_cleans_up(tmp_path):
+    shell = {**os.environ, "RINGLOG_VENV": sys.prefix}
+    command = [str(ROOT / "tools/quickstart"), "--cluster"]
+    done = subprocess.run(
+        command, cwd=tmp_path, env=shell, capture_output=True, text=True, check=False
+    )
+    assert done.returncode == 0, done.stderr
+    for result in ("has taken over", "1 dead letter", "replayed 100,000 of 100,000"):
+        assert result in done.stdout
+    (data,) = re.findall(r"data in (.*)", done.stderr)
+    assert not Path(data).exists()
