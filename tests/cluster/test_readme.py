@@ -277,6 +277,7 @@ def test_quickstart_round_trips_a_file(tmp_path: Path, last_byte: bytes) -> None
         pytest.param(["--cluster"], "ringlog-data.cluster", "taken over", marks=pytest.mark.long),
     ],
 )
+@pytest.mark.timeout(400)
 def test_quickstart_shows_the_jobs_and_keeps_running(tmp_path, options, data, crash):
     shell = {**os.environ, "RINGLOG_VENV": sys.prefix, "XDG_CACHE_HOME": str(tmp_path / "cache")}
     command = [str(ROOT / "tools/quickstart"), "--keep", *options]
@@ -297,6 +298,7 @@ def test_quickstart_shows_the_jobs_and_keeps_running(tmp_path, options, data, cr
 
 
 @needs(*ZOOKEEPER)
+@pytest.mark.timeout(400)
 def test_quickstart_cluster_shows_the_jobs_and_cleans_up(tmp_path):
     shell = {**os.environ, "RINGLOG_VENV": sys.prefix}
     command = [str(ROOT / "tools/quickstart"), "--cluster"]
