@@ -199,8 +199,8 @@ MUTANTS = (
     Mutant(
         "a late, short append truncates the log",
         FOLLOWER,
-        "        is_new = self._append_entries(entries, Offset(message.horizon))\n",
-        "        is_new = self._append_entries(entries, Offset(message.horizon))\n"
+        "        is_new = self._append_entries(entries, Offset(message.horizon), message.age)\n",
+        "        is_new = self._append_entries(entries, Offset(message.horizon), message.age)\n"
         "        if max(message.end, replica.commit) < view.end:\n"
         "            self._truncate(max(message.end, replica.commit))\n",
     ),

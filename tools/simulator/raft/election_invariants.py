@@ -55,8 +55,15 @@ class ElectionChecker:
         self._heard_ms.pop(replica.name, None)
 
     def on_peer_gone(self, replica: Replica) -> None:
-        """Forget the replica's last leader contact, since the dead peer may be its leader."""
+        """Forget the replica's last leader contact, since the dead peer may be its leader.
+
+        It may then answer a pre-vote again that it has refused, but never a vote.
+        """
         self._heard_ms.pop(replica.name, None)
+        for key in self._had_live_leader:
+            voter, _candidate, _term, is_pre_vote = key
+            if voter == replica.name and is_pre_vote:
+                self._had_live_leader[key] = False
 
     def on_received(self, replica: Replica, sender: str, message: Message) -> None:
         """Record a message that is about to be delivered to the replica."""
