@@ -10,5 +10,6 @@ def test_start_benchmark_times_restart_after_stop_and_kill(tmp_path: Path) -> No
     assert 1_000_000 < found.data_bytes < 1_100_000
     assert found.after_stop.median > 0
     assert found.after_kill.median > 0
+    assert found.first_write.median > 0
     assert found.started_rss_bytes > 2**20
     assert not list(tmp_path.iterdir())

@@ -938,7 +938,7 @@ def _idle(data_dir: Path | None, **sizes: int) -> Outcome:
     _program,
 )
 def _start(data_dir: Path | None, program: Path | None, *, cold: bool, **sizes: int) -> Outcome:
-    """Measure broker start-up time after a clean stop and kill -9."""
+    """Measure the start after a clean stop and kill -9, the first write, and the stop."""
     found = start.measure(data_dir, cold=cold, program=program, **sizes)
     title = (
         f"{found.data_bytes / 1e9:.2f} GB in {found.partitions:,} partitions, page cache "
@@ -953,6 +953,7 @@ def _start(data_dir: Path | None, program: Path | None, *, cold: bool, **sizes: 
         ("of which CPU time", found.after_stop_cpu, 2),
         ("start after kill -9, s", found.after_kill, 2),
         ("of which CPU time", found.after_kill_cpu, 2),
+        ("first write to all partitions, s", found.first_write, 2),
         ("clean stop, s", found.stopped, 2),
     )
     return Outcome(found, [table])

@@ -110,6 +110,8 @@ def _start(found: Result) -> Iterator[Grid]:
     ends = {"After a clean stop": "after_stop", "After `kill -9`": "after_kill"}
     rows = {name: (found[end][1], found[f"{end}_cpu"][1]) for name, end in ends.items()}
     yield _grid((f"Start with {found['partitions']:,} partitions, s", "CPU time, s"), rows)
+    steps = {"First write to every partition": "first_write", "Clean stop": "stopped"}
+    yield _grid(("Seconds",), {name: (found[step][1],) for name, step in steps.items()})
 
 
 def _compaction(found: Result) -> Iterator[Grid]:

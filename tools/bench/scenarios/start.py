@@ -2,7 +2,8 @@
 
 A producer fills all partitions of one broker equally. The broker is then restarted alternately
 after a clean stop and after `kill -9`, with one more record written to each partition beforehand.
-Start-up time runs from spawning the process until the broker reports that it is ready.
+Start-up time runs from spawning the process until the broker reports that it is ready. The write
+that follows a start is timed too, because each partition then begins a new term.
 
 With `cold`, the data is evicted from the page cache before each start, as after a power failure.
 There is no baseline program.
@@ -53,6 +54,8 @@ class StartFigures(msgspec.Struct):
     after_stop_cpu: Spread
     """CPU time of the starts after a clean stop. Other load on the machine barely affects it."""
     after_kill_cpu: Spread
+    first_write: Spread
+    """Time to store one record in every partition, after a clean stop and a start."""
     filled_rss_bytes: int
     """The broker's resident memory after filling."""
     filled_files: int
@@ -62,6 +65,8 @@ class StartFigures(msgspec.Struct):
 
 
 class _Restart(NamedTuple):
+    written_s: float
+    """Time of the write before this restart, which is the first one after the previous restart."""
     ended_s: float
     started_s: float
     started_cpu_s: float
@@ -101,13 +106,14 @@ class _FilledBroker:
 
     def restart(self, end: Callable[[], None]) -> "_Restart":
         with watched_broker(self.broker):
-            self.send(1, b"x")
+            written_s = _seconds(lambda: self.send(1, b"x"))
         ended_s = _seconds(end)
         if self._cold:
             evict_from_page_cache(path for path in self.broker.data.rglob("*") if path.is_file())
         began_s = time.monotonic()
         self.broker.start(STEP_TIMEOUT_MS / 1000)
-        return _Restart(ended_s, time.monotonic() - began_s, usage_of(self.broker.pid).cpu_s)
+        started_s = time.monotonic() - began_s
+        return _Restart(written_s, ended_s, started_s, usage_of(self.broker.pid).cpu_s)
 
 
 def measure(
@@ -157,6 +163,7 @@ def measure(
                 after_kill=spread([row.started_s for row in kills]),
                 after_stop_cpu=spread([row.started_cpu_s for row in stops]),
                 after_kill_cpu=spread([row.started_cpu_s for row in kills]),
+                first_write=spread([row.written_s for row in kills]),
                 filled_rss_bytes=filled_rss_bytes,
                 filled_files=filled_files,
                 started_rss_bytes=usage_of(broker.pid).rss_bytes,

@@ -60,7 +60,7 @@ def measured(monkeypatch: pytest.MonkeyPatch) -> Asked:
                     stopped=Spread(0.25, 0.5, 0.75), after_stop=Spread(1.0, 1.25, 2.0),
                     after_kill=Spread(3.0, 4.5, 6.0), after_stop_cpu=Spread(0.5, 0.5, 0.5),
                     after_kill_cpu=Spread(2.0, 2.0, 2.0), filled_rss_bytes=90 << 20,
-                    filled_files=123, started_rss_bytes=50 << 20,
+                    filled_files=123, started_rss_bytes=50 << 20, first_write=Spread(7.0, 8.0, 9.0),
                 )  # fmt: skip
             case "load":
                 sides = ("ringlog", "raw loop")
@@ -230,6 +230,7 @@ def test_start_prints_seconds_after_a_stop_and_after_a_kill(
     assert measured == [("start", None, {**sizes, "cold": False, "program": None})]
     out = capsys.readouterr().out
     assert ["start after a clean stop, s", "1.00", "1.25", "2.00"] in rows_of(out)
+    assert ["first write to all partitions, s", "7.00", "8.00", "9.00"] in rows_of(out)
     assert ["start after kill -9, s", "3.00", "4.50", "6.00"] in rows_of(out)
     assert "10.00 GB in 100 partitions, page cache warm" in out
     assert main(["bench", "start", "--cold", "--json"]) == Exit.DONE
