@@ -51,7 +51,7 @@ from ringlog.broker.network.reactor import Reactor
 from ringlog.broker.peers.transport import PeerTransport
 from ringlog.broker.runtime import stdio, systemd
 from ringlog.broker.runtime.error_codes import is_known
-from ringlog.broker.runtime.flusher import MARKS_INTERVAL_S, Flusher
+from ringlog.broker.runtime.flusher import MARKS_INTERVAL_S, OPEN_FILES_PER_JOB, Flusher
 from ringlog.broker.runtime.interface import Core
 from ringlog.broker.runtime.links import NoPeers
 from ringlog.broker.runtime.log_format import TEXT, JsonFormatter
@@ -115,6 +115,7 @@ class Server:
         build_core: Callable[[Context], Core] = BrokerCore,
         announce: Callable[[str], None] = _log.info,
         give_up: Callable[[float], None] | None = None,
+        on_started: Callable[[], None] = lambda: None,
     ) -> None:
         """Create the broker without opening its data directory or binding a port.
 
@@ -125,6 +126,7 @@ class Server:
             give_up: Called once when shutdown begins, with the number of seconds after which the
                 caller should kill the process in case the disk hangs. That is `stop_timeout_ms`
                 plus a small margin.
+            on_started: Called when the partitions are open, before the first request is read.
 
         Raises:
             UnsupportedRuntime: The interpreter has no GIL, or threading is monkey-patched.
@@ -134,6 +136,7 @@ class Server:
         self._build_core = build_core
         self._announce = announce
         self._give_up = give_up
+        self._on_started = on_started
         self._ready_file = ReadyFile(config.ready_file, self._should_wait_for_descriptor)
         self._thread: threading.Thread | None = None
         self._ready = threading.Event()
@@ -277,6 +280,7 @@ class Server:
             on_failure=self.fatal,
             sync_threads=config.sync_threads,
             marks_interval_s=MARKS_INTERVAL_S,
+            max_jobs=config.max_open_files // OPEN_FILES_PER_JOB,
         )
         self._flusher.start()
         runtime.attach(self._flusher)
@@ -457,6 +461,7 @@ class Server:
         if self._stopping:
             return
         self._started = True
+        self._on_started()
         assert self._dispatcher is not None
         assert self._data is not None
         self._reactor.receive_from(self._dispatcher.on_message, self._dispatcher.on_oversized)
@@ -645,7 +650,8 @@ def run(config: BrokerConfig) -> int:
     def give_up(wait_s: float) -> None:
         force_exit_after(wait_s, lambda: _print_failure(server.failure or server.first_fatal))
 
-    server = Server(config, announce=announce, give_up=give_up)
+    resume = _pause_full_collections()
+    server = Server(config, announce=announce, give_up=give_up, on_started=resume)
     numbers = [signal.SIGTERM, signal.SIGINT]
     if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # respect `nohup`
         numbers.append(signal.SIGHUP)
@@ -657,6 +663,17 @@ def run(config: BrokerConfig) -> int:
     # partitions.
     gc.freeze()
     return code
+
+
+def _pause_full_collections() -> Callable[[], None]:
+    """Stop the garbage collector's full passes, and return the function that resumes them.
+
+    What a start allocates stays alive. Scanning it again each time that it has grown by a quarter
+    finds nothing, and takes a fifth of a start with many partitions.
+    """
+    young, middle, full = gc.get_threshold()
+    gc.set_threshold(young, middle, 1 << 30)
+    return partial(gc.set_threshold, young, middle, full)
 
 
 def _set_up_output(config: BrokerConfig) -> Callable[[str], None]:

@@ -6,12 +6,13 @@ Each call invokes its callback exactly once, and never before the call returns.
 from collections.abc import Callable
 from functools import partial
 
+from ringlog.broker.replicas.term_saver import Save
 from ringlog.broker.runtime.interface import Runtime
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.log.read import ReadPlan, ReadResult
 from ringlog.storage.log.write_job import LogJob
 from ringlog.storage.state.partition_identity import PartitionIdentity
-from ringlog.storage.state.raft_state import RaftState, save_raft_state
+from ringlog.storage.state.raft_state import RaftState
 
 
 def _no_throttle(_size_bytes: int, then: Callable[[], None]) -> None:
@@ -21,7 +22,7 @@ def _no_throttle(_size_bytes: int, then: Callable[[], None]) -> None:
 class RuntimeDisk:
     """Implements `replication.driver.Disk` for one partition."""
 
-    __slots__ = ("_directory", "_key", "_runtime", "_seed", "_throttle")
+    __slots__ = ("_directory", "_key", "_runtime", "_save", "_seed", "_throttle")
 
     def __init__(
         self,
@@ -29,8 +30,13 @@ class RuntimeDisk:
         identity: PartitionIdentity,
         directory: Directory,
         throttle: Callable[[int, Callable[[], None]], None] = _no_throttle,
+        save: Callable[[Save], None] | None = None,
     ) -> None:
-        """`throttle(size, callback)` calls back when that many bytes may go to a new replica."""
+        """`throttle(size, callback)` calls back when that many bytes may go to a new replica.
+
+        `save` runs the saves of `raft-state`. By default each runs alone.
+        """
+        self._save = save
         self._runtime = shell
         self._key = identity.topic_partition
         self._seed = identity.checksum_seed
@@ -45,11 +51,11 @@ class RuntimeDisk:
 
     def save_state(self, state: RaftState, on_done: Callable[[Exception | None], None]) -> None:
         """Write and flush `raft-state`."""
-        directory, seed = self._directory, self._seed
-        self._runtime.run(
-            lambda: save_raft_state(directory, state, seed=seed),
-            lambda _result, error: on_done(error),
-        )
+        save = Save(self._directory, state, self._seed, on_done)
+        if self._save is None:
+            save.run_alone(self._runtime)
+        else:
+            self._save(save)
 
     def read(
         self,

@@ -3,9 +3,9 @@
 Jobs that arrive during one round are handled in the next, so the number of flushes depends on the
 disk's speed and not on the request rate. A round has these steps:
 
-1. Take all queued jobs.
-2. Call `write()` on each, in submission order. Only this thread writes, so the jobs of a partition
-   never overlap.
+1. Take the queued jobs, up to `max_jobs`.
+2. Call `begin()` on each, and run the flushes that this returns in parallel. Then call `write()` on
+   each, in submission order. Only this thread writes, so the jobs of a partition never overlap.
 3. Flush each dirty file once, in parallel.
 4. Wait for a flush of the durable marks that is in progress, then call `mark()` on each job.
 5. Post the completions, then flush the marks. If they were flushed less than `marks_interval_s`
@@ -19,6 +19,7 @@ again.
 """
 
 import logging
+import math
 import queue
 import threading
 import time
@@ -40,11 +41,17 @@ from ringlog.storage.errors import (
     ReadFailed,
     StorageError,
 )
-from ringlog.storage.fs.interface import File
 from ringlog.storage.types import TopicPartition
 
 _JOB_ERRORS = (DiskFull, DamagedLog, DamagedState, ReadFailed)
 """Errors that fail only the job that raised them, because other jobs' data is unaffected."""
+
+OPEN_FILES_PER_JOB = 4
+"""A round is limited to one job for this many cached descriptors.
+
+A descriptor with unflushed writes is flushed when it is evicted. In a larger round, that would
+flush the files one at a time, and the round would then flush them again.
+"""
 
 MARKS_INTERVAL_S = 0.01
 """The shortest time between two flushes of the durable marks in a broker."""
@@ -113,11 +120,13 @@ class Flusher:
         on_failure: Callable[[Exception], None],
         sync_threads: int,
         marks_interval_s: float = 0.0,
+        max_jobs: float = math.inf,
     ) -> None:
         """`on_failure` is called with the first fatal error, before any job fails with it."""
         self._post = post
         self._flush_marks = flush_marks
         self._on_failure = on_failure
+        self._max_jobs = max_jobs
         # A None entry tells the thread to exit.
         self._entries: queue.SimpleQueue[_Entry[FlushJob] | None] = queue.SimpleQueue()
         self._closing = False
@@ -203,7 +212,7 @@ class Flusher:
                 self._post(partial(self._complete, calls))
 
     def _take(self, *, wait: bool) -> list[_Entry[FlushJob]]:
-        """Dequeue all jobs in order, stopping at the None that `close` queues."""
+        """Dequeue a round's jobs in order, stopping at the None that `close` queues."""
         entries: list[_Entry[FlushJob]] = []
         while (wait and not entries) or not self._entries.empty():
             is_timed = self._marks_dirty and not entries
@@ -217,6 +226,8 @@ class Flusher:
                 self._entries.put(None)  # put the sentinel back for the next round
                 break
             entries.append(entry)
+            if len(entries) >= self._max_jobs:
+                break
         return entries
 
     def _flush_dirty_marks(self) -> None:
@@ -258,9 +269,11 @@ class Flusher:
 
     def _write_and_sync(self, entries: list[_Entry[FlushJob]]) -> dict[int, StorageError]:
         """Run steps 2 to 4 of a round. Return the errors of single jobs, by index in `entries`."""
-        job_errors: dict[int, StorageError] = {}
+        job_errors = self._begin_jobs(entries)
         marked: list[tuple[int, FlushJob]] = []
         for index, entry in enumerate(entries):
+            if index in job_errors:
+                continue
             try:
                 entry.job.write()
             except _JOB_ERRORS as error:
@@ -270,9 +283,9 @@ class Flusher:
                     marked.append((index, entry.job))
         if not marked:
             return job_errors
-        files = {id(file): file for _, job in marked for file in job.files_to_sync()}
-        if files:
-            self._sync_all(list(files.values()))
+        flushes = {id(file): file.sync for _, job in marked for file in job.files_to_sync()}
+        if flushes:
+            self._sync_all(list(flushes.values()))
         self.finish_marks()
         for index, job in marked:
             try:
@@ -282,17 +295,31 @@ class Flusher:
         self._marks_dirty = True
         return job_errors
 
-    def _sync_all(self, files: Sequence[File]) -> None:
-        """Flush the files in parallel, and raise an error only after all flushes have ended."""
+    def _begin_jobs(self, entries: list[_Entry[FlushJob]]) -> dict[int, StorageError]:
+        """Do the jobs' first writes and flush them together. Return the errors of single jobs."""
+        job_errors: dict[int, StorageError] = {}
+        flushes = []
+        for index, entry in enumerate(entries):
+            try:
+                if (flush := entry.job.begin()) is not None:
+                    flushes.append(flush)
+            except _JOB_ERRORS as error:
+                job_errors[index] = error
+        if flushes:
+            self._sync_all(flushes)
+        return job_errors
+
+    def _sync_all(self, flushes: Sequence[Callable[[], None]]) -> None:
+        """Run the flushes in parallel, and raise an error only after all of them have ended."""
         # This thread takes part, so that a single file needs no thread switch. Each thread reports
         # only once, because every report has to take the GIL from the reactor.
-        left = iter(files)
+        left = iter(flushes)
 
         def sync() -> None:
-            for file in left:
-                file.sync()
+            for flush in left:
+                flush()
 
-        helpers = min(len(files) - 1, self._pool.count)
+        helpers = min(len(flushes) - 1, self._pool.count)
         outcomes: _Outcomes = queue.SimpleQueue()
         for _ in range(helpers):
             self._pool.start(sync, outcomes)

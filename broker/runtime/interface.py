@@ -75,6 +75,9 @@ class Timer(Protocol):
 class FlushJob(Protocol):
     """A job for the flusher, such as a `LogJob`. Each method is called once, in this order."""
 
+    def begin(self) -> Callable[[], None] | None:
+        """Perform any first write that must be flushed before the others, and return that flush."""
+
     def write(self) -> None:
         """Perform the job's writes, leaving the final flush to the flusher."""
 

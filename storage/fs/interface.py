@@ -16,7 +16,7 @@ simulated power cuts and disk faults. All of them follow these rules:
 - Names are single path components and cannot escape their directory.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
 from ringlog.storage.types import Buffer
@@ -170,6 +170,9 @@ class Directory(Protocol):
             LogDirFailed: Any other failure.
         """
 
+    def read_file(self, name: str) -> bytes:
+        """Return a file's contents. Raises as `open` and `File.pread`."""
+
     def open_synced(self, name: str) -> SyncedFile:
         """Create a file for durable writes. Its name is durable after `sync`. Raises as `open`."""
 
@@ -210,6 +213,13 @@ class Directory(Protocol):
         """Make everything under this data directory durable at once, or else return False.
 
         That is impossible after a failed flush, whose data may be visible but never be written.
+        """
+
+    def sync_after(self, change: Callable[[], None], below: Sequence["Directory"]) -> bool:
+        """Call `change`, which writes in the directories `below`, and flush them all at once.
+
+        Return False if that is impossible or has failed. `change` may or may not have been called,
+        and the caller must write its files again and flush each one.
         """
 
     def free_bytes(self) -> int:

@@ -21,7 +21,7 @@ import pathlib
 import shutil
 import stat
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Final
 
@@ -46,7 +46,13 @@ from ringlog.storage.fs.descriptors import (
     translate_error,
     translate_errors,
 )
-from ringlog.storage.fs.interface import FAILED_FLUSH_NAME, Inodes, SyncedFile, check_name
+from ringlog.storage.fs.interface import (
+    FAILED_FLUSH_NAME,
+    Directory,
+    Inodes,
+    SyncedFile,
+    check_name,
+)
 from ringlog.storage.fs.libc import RWF_NOWAIT, find_preadv2, function
 from ringlog.storage.fs.synced import FlushingFile, open_direct
 from ringlog.storage.shell import shell_command
@@ -315,6 +321,23 @@ class RealDirectory:
         handle = self._descriptors.acquire(self._join(name), create=create)
         return RealFile(self._descriptors, handle, self._root)
 
+    def read_file(self, name: str) -> bytes:
+        """Return a file's contents. A start reads many small files, so this avoids the cache."""
+        try:
+            fd = os.open(self._join(name), OPEN_FLAGS)
+            try:
+                status = os.fstat(fd)
+                if stat.S_ISREG(status.st_mode):
+                    data = os.pread(fd, status.st_size, 0)
+                    if len(data) == status.st_size:
+                        return data
+            finally:
+                os.close(fd)
+        except OSError:
+            pass  # the general path waits for a free descriptor, or raises the right error
+        with contextlib.closing(self.open(name)) as file:
+            return file.pread(file.size_bytes(), 0)
+
     def open_synced(self, name: str) -> SyncedFile:
         """Create a file for durable writes, with direct I/O where that works."""
         direct = open_direct(self._join(name), self._descriptors.open_raw)
@@ -403,17 +426,27 @@ class RealDirectory:
 
     def sync_all(self) -> bool:
         """Flush the whole file system with syncfs, unless that is unavailable or not enough."""
+        return self._syncfs_after(lambda: None, map(self._join, self.names()))
+
+    def sync_after(self, change: Callable[[], None], below: Sequence[Directory]) -> bool:
+        """Call `change` and then syncfs, unless that is unavailable or not enough."""
+        return self._syncfs_after(change, (directory.path for directory in below))
+
+    def _syncfs_after(self, change: Callable[[], None], paths: Iterable[str]) -> bool:
         syncfs = function("syncfs")
         if syncfs is None or self.exists(FAILED_FLUSH_NAME):
             return False
         if not portable.is_syncfs_reliable(self._path):
             return False
+        # syncfs reports every failed write since its descriptor was opened, so open it first.
         with access_errors("flushing directory", self._path):
             fd = self._descriptors.open_raw(self._path, _DIRECTORY_FLAGS)
         try:
             # A partition's directory may be a link to another disk, or a mount point.
-            devices = {os.stat(self._join(name)).st_dev for name in self.names()}
-            return devices == {os.fstat(fd).st_dev} and syncfs(fd) == 0
+            if {os.stat(path).st_dev for path in paths} != {os.fstat(fd).st_dev}:
+                return False
+            change()
+            return syncfs(fd) == 0
         except OSError:
             return False
         finally:

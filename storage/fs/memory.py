@@ -5,9 +5,10 @@ total size of all files never exceeds the tree's capacity. `tools.simulator.disk
 these classes with a simulated disk.
 """
 
+import contextlib
 import copy
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from ringlog.storage.errors import (
@@ -17,7 +18,7 @@ from ringlog.storage.errors import (
     FileMissing,
     LogDirFailed,
 )
-from ringlog.storage.fs.interface import Inodes, check_name
+from ringlog.storage.fs.interface import Directory, Inodes, check_name
 from ringlog.storage.fs.synced import FlushingFile
 from ringlog.storage.types import Buffer
 
@@ -245,6 +246,11 @@ class MemoryDirectory:
             raise AccessRefused(f"{self.path}/{name} is not a regular file")
         return self._opened(node)
 
+    def read_file(self, name: str) -> bytes:
+        """Return a file's contents."""
+        with contextlib.closing(self.open(name)) as file:
+            return file.pread(file.size_bytes(), 0)
+
     def open_synced(self, name: str) -> FlushingFile:
         """Create a file that is flushed after each write."""
         return FlushingFile(self.open(name, create=True))
@@ -325,6 +331,12 @@ class MemoryDirectory:
     def sync_all(self) -> bool:
         """Return False, because nothing in memory is durable."""
         return False
+
+    def sync_after(self, change: Callable[[], None], below: Sequence[Directory]) -> bool:
+        """Call `change` and then `sync_all`."""
+        del below
+        change()
+        return self.sync_all()
 
     def free_bytes(self) -> int:
         """Return the tree's unused capacity."""

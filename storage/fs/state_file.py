@@ -13,6 +13,7 @@ has either the old or the new value. A leftover `<name>.tmp` is ignored, and the
 overwrites it.
 """
 
+from collections.abc import Sequence
 from typing import Final, Generic, NamedTuple, TypeVar
 
 import crc32c
@@ -74,17 +75,43 @@ def write_state(
         DiskFull: There is no space. The old value is unchanged.
         LogDirFailed: Any other failure. The broker must stop.
     """
-    temporary = name + TEMPORARY_SUFFIX
-    file = directory.open(temporary, create=True)
-    try:
-        file.truncate(0)
-        file.pwrite([encode_state(body, format=format, seed=seed)], 0)
-        file.sync()
-    finally:
-        file.close()
-    directory.rename(temporary, name)
+    _write_temporary(directory, name, encode_state(body, format=format, seed=seed), sync=True)
+    directory.rename(name + TEMPORARY_SUFFIX, name)
     if sync_names:
         directory.sync()
+
+
+def write_states_together(
+    root: Directory, name: str, contents: Sequence[tuple[Directory, bytes]]
+) -> bool:
+    """Replace the state file `name` in many directories under `root`, with two flushes in all.
+
+    The order is that of `write_state`: no file is renamed before all new contents are durable, and
+    True is returned only once the renames are. After False or an error, each file has its old or
+    its new value, which may not be durable. `contents` holds the results of `encode_state`.
+    """
+    directories = [directory for directory, _ in contents]
+
+    def write() -> None:
+        for directory, data in contents:
+            _write_temporary(directory, name, data, sync=False)
+
+    def rename() -> None:
+        for directory in directories:
+            directory.rename(name + TEMPORARY_SUFFIX, name)
+
+    return root.sync_after(write, directories) and root.sync_after(rename, directories)
+
+
+def _write_temporary(directory: Directory, name: str, data: bytes, *, sync: bool) -> None:
+    file = directory.open(name + TEMPORARY_SUFFIX, create=True)
+    try:
+        file.truncate(0)
+        file.pwrite([data], 0)
+        if sync:
+            file.sync()
+    finally:
+        file.close()
 
 
 def read_state(
@@ -130,11 +157,7 @@ def load_state(
         WrongDirectory: The file has a newer format.
         ReadFailed: The disk read failed.
     """
-    file = directory.open(name)
-    try:
-        data = file.pread(file.size_bytes(), 0)
-    finally:
-        file.close()
+    data = directory.read_file(name)
     path = f"{directory.path}/{name}"
     good = {line for line in _candidates(data) if _is_valid(line, seed)}
     if not good:

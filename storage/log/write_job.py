@@ -16,7 +16,7 @@ the broker, and the job is not called again.
 The steps implement "Write order" in docs/internals/storage.md.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 import msgspec
@@ -439,6 +439,22 @@ class LogJob:
     def end_mark(self) -> Mark | None:
         """The durable mark for the log end when the job was taken. None for a blank replica."""
         return self._end_mark
+
+    def begin(self) -> Callable[[], None] | None:
+        """Write the control entries if the job starts with some, followed by batches.
+
+        Return the flush that `write` must do between the two (rule 1 of "Write order"), so that
+        the caller can run it for many partitions in parallel. Both calls are optional, because
+        `write` does whatever is left. Raises like `write`.
+        """
+        steps, first = self.steps, self._next
+        if len(steps) < first + 2 or type(steps[first]) is not WriteControlEntries:
+            return None
+        if type(steps[first + 1]) is not WriteBatches:
+            return None
+        steps[first].run(self._disk)
+        self._next += 1
+        return self._disk.sync_control
 
     def write(self) -> None:
         """Run all steps, after durably raising the offset ceiling of an in-memory partition.

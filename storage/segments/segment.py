@@ -446,13 +446,9 @@ def write_whole(directory: Directory, name: str, data: bytes, *, sync: bool = Fa
 def read_whole(directory: Directory, name: str) -> bytes | None:
     """Return a file's contents, or None if it does not exist."""
     try:
-        file = directory.open(name)
+        return directory.read_file(name)
     except FileMissing:
         return None
-    try:
-        return file.pread(file.size_bytes(), 0)
-    finally:
-        file.close()
 
 
 def read_cache(directory: Directory, name: str) -> bytes | None:

@@ -8,10 +8,17 @@ The term and vote are Raft's currentTerm and votedFor (figure 2 of the paper). F
 see "Discarding and re-replicating a log" in docs/internals/replication.md.
 """
 
+from collections.abc import Iterable
+
 import msgspec
 
 from ringlog.storage.fs.interface import Directory
-from ringlog.storage.fs.state_file import read_state, write_state
+from ringlog.storage.fs.state_file import (
+    encode_state,
+    read_state,
+    write_state,
+    write_states_together,
+)
 from ringlog.storage.types import LeaderEpoch, Position
 
 RAFT_STATE_NAME = "raft-state"
@@ -77,6 +84,17 @@ def save_raft_state(
         seed=seed,
         sync_names=sync_names,
     )
+
+
+def save_raft_states_together(
+    root: Directory, states: Iterable[tuple[Directory, RaftState, int]]
+) -> bool:
+    """Replace many `raft-state` files, given with their seeds. See `write_states_together`."""
+    contents = [
+        (directory, encode_state(state, format=RAFT_STATE_FORMAT, seed=seed))
+        for directory, state, seed in states
+    ]
+    return write_states_together(root, RAFT_STATE_NAME, contents)
 
 
 def load_raft_state(directory: Directory, *, seed: int = 0, repair: bool = False) -> RaftState:

@@ -41,6 +41,9 @@ class StubJob:
         if self._failure is not None:
             raise self._failure
 
+    def begin(self):
+        return None
+
     def files_to_sync(self) -> Sequence[File]:
         return ()
 

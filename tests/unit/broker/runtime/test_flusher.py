@@ -47,6 +47,9 @@ class WriteJob:
         self.write_error: StorageError | None = None
         self.mark_error: StorageError | None = None
 
+    def begin(self):
+        return None
+
     def write(self) -> None:
         self.bench.events.append(f"write {self.name}")
         self.before_write()
@@ -120,6 +123,37 @@ class Bench:
 @pytest.fixture
 def bench() -> Bench:
     return Bench()
+
+
+class TwoPartJob(WriteJob):
+    """A job whose first write, to another file, must be durable before its second."""
+
+    begin_error = None
+
+    def begin(self):
+        if self.begin_error is not None:
+            raise self.begin_error
+        first = self.bench.file(f"{self.name}-first")
+        first.pwrite([b"term"], 0)
+        return first.sync
+
+
+def test_first_writes_are_flushed_before_any_job_goes_on(bench: Bench) -> None:
+    for name in "ab":
+        bench.submit(TwoPartJob(bench, name, b"x"))
+    events = bench.round()
+    assert sorted(events[:2]) == ["flush a-first", "flush b-first"]
+    assert events[2:4] == ["write a", "write b"]
+
+
+def test_first_write_on_a_full_disk_fails_only_its_job(bench: Bench) -> None:
+    full = TwoPartJob(bench, "a", b"x")
+    full.begin_error = DiskFull("full")
+    bench.submit(full)
+    bench.submit(TwoPartJob(bench, "b", b"x"))
+    events = bench.round()
+    assert {"failed a", "done b"} <= set(events)
+    assert "write a" not in events
 
 
 def test_job_completes_after_write_flush_and_mark(bench: Bench) -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from ringlog.storage.errors import DirectoryInUse, FileMissing, LogDirFailed
+from ringlog.storage.errors import AccessRefused, DirectoryInUse, FileMissing, LogDirFailed
 from ringlog.storage.fs.interface import Directory
 from tests.unit.storage.file_systems import FILE_SYSTEMS
 
@@ -438,3 +438,14 @@ def test_reads_run_concurrently_with_appends(root: Directory, many_switches: Non
         for reader in readers:
             reader.join()
     assert failures == []
+
+
+def test_read_file_returns_the_contents_or_raises_as_open_does(root: Directory) -> None:
+    put(root, "empty", b"")
+    put(root, "full", b"contents")
+    root.make_directory("folder")
+    assert (root.read_file("empty"), root.read_file("full")) == (b"", b"contents")
+    with pytest.raises(FileMissing):
+        root.read_file("absent")
+    with pytest.raises(AccessRefused):
+        root.read_file("folder")
