@@ -250,7 +250,7 @@ def test_group_is_stuck_only_at_the_offsets_of_lost_records(
     harness, user = with_group(1)
     if not has_member:
         user.heartbeat(epoch=-1)
-    hint = "ringlog group reset {} t"
+    hint = "ringlog group reset {} t --offset 0=4 --force"
     refusals = [(damage(), PartitionDamaged("offsets 1 to 4 are lost", hint=hint.format("GROUP")))]
     partitions = harness.bench.core.partitions
     damaged = [partitions.find(TOPIC, b"", 0)]
