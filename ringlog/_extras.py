@@ -1,7 +1,9 @@
-"""The command that installs the packages of an extra, for error messages."""
+"""The commands that install missing packages, for error messages."""
 
 import re
 import shlex
+import sys
+from pathlib import Path
 
 
 def install_command(extra: str) -> str:
@@ -11,7 +13,28 @@ def install_command(extra: str) -> str:
     try:
         requirements = metadata.requires("ringlog") or []
     except metadata.PackageNotFoundError:
-        return f"pip install '.[{extra}]'"  # this runs from a source tree
+        return install_packages_command(f".[{extra}]")  # this runs from a source tree
     marker = re.compile(rf"""extra == ["']{re.escape(extra)}["']""")
     packages = [one.partition(";")[0].strip() for one in requirements if marker.search(one)]
+    return install_packages_command(*packages)
+
+
+def install_packages_command(*packages: str) -> str:
+    """Return the command that installs packages into this interpreter's environment.
+
+    The environments of pipx and uv have no `pip`, so that command would install elsewhere.
+    """
+    prefix = Path(sys.prefix)
+    if (prefix / "pipx_metadata.json").exists():
+        return shlex.join(["pipx", "inject", prefix.name, *packages])
+    if _is_made_by_uv(prefix):
+        return shlex.join(["uv", "pip", "install", "--python", sys.executable, *packages])
     return shlex.join(["pip", "install", *packages])
+
+
+def _is_made_by_uv(prefix: Path) -> bool:
+    try:
+        settings = (prefix / "pyvenv.cfg").read_bytes()
+    except OSError:
+        return False
+    return re.search(rb"^uv *=", settings, re.MULTILINE) is not None

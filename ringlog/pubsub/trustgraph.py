@@ -15,6 +15,7 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
+from ringlog._extras import install_packages_command
 from ringlog.pubsub.aio import get_async_pubsub
 from ringlog.pubsub.backends import BACKENDS
 from ringlog.pubsub.config import Config
@@ -125,11 +126,12 @@ def _import_trustgraph() -> tuple[ModuleType, ModuleType]:
                 return module, serializer
     except ModuleNotFoundError as error:
         raise ImportError(
-            f"Cannot import TrustGraph ({error}). Install it with: pip install trustgraph-base"
+            f"Cannot import TrustGraph ({error}). "
+            f"Install it with: {install_packages_command('trustgraph-base')}"
         ) from error
     raise ImportError(
         f"ringlog does not know the pub/sub interface of trustgraph-base {version}. It supports "
-        f"{_SUPPORTED}. Install one with: pip install 'trustgraph-base>=1.8,<2.12'"
+        f"{_SUPPORTED}. Install one with: {install_packages_command('trustgraph-base>=1.8,<2.12')}"
     )
 
 

@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-INSTALL = "pip install '.[bench]' in ringlog's checkout"
 WIDTH, HEIGHT = 90, 22
 """Size of a terminal chart, in characters."""
 

@@ -11,6 +11,7 @@ import msgspec
 from click.core import ParameterSource
 
 from ringlog import speedups
+from ringlog._extras import install_command, install_packages_command
 from ringlog.client.runtime.units import DURATION, SIZE
 from ringlog.tools.bench import machine, plot
 from ringlog.tools.bench.cluster_processes import BROKERS
@@ -134,7 +135,9 @@ def _png_path(_: click.Context, __: click.Parameter, path: Path | None) -> Path 
     if path is None:
         return None
     if not plot.is_installed():
-        raise click.BadParameter(f"plotext and matplotlib are not installed: {plot.INSTALL}")
+        raise click.BadParameter(
+            f"plotext and matplotlib are not installed: {install_command('bench')}"
+        )
     if not path.exists() and not os.access(path.parent, os.W_OK | os.X_OK):
         raise click.BadParameter(f"cannot create a file in the directory {path.parent}")
     return path
@@ -209,7 +212,7 @@ def _print(outcome: Outcome) -> None:
     elif plot.is_installed():
         sys.stdout.write(plot.as_text(outcome.chart) + "\n")
     else:
-        say(f"charts need plotext and matplotlib: {plot.INSTALL}")
+        say(f"charts need plotext and matplotlib: {install_command('bench')}")
 
 
 def _chosen(text: str, known: Collection[str], noun: str, option: str) -> list[str]:
@@ -854,7 +857,7 @@ def _queue(data_dir: Path | None, **sizes: int) -> Outcome:
     ringlog flushes the records to disk, and Pulsing keeps them in memory.
     """
     if not queue.has_pulsing():
-        say("skipping Pulsing: it is not installed (pip install pulsing)")
+        say(f"skipping Pulsing: it is not installed ({install_packages_command('pulsing')})")
     return of_comparisons(queue.measure(data_dir, **sizes))
 
 

@@ -10,7 +10,8 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
-from ringlog.tools.bench import plot, security
+from ringlog._extras import install_command
+from ringlog.tools.bench import security
 from ringlog.tools.bench.cluster_processes import BROKERS as REPLICAS
 from ringlog.tools.bench.cluster_processes import free_base_port, running_cluster, running_process
 from ringlog.tools.bench.peers.driver import Driver
@@ -321,7 +322,7 @@ def missing(brokers: Sequence[Broker]) -> dict[str, str]:
         if broker.download is not None and not downloads.installed(broker.download.package):
             lacks.append(f"no server (add --install to download it with {broker.download.tool})")
         if absent := [name for name in broker.modules if importlib.util.find_spec(name) is None]:
-            lacks.append(f"no Python package {', '.join(absent)} ({plot.INSTALL})")
+            lacks.append(f"no Python package {', '.join(absent)} ({install_command('bench')})")
         if lacks:
             found[broker.name] = "; ".join(lacks)
     return found

@@ -2,6 +2,7 @@
 
 import pytest
 
+from ringlog._extras import install_command
 from ringlog.tools.bench.peers import brokers, records
 from ringlog.tools.cli import main
 
@@ -53,5 +54,5 @@ def test_missing_brokers_come_with_install_instructions(tmp_path, monkeypatch):
 def test_missing_python_package_is_not_reported_as_a_missing_server(monkeypatch):
     monkeypatch.setattr("shutil.which", lambda name, **_: name)
     redis = brokers.BROKERS["redis"]._replace(modules=("json", "not_there"))
-    install = "pip install '.[bench]' in ringlog's checkout"
+    install = install_command("bench")
     assert brokers.missing([redis]) == {redis.name: f"no Python package not_there ({install})"}
