@@ -20,21 +20,19 @@ from tests.fixtures.software import ZOOKEEPER, needs
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperChroot
 
-GUIDES = ("README.md", "docs/guides/groups.md", "docs/operations/cluster.md")
+GUIDES = ("docs/guides/groups.md", "docs/operations/cluster.md")
 BLOCK = re.compile(r"^```(console|python|sh)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 # Commands that are skipped here, because they install ringlog or are tested separately.
 NOT_RUN = {
+    "git clone URL ringlog && cd ringlog",
     "tools/quickstart",
     "tools/test",
-    "tools/quickstart --cluster",
     "ringlog cluster local --install",  # tests/cluster/test_tools_cluster.py
-    "python3 -m venv .venv && . .venv/bin/activate",
-    "pip install .",
 }
 
 
 def blocks(kind: str) -> list[str]:
-    """Return the code blocks of the given language in the README and the guides."""
+    """Return the code blocks of the given language in the guides."""
     text = "".join((ROOT / name).read_text(encoding="utf-8") for name in GUIDES)
     return [body for name, body in BLOCK.findall(text) if name == kind]
 
@@ -42,12 +40,6 @@ def blocks(kind: str) -> list[str]:
 def is_worker(block: str) -> bool:
     """Return True if the Python example runs until it receives SIGTERM."""
     return "SIGTERM" in block
-
-
-def commands() -> list[str]:
-    """Return the commands that follow the `$` prompts in the console blocks."""
-    lines = [line for body in blocks("console") for line in body.splitlines()]
-    return [line.removeprefix("$ ") for line in lines if line.startswith("$ ")]
 
 
 def free_address() -> str:
@@ -82,24 +74,28 @@ def broker_from(command: str, folder: Path, shell: Mapping[str, str]) -> Iterato
     assert process.returncode == 0, complaints
 
 
-def test_readme_commands(tmp_path: Path) -> None:
-    shell = environment(free_address())
-    args = [command for command in commands() if command not in NOT_RUN]
-    assert args[0] == "ringlog broker &"
-    outputs = []
-    with broker_from("ringlog broker", tmp_path, shell):
-        for command in args[1:]:
-            done = subprocess.run(
-                ["bash", "-c", command], cwd=tmp_path, env=shell, capture_output=True, check=False
-            )
-            assert done.returncode == 0, (command, done.stderr.decode())
-            outputs.append(done.stdout)
-    assert sorted(outputs[-1].splitlines()) == [b"anna:1 book", b"bert:2 pens"]
-    assert (tmp_path / "ringlog-data").is_dir()
+def follow_readme(folder, shell):
+    """Run the README's commands and programs in order, and check their output."""
+    address = shell["RINGLOG_BOOTSTRAP_SERVERS"]
+    text = (ROOT / "README.md").read_text().replace("127.0.0.1:5555", address)
+    steps = []
+    for kind, body in BLOCK.findall(text):
+        if kind == "python":
+            steps.append([sys.executable, "-W", "error", "-c", body])
+        else:
+            commands = [line.removeprefix("$ ") for line in body.splitlines()]
+            steps += [command.split() for command in commands if command not in NOT_RUN]
+    *_, dead_letters, total = (
+        subprocess.check_output(step, cwd=folder, env=shell, text=True) for step in steps
+    )
+    assert dead_letters.count("the payment is empty") == 1
+    assert total == f"{sum(range(1000))}\n"
+    with Admin(address) as admin:
+        assert admin.describe_group("ledger").lag == 0
 
 
 def follow_tutorial(tmp_path, **variables):
-    """Run every step of the tutorial with these environment variables, and check the output."""
+    """Run the README and then the tutorial on one broker, with these environment variables."""
     shell = environment(address := free_address()) | variables
     text = (ROOT / "docs/tutorial.md").read_text().replace("127.0.0.1:5555", address)
     found = BLOCK.findall(text)
@@ -108,6 +104,7 @@ def follow_tutorial(tmp_path, **variables):
         (tmp_path / name).write_text(body)
     start, *steps = (line for kind, body in found if kind == "sh" for line in body.splitlines())
     with broker_from(start, tmp_path, shell):
+        follow_readme(tmp_path, shell)
         output = {
             step: subprocess.check_output(step.split(), cwd=tmp_path, env=shell, text=True)
             for step in steps
@@ -117,9 +114,11 @@ def follow_tutorial(tmp_path, **variables):
     assert output["python worker.py book pen"] == "shipped book\nshipped pen\n"
     assert "out of stock: lamp" in output["ringlog dlq show orders shipping"]
     assert output["python worker.py book pen lamp"] == "shipped lamp\n"
+    assert (tmp_path / "orders.jsonl").read_text().count("\n") == 4  # with the redriven copy
+    assert (tmp_path / "ringlog-data").is_dir()
 
 
-def test_tutorial(tmp_path):
+def test_readme_and_then_the_tutorial(tmp_path):
     follow_tutorial(tmp_path)
 
 
@@ -127,8 +126,11 @@ def test_python_examples(tmp_path: Path) -> None:
     address = free_address()
     # tests/peers/test_worker_postgres.py runs the example that needs PostgreSQL.
     code = "\n".join(one for one in blocks("python") if not is_worker(one) and "psycopg" not in one)
-    assert code.count("127.0.0.1:5555") == 6
+    assert code.count("127.0.0.1:5555") == 2
     with broker_from("ringlog broker", tmp_path, environment(address)):
+        with Admin(address) as admin, BatchProducer(address) as producer:
+            admin.create_topic("payments")
+            producer.send("payments", b"12.50")
         done = subprocess.run(
             [sys.executable, "-W", "error", "-c", code.replace("127.0.0.1:5555", address)],
             cwd=tmp_path,
@@ -139,10 +141,7 @@ def test_python_examples(tmp_path: Path) -> None:
         with Admin(address) as admin:
             group = admin.describe_group("billing")
     assert done.returncode == 0, done.stderr
-    stored, read, *handled = done.stdout.splitlines()
-    assert re.fullmatch(r"payments \d 0", stored)
-    assert read == f"{stored.split()[1]} 0 b'anna' b'12.50' (('trace_id', b'abc'),)"
-    assert handled == ["b'12.50' 1"] * 3
+    assert done.stdout.splitlines() == ["b'12.50' 1"] * 2
     assert (group.state, group.lag) == ("empty", 0)
 
 
