@@ -59,7 +59,8 @@ class ConsumerConfig:
     `earliest`, `latest` or `none` (start at the earliest offset and raise an error for a deleted
     one). If an offset is beyond the end of the log, both `earliest` and `latest` resume at the
     end with a warning, so nothing is read twice. A group always resumes at the oldest remaining
-    record and does not accept `none`; use `on_lost` instead.
+    record and does not accept `none`; use `on_lost` instead. The default, None, means `earliest` in
+    a group and `latest` without one.
     """
     fetch_min_bytes: int = 1
     """The broker may delay a fetch response until this much data is available.

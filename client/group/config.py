@@ -38,9 +38,9 @@ class GroupConfig:
     `commit()` with no timeout, while the consumer polls at least once every `max_processing_ms`.
     `after`: requesting the next record acks the previous one, and `poll` acks the previous list.
 
-    The record at which a loop is exited is redelivered unless you ack it. With `after`, that record
-    is nacked when the same thread or task starts another loop or `run` (or when any thread or task
-    does, once the original has ended). To read in chunks, keep one `iter(consumer)` or use `poll`.
+    If you leave a loop early, its current record is redelivered unless you ack it. With `after`,
+    the next loop or `run` of that thread or task nacks it. If that thread or task has ended, the
+    next loop of any other does. To read in chunks, keep one `iter(consumer)` or use `poll`.
     Do not use `after` with threads or tasks that poll concurrently, because each would ack the
     records of another.
     """
@@ -53,9 +53,10 @@ class GroupConfig:
     pause_counts_retries: bool = True
     """Whether each failure of the same record counts towards `pause_after_failures`.
 
-    With False, one record causes a pause only at its last retry, and only if no other record has
-    succeeded since it first failed. It never does with an exception that points to bad data: a
-    ValueError, TypeError, LookupError, AttributeError, ArithmeticError or AssertionError.
+    With False, a single failing record starts a pause only when three things hold. It is at its
+    last retry. No other record has succeeded since it first failed. And its exception does not
+    point to bad data, as ValueError, TypeError, LookupError, AttributeError, ArithmeticError and
+    AssertionError do.
     """
     pause_on: Sequence[type[BaseException]] | None = None
     """With a list of exception classes, even an empty one, the exception decides about a pause.

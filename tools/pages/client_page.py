@@ -373,8 +373,10 @@ def _result(cls: type) -> list[str]:
     if cls in {delivery.Delivery, client.BulkDelivery, client.Transaction, client.JsonSerializer}:
         return _class(cls)
     lines = [" ".join((ast.get_docstring(node) or "").split()), ""]
+    if not (fields := list(_fields(node))):
+        return [*lines, *_methods(cls)]
     lines += ["| field | type | meaning |", "|---|---|---|"]
-    for field, meaning in _fields(node):
+    for field, meaning in fields:
         if not meaning:
             raise ValueError(f"{cls.__name__}.{ast.unparse(field.target)} has no docstring")
         kind = ast.unparse(field.annotation).replace("Int64", "int").replace("|", r"\|")
