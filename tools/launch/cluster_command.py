@@ -298,7 +298,8 @@ class ClusterRun:
         log = "\n".join(console.log().splitlines()[-SHOWN_LOG_LINES:])
         _print_error(
             f"error: the console exited; last log lines:\n{log}\nhint: restart it with: "
-            f"ringlog console --listen {console.address} -b {cluster.bootstrap_servers}"
+            f"ringlog console --listen {console.address} "
+            f"-b {shlex.quote(cluster.bootstrap_servers)}"
         )
 
     def _stop(self, cluster: LocalCluster) -> None:
