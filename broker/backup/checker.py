@@ -65,6 +65,7 @@ class Checker:
 
     def _fault_of(self, key: str, newest: Callable[[], Checkpoint]) -> str:
         """Return what is wrong with an object while the rest of the store works, or ""."""
+        cause = ""
         for attempt in range(ATTEMPTS):
             self._pause(attempt * RETRY_S)
             try:

@@ -351,6 +351,7 @@ def _damaged_checkpoints(selection: Selection) -> Iterator[DamagedState]:
 def _tell(servers: str | None, errors: Sequence[DamagedState]) -> bool:
     """Report damaged objects to the controller, and return True if it will replace them."""
     pairs = [(one.path, str(one).removeprefix(f"{one.path}: ")) for one in errors]
+    found = BackupStatus()
     with closing(Client(client_config(servers, "-b"))) as client:
         try:
             for at in range(0, len(pairs), MAX_DAMAGED):
