@@ -89,7 +89,9 @@ def check_restore(site, capfd, expected, name):
         strict = main(words)
         capfd.readouterr()
         code = main([*words, "--skip-damaged"])
-        missing = json.loads(capfd.readouterr().out)["missing"]
+        out, err = capfd.readouterr()
+        assert out, err
+        missing = json.loads(out)["missing"]
         assert strict == code == (6 if missing else 0)
         assert json.dumps(missing) in verified
         lacking = {
