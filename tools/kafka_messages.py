@@ -19,7 +19,7 @@ from typing import Any
 
 from ringlog.broker.kafka.codec import in_range
 
-KAFKA_VERSION = "4.1.1"
+KAFKA_VERSION = "4.3.1"
 
 TIERS: dict[str, dict[str, tuple[int, int]]] = {
     "core": {
@@ -54,9 +54,9 @@ TIERS: dict[str, dict[str, tuple[int, int]]] = {
     "share": {
         "ShareGroupHeartbeat": (1, 1),
         "ShareGroupDescribe": (1, 1),
-        "ShareFetch": (1, 1),
-        "ShareAcknowledge": (1, 1),
-        "DescribeShareGroupOffsets": (0, 0),
+        "ShareFetch": (1, 2),
+        "ShareAcknowledge": (1, 2),
+        "DescribeShareGroupOffsets": (0, 1),
         "AlterShareGroupOffsets": (0, 0),
         "DeleteShareGroupOffsets": (0, 0),
     },

@@ -22,6 +22,7 @@ from ringlog.broker.groups.heartbeats import HeartbeatHandler
 from ringlog.broker.groups.lease_handler import LeaseHandler, isolating_ledgers
 from ringlog.broker.groups.share_locks import (
     ShareLocks,
+    close,
     expire,
     has_finished_leaving,
     with_attempts,
@@ -123,10 +124,12 @@ class AckHandler:
             )
             self._heartbeats.check(request.member_id, request.member_epoch)
             rows = request.partitions if pending.timer is None else self._overtaken_rows(request)
-            results = [self._settle_one(request, row) for row in rows]
+            response = SettleResponse([self._settle_one(request, row) for row in rows])
+            if self.group.membership.is_share_consumer(request.member_id):
+                response.lock_ms = self.group.settings.ack_timeout_ms
             if has_finished_leaving(self.group, request.member_id):
                 self._heartbeats.remove_member(request.member_id)
-            self._context.reply_after_commit(pending.reply, SettleResponse(results))
+            self._context.reply_after_commit(pending.reply, response)
         except BrokerError as error:
             pending.reply.fail(error)
         self._leases.serve_waiting()
@@ -152,8 +155,7 @@ class AckHandler:
         ledger = self.group.ledger(key)
         try:
             if self.group.membership.is_share_consumer(request.member_id):
-                ends = self._context.ends_for(ledger)
-                row = with_attempts(ledger, request.member_id, row, ends.log_start if ends else 0)
+                row = self._update_locks(ledger, request, row)
             self._check_holder(request.member_id, request.member_epoch, ledger, row)
             if ledger.holds:
                 check_failures(ledger, row.failed)
@@ -194,6 +196,20 @@ class AckHandler:
         except BrokerError as error:
             return SettleResult(ledger.committed, [], [], ledger.is_full(), error.info())
         return self._result(ledger, request.member_id, row)
+
+    def _update_locks(
+        self, ledger: Ledger, request: SettleRequest, row: SettlePartition
+    ) -> SettlePartition:
+        """Apply a share consumer's renewals or close, and return the rest of its row."""
+        ends = self._context.ends_for(ledger)
+        row = with_attempts(ledger, request.member_id, row, ends.log_start if ends else 0)
+        for start, end in row.renewed:
+            self._locks.restart((row.topic_uuid, row.partition), start, end)
+        if not request.is_closing:
+            return row
+        for held in row.failed:
+            self._change(close(ledger, request.member_id, held, self._ack_context()))
+        return msgspec.structs.replace(row, failed=[])
 
     def _update_isolation(
         self, ledger: Ledger, request: SettleRequest, offset: int, high_watermark: int

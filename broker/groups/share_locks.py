@@ -9,9 +9,15 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from ringlog.broker.groups.state.acks import GROUP_BACKOFF, AckContext, count_attempt, settle
+from ringlog.broker.groups.state.acks import (
+    GROUP_BACKOFF,
+    AckContext,
+    backoff_ms,
+    count_attempt,
+    settle,
+)
 from ringlog.broker.groups.state.assignors import PartitionKey
-from ringlog.broker.groups.state.commands import AnyLedgerCommand, LetGo
+from ringlog.broker.groups.state.commands import AnyLedgerCommand, LetGo, Retried
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.lease_policy import FINAL_CHECK_REASON, needs_final_check
 from ringlog.broker.groups.state.ledger import Ledger
@@ -23,6 +29,9 @@ from ringlog.client.protocol.groups import ACK_TIMEOUT, RELEASED, Failure, Settl
 
 CHECK_INTERVAL_MS = 100
 EXPIRED = "its lock expired before it was acknowledged"
+CLOSED = "its share consumer closed without acknowledging it"
+EXTRA_CLOSES = 2
+"""How many deliveries beyond `max_attempts` a record gets while its consumers keep closing."""
 
 
 class ShareLocks:
@@ -41,7 +50,7 @@ class ShareLocks:
             self._check_later()
 
     def restart(self, key: PartitionKey, start: int, end: int) -> None:
-        """Note a new lease, which gets its deadline at the next check."""
+        """Note a new or renewed lease, which gets its deadline at the next check."""
         if key in self._deadlines:
             self._deadlines[key].cut(start, end)
         self._check_later()
@@ -93,9 +102,7 @@ def expire(
     """
     start = failure.start
     end = failure.end
-    lease = ledger.leases.get(start)
-    is_identified = lease is not None and lease.is_alone and needs_final_check(ledger, start)
-    if is_identified or failure.attempt + 1 < ack_context.settings.max_attempts:
+    if _is_in_final_check(ledger, start) or failure.attempt + 1 < ack_context.settings.max_attempts:
         return settle(
             ledger, [], [failure], member_id=member_id, high_watermark=end, ack_context=ack_context
         ).commands
@@ -108,8 +115,49 @@ def expire(
         ack_context=ack_context,
         may_dead_letter=False,
     )
-    # This makes the records suspects. It names no member, whose other locks are still valid.
-    return [retry, LetGo(ledger.topic_uuid, ledger.partition, "", end)]
+    return [retry, _suspect_below(ledger, end)]
+
+
+def close(
+    ledger: Ledger, member_id: str, held: Failure, ack_context: AckContext
+) -> list[AnyLedgerCommand]:
+    """Return the commands for records that a share consumer still holds when it closes.
+
+    Its application may have failed on one of them, or its client may only have prefetched them.
+    The protocol does not say which. So they are charged as if their lock had expired, and return
+    without backoff.
+
+    Even the single record of a final check may only have been prefetched. The next consumer then
+    accepts it, whereas a poison record ends that consumer too. So the check is repeated
+    `EXTRA_CLOSES` times before it dead-letters the record. The repeats do wait for the backoff.
+    Otherwise, when a whole pool stops, the record would pass at once through the waiting fetches
+    of consumers that are already closing.
+    """
+    last_attempt = ack_context.settings.max_attempts + EXTRA_CLOSES
+    if _is_in_final_check(ledger, held.start) and held.attempt < last_attempt:
+        retry = Retried(
+            ledger.topic_uuid,
+            ledger.partition,
+            [held.start, held.end],
+            held.attempt + 1,
+            ack_context.now_ms + backoff_ms(held.attempt, ack_context),
+            FINAL_CHECK_REASON,
+        )
+        return [retry, _suspect_below(ledger, held.end)]
+    # With dead letters off, a poison record stays, and must not end consumers without a pause.
+    delay_ms = GROUP_BACKOFF if held.attempt >= last_attempt else 0
+    failure = replace(held, kind=ACK_TIMEOUT, delay_ms=delay_ms, reason=CLOSED)
+    return expire(ledger, member_id, failure, ack_context)
+
+
+def _is_in_final_check(ledger: Ledger, offset: int) -> bool:
+    lease = ledger.leases.get(offset)
+    return lease is not None and lease.is_alone and needs_final_check(ledger, offset)
+
+
+def _suspect_below(ledger: Ledger, end: int) -> LetGo:
+    """Return the command that makes suspects. It names no member, so all locks stay valid."""
+    return LetGo(ledger.topic_uuid, ledger.partition, "", end)
 
 
 def holds_locks(group: Group, member_id: str) -> bool:
@@ -141,7 +189,7 @@ def with_attempts(
         return [(low, high, one.attempt) for low, high, one in leases if one.member_id == member_id]
 
     processed = [(one.start, one.end) for one in row.failed if one.kind != RELEASED]
-    for lowest, end in (*pairs(row.acked), *processed):
+    for lowest, end in (*pairs(row.acked), *processed, *row.renewed):
         start = max(lowest, log_start)
         if start < end and sum(last - first for first, last, _ in held(start, end)) != end - start:
             raise FencedMember(

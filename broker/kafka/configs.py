@@ -15,6 +15,7 @@ from ringlog.broker.kafka.admin.resources import (
     APPEND,
     DEFAULT,
     DELETE,
+    DELIVERY_LIMIT,
     DOUBLE,
     GROUP,
     GROUP_DEFAULTS,
@@ -158,7 +159,8 @@ async def alter_configs(
     """Replace the settings of resources. Those that are not named return to their defaults."""
     changeable = {
         TOPIC: [name for name in _SHOWN if name not in FIXED_AT_CREATION],
-        GROUP: list(GROUP_DEFAULTS),
+        # A program that predates this setting must not reset the group's `max_attempts`.
+        GROUP: [name for name in GROUP_DEFAULTS if name != DELIVERY_LIMIT],
     }
     responses = []
     for resource in request.resources:

@@ -275,6 +275,8 @@ class SettlePartition(Message):
     """
     lost: tuple[tuple[Int64, Int64], ...] = ()
     """The (start, end) ranges within `acked` whose records were lost to damage."""
+    renewed: tuple[tuple[Int64, Int64], ...] = ()
+    """The (start, end) ranges whose locks a Kafka share consumer renews."""
 
 
 class SettleRequest(Message):
@@ -286,6 +288,11 @@ class SettleRequest(Message):
     partitions: list[SettlePartition]
     handlers: Int64 = 1
     """The number of records that the member processes concurrently."""
+    is_closing: bool = False
+    """A Kafka share consumer closes its session, so the records that it returns count as delivered.
+
+    Brokers before 0.5.0 ignore this.
+    """
 
 
 class SettleResult(Message):
@@ -309,6 +316,8 @@ class SettleResponse(Message):
     """One result per requested partition, in order."""
 
     results: list[SettleResult]
+    lock_ms: Int64 = 0
+    """As in `AcquireResponse`. Brokers before 0.5.0 send none, and renew no locks."""
 
 
 class HeldRanges(Message):

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.broker.backup.source import Source
+from ringlog.broker.kafka.errors import Code
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.errors import InvalidConfig
 from ringlog.client.network.io_thread import Client
@@ -31,7 +32,7 @@ from tests.fixtures.replicated_cluster import make_topic, wait_until_in_sync
 from tests.journal import test_real_files as journal_files
 from tests.kafka import clients as kafka
 from tests.kafka import share
-from tests.kafka.wire import KafkaBroker
+from tests.kafka.wire import KafkaBroker, Wire
 from tests.metrics.scraping import get
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(400)]
@@ -475,6 +476,35 @@ def test_a_release_replays_the_journal_after_a_crash(release, is_replaced, tmp_p
             assert [record.value for record in consumer.replay("t")] == journal_files.VALUES
     finally:
         old.stop()
+
+
+@pytest.mark.parametrize("release", ["0.4.0"], indirect=True)
+def test_an_old_coordinator_refuses_a_renewal_and_keeps_the_lock(release, zookeeper, tmp_path):
+    programs = {n: python(release if n == 3 else ROOT, RUN_CLI) for n in (1, 2, 3)}
+    addresses = {n: f"127.0.0.1:{free_port()}" for n in programs}
+    with LocalCluster(tmp_path / "cluster", zookeeper.hosts, programs=programs) as cluster:
+        for broker_id in (1, 3):
+            cluster.stop_broker(broker_id)
+            listener = {"RINGLOG_KAFKA_LISTEN": addresses[broker_id]}
+            cluster.broker(broker_id).settings = {**LONG_SESSION, **listener}
+            cluster.start_broker(broker_id)
+            wait_for_brokers(cluster)
+        with (
+            cluster.admin() as admin,
+            closing(Wire(addresses[1])) as new,
+            closing(Wire(addresses[3])) as old,
+        ):
+            admin.create_topic("t", partitions=1, replication_factor=3)
+            share.configure(new)
+            admin.transfer_leader("t", 0, 1)
+            admin.transfer_leader("__groups", coordinator_partition("g"), 3)
+            share.fill(new, 2)
+            member = share.ShareMember(old).at(new)
+            member.take(2)
+            assert member.ack(0, kind=share.RENEW) == {Code.INVALID_RECORD_STATE}
+            assert not member.ack(0)
+            member.close_session()
+            assert share.ShareMember(old).at(new).take(1) == [(1, 1)]
 
 
 @pytest.mark.parametrize("release", ["0.3.0"], indirect=True)

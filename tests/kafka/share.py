@@ -8,7 +8,6 @@ import confluent_kafka as ck
 
 from ringlog.broker.kafka.messages import admin, share
 from ringlog.storage.records.codec import encode_batch
-from ringlog.tools.bench.peers.share_consumer import subscribed
 from tests.fixtures.waiting import until
 from tests.kafka.members import await_coordinator
 from tests.kafka.test_authorization import ask, codes_in
@@ -16,6 +15,8 @@ from tests.kafka.test_authorization import ask, codes_in
 ACCEPT = ck.AcknowledgeType.ACCEPT
 RELEASE = ck.AcknowledgeType.RELEASE
 REJECT = ck.AcknowledgeType.REJECT
+RENEW = 4
+RECORD_LIMIT = 1
 GROUP_RESOURCE = 32
 OFFSET_RESET = "share.auto.offset.reset"
 
@@ -41,20 +42,33 @@ def configure(wire, group="g", start="earliest", lock_ms=60_000):
 
 
 def offset_reset(wire, group="g"):
-    resource = admin.DescribeConfigsResource(GROUP_RESOURCE, group, [OFFSET_RESET])
+    return setting(wire, group, OFFSET_RESET)
+
+
+def setting(wire, group, name):
+    resource = admin.DescribeConfigsResource(GROUP_RESOURCE, group, [name])
     (result,) = ask(wire, admin.DescribeConfigsRequest([resource])).results
     return result.configs[0].value
 
 
 def start_offset(wire, group="g", partition=0):
     """Return the first unfinished offset of a partition of the group's only topic, or None."""
+    row = _progress(wire, group, partition)
+    return row and row.start_offset
+
+
+def lag(wire, group="g", partition=0):
+    return _progress(wire, group, partition).lag
+
+
+def _progress(wire, group, partition):
     asked = share.DescribeShareGroupOffsetsRequestGroup(group, None)
     topics = ask(wire, share.DescribeShareGroupOffsetsRequest([asked])).groups[0].topics
     rows = (row for topic in topics for row in topic.partitions)
-    return next((row.start_offset for row in rows if row.partition_index == partition), None)
+    return next((row for row in rows if row.partition_index == partition), None)
 
 
-def read(address, is_done, group="g", topic="t", failures=None, connect=subscribed):
+def read(address, is_done, group="g", topic="t", failures=None):
     """Return the (offset, delivery count) pairs that librdkafka reads until `is_done(pairs)`.
 
     It accepts each delivery, unless `failures` has another type for its pair.
@@ -75,7 +89,8 @@ def read(address, is_done, group="g", topic="t", failures=None, connect=subscrib
         assert not any(consumer.commit_sync().values())
         return is_done(seen)
 
-    with connect(settings, topic) as consumer:
+    with ck.ShareConsumer(settings) as consumer:
+        consumer.subscribe([topic])
         until(work, lambda: seen)
     return seen
 
@@ -93,7 +108,7 @@ class ShareMember:
         self.group = group
         self.topic = topic
         self.partition = partition
-        self.member_id = secrets.token_hex(11)[:21] + "A"  # Kafka needs a UUID in base64
+        self.member_id = secrets.token_hex(11)
         self.member_epoch = 0
         self.epoch = 0
         self.response = None
@@ -117,14 +132,14 @@ class ShareMember:
         self.member_epoch = response.member_epoch
         return response.assignment and response.assignment.topic_partitions
 
-    def fetch(self, max_records=500, accept=()):
+    def fetch(self, max_records=500, accept=(), **fields):
         """Accept a range of offsets, and return the acquired (offset, delivery count) pairs."""
-        self.start_fetch(max_records, accept=accept)
+        self.start_fetch(max_records, accept=accept, **fields)
         return self.finish_fetch()
 
-    def start_fetch(self, max_records=500, wait_ms=50, accept=()):
+    def start_fetch(self, max_records=500, wait_ms=50, accept=(), kind=ACCEPT, **fields):
         batch = share.ShareFetchRequestAcknowledgementBatch
-        acks = [batch(accept[0], accept[-1], [int(ACCEPT)])] if accept else []
+        acks = [batch(accept[0], accept[-1], [int(kind)])] if accept else []
         row = share.FetchPartition(self.partition, acknowledgement_batches=acks)
         topics = [share.FetchTopic(self.topic_id, [row])]
         request = share.ShareFetchRequest(
@@ -135,11 +150,12 @@ class ShareMember:
             max_records=max_records,
             batch_size=500,
             topics=topics,
+            **fields,
         )
-        self.wire.send(request, 1)
+        self.wire.send(request, 2)
 
     def finish_fetch(self):
-        _, self.response = self.wire.receive(share.ShareFetchResponse, 1)
+        _, self.response = self.wire.receive(share.ShareFetchResponse, 2)
         assert not self.response.error_code, self.response
         self.epoch += 1
         return [
@@ -156,19 +172,21 @@ class ShareMember:
         until(lambda: found.extend(self.fetch()) or len(found) >= count, lambda: self.response)
         return sorted(found)
 
-    def ack(self, first, last=None, kind=ACCEPT):
+    def ack(self, first, last=None, kind=ACCEPT, renews=True):
         """Acknowledge a record or a range, and return the error codes."""
         batch = share.ShareAcknowledgeRequestAcknowledgementBatch(first, last or first, [int(kind)])
         row = share.AcknowledgePartition(self.partition, [batch])
         topics = [share.AcknowledgeTopic(self.topic_id, [row])]
-        request = share.ShareAcknowledgeRequest(self.group, self.member_id, self.epoch, topics)
-        response = ask(self.wire, request)
+        request = share.ShareAcknowledgeRequest(
+            self.group, self.member_id, self.epoch, renews and int(kind) == RENEW, topics
+        )
+        self.response = response = ask(self.wire, request)
         if not response.error_code:
             self.epoch += 1
         return codes_in(response)
 
     def close_session(self):
-        request = share.ShareAcknowledgeRequest(self.group, self.member_id, -1, [])
+        request = share.ShareAcknowledgeRequest(self.group, self.member_id, -1)
         assert not codes_in(ask(self.wire, request))
 
     def leave(self):

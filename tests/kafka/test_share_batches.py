@@ -14,7 +14,15 @@ from tests.fixtures import gaps
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.waiting import until
 from tests.kafka.secured import SecuredKafkaBroker
-from tests.kafka.share import RELEASE, ShareMember, configure, drain, fill, start_offset
+from tests.kafka.share import (
+    RECORD_LIMIT,
+    RELEASE,
+    ShareMember,
+    configure,
+    drain,
+    fill,
+    start_offset,
+)
 from tests.kafka.wire import KafkaBroker
 from tests.metrics.scraping import scrape_when
 
@@ -94,6 +102,30 @@ def test_only_a_fast_consumer_gets_more_than_its_limit(wire, limit, accepted, lo
     assert len(member.fetch(limit, accept=range(accepted))) == expected
 
 
+def test_record_limit_mode_holds_for_a_fast_consumer(wire):
+    configure(wire, lock_ms=3_600_000)
+    fill(wire, 2_000)
+    member = ShareMember(wire)
+    assert len(until(lambda: member.fetch(share_acquire_mode=RECORD_LIMIT))) == 500
+    assert len(member.fetch(accept=range(500), share_acquire_mode=RECORD_LIMIT)) == 500
+
+
+def test_a_busy_partition_does_not_starve_one_with_an_oversized_batch(wire):
+    member = ShareMember(wire, partition=1)
+    member.fetch()  # adds the partition to the session
+    member.partition = 0
+    fill(wire, 1, partition=1, value_bytes=60_000)
+
+    def has_large_batch():
+        fill(wire, 1)
+        member.fetch(max_bytes=10_000)
+        rows = [row for row in member.response.responses[0].partitions if row.acquired_records]
+        assert len(rows) <= 1
+        return any(row.partition_index == 1 for row in rows)
+
+    assert any(has_large_batch() for _ in range(10))
+
+
 def test_librdkafka_reads_cut_batches(broker, wire):
     for _ in range(2):
         fill(wire, 700, value_bytes=100)
@@ -116,7 +148,7 @@ def test_compacted_batches_are_cut_by_offset(tmp_path, monkeypatch, count, has_e
             offsets += [offset for offset, _, _ in take(member, count)]
         assert offsets == gaps.KEPT
         member.close_session()
-        assert drain(broker.kafka, wire, gaps.END) == [(at, 1) for at in gaps.KEPT]
+        assert drain(broker.kafka, wire, gaps.END) == [(at, 2) for at in gaps.KEPT]
 
 
 @pytest.mark.parametrize(

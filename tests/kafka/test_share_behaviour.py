@@ -9,18 +9,20 @@ import confluent_kafka as ck
 import pytest
 
 from ringlog.broker.kafka.errors import Code
-from ringlog.broker.kafka.messages.share import ShareGroupDescribeRequest
+from ringlog.broker.kafka.messages.share import (
+    ShareFetchRequest,
+    ShareGroupDescribeRequest,
+)
 from ringlog.client import Admin
 from ringlog.tools.bench.peers.kafka_driver import KafkaDriver
-from ringlog.tools.bench.peers.share_consumer import joined_consumer, subscribed
 from ringlog.tools.cli import main
 from ringlog.tools.launch import peer_servers
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.kafka import share
 from tests.kafka.clients import consume
 from tests.kafka.members import await_coordinator
-from tests.kafka.share import REJECT, RELEASE, ShareMember
-from tests.kafka.test_authorization import ask
+from tests.kafka.share import RECORD_LIMIT, REJECT, RELEASE, RENEW, ShareMember
+from tests.kafka.test_authorization import ask, codes_in
 from tests.kafka.wire import KafkaBroker, Wire
 
 pytestmark = pytest.mark.timeout(300)
@@ -51,7 +53,7 @@ def server(request, tmp_path_factory):
             yield Server(broker.kafka, is_kafka=False)
     else:
         java = peer_servers.QUICK_JAVA
-        with peer_servers.kafka(folder, QUICK_KAFKA, java=java, share_groups=True) as kafka:
+        with peer_servers.kafka(folder, QUICK_KAFKA, java=java) as kafka:
             yield Server(kafka.address, is_kafka=True)
 
 
@@ -83,8 +85,7 @@ def member(wire, name):
 
 def test_accept_release_and_reject(server, wire, name):
     failures = {(1, 1): RELEASE, (2, 1): REJECT}
-    connect = joined_consumer if server.is_kafka else subscribed
-    seen = share.read(server.address, lambda seen: len(seen) >= 4, name, name, failures, connect)
+    seen = share.read(server.address, lambda seen: len(seen) >= 4, name, name, failures)
     assert seen == [(0, 1), (1, 1), (2, 1), (1, 2)]
     share.fill(wire, 1, name)
     assert ShareMember(wire, name, name).take(1) == [(3, 1)]
@@ -147,9 +148,67 @@ def test_acks_outside_the_unfinished_records(server, member):
     assert member.ack(0) == (set() if server.is_kafka else {Code.INVALID_RECORD_STATE})
 
 
-def test_closing_a_session_returns_its_records(wire, name, member):
+def test_closing_a_session_counts_a_delivery(wire, name, member):
     member.close_session()
-    assert ShareMember(wire, name, name).take(3) == [(0, 1), (1, 1), (2, 1)]
+    assert ShareMember(wire, name, name).take(3) == [(0, 2), (1, 2), (2, 2)]
+
+
+@pytest.mark.parametrize("request_name", ["acknowledge", "fetch"])
+def test_only_a_renewed_lock_outlasts_its_duration(wire, name, request_name):
+    share.configure(wire, name, start="latest")  # so that the next change can be awaited
+    share.configure(wire, name, lock_ms=2_000)
+    other = ShareMember(wire, name, name)
+    slow = ShareMember(wire, name, name)
+    slow.take(3)
+
+    def renew_and_look():
+        if request_name == "fetch":
+            slow.start_fetch(0, 0, accept=[1], kind=RENEW, max_bytes=0, is_renew_ack=True)
+            assert slow.finish_fetch() == []
+            assert not slow.response.responses[0].partitions[0].acknowledge_error_code
+        else:
+            assert not slow.ack(1, kind=RENEW)
+        assert slow.response.acquisition_lock_timeout_ms == 2_000
+        expired.extend(other.fetch())
+        return len(expired) >= 2
+
+    expired = []
+    until(renew_and_look)
+    assert sorted(expired) == [(0, 2), (2, 2)]
+    assert slow.ack(0, kind=RENEW) == {Code.INVALID_RECORD_STATE}
+    assert not other.ack(0) | other.ack(2)
+    assert other.take(1) == [(1, 2)]  # once the renewals stop
+
+
+def test_a_renewal_must_be_announced_and_cannot_fetch(wire, name, member):
+    assert member.ack(0, kind=RENEW, renews=False) == {Code.INVALID_REQUEST}
+    fetch = ShareFetchRequest(name, member.member_id, member.epoch, is_renew_ack=True)
+    assert codes_in(ask(wire, fetch)) == {Code.INVALID_REQUEST}
+    assert not member.ack(0, 2)
+
+
+def test_the_lag_leaves_out_finished_records(wire, name, member):
+    assert not member.ack(1)
+    until(lambda: share.lag(wire, name) == 2)
+    share.fill(wire, 4, name)
+    until(lambda: share.lag(wire, name) == 6)
+    member.close_session()
+    member.leave()
+    share.fill(wire, 1, name)
+    until(lambda: share.lag(wire, name) == 7)
+
+
+@pytest.mark.parametrize(("max_bytes", "most"), [(1_000, 1), (100_000, 1), (130_000, 2)])
+def test_only_a_first_batch_exceeds_max_bytes(wire, name, member, max_bytes, most):
+    assert not member.ack(0, 2)
+    for _ in range(4):
+        share.fill(wire, 1, name, value_bytes=60_000)
+    seen = []
+    while len(seen) < 4:
+        acquired = until(lambda: member.fetch(max_bytes=max_bytes))
+        assert len(acquired) <= most
+        seen += acquired
+    assert sorted(seen) == [(3, 1), (4, 1), (5, 1), (6, 1)]
 
 
 def test_acks_count_after_the_member_has_left(server, wire, name, member):
@@ -194,6 +253,11 @@ def test_max_records_can_split_a_batch(server, wire, name):
     assert len(until(lambda: member.fetch(max_records=1))) == (3 if server.is_kafka else 1)
 
 
+def test_record_limit_mode_splits_a_batch(wire, name):
+    member = ShareMember(wire, name, name)
+    assert until(lambda: member.fetch(2, share_acquire_mode=RECORD_LIMIT)) == [(0, 1), (1, 1)]
+
+
 @pytest.mark.parametrize("commits", [False, True])
 def test_an_open_transaction(server, wire, name, member, commits):
     assert not member.ack(0, 2)
@@ -219,7 +283,24 @@ def test_an_open_transaction(server, wire, name, member, commits):
         {share.OFFSET_RESET: "by_duration:PT1H"},
         {"share.isolation.level": "read_uncommitted"},
         {"share.session.timeout.ms": "50000"},
+        {"share.renew.acknowledge.enable": "false"},
+        {"share.partition.max.record.locks": "500"},
     ],
 )
 def test_settings_that_only_kafka_has(server, wire, values):
     assert share.alter(wire, "g", values) == (set() if server.is_kafka else {Code.INVALID_CONFIG})
+
+
+@pytest.mark.parametrize(
+    ("setting", "value"),
+    [
+        ("share.isolation.level", "read_committed"),
+        ("share.renew.acknowledge.enable", "True"),
+        ("share.session.timeout.ms", "45000"),
+        ("share.assignment.interval.ms", "0"),
+        ("share.delivery.count.limit", "7"),
+    ],
+)
+def test_settings_that_both_have(wire, setting, value):
+    assert not share.alter(wire, "both", {setting: value})
+    until(lambda: share.setting(wire, "both", setting).lower() == value.lower())

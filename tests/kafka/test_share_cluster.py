@@ -84,6 +84,18 @@ def test_waiting_fetches_do_not_hold_up_acks(group):
     assert all(member.finish_fetch() for member in idle)  # so none had to end before the ack
 
 
+def test_a_renewal_and_a_close_reach_the_coordinator(group):
+    partition = group.remote[0]
+    group.fill(partition, 2)
+    (member,) = group.join(partition)
+    member.take(2)
+    assert not member.ack(0, kind=share.RENEW) | member.ack(1)
+    assert member.response.acquisition_lock_timeout_ms == 60_000
+    assert share.lag(group.coordinator, group.name, partition) == 1
+    member.close_session()
+    assert group.join(partition)[0].take(1) == [(0, 2)]
+
+
 def test_a_long_fetch_leaves_no_request_behind_that_locks_records(group):
     partition = group.remote[0]
     (member,) = group.join(partition)

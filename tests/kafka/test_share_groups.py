@@ -6,6 +6,10 @@ import pytest
 
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import share
+from ringlog.broker.kafka.messages.admin import (
+    AlterConfigsRequest,
+    AlterConfigsRequestAlterConfigsResource,
+)
 from ringlog.broker.kafka.share import sessions
 from ringlog.client import Admin, Consumer
 from ringlog.storage.types import Quota
@@ -18,11 +22,14 @@ from tests.kafka.members import await_coordinator
 from tests.kafka.secured import SecuredKafkaBroker
 from tests.kafka.share import (
     ACCEPT,
+    GROUP_RESOURCE,
     REJECT,
     ShareMember,
+    alter,
     configure,
     drain,
     fill,
+    lag,
     leave_one_unfinished,
     offset_reset,
     start_offset,
@@ -107,6 +114,85 @@ def test_expired_locks_dead_letter_only_the_poison_record(wire, admin, max_attem
 
     until(work)
     assert [one.offset for one in admin.list_dead_letters("t", "g")] == [1]
+
+
+def run_until_closed(wire, is_fatal):
+    """Run a consumer that closes with all that it holds once `is_fatal(offset, accepted so far)`.
+
+    Return that record's offset and delivery count, or None if the group has finished.
+    """
+    member = ShareMember(wire)
+    accepted = 0
+    fatal = []
+
+    def work():
+        nonlocal accepted
+        for offset, count in member.fetch():
+            if is_fatal(offset, accepted):
+                fatal.append((offset, count))
+                return True
+            assert not member.ack(offset)
+            accepted += 1
+        return lag(wire) == 0
+
+    until(work)
+    member.close_session()
+    member.leave()
+    return fatal[0] if fatal else None
+
+
+@pytest.mark.parametrize(("max_attempts", "counts"), [(1, [1, 1, 2, 3]), (4, [1, 2, 3, 4, 5, 6])])
+def test_a_record_that_closes_its_consumers_is_dead_lettered_alone(
+    wire, admin, max_attempts, counts
+):
+    admin.alter_group("g", max_attempts=max_attempts, retry_backoff_ms=0)
+    for count in counts:
+        assert run_until_closed(wire, lambda offset, _: offset == 1) == (1, count)
+    assert run_until_closed(wire, lambda offset, _: offset == 1) is None
+    (dead,) = admin.list_dead_letters("t", "g")
+    assert dead.offset == 1
+    assert "closed without acknowledging" in dead.reason
+
+
+@pytest.mark.parametrize("max_attempts", [1, 4])
+def test_a_rolling_deployment_dead_letters_no_prefetched_record(wire, admin, max_attempts):
+    admin.alter_group("g", max_attempts=max_attempts, retry_backoff_ms=0)
+    fill(wire, 12)
+    restarts = 0
+    while run_until_closed(wire, lambda _, accepted: accepted == 1):
+        restarts += 1
+    assert restarts == 14
+    assert not any(one.parked for one in admin.describe_group("g").partitions)
+
+
+def test_a_pool_that_stops_at_once_dead_letters_nothing(wire, admin):
+    admin.alter_group("g", retry_backoff_ms=30_000)
+    pool = [ShareMember(wire) for _ in range(20)]
+    pool[0].take(3)
+    for member in pool:
+        member.fetch()
+        member.close_session()
+    row = admin.describe_group("g").partitions[0]
+    assert (row.retrying, row.parking, row.parked) == (3, 0, 0)
+
+
+def test_the_delivery_limit_is_max_attempts(wire, admin):
+    name = "share.delivery.count.limit"
+    assert alter(wire, "g", {name: "0"}) == {Code.INVALID_CONFIG}
+    assert not alter(wire, "g", {name: "2"})
+    resource = AlterConfigsRequestAlterConfigsResource(GROUP_RESOURCE, "g", [])
+    assert not codes_in(ask(wire, AlterConfigsRequest([resource])))
+    assert admin.describe_group("g").settings["max_attempts"] == 2
+
+
+def test_the_lag_leaves_out_deleted_records_and_is_unknown_without_an_offset(wire, admin):
+    ShareMember(wire).leave()
+    admin.delete_records("t", 0, 2)
+    until(lambda: lag(wire) == 1)
+    topics = [share.DescribeShareGroupOffsetsRequestTopic("t", [0])]
+    asked = share.DescribeShareGroupOffsetsRequestGroup("missing", topics)
+    (group,) = ask(wire, share.DescribeShareGroupOffsetsRequest([asked])).groups
+    assert [(row.start_offset, row.lag) for row in group.topics[0].partitions] == [(-1, -1)]
 
 
 def test_a_member_that_has_left_is_removed_when_its_locks_expire(wire, admin):

@@ -41,9 +41,11 @@ def output_of(*command, **options):
     return done.stdout
 
 
-def tool(broker, name, arguments, version=peer_servers.KAFKA_VERSION, **options):
+def tool(broker, name, arguments, **options):
     """Run one of the classes behind Kafka's shell scripts."""
-    class_path = peer_servers.class_path("org.apache.kafka", "kafka-tools", version)
+    class_path = peer_servers.class_path(
+        "org.apache.kafka", "kafka-tools", peer_servers.KAFKA_VERSION
+    )
     java = [*peer_servers.QUICK_JAVA, "-cp", class_path, f"org.apache.kafka.tools.{name}"]
     address = ("--bootstrap-server", broker.kafka_address)
     return output_of(*java, *address, *arguments.split(), **options)

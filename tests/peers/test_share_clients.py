@@ -42,9 +42,9 @@ def franz():
 
 
 @pytest.mark.parametrize("prepare", [java, franz])
-def test_accept_release_reject_and_close(broker, wire, prepare):
+def test_accept_renew_release_reject_and_close(broker, wire, prepare):
     share.fill(wire, 3, value_bytes=10_000)  # so that the retry is cut out of its batch
-    share.configure(wire)
+    share.configure(wire, lock_ms=4_000)
     assert output_of(*prepare(), broker.kafka_address).split() == ["0:1", "1:1", "2:1", "1:2"]
     until(lambda: share.start_offset(wire) == 3)
     with Admin(broker.address) as admin:
@@ -53,19 +53,16 @@ def test_accept_release_reject_and_close(broker, wire, prepare):
 
 
 def test_the_tool_lists_describes_resets_and_deletes(broker, wire):
-    def run(arguments, **options):
-        return " ".join(
-            tool(broker, "consumer.group.ShareGroupCommand", arguments, **options).split()
-        )
+    def run(arguments):
+        return " ".join(tool(broker, "consumer.group.ShareGroupCommand", arguments).split())
 
     member = share.leave_one_unfinished(wire)
     assert member.member_id in run("--describe --group g --members")
     member.close_session()
     member.leave()
     assert run("--list") == "g"
-    assert run("--describe --group g").endswith("g t 0 1")
-    # The tool of Kafka 4.1 has no reset yet.
-    output = run("--reset-offsets --group g --topic t --to-latest --execute", version="4.2.0")
+    assert run("--describe --group g").endswith("START-OFFSET LAG g t 0 1 1")
+    output = run("--reset-offsets --group g --topic t --to-latest --execute")
     assert share.start_offset(wire) == 3, output
     run("--delete-offsets --group g --topic t")
     assert share.start_offset(wire) is None

@@ -22,7 +22,7 @@ from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.ports import HOST, free_port
 from ringlog.tools.launch.signals import child_preexec_fn
 
-KAFKA_VERSION = "4.1.1"
+KAFKA_VERSION = "4.3.1"
 RABBITMQ_VERSION = "4.2"
 KAFKA_PACKAGE = f"kafka_2.13-{KAFKA_VERSION}"
 RABBITMQ_PACKAGE = f"rabbitmq-{RABBITMQ_VERSION}"
@@ -180,7 +180,6 @@ def kafka(
     java: Sequence[str] = FULL_SPEED_JAVA,
     node: int = 1,
     controller_port: int | None = None,
-    share_groups: bool = False,
 ) -> Server:
     """Format `folder` for a Kafka node, and return the server without starting it.
 
@@ -214,8 +213,7 @@ def kafka(
     file = write_settings(folder.absolute() / "server.properties", {**defaults, **(settings or {})})
     jars = ("-cp", kafka_class_path())
     formatting = ("kafka.tools.StorageTool", "format", "-t", "ringlogTestClusterId0A", "-c", file)
-    features = ["--feature", "share.version=1"] if share_groups else []
-    run(*QUICK_JAVA, *jars, *formatting, *features)
+    run(*QUICK_JAVA, *jars, *formatting)
     return Server(folder, [*java, *jars, "kafka.Kafka", file], port)
 
 

@@ -55,10 +55,12 @@ SUBTRACT = 3
 SESSION_TIMEOUT = "consumer.session.timeout.ms"
 LOCK_DURATION = "share.record.lock.duration.ms"
 OFFSET_RESET = "share.auto.offset.reset"
+DELIVERY_LIMIT = "share.delivery.count.limit"
 GROUP_DEFAULTS = {
     SESSION_TIMEOUT: str(consumer.SESSION_TIMEOUT_MS),
     LOCK_DURATION: str(Settings().ack_timeout_ms),
     OFFSET_RESET: "latest",
+    DELIVERY_LIMIT: str(Settings().max_attempts),
 }
 
 _TOPIC_DEFAULTS = ("cleanup.policy", "retention.bytes", "retention.ms", "segment.bytes")
@@ -119,12 +121,25 @@ def _broker_values(gateway: Gateway, name: str) -> dict[str, object]:
     }
 
 
-def _fixed_values(gateway: Gateway, kind: int, name: str) -> dict[str, object]:
+async def _values(call: Call, kind: int, name: str) -> tuple[dict[str, object], dict[str, str]]:
+    """Return the fixed and the changeable settings of this broker or of a group."""
     if kind == BROKER:
-        return _broker_values(gateway, name)
-    if kind == GROUP:
-        return {"consumer.heartbeat.interval.ms": consumer.HEARTBEAT_INTERVAL_MS}
-    raise InvalidRequest("only topics, brokers and groups have settings")
+        return _broker_values(call.gateway, name), {}
+    if kind != GROUP:
+        raise InvalidRequest("only topics, brokers and groups have settings")
+    changeable = await _group_values(call, name)
+    fixed = {
+        "consumer.assignment.interval.ms": 0,
+        "consumer.assignor.offload.enable": "false",
+        "consumer.heartbeat.interval.ms": consumer.HEARTBEAT_INTERVAL_MS,
+        "share.assignment.interval.ms": 0,
+        "share.assignor.offload.enable": "false",
+        "share.heartbeat.interval.ms": consumer.HEARTBEAT_INTERVAL_MS,
+        "share.isolation.level": "read_committed",
+        "share.renew.acknowledge.enable": "true",
+        "share.session.timeout.ms": changeable[SESSION_TIMEOUT],
+    }
+    return fixed, changeable
 
 
 def _require(call: Call, operation: Operation, kind: int, name: str) -> None:
@@ -156,6 +171,7 @@ async def _group_values(call: Call, group_id: str) -> dict[str, str]:
                 SESSION_TIMEOUT: str(max(stored_ms, consumer.SESSION_TIMEOUT_MS)),
                 LOCK_DURATION: str(group.settings.ack_timeout_ms),
                 OFFSET_RESET: "earliest" if group.share_from_start else "latest",
+                DELIVERY_LIMIT: str(group.settings.max_attempts),
             }
     return GROUP_DEFAULTS
 
@@ -163,11 +179,11 @@ async def _group_values(call: Call, group_id: str) -> dict[str, str]:
 async def describe_resource(call: Call, kind: int, name: str) -> list[_Entry]:
     """Return the settings of this broker or of a group. Raises BrokerError or Refused."""
     _require(call, Operation.DESCRIBE, kind, name)
-    fixed = _fixed_values(call.gateway, kind, name)
+    fixed, changeable = await _values(call, kind, name)
     if kind == BROKER:
         return read_only(fixed, SET_ON_BROKER)
     entries = read_only(fixed, DEFAULT)
-    for setting, value in (await _group_values(call, name)).items():
+    for setting, value in changeable.items():
         source = DEFAULT if value == GROUP_DEFAULTS[setting] else SET_ON_GROUP
         value_type = STRING if setting == OFFSET_RESET else INT
         entries.append(_Entry(setting, value, config_source=source, config_type=value_type))
@@ -184,27 +200,40 @@ async def alter_resource(
 ) -> None:
     """Apply (setting, operation, value) changes. Raises BrokerError or Refused."""
     _require(call, Operation.ALTER, kind, name)
-    fixed = _fixed_values(call.gateway, kind, name)
+    fixed, changeable = await _values(call, kind, name)
     wanted: dict[str, str | None] = {}
     for setting, operation, value in changes:
-        if kind == GROUP and setting in GROUP_DEFAULTS and operation in {SET, DELETE}:
+        if setting in changeable and operation in {SET, DELETE}:
             wanted[setting] = (value or "") if operation == SET else None
-        elif operation != DELETE and (operation, value) != (SET, str(fixed.get(setting))):
+        elif operation != DELETE and not (operation == SET and _is_same(value, fixed.get(setting))):
+            current = f" (it is {fixed[setting]})" if setting in fixed else ""
             raise InvalidConfig(
-                f"{setting[:200]} cannot be changed through Kafka's protocol",
+                f"{setting[:200]} cannot be changed through Kafka's protocol{current}",
                 hint=f"only {', '.join(GROUP_DEFAULTS)} can"
                 if kind == GROUP
                 else "to change a broker, edit its configuration and restart it",
             )
     if wanted:
-        await _alter_group(call, name, wanted, dry_run=dry_run)
+        await _alter_group(call, name, changeable, wanted, dry_run=dry_run)
+
+
+def _is_same(value: str | None, current: object) -> bool:
+    """Compare as Kafka parses: without surrounding spaces, and a boolean in any case."""
+    if value is None or current is None:
+        return False
+    text = value.strip()
+    return (text.lower() if current in {"true", "false"} else text) == str(current)
 
 
 async def _alter_group(
-    call: Call, name: str, wanted: Mapping[str, str | None], *, dry_run: bool
+    call: Call,
+    name: str,
+    current: Mapping[str, str],
+    wanted: Mapping[str, str | None],
+    *,
+    dry_run: bool,
 ) -> None:
     """Set each setting, or restore its default if its value is None."""
-    current = await _group_values(call, name)
     # A shorter session timeout is that of native members, which a deletion leaves alone.
     changes = {
         key: value
@@ -213,18 +242,18 @@ async def _alter_group(
     }
     request = native.AlterGroupRequest(name, GroupSettings(), create=True)
     for setting, value in changes.items():
+        text = GROUP_DEFAULTS[setting] if value is None else value
         if setting == SESSION_TIMEOUT:
             limits = consumer.SESSION_TIMEOUT_MS, LIMITS["session_timeout_ms"][1]
             request.settings.session_timeout_ms = (
                 Settings().session_timeout_ms
                 if value is None
-                else _parse_timeout(setting, value, *limits)
+                else _parse_int(setting, value, *limits)
             )
         elif setting == LOCK_DURATION:
-            text = GROUP_DEFAULTS[setting] if value is None else value
-            request.settings.ack_timeout_ms = _parse_timeout(
-                setting, text, *LIMITS["ack_timeout_ms"]
-            )
+            request.settings.ack_timeout_ms = _parse_int(setting, text, *LIMITS["ack_timeout_ms"])
+        elif setting == DELIVERY_LIMIT:
+            request.settings.max_attempts = _parse_int(setting, text, *LIMITS["max_attempts"])
         elif value in {None, "earliest", "latest"}:
             request.share_from_start = value == "earliest"
         else:
@@ -236,11 +265,11 @@ async def _alter_group(
         await _at_coordinator(call, partition_of(name), request, Done)
 
 
-def _parse_timeout(setting: str, value: str, shortest_ms: int, longest_ms: int) -> int:
+def _parse_int(setting: str, value: str, lowest: int, highest: int) -> int:
     with suppress(ValueError):
-        if shortest_ms <= (timeout_ms := int(value)) <= longest_ms:
-            return timeout_ms
-    raise InvalidConfig(f"{setting} must be from {shortest_ms} to {longest_ms}")
+        if lowest <= (number := int(value)) <= highest:
+            return number
+    raise InvalidConfig(f"{setting} must be from {lowest} to {highest}")
 
 
 async def list_config_resources(

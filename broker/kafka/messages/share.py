@@ -4,6 +4,7 @@
 # fmt: off
 
 from collections.abc import Sequence
+from typing import Annotated
 
 from ringlog.broker.kafka.schema import NO_UUID, Api, Bool, Int8, Int16, Int32, Int64, Message, Records, Row, Uuid
 
@@ -103,7 +104,7 @@ class ForgottenTopic(Row, frozen=True):
 
 
 class ShareFetchRequest(Message, frozen=True):
-    api = Api(78, 1, 1, 1)
+    api = Api(78, 1, 2, 1)
     group_id: str | None = None
     member_id: str | None = None
     share_session_epoch: Int32 = 0
@@ -112,6 +113,8 @@ class ShareFetchRequest(Message, frozen=True):
     max_bytes: Int32 = 2147483647
     max_records: Int32 = 0
     batch_size: Int32 = 0
+    share_acquire_mode: Annotated[Int8, "2+"] = 0
+    is_renew_ack: Annotated[Bool, "2+"] = False
     topics: Sequence[FetchTopic] = ()
     forgotten_topics_data: Sequence[ForgottenTopic] = ()
 
@@ -151,7 +154,7 @@ class ShareFetchResponseNodeEndpoint(Row, frozen=True):
 
 
 class ShareFetchResponse(Message, frozen=True):
-    api = Api(78, 1, 1, 1)
+    api = Api(78, 1, 2, 1)
     throttle_time_ms: Int32 = 0
     error_code: Int16 = 0
     error_message: str | None = None
@@ -177,10 +180,11 @@ class AcknowledgeTopic(Row, frozen=True):
 
 
 class ShareAcknowledgeRequest(Message, frozen=True):
-    api = Api(79, 1, 1, 1)
+    api = Api(79, 1, 2, 1)
     group_id: str | None = None
     member_id: str | None = None
     share_session_epoch: Int32 = 0
+    is_renew_ack: Annotated[Bool, "2+"] = False
     topics: Sequence[AcknowledgeTopic] = ()
 
 
@@ -209,10 +213,11 @@ class ShareAcknowledgeResponseNodeEndpoint(Row, frozen=True):
 
 
 class ShareAcknowledgeResponse(Message, frozen=True):
-    api = Api(79, 1, 1, 1)
+    api = Api(79, 1, 2, 1)
     throttle_time_ms: Int32 = 0
     error_code: Int16 = 0
     error_message: str | None = None
+    acquisition_lock_timeout_ms: Annotated[Int32, "2+"] = 0
     responses: Sequence[ShareAcknowledgeTopicResponse] = ()
     node_endpoints: Sequence[ShareAcknowledgeResponseNodeEndpoint] = ()
 
@@ -228,7 +233,7 @@ class DescribeShareGroupOffsetsRequestGroup(Row, frozen=True):
 
 
 class DescribeShareGroupOffsetsRequest(Message, frozen=True):
-    api = Api(90, 0, 0, 0)
+    api = Api(90, 0, 1, 0)
     groups: Sequence[DescribeShareGroupOffsetsRequestGroup] = ()
 
 
@@ -236,6 +241,7 @@ class DescribeShareGroupOffsetsResponsePartition(Row, frozen=True):
     partition_index: Int32 = 0
     start_offset: Int64 = 0
     leader_epoch: Int32 = 0
+    lag: Annotated[Int64, "1+"] = -1
     error_code: Int16 = 0
     error_message: str | None = None
 
@@ -254,7 +260,7 @@ class DescribeShareGroupOffsetsResponseGroup(Row, frozen=True):
 
 
 class DescribeShareGroupOffsetsResponse(Message, frozen=True):
-    api = Api(90, 0, 0, 0)
+    api = Api(90, 0, 1, 0)
     throttle_time_ms: Int32 = 0
     groups: Sequence[DescribeShareGroupOffsetsResponseGroup] = ()
 

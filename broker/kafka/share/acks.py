@@ -1,6 +1,5 @@
 """ShareAcknowledge. Clients send acks to a partition's leader, which tells the coordinator."""
 
-from collections.abc import Sequence
 from itertools import groupby
 from typing import TypeVar
 
@@ -26,7 +25,7 @@ from ringlog.registry.access import Operation
 
 M = TypeVar("M", bound=Message)
 
-GAP, ACCEPT, RELEASE, REJECT = range(4)
+GAP, ACCEPT, RELEASE, REJECT, RENEW = range(5)
 FORWARD_TIMEOUT_MS = 10_000
 MAX_OFFSET = 2**62
 
@@ -34,6 +33,7 @@ _FAILURES = {
     RELEASE: (native.NACK, "released by a share consumer"),
     REJECT: (native.REJECT, "rejected by a share consumer"),
 }
+_NOT_RENEWED = "no lock was renewed: the group's coordinator runs ringlog 0.4.0; upgrade it"
 _ACK_CODES: Codes = {
     **dict.fromkeys(ErrorCode, Code.REQUEST_TIMED_OUT),  # the outcome is unknown
     ErrorCode.NOT_AUTHORIZED: Code.GROUP_AUTHORIZATION_FAILED,
@@ -73,35 +73,43 @@ def unprocessed(start: int, end: int) -> native.Failure:
 
 
 async def settle(
-    call: Call, session: Session, rows: list[native.SettlePartition]
+    call: Call, session: Session, rows: list[native.SettlePartition], *, is_closing: bool = False
 ) -> dict[PartitionKey, Outcome]:
     """Send rows to the coordinator, and return their outcomes once they have committed."""
     if not rows:
         return {}
     outcomes = {(row.topic_uuid, row.partition): Outcome() for row in rows}
-    request = native.SettleRequest(session.group_id, session.member_id, FIRST_EPOCH, rows)
+    request = native.SettleRequest(
+        session.group_id, session.member_id, FIRST_EPOCH, rows, is_closing=is_closing
+    )
     with attempt(_ACK_CODES) as whole:
         response = await at_coordinator(call, request, native.SettleResponse)
+        session.lock_ms = response.lock_ms or session.lock_ms
         for row, result in zip(rows, response.results, strict=True):
-            if result.error is not None:
-                with attempt(_ACK_CODES, outcomes[row.topic_uuid, row.partition]):
+            with attempt(_ACK_CODES, outcomes[row.topic_uuid, row.partition]):
+                if result.error is not None:
                     raise error_from(result.error)
+                if row.renewed and not response.lock_ms:
+                    raise Refused(Code.INVALID_RECORD_STATE, _NOT_RENEWED)
     return dict.fromkeys(outcomes, whole) if whole.code else outcomes
 
 
 def _translated(
-    key: PartitionKey, row: kafka.FetchPartition | kafka.AcknowledgePartition
+    key: PartitionKey, row: kafka.FetchPartition | kafka.AcknowledgePartition, *, may_renew: bool
 ) -> native.SettlePartition:
     acked: list[int] = []
     failed = []
+    renewed = []
     end = 0
     for batch in row.acknowledgement_batches:
         kinds = batch.acknowledge_types
         count = batch.last_offset - batch.first_offset + 1
         if not end <= batch.first_offset <= batch.last_offset < MAX_OFFSET:
             raise Refused(Code.INVALID_REQUEST, "acknowledged ranges must ascend and not overlap")
-        if len(kinds) not in {1, count} or min(kinds) < GAP or max(kinds) > REJECT:
-            raise Refused(Code.INVALID_REQUEST, "give one type from 0 to 3, or one for each offset")
+        if len(kinds) not in {1, count} or min(kinds) < GAP or max(kinds) > RENEW:
+            raise Refused(Code.INVALID_REQUEST, "give one type from 0 to 4, or one for each offset")
+        if not may_renew and RENEW in kinds:
+            raise Refused(Code.INVALID_REQUEST, "renewing a lock needs version 2 and IsRenewAck")
         end = batch.first_offset
         for kind, run in groupby(kinds):
             start = end
@@ -110,9 +118,11 @@ def _translated(
                 failure, reason = _FAILURES[kind]
                 # The coordinator replaces the attempt number with that of the lease.
                 failed.append(native.Failure(start, end, failure, GROUP_BACKOFF, reason, 1))
+            elif kind == RENEW:
+                renewed.append((start, end))
             else:
                 acked += (start, end)
-    return native.SettlePartition(*key, merged(acked), failed, 0)
+    return native.SettlePartition(*key, merged(acked), failed, 0, renewed=tuple(renewed))
 
 
 def _may_release(call: Call, key: PartitionKey) -> bool:
@@ -127,39 +137,42 @@ def _may_release(call: Call, key: PartitionKey) -> bool:
 
 
 async def acknowledge(
-    call: Call, session: Session, topics: Sequence[kafka.FetchTopic | kafka.AcknowledgeTopic]
+    call: Call, session: Session, request: kafka.ShareFetchRequest | kafka.ShareAcknowledgeRequest
 ) -> dict[PartitionKey, Outcome]:
-    """Apply a request's acks. If it closes the session, also release the other records."""
+    """Apply a request's acks. If it closes the session, the other records count as delivered."""
     outcomes: dict[PartitionKey, Outcome] = {}
     rows = []
-    for topic in topics:
+    for topic in request.topics:
         for row in topic.partitions:
             key = (topic.topic_id, row.partition_index)
             with attempt(PARTITION_CODES, outcomes.setdefault(key, Outcome())):
                 if row.acknowledgement_batches:
                     readable_topic(call, topic.topic_id)
-                    rows.append(_translated(key, row))
+                    rows.append(_translated(key, row, may_renew=request.is_renew_ack))
     outcomes |= {key: one for key, one in (await settle(call, session, rows)).items() if one.code}
     if session.is_closed:
         everything = [unprocessed(0, MAX_OFFSET)]
         keys = (key for key in session.partitions if _may_release(call, key))
         rows = [native.SettlePartition(*key, [], everything, 0) for key in keys]
-        await settle(call, session, rows)  # if this fails, the locks expire
+        await settle(call, session, rows, is_closing=True)  # if this fails, the locks expire
     return outcomes
 
 
 async def share_acknowledge(
     sessions: Sessions, request: kafka.ShareAcknowledgeRequest, call: Call
 ) -> kafka.ShareAcknowledgeResponse:
-    """Accept, release or reject records."""
+    """Accept, release or reject records, or renew their locks."""
     topics: dict[bytes, list[kafka.ShareAcknowledgeResponsePartitionData]] = {}
     no_leader = kafka.ShareAcknowledgeResponseLeaderIdAndEpoch(-1, -1)
+    lock_ms = 0
     with attempt(GROUP_CODES) as whole:
-        outcomes = await acknowledge(call, sessions.advance(call, request), request.topics)
+        session = sessions.advance(call, request)
+        outcomes = await acknowledge(call, session, request)
+        lock_ms = session.lock_ms
         for (topic_uuid, number), one in outcomes.items():
             row = kafka.ShareAcknowledgeResponsePartitionData(
                 number, one.code, one.message, no_leader
             )
             topics.setdefault(topic_uuid, []).append(row)
     responses = [kafka.ShareAcknowledgeTopicResponse(*one) for one in topics.items()]
-    return kafka.ShareAcknowledgeResponse(0, whole.code, whole.message, responses)
+    return kafka.ShareAcknowledgeResponse(0, whole.code, whole.message, lock_ms, responses)

@@ -1,5 +1,7 @@
 """ShareGroupDescribe, and the requests that read, reset and delete a share group's offsets."""
 
+from contextlib import suppress
+
 from ringlog.broker.groups.admin import check_empty
 from ringlog.broker.groups.coordinator import GroupCoordinator
 from ringlog.broker.kafka.calls import Call, Handlers
@@ -15,12 +17,20 @@ from ringlog.broker.kafka.messages.groups import OffsetFetchRequestTopics
 from ringlog.broker.kafka.schema import NO_UUID
 from ringlog.broker.kafka.security.operations import authorized_operations
 from ringlog.broker.kafka.share.members import share_group
-from ringlog.client.protocol.group_admin import ResetGroupRequest, ResetPartition
+from ringlog.client.errors import BrokerError
+from ringlog.client.protocol.group_admin import (
+    DescribeGroupRequest,
+    DescribeGroupResponse,
+    ResetGroupRequest,
+    ResetPartition,
+)
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.messages import (
     Done,
 )
 from ringlog.registry.access import Operation, Resource
+
+UNKNOWN_LAG = -1
 
 
 async def describe(
@@ -77,7 +87,7 @@ def _members(call: Call, coordinator: GroupCoordinator, group_id: str) -> list[k
 async def describe_offsets(
     request: kafka.DescribeShareGroupOffsetsRequest, call: Call
 ) -> kafka.DescribeShareGroupOffsetsResponse:
-    """Return the first unfinished offset of each partition, or -1."""
+    """Return the first unfinished offset and the lag of each partition. Unknown values are -1."""
     groups = []
     for group_id, asked in {one.group_id: one.topics for one in request.groups}.items():
         wanted = (
@@ -86,11 +96,18 @@ async def describe_offsets(
             else [OffsetFetchRequestTopics(one.topic_name, one.partitions) for one in asked]
         )
         found = await offsets.committed_in(call, group_id, wanted, stable=False)
+        lags = await _lags(call, group_id) if call.header.version and not found.error_code else {}
         topics = []
         for topic in found.topics:
             rows = [
                 kafka.DescribeShareGroupOffsetsResponsePartition(
-                    row.partition_index, row.committed_offset, NO_EPOCH, row.error_code
+                    partition_index=row.partition_index,
+                    start_offset=row.committed_offset,
+                    leader_epoch=NO_EPOCH,
+                    lag=UNKNOWN_LAG
+                    if row.committed_offset < 0
+                    else lags.get((topic.name, row.partition_index), UNKNOWN_LAG),
+                    error_code=row.error_code,
                 )
                 for row in topic.partitions
             ]
@@ -103,6 +120,27 @@ async def describe_offsets(
             kafka.DescribeShareGroupOffsetsResponseGroup(group_id, topics, found.error_code)
         )
     return kafka.DescribeShareGroupOffsetsResponse(groups=groups)
+
+
+async def _lags(call: Call, group_id: str) -> dict[tuple[str, int], int]:
+    """Return the number of unfinished offsets in each partition whose leader has reported its end.
+
+    Offsets that were finished out of order do not count (KIP-1226). Those that wait for a
+    transaction do.
+    """
+    lags = {}
+    with suppress(BrokerError, Refused):  # the group does not exist, or its coordinator has moved
+        described = await call.native(DescribeGroupRequest(group_id), DescribeGroupResponse)
+        group = coordinator_of(call, group_id, Operation.DESCRIBE).context.groups.get(group_id)
+        for row in described.partitions:
+            if group is None or row.high_watermark < 0:
+                continue
+            ledger = group.ledger((row.topic_uuid, row.partition))
+            start = max(ledger.committed, row.log_start)
+            end = max(start, row.high_watermark + row.held_back)
+            unfinished = ledger.settled.gaps(start, end)
+            lags[row.topic, row.partition] = sum(last - first for first, last in unfinished)
+    return lags
 
 
 def _id_of(call: Call, name: str) -> bytes:

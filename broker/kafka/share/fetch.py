@@ -25,8 +25,13 @@ from ringlog.broker.kafka.share.acks import (
     settle,
     share_acknowledge,
 )
-from ringlog.broker.kafka.share.pace import Delivery, records_to_acquire
-from ringlog.broker.kafka.share.records import BatchCache, LeaseReader
+from ringlog.broker.kafka.share.pace import (
+    BATCH_OPTIMIZED,
+    RECORD_LIMIT,
+    Delivery,
+    records_to_acquire,
+)
+from ringlog.broker.kafka.share.records import BatchCache, LeaseReader, Room
 from ringlog.broker.kafka.share.sessions import Session, Sessions
 from ringlog.broker.transactions.calls import spawn
 from ringlog.client.errors import BrokerError
@@ -54,12 +59,13 @@ async def share_fetch(
 ) -> kafka.ShareFetchResponse:
     """Acknowledge records and acquire more."""
     with attempt(GROUP_CODES) as whole:
+        _check(request)
         session = sessions.advance(call, request)
     if whole.code:
         return kafka.ShareFetchResponse(0, whole.code, whole.message)
     rows: dict[PartitionKey, _Partition] = defaultdict(_Partition)
     # The leases do not wait for the acks to commit, so that both can share one flush.
-    acks = spawn(acknowledge(call, session, request.topics))
+    acks = spawn(acknowledge(call, session, request))
     leases = defaultdict(list)
     if not session.is_closed and request.max_records > 0 and request.max_bytes > 0:
         for lease in await _acquire(call, session, request, rows):
@@ -91,6 +97,18 @@ async def share_fetch(
         acquisition_lock_timeout_ms=session.lock_ms,
         responses=[kafka.ShareFetchableTopicResponse(*one) for one in topics.items()],
     )
+
+
+def _check(request: kafka.ShareFetchRequest) -> None:
+    if request.share_acquire_mode not in {BATCH_OPTIMIZED, RECORD_LIMIT}:
+        raise Refused(Code.INVALID_REQUEST, "the acquire mode must be 0 or 1")
+    # A renewed lock could expire while its request waits for records (KIP-1222).
+    limits = (request.max_wait_ms, request.min_bytes, request.max_bytes, request.max_records)
+    if request.is_renew_ack and any(limits):
+        raise Refused(
+            Code.INVALID_REQUEST,
+            "a fetch that renews locks must set MaxWaitMs, MinBytes, MaxBytes and MaxRecords to 0",
+        )
 
 
 async def _acquire(
@@ -150,21 +168,24 @@ async def _deliver(
     rows: dict[PartitionKey, _Partition],
     room_bytes: int,
 ) -> None:
-    """Add the leased records to `rows`, exceeding `room_bytes` by one batch at most."""
-    room_bytes = min(room_bytes, max(call.client.available_bytes, 1))
+    """Add the leased records to `rows`. Only a first batch may exceed `room_bytes`."""
+    room = Room(min(room_bytes, max(call.client.available_bytes, 1)))
     unsent = []
-    for key, reader in readers.items():
+    # The partitions take turns at being first, or one with oversized batches might never be sent.
+    keys = sorted(readers)
+    turn = session.next_epoch % max(len(keys), 1)
+    for key in keys[turn:] + keys[:turn]:
+        reader = readers[key]
         with attempt(FETCH_CODES) as outcome:
-            while reader.unread and reader.size_bytes < room_bytes:
+            while reader.unread and room.left_bytes > 0:
                 is_wanted = call.client.is_open and not session.is_closed
-                if not is_wanted or not await reader.read(room_bytes - reader.size_bytes):
+                if not is_wanted or not await reader.read(room):
                     break
         if reader.gap and not reader.delivered and not reader.unread:
             # Otherwise a gap would take as many requests as the same number of records.
             with suppress(BrokerError):
                 leases = await _lease(call, session, [key], max_records=len(reader.gap), wait_ms=0)
                 reader.skip_gap(leases)
-        room_bytes -= reader.size_bytes
         row = rows[key]
         row.records = b"".join(reader.batches)
         row.acquired = [

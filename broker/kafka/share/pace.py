@@ -2,12 +2,17 @@
 
 KIP-932 lets a broker exceed the request's limit, and Kafka always does, to complete a batch. That
 saves requests, but locks thousands of records for a slow consumer, and here expired locks lead to
-dead letters. So a batch's worth goes only to a consumer that has just shown that it is fast.
+dead letters. So a batch's worth goes only to a consumer that has just shown that it is fast,
+and never to one that asks for a strict limit (KIP-1206).
 """
 
 from typing import NamedTuple
 
 from ringlog.broker.kafka.messages.share import ShareFetchRequest
+
+BATCH_OPTIMIZED = 0
+RECORD_LIMIT = 1
+"""The values of `share_acquire_mode`."""
 
 DEFAULT_MAX_RECORDS = 500
 """The default of Kafka's clients. A lower limit was chosen on purpose, and is never exceeded."""
@@ -28,6 +33,8 @@ def records_to_acquire(
     request: ShareFetchRequest, last: Delivery, *, lock_ms: int, monotonic_ms: int
 ) -> int:
     """Return the request's limit, or a batch's worth if it promptly acknowledges a full poll."""
+    if request.share_acquire_mode == RECORD_LIMIT:
+        return request.max_records
     acked = sum(
         one.last_offset - one.first_offset + 1
         for topic in request.topics

@@ -76,6 +76,21 @@ class BatchCache:
             batches.pop()
 
 
+class Room:
+    """The bytes of records that a response can still take."""
+
+    def __init__(self, max_bytes: int) -> None:
+        self.left_bytes = max_bytes
+        self._is_empty = True
+
+    def take(self, size_bytes: int) -> bool:
+        """Make room for a batch, or close the response and return False. A first batch fits."""
+        fits = self._is_empty or size_bytes <= self.left_bytes
+        self.left_bytes = max(self.left_bytes - size_bytes, 0)
+        self._is_empty = False
+        return fits
+
+
 class LeaseReader:
     """Turns one request's leases in one partition into batches."""
 
@@ -100,8 +115,8 @@ class LeaseReader:
         self.batch_records = 0
         """The number of records in the largest stored batch that they came from."""
 
-    async def read(self, room_bytes: int) -> bool:
-        """Add one batch, or as many as fit. Return False if none was readable.
+    async def read(self, room: Room) -> bool:
+        """Add the next batches that fit into `room`. Return False if none was readable.
 
         Raises BrokerError. Each leased offset then is still in `unread`, or has been dealt with.
         """
@@ -113,10 +128,10 @@ class LeaseReader:
         before_bytes = self.size_bytes
         try:
             if not must_fetch and (cached := self._cache.find(source, first.start)):
-                self._add_cut(cached, self._take_below(cached.header.next_offset))
+                self._add_cut(cached, self._take_below(cached.header.next_offset), room)
                 return True
-            data = memoryview(await spawn(self._fetch(room_bytes)))
-            await self._add_fetched(source, data)
+            data = memoryview(await spawn(self._fetch(room.left_bytes)))
+            await self._add_fetched(source, data, room)
             return bool(data)
         finally:
             self._count_bytes(self.size_bytes - before_bytes)
@@ -166,15 +181,17 @@ class LeaseReader:
         if topic := gateway.core.partitions.topics.get(self._topic):
             topic.bytes_out += size_bytes
 
-    async def _add_fetched(self, source: _Source, data: memoryview) -> None:
+    async def _add_fetched(self, source: _Source, data: memoryview, room: Room) -> None:
         for position, header in iter_batches(data):
             if leases := self._take_below(header.next_offset):
                 batch = data[position : position + header.size_bytes]
                 try:
-                    await self._add_stored(source, batch, header, leases)
+                    await self._add_stored(source, batch, header, leases, room)
                 except BrokerError:  # the connection closed during the wait for a worker
                     self.unread.extendleft(reversed(leases))
                     raise
+                if not room.left_bytes:
+                    return
             elif not self.unread and not self._extend_gap(header):
                 return
 
@@ -196,7 +213,12 @@ class LeaseReader:
         return taken
 
     async def _add_stored(
-        self, source: _Source, batch: Buffer, header: BatchHeader, leases: list[Acquired]
+        self,
+        source: _Source,
+        batch: Buffer,
+        header: BatchHeader,
+        leases: list[Acquired],
+        room: Room,
     ) -> None:
         with suppress(StorageError):  # a batch that cannot be decoded here is sent whole
             if header.is_empty or await self._is_for_another_group(batch, header):
@@ -207,10 +229,10 @@ class LeaseReader:
                 index = partial(IndexedBatch, batch, header, max_bytes=CACHE_BYTES // 2)
                 is_slow = header.codec or header.record_count > QUICK_RECORDS
                 indexed = await self._call.on_worker(index) if is_slow else index()
-                self._add_cut(indexed, leases)
+                self._add_cut(indexed, leases, room)
                 self._cache.add(source, indexed, self._call.gateway.context.runtime)
                 return
-        self._add(bytes(batch), header, leases)
+        self._add(bytes(batch), header, leases, room)
 
     async def _is_for_another_group(self, batch: Buffer, header: BatchHeader) -> bool:
         if header.producer_epoch != ONE_GROUP_EPOCH:
@@ -218,13 +240,17 @@ class LeaseReader:
         records = await self._call.on_worker(partial(decode_records, batch))
         return only_group(header, records[0].headers) not in {None, self._group_id.encode()}
 
-    def _add_cut(self, batch: IndexedBatch, leases: list[Acquired]) -> None:
+    def _add_cut(self, batch: IndexedBatch, leases: list[Acquired], room: Room) -> None:
         if any(batch.count(one.start, one.end) for one in leases):
-            self._add(batch.cut([(one.start, one.end) for one in leases]), batch.header, leases)
+            cut = batch.cut([(one.start, one.end) for one in leases])
+            self._add(cut, batch.header, leases, room)
         else:  # compaction has removed their records
             self._add_gap(leases, batch.first_offset_from(leases[-1].end), is_lost=False)
 
-    def _add(self, batch: bytes, stored: BatchHeader, leases: list[Acquired]) -> None:
+    def _add(self, batch: bytes, stored: BatchHeader, leases: list[Acquired], room: Room) -> None:
+        if not room.take(len(batch)):
+            self.unread.extendleft(reversed(leases))
+            return
         self.batch_records = max(self.batch_records, stored.record_count)
         self.batches.append(batch)
         self.size_bytes += len(batch)

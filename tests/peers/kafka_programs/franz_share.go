@@ -1,5 +1,6 @@
 // A share consumer of topic t in group g. It releases offset 1 once, rejects offset 2 and accepts
-// the rest. It prints the offset and the delivery count of four deliveries.
+// the rest. It keeps the second delivery of offset 1 for 6 s by renewing its lock. It prints the
+// offset and the delivery count of four deliveries.
 //
 // Usage: franz_share ADDRESS
 package main
@@ -37,6 +38,13 @@ func main() {
 				record.Ack(kgo.AckRelease)
 			case record.Offset == 2:
 				record.Ack(kgo.AckReject)
+			case record.DeliveryCount() > 1:
+				for range 30 {
+					record.Ack(kgo.AckRenew)
+					check(client.FlushAcks(ctx))
+					time.Sleep(200 * time.Millisecond)
+				}
+				record.Ack(kgo.AckAccept)
 			default:
 				record.Ack(kgo.AckAccept)
 			}

@@ -94,12 +94,10 @@ def _running(
         yield Running(connect, server.address, server.pid, server.started_at)
 
 
-def _kafka(
-    settings: Mapping[str, object], folder: Path, *, share_groups: bool = False
-) -> AbstractContextManager[Running]:
+def _kafka(settings: Mapping[str, object], folder: Path) -> AbstractContextManager[Running]:
     from ringlog.tools.bench.peers.kafka_driver import KafkaDriver
 
-    server = peer_servers.kafka(folder, settings, share_groups=share_groups)
+    server = peer_servers.kafka(folder, settings)
     return _running("Kafka", KafkaDriver, server)
 
 
@@ -299,10 +297,7 @@ SECURED = {
 """The brokers that can run with encryption, logins and ACLs."""
 TRANSACTIONAL = [BROKERS[name] for name in ("kafka-listener", "kafka-flush", "ringlog")]
 """The brokers whose transactions are compared."""
-SHARING = [
-    BROKERS["kafka-listener"],
-    BROKERS["kafka-flush"]._replace(start=partial(_kafka, _FLUSHING, share_groups=True)),
-]
+SHARING = [BROKERS["kafka-listener"], BROKERS["kafka-flush"]]
 """The brokers whose share groups are compared."""
 
 

@@ -10,14 +10,13 @@ from contextlib import ExitStack, closing
 from statistics import fmean, median
 from typing import Any
 
-from confluent_kafka import admin
+from confluent_kafka import ShareConsumer, admin
 
 from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.outcome import Grid
 from ringlog.tools.bench.peers.driver import TIMEOUT_S, Meter, invalid
 from ringlog.tools.bench.peers.entrant import Entrant
 from ringlog.tools.bench.peers.records import total_value_bytes
-from ringlog.tools.bench.peers.share_consumer import joined_consumer, subscribed
 from ringlog.tools.bench.process_usage import peak_rss_bytes
 
 TOPIC = "bench"
@@ -76,10 +75,11 @@ class _Group:
             "fetch.wait.max.ms": WAIT_MS,
             "max.poll.records": poll_records,
         }
-        connect = joined_consumer if entrant.broker.is_jvm else subscribed
         self._consumers: list[Any] = [
-            stack.enter_context(closing(connect(settings, TOPIC))) for _ in range(consumers)
+            stack.enter_context(closing(ShareConsumer(settings))) for _ in range(consumers)
         ]
+        for consumer in self._consumers:
+            consumer.subscribe([TOPIC])
 
     def rate(self) -> float:
         """Produce a backlog, and return the records per second at which it is accepted."""
