@@ -86,7 +86,7 @@ MUTANTS = (
         RAFT,
         "        is_first = is_untried and has_first_vote\n",
         "        is_first = has_first_vote or is_untried\n",
-        seed=9,
+        seed=26,
     ),
     Mutant(
         "a vote is granted despite a live leader",
@@ -101,7 +101,7 @@ MUTANTS = (
         "        return any(member in configuration.voters for "
         "_n, configuration in self._configurations)\n",
         "        return bool(member)\n",
-        seed=7,
+        seed=9,
     ),
     Mutant(
         "a replica votes right after discarding its log",
@@ -167,14 +167,14 @@ MUTANTS = (
         RAFT,
         "        if replica.history.is_pending and not is_left_alone:\n",
         "        if False:\n",
-        seed=5,
+        seed=9,
     ),
     Mutant(
         "a removed leader does not step down",
         LEADER,
         "                self._step_down_after_removal()\n                return\n",
         "                pass\n",
-        seed=44,
+        seed=53,
     ),
     Mutant(
         "a leader confirms its leadership without asking the followers",
@@ -217,7 +217,7 @@ MUTANTS = (
         "        self.save(msgspec.structs.replace(self.state, term=term, voted_for=voted_for))\n"
         "        self.verified = LOG_BEGIN\n",
         "        self.save(msgspec.structs.replace(self.state, term=term, voted_for=voted_for))\n",
-        seed=32,
+        seed=5,
     ),
     Mutant(
         "the commit position is not capped by the verified position",
@@ -245,7 +245,7 @@ MUTANTS = (
         FOLLOWER,
         "        replica.history.truncate(position.own)\n",
         "",
-        seed=5,
+        seed=7,
     ),
     Mutant(
         "a reset is applied although the log contains its base",
@@ -275,7 +275,7 @@ MUTANTS = (
         "        replica.view.trim_cache(replica.commit.offset)\n",
         "        replica.commit_to(min(commit, replica.verified))\n"
         "        self._catch_up_target = min(commit, self._catch_up_target or commit)\n",
-        seed=1,
+        seed=84,
     ),
     Mutant(
         "a rebuilding replica does not compare the confirmed incarnation",
@@ -354,7 +354,7 @@ MUTANTS = (
         "            disk.remove_segments([segment.base_offset for segment in self._dropped])\n",
         "        disk.remove_segments([segment.base_offset for segment in self._dropped])\n"
         "        disk.save_start(self.start)\n        if self._dropped:\n",
-        seed=69,
+        seed=44,
     ),
     Mutant(
         "start-state keeps the old configuration",
@@ -368,14 +368,14 @@ MUTANTS = (
         JOB,
         "                producers=self._producers_at_base(disk, old),\n",
         "                producers=old.producers,\n",
-        seed=1,
+        seed=19,
     ),
     Mutant(
         "control entries at the base are trimmed with the segments below it",
         LOG,
         "            self.raft_log.trim(self.raft_log.lowest_at(dropped[-1].next_offset))\n",
         "            self.raft_log.trim(self.raft_log.highest_at(dropped[-1].next_offset))\n",
-        seed=5,
+        seed=8,
     ),
     Mutant(
         "a reset in progress is not flagged on disk",
@@ -384,7 +384,7 @@ MUTANTS = (
         "        finish_reset(disk, self._active)\n",
         "        disk.start = msgspec.structs.replace(self.start, reset_under_way=True)\n"
         "        finish_reset(disk, self._active)\n",
-        seed=82,
+        seed=112,
     ),
     Mutant(
         "recovery truncates only in memory",
@@ -447,7 +447,7 @@ MUTANTS = (
         PARTITION,
         "        return self._driver.committed.offset\n",
         "        return self.log.end.offset\n",
-        seed=93,
+        seed=14,
     ),
     Mutant(
         "a new log start offset is acked before it commits",
@@ -482,7 +482,7 @@ MUTANTS = (
         JOURNAL,
         "                if left.pop().write_tail(start_next):\n",
         "                if not left.pop():\n",
-        seed=5,
+        seed=31,
         simulator="raft with journal",
     ),
     Mutant(
@@ -554,6 +554,7 @@ MUTANTS = (
         JOURNAL,
         "        self._replay.add(entry, batches)\n",
         "        pass\n",
+        seed=1,
         simulator="journal",
     ),
 )
