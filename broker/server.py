@@ -123,9 +123,8 @@ class Server:
             config: The broker's settings.
             build_core: Factory for the core, which holds the partitions and handlers.
             announce: Called with each startup message for the operator.
-            give_up: Called once when shutdown begins, with the number of seconds after which the
-                caller should kill the process in case the disk hangs. That is `stop_timeout_ms`
-                plus a small margin.
+            give_up: Called once when shutdown begins, with the seconds after which the caller
+                should kill the process in case the disk hangs: `stop_timeout_ms` plus a margin.
             on_started: Called when the partitions are open, before the first request is read.
 
         Raises:

@@ -8,7 +8,7 @@ The znode is persistent, because the refused broker exits. It counts for `LIFETI
 operator deletes it or its broker joins this cluster. There is only one, however many are refused.
 """
 
-import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
@@ -34,15 +34,17 @@ class Notice(msgspec.Struct, frozen=True):
     cluster_id: znodes.ShortText
     refused_ms: znodes.Count
 
-    def age_ms(self) -> int:
+    def age_ms(self, now_ms: int) -> int:
         """Return the notice's age. A time in the future counts too, so that each one expires."""
-        return abs(time.time_ns() // 1_000_000 - self.refused_ms)
+        return abs(now_ms - self.refused_ms)
 
 
 class SecondClusterNotice:
     """Writes and watches the notice. Methods raise LinkLost or RegistryRefused."""
 
-    def __init__(self, link: ZooKeeperLink, me: BrokerInfo) -> None:
+    def __init__(self, link: ZooKeeperLink, me: BrokerInfo, now_ms: Callable[[], int]) -> None:
+        """`now_ms` returns the Unix time."""
+        self._now_ms = now_ms
         self._link = link
         self._me = me
         self._notice: Notice | None = None
@@ -50,14 +52,14 @@ class SecondClusterNotice:
     def leave(self, cluster_id: str) -> None:
         """Tell the registry's cluster that this broker, of cluster `cluster_id`, was refused."""
         present = self._get()
-        if present is not None and present.age_ms() < RENEW_AFTER_MS:
+        if present is not None and present.age_ms(self._now_ms()) < RENEW_AFTER_MS:
             return
         notice = Notice(
             format=FORMAT,
             broker_id=self._me.broker_id,
             endpoint=self._me.endpoint,
             cluster_id=cluster_id,
-            refused_ms=time.time_ns() // 1_000_000,
+            refused_ms=self._now_ms(),
         )
         write = Create if self._link.owner(SECOND_CLUSTER) is None else SetData
         with suppress(Rejected):  # another refused broker was first, or the root is gone
@@ -80,7 +82,7 @@ class SecondClusterNotice:
     def problem(self) -> str:
         """Describe the notice that was last read, or return "" if none counts."""
         notice = self._notice
-        if notice is None or notice.age_ms() >= LIFETIME_MS:
+        if notice is None or notice.age_ms(self._now_ms()) >= LIFETIME_MS:
             return ""
         return (
             f"broker {notice.broker_id} at {notice.endpoint} has the data of another cluster, "

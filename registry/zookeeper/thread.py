@@ -60,6 +60,10 @@ UNAVAILABLE_HINT: Final = (
 )
 
 
+def _wall_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
 class Job:
     """An operation submitted to the registry thread, and its outcome."""
 
@@ -118,7 +122,7 @@ class RegistryThread:
         self.subscribers: list[Callable[[], None]] = []
         self._me = me
         self._objector = objections.Objector(self.link)
-        self._notice = SecondClusterNotice(self.link, me)
+        self._notice = SecondClusterNotice(self.link, me, _wall_ms)
         self._notice_due = False
         self._probe = LossProbe(settings, lambda: self.signals.put(Signal.WAKE))
         self._published = cached.state
@@ -534,7 +538,7 @@ class RegistryThread:
         )
         before = self.membership
         if (now.connected, now.trouble) != (before.connected, before.trouble):
-            now = msgspec.structs.replace(now, since_ms=time.time_ns() // 1_000_000)
+            now = msgspec.structs.replace(now, since_ms=_wall_ms())
         state = self.watcher.state
         if now == before and state is self._published:
             return
