@@ -6,7 +6,8 @@ Each call invokes its callback exactly once, and never before the call returns.
 from collections.abc import Callable
 from functools import partial
 
-from ringlog.broker.replicas.term_saver import Save
+from ringlog.broker.replicas.slots import ReplicaSlot
+from ringlog.broker.replicas.term_saver import Save, TermSaver
 from ringlog.broker.runtime.interface import Runtime
 from ringlog.storage.fs.interface import Directory
 from ringlog.storage.log.read import ReadPlan, ReadResult
@@ -22,7 +23,7 @@ def _no_throttle(_size_bytes: int, then: Callable[[], None]) -> None:
 class RuntimeDisk:
     """Implements `replication.driver.Disk` for one partition."""
 
-    __slots__ = ("_directory", "_key", "_runtime", "_save", "_seed", "_throttle")
+    __slots__ = ("_directory", "_key", "_runtime", "_saver", "_seed", "_slot", "_throttle")
 
     def __init__(
         self,
@@ -30,13 +31,16 @@ class RuntimeDisk:
         identity: PartitionIdentity,
         directory: Directory,
         throttle: Callable[[int, Callable[[], None]], None] = _no_throttle,
-        save: Callable[[Save], None] | None = None,
+        *,
+        saver: TermSaver | None = None,
+        slot: ReplicaSlot | None = None,
     ) -> None:
         """`throttle(size, callback)` calls back when that many bytes may go to a new replica.
 
-        `save` runs the saves of `raft-state`. By default each runs alone.
+        `saver` takes the saves of `raft-state` while `slot` has no other replicas.
         """
-        self._save = save
+        self._saver = saver
+        self._slot = slot
         self._runtime = shell
         self._key = identity.topic_partition
         self._seed = identity.checksum_seed
@@ -52,10 +56,10 @@ class RuntimeDisk:
     def save_state(self, state: RaftState, on_done: Callable[[Exception | None], None]) -> None:
         """Write and flush `raft-state`."""
         save = Save(self._directory, state, self._seed, on_done)
-        if self._save is None:
+        if self._saver is None or self._slot is None or self._slot.is_replicated:
             save.run_alone(self._runtime)
         else:
-            self._save(save)
+            self._saver.add(save)
 
     def read(
         self,

@@ -30,7 +30,7 @@ from ringlog.broker.replicas.elections import ElectionQueue
 from ringlog.broker.replicas.partition import Listener, Partition
 from ringlog.broker.replicas.raft_group import RaftGroup
 from ringlog.broker.replicas.slots import HostedTopic, ReplicaSlot
-from ringlog.broker.replicas.term_saver import Save, TermSaver
+from ringlog.broker.replicas.term_saver import TermSaver
 from ringlog.broker.runtime.error_codes import DAMAGE, broker_error
 from ringlog.broker.runtime.interface import Runtime
 from ringlog.broker.runtime.log_throttle import LimitedLog
@@ -433,16 +433,13 @@ class PartitionLoader:
         def let(size_bytes: int, then: Callable[[], None]) -> None:
             self._throttle.acquire(size_bytes, lambda: slot.copy_bytes_per_second, then)
 
-        def save(one: Save) -> None:
-            if slot.is_replicated or topic.settings.in_memory:
-                one.run_alone(self._runtime)
-            else:
-                self._term_saver.add(one)
-
+        saver = None if topic.settings.in_memory else self._term_saver
         driver = Driver(
             opened.log,
             raft,
-            RuntimeDisk(self._runtime, slot.identity, opened.directory, let, save),
+            RuntimeDisk(
+                self._runtime, slot.identity, opened.directory, let, saver=saver, slot=slot
+            ),
             flushed=topic.settings.log.flush_policy == "majority",
             group=group,
             journal=None if topic.settings.in_memory else self._host.journal,
