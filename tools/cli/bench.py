@@ -270,7 +270,7 @@ def report(out: Path, only: str, pages: tuple[Path, ...], **options: Any) -> Non
     (out / "tables.txt").write_text("".join(f"{text}\n\n" for text in texts.values()), "utf-8")
     for path in pages:
         page.fill(path, texts)
-    if "peers" in results:
+    if results.keys() & {"json", "peers"}:
         for folder in {out, *(path.parent for path in pages)}:
             page.draw(results, folder / "benchmarks.svg")
     say(f"saved {counted(len(results), 'result')} in {out}")

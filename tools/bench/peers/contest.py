@@ -97,6 +97,9 @@ def charts(figures: PeersFigures) -> list[Bars]:
         for title, one in rates.items()
         if one is not None
     ]
+    for job, one in figures.json_jobs.items():
+        values = {side.name: side.rates.median for side in one.sides}
+        found.append(Bars(f"{job.capitalize()} with JSON, records/s", values))
     medians = latency_grid(brokers, "p50")
     for kind, heading in medians.columns.items():
         if kind != "paced_result_ms":  # only ringlog has it

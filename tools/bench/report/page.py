@@ -25,11 +25,10 @@ MAX_STOLEN_SHARE = 0.05
 """More steal time than this distorts the ratios, since it delays some programs more than others."""
 _MIB = 2**20
 _CHARTED = {
-    "peers": ("", ("",)),
-    "secured": (", secured", ("Small", "Paced")),
-    "replicated-requests": (", 3 replicas", ("Small",)),
+    "json": ("Ingest", "Group", "Replay"),
+    "peers": ("Small requests/s, 200", "Paced send,", "Send to consumer"),
 }
-"""The steps in the chart, each with its label and the beginnings of the titles that are shown."""
+"""The steps in the chart, each with the beginnings of the titles that are shown."""
 
 
 def _grid(headings: tuple[str, ...], rows: Mapping[str, tuple[float, ...]]) -> Grid:
@@ -208,15 +207,16 @@ def fill(page: Path, texts: Mapping[str, str]) -> None:
 def draw(results: Mapping[str, Result], path: Path) -> None:
     """Save the chart of ringlog and Kafka as SVG."""
     charts = []
-    for step, (label, titles) in _CHARTED.items():
+    for step, titles in _CHARTED.items():
         if step not in results:
             continue
         caveat = "\n(Kafka was not fully warm)" if _warnings(results[step]) else ""
         for title, values in contest.charts(msgspec.convert(results[step], contest.PeersFigures)):
             if title.startswith(titles):
                 shown = {name: one for name, one in values.items() if _is_charted(name)}
-                charts.append(plot.Bars(title + label + caveat, shown))
-    plot.write_bars(charts, path, "svg")
+                charts.append(plot.Bars(title + caveat, shown))
+    if charts:
+        plot.write_bars(charts, path, "svg")
 
 
 def _is_charted(name: str) -> bool:
