@@ -4,7 +4,8 @@
 #     deploy/kubernetes-rollout.sh [KUBECTL OPTION...]      for example: --namespace shop
 #
 # Pods are evicted, not deleted, so the API server refuses to stop a ready broker while another is
-# not ready. That also holds against a drain or a second rollout at the same time.
+# not ready. That also holds against a drain or a second rollout at the same time. Only a pod
+# whose broker is not running is deleted, because the budget would protect even three that crash.
 #
 # Exits 0 once every broker is up to date and ready, and 1 if no broker could be restarted for
 # ROLLOUT_TIMEOUT seconds (default 1800). You can interrupt it, and run it again to continue.
@@ -14,6 +15,7 @@ NAME=ringlog
 TIMEOUT="${ROLLOUT_TIMEOUT:-1800}"
 POD_FIELDS='{range .items[*]}{.metadata.name},{.metadata.namespace},{.metadata.uid},'\
 '{.metadata.labels.controller-revision-hash},{.status.conditions[?(@.type=="Ready")].status},'\
+'{.status.containerStatuses[?(@.name=="broker")].state.running.startedAt},'\
 '{.metadata.deletionTimestamp}{"\n"}{end}'
 
 case "$TIMEOUT" in
@@ -39,43 +41,58 @@ END
     fi
 
     pods="$(kubectl "$@" get pods -l "app.kubernetes.io/name=$NAME" -o "jsonpath=$POD_FIELDS")"
-    ready=0 unready="" next="" next_unready=""
-    while IFS=, read -r pod namespace uid own_revision is_ready deleted; do
+    ready=0 unready="" next="" next_unready="" next_stopped=""
+    while IFS=, read -r pod namespace uid own_revision is_ready running_since deleted; do
         if [ "$is_ready" = True ] && [ -z "$deleted" ]; then
             ready=$((ready + 1))
             [ "$own_revision" = "$revision" ] || next="$pod,$namespace,$uid"
         elif [ -n "$pod" ]; then
             unready="$unready $pod"
-            [ "$own_revision" = "$revision" ] || [ -n "$deleted" ] || next_unready="$pod,$namespace,$uid"
+            if [ "$own_revision" != "$revision" ] && [ -z "$deleted" ]; then
+                next_unready="$pod,$namespace,$uid"
+                [ -n "$running_since" ] || next_stopped="$next_unready"
+            fi
         fi
     done <<END
 $pods
 END
 
     # An outdated broker that is not ready goes first, because the change may be what repairs it.
-    if [ -n "$next_unready" ]; then
-        evict "$next_unready" "$@"
+    if [ -n "$next_stopped" ]; then
+        restart delete "$next_stopped" "$@"
+    elif [ -n "$next_unready" ]; then
+        restart evict "$next_unready" "$@"
     elif [ -n "$unready" ] || [ "$ready" -lt "$replicas" ]; then
         waiting="$ready of $replicas brokers are ready${unready:+; not ready:$unready}"
     elif [ -n "$next" ]; then
-        evict "$next" "$@"
+        restart evict "$next" "$@"
     else
         waiting=""
     fi
 }
 
-# The UID keeps a pod that has been replaced meanwhile from being evicted again.
+# The UID keeps a pod that has been replaced meanwhile from being removed again.
 evict() {
-    IFS=, read -r pod namespace uid <<END
-$1
-END
-    shift
-    if answer="$(
-        kubectl "$@" create --raw "/api/v1/namespaces/$namespace/pods/$pod/eviction" -f - 2>&1 <<END
+    kubectl "$@" create --raw "/api/v1/namespaces/$namespace/pods/$pod/eviction" -f - <<END
 {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "$pod"},
  "deleteOptions": {"preconditions": {"uid": "$uid"}}}
 END
-    )"; then
+}
+
+delete() {
+    kubectl "$@" delete --raw "/api/v1/namespaces/$namespace/pods/$pod" -f - <<END
+{"apiVersion": "v1", "kind": "DeleteOptions", "preconditions": {"uid": "$uid"}}
+END
+}
+
+# restart evict|delete POD,NAMESPACE,UID [KUBECTL OPTION...]
+restart() {
+    remove="$1"
+    IFS=, read -r pod namespace uid <<END
+$2
+END
+    shift 2
+    if answer="$("$remove" "$@" 2>&1)"; then
         waiting="restarting $pod"
         deadline=$(($(date +%s) + TIMEOUT))
     else

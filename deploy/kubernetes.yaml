@@ -39,7 +39,8 @@ spec:
   podManagementPolicy: Parallel
   # With Parallel, a RollingUpdate stops a ready broker even while another is down. So a change
   # restarts nothing until you run kubernetes-rollout.sh, which keeps to the disruption budget.
-  updateStrategy: {type: OnDelete}
+  # The null removes the default that Kubernetes adds to a StatefulSet without a strategy.
+  updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {app.kubernetes.io/name: ringlog}
   template:

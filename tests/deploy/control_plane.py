@@ -111,8 +111,15 @@ class ControlPlane(ExitStack):
     def get(self, what):
         return json.loads(self.kubectl("get", what, "-ojson"))
 
-    def set_ready(self, pod, is_ready=True):
-        status = {"phase": "Running", "conditions": [{"type": "Ready", "status": str(is_ready)}]}
+    def set_ready(self, pod, is_ready=True, *, is_running=True):
+        """Set the status of a pod. If its broker is not running, it waits for another start."""
+        running = {"running": {"startedAt": "2026-01-05T09:30:00Z"}}
+        state = running if is_running else {"waiting": {"reason": "CrashLoopBackOff"}}
+        status = {
+            "phase": "Running",
+            "conditions": [{"type": "Ready", "status": str(is_ready)}],
+            "containerStatuses": [{"name": "broker", "state": state}],
+        }
         patch = json.dumps({"status": status})
         self.kubectl("patch", "pod", pod, "--subresource=status", "--type=merge", "-p", patch)
 

@@ -1,6 +1,7 @@
 """The Kubernetes manifests and the rollout script, on a real control plane."""
 
 import json
+import re
 import subprocess
 
 import pytest
@@ -93,6 +94,42 @@ def test_a_broker_that_cannot_start_holds_back_no_other(plane):
     before = pods(plane)
     plane.kubectl("delete", "pod", "ringlog-2", "ringlog-3")
     until(lambda: replaced(plane, before) == BROKERS[1:])
+
+
+def test_a_rollout_repairs_brokers_that_all_fail_to_start(plane):
+    for name in BROKERS:
+        plane.set_ready(name, False, is_running=False)
+    wait_for_healthy(plane, 0)
+    before = pods(plane)
+    change_template(plane, "the right address of ZooKeeper")
+    done = plane.run(ROLLOUT, ROLLOUT_TIMEOUT="4")
+    assert replaced(plane, before) == BROKERS, done.stderr
+
+
+def test_a_broker_that_is_catching_up_keeps_running_while_another_is_down(plane):
+    plane.set_ready("ringlog-1", False, is_running=False)
+    plane.set_ready("ringlog-3", False)
+    wait_for_healthy(plane, 1)
+    before = pods(plane)
+    change_template(plane, "while two are not ready")
+    done = plane.run(ROLLOUT, ROLLOUT_TIMEOUT="4")
+    assert (done.returncode, replaced(plane, before)) == (1, ["ringlog-1"])
+
+
+def test_the_manifest_applies_over_one_without_an_update_strategy(control_plane):
+    """That is the manifest of 0.4.0. Kubernetes has filled in the options of RollingUpdate."""
+
+    def strategy_after(manifest):
+        apply = ("kubectl", "apply", "--namespace=earlier", "--filename=-", "--output=json")
+        done = control_plane.run(*apply, stdin=manifest)
+        assert done.returncode == 0, done.stderr
+        (found,) = [one for one in json.loads(done.stdout)["items"] if one["kind"] == "StatefulSet"]
+        return found["spec"]["updateStrategy"]
+
+    control_plane.kubectl("create", "namespace", "earlier")
+    text = (DEPLOY / "kubernetes.yaml").read_text()
+    assert "rollingUpdate" in strategy_after(re.sub(r"  updateStrategy: .*\n", "", text))
+    assert strategy_after(text) == {"type": "OnDelete"}
 
 
 def test_a_rollout_needs_the_disruption_budget(plane):
