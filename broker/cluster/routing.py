@@ -245,10 +245,10 @@ class Routing:
         """Return a broker with newer metadata, if this one cannot get that from the registry.
 
         A request that is passed on to that broker cannot circle, because versions only rise along
-        the way.
+        the way. A higher version in another history is not newer: it lacks this broker's topics.
         """
         members = self._registry.membership()
-        if members.connected:
+        if members.connected or members.has_diverged:
             return None
         version_of = self._gossip.version_seen
         peers = [one for one in self.known_brokers if self._gossip.is_connected(one)]

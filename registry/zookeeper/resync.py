@@ -72,6 +72,8 @@ class Comparison(msgspec.Struct, frozen=True):
     """The next step, if it is more specific than the usual one for the verdict."""
     objector_id: int = NO_BROKER
     """For DISPUTED, the broker with the newer copy, if it belongs to this cluster."""
+    has_diverged: bool = False
+    """For ROLLED_BACK, whether another history has since grown past the cached version."""
 
 
 def compare(known: Known, cluster_id: str | None, journal: Journal | None) -> Comparison:
@@ -101,6 +103,7 @@ def compare(known: Known, cluster_id: str | None, journal: Journal | None) -> Co
             SyncStatus.ROLLED_BACK,
             why="the registry was rolled back and then changed: its version "
             f"{known.version} differs from the one that this broker has seen",
+            has_diverged=journal.version > known.version,
         )
     if journal.version == known.version:
         return Comparison(SyncStatus.SAME)

@@ -535,6 +535,7 @@ class RegistryThread:
             feature_level=max(self.watcher.cached.feature_level, self.membership.feature_level),
             second_cluster=self._notice.problem(),
             objector_id=NO_BROKER if lost is None else lost.objector_id,
+            has_diverged=lost is not None and lost.has_diverged,
         )
         before = self.membership
         if (now.connected, now.trouble) != (before.connected, before.trouble):

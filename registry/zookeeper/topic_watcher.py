@@ -192,7 +192,7 @@ class TopicWatcher:
             names = self._directory.names()
             why = resync.rolled_back(self.state, state, broker_id=self._broker_id, names=names)
             if why:
-                return Comparison(SyncStatus.ROLLED_BACK, why=why)
+                return Comparison(SyncStatus.ROLLED_BACK, why=why, has_diverged=True)
         self._adopt(state, journal, node)
         return comparison
 

@@ -18,6 +18,7 @@ from tests.fixtures.clusters import (
     PARTITIONS,
     SHORT_SESSION,
     administer,
+    allow_start_without_zookeeper,
     create_topic,
     delete_topic,
     directories,
@@ -121,6 +122,35 @@ def test_broker_that_missed_a_topic_leads_clients_to_it(tmp_path, own_zookeeper,
             request = kafka.MetadataRequest([kafka.MetadataRequestTopic(name="orders")])
             response = wire.ask(request, kafka.MetadataResponse)
         assert {row.leader_id for row in response.topics[0].partitions} == {1, 2}
+
+
+def test_broker_keeps_its_topics_if_the_others_continued_an_old_backup(tmp_path, own_zookeeper):
+    """Their version is higher, but their history lacks what only this broker has seen."""
+    with LocalCluster(tmp_path, own_zookeeper.address, settings=SHORT_SESSION) as cluster:
+        create_topic(cluster, "old", 1, 3)
+        for broker_id in (1, 2):
+            cluster.stop_broker(broker_id)
+        own_zookeeper.stop()
+        own_zookeeper.backup()
+        own_zookeeper.start()
+        create_topic(cluster, "orders", PARTITIONS, 1, broker_ids=[3])
+        last = cluster.addresses[2:]
+        cluster.stop_broker(3)
+        own_zookeeper.kill()
+        own_zookeeper.restore()
+        # They start from their cached list of brokers, and so accept the gossip of broker 3.
+        allow_start_without_zookeeper(cluster)
+        for broker_id in (1, 2):
+            cluster.start_broker(broker_id)
+        own_zookeeper.start()
+        for name in ("since", "later"):
+            create_topic(cluster, name, 1, 2, broker_ids=[1, 2])
+        cluster.start()
+        until(partial(_reports_registry_error, last[0], "rolled back and then changed"))
+        with Admin(last) as admin:
+            until(lambda: admin.describe_topic("old").partitions[0].leader > 0)
+        with Admin(last) as admin:  # a new client, which knows no other broker yet
+            assert admin.list_topics() == ["old", "orders"]
 
 
 @pytest.mark.parametrize("is_wiped", [False, True], ids=["away", "wiped"])
