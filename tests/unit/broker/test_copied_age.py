@@ -91,3 +91,17 @@ def test_a_record_appended_after_the_copy_gets_its_full_time(cluster):
     written_ms = write(cluster, at_ms=1_000)
     assert log_start_at(cluster, written_ms + RETENTION_MS - MARGIN_MS) == 0
     assert log_start_at(cluster, written_ms + RETENTION_MS + MARGIN_MS) == 2
+
+
+def test_a_copy_of_restored_records_keeps_their_retention_pause(cluster):
+    restored_ms = write(cluster) + 10 * RETENTION_MS
+    cluster.advance(2000)
+    for number in (1, 2, 3):
+        cluster.kill(number)
+    for number in (1, 2):
+        cluster.start(number)
+        cluster.bench(number).wall_ms = restored_ms
+    cluster.until(cluster.leaders)
+    copy_to_three_and_lead(cluster, "new disk")
+    assert log_start_at(cluster, restored_ms + RETENTION_MS - MARGIN_MS) == 0
+    assert log_start_at(cluster, restored_ms + RETENTION_MS + MARGIN_MS) == 1
