@@ -171,8 +171,8 @@ def test_java_consumer_reads_past_gaps(broker):
     end = gaps.end_in_a_tombstone(broker.address, "sparse")
     # With this fetch size, each response holds one batch.
     arguments = (
-        "--topic sparse --from-beginning --max-messages 7 --property print.offset=true "
-        "--consumer-property max.partition.fetch.bytes=1"
+        "--topic sparse --from-beginning --max-messages 7 --formatter-property print.offset=true "
+        "--command-property max.partition.fetch.bytes=1"
     )
     printed = tool(broker, "consumer.ConsoleConsumer", arguments).split()
     assert printed[::2] == [f"Offset:{offset}" for offset in [*gaps.KEPT, end - 1]]
