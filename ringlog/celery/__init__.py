@@ -16,8 +16,9 @@ except ImportError as error:
 TRANSPORT_ALIASES["ringlog"] = "ringlog.celery.transport:Transport"
 
 if find_spec("celery") is not None:  # kombu also works alone
-    from celery.signals import worker_init
+    from celery.signals import celeryd_after_setup, worker_init
 
-    from ringlog.celery.worker import prepare_worker
+    from ringlog.celery.worker import prepare_worker, warn_at_start
 
     worker_init.connect(prepare_worker)
+    celeryd_after_setup.connect(warn_at_start)

@@ -10,12 +10,14 @@ from typing import Any
 from amqp.protocol import queue_declare_ok_t
 from kombu.exceptions import ChannelError, KombuError, OperationalError
 from kombu.transport import virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils.functional import maybe_list
 from kombu.utils.uuid import uuid
 
 from ringlog.celery.bindings import ANY_TRANSIENT, Binding
 from ringlog.celery.errors import ConnectionLost, Unavailable, for_kombu
 from ringlog.celery.hub import Hub
+from ringlog.celery.ignored_options import warn_of_queue_arguments
 from ringlog.celery.intake import Intake
 from ringlog.celery.options import Options
 from ringlog.celery.payload import MALFORMED, Payload, decode, due_time, encode, priority_step
@@ -77,6 +79,10 @@ class Channel(virtual.Channel):
 
     # -- Queues and bindings --
 
+    def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
+        """Let `queue_declare` see a queue's `expires` too."""
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
     @for_kombu
     def queue_declare(self, queue: str | None = None, passive: bool = False, **flags: Any) -> Any:
         """Create a queue. One that only this process can be meant to read is transient."""
@@ -94,6 +100,7 @@ class Channel(virtual.Channel):
                     raise OperationalError(str(error)) from error
                 raise
         else:
+            warn_of_queue_arguments(name, flags.get("arguments"))
             if flags.get("auto_delete"):
                 self._auto_delete.add(name)  # no topic yet, as `queue_bind` may make it transient
             else:
@@ -390,6 +397,11 @@ class Channel(virtual.Channel):
         self._early_acks.discard(tag)
         self.qos.ack(tag)
         if self._is_full:
+            self.waker.wake()
+
+    def wake_if_room(self) -> None:
+        """Resume deliveries if there is room again, although no message was acknowledged."""
+        if self._is_full and self._active_queues and self.qos.can_consume():
             self.waker.wake()
 
     def basic_qos(self, *args: Any, **kwargs: Any) -> None:

@@ -9,6 +9,7 @@ from ringlog.celery.mailboxes import Mailboxes
 from ringlog.celery.options import Options
 from ringlog.celery.queues import Queues
 from ringlog.celery.revocations import Revocations
+from ringlog.celery.unprefixed import UnprefixedTasks
 
 
 class Hub:
@@ -18,10 +19,11 @@ class Hub:
 
     def __init__(self, options: Options) -> None:
         self.link = Link(options)
-        self.queues = Queues(self.link)
+        self.queues = Queues(self.link, options.prefix)
         self.bindings = Bindings(self.link)
         self.mailboxes = Mailboxes(self.link)
         self.revocations = Revocations(self.link)
+        self.unprefixed = UnprefixedTasks(self.link)
 
     @classmethod
     def of(cls, options: Options) -> "Hub":

@@ -155,7 +155,9 @@ class Intake:
     def _watch(self) -> None:
         intervals_s = {
             self._check_sessions: 0,
+            self._check_broker: 0,
             self._follow_topics: 0,
+            self._check_unprefixed: 0,
             self._hub.revocations.refresh: REFRESH_INTERVAL_S,
             self._trim_in_turn: TRIM_INTERVAL_S,
             self._extend: EXTEND_INTERVAL_S,
@@ -178,6 +180,18 @@ class Intake:
                 self.leave(queue)
             for feed in self._all_feeds():
                 feed.is_confirmed()
+
+    def _check_broker(self) -> None:
+        """Give up as soon as publishers do, if there is another URL to which they move."""
+        link = self._hub.link
+        if link.options.failover_wait_s is not None:
+            try:
+                link.connect()
+            except NoBrokerReachable as error:
+                raise ConnectionLost(error.cause, hint=error.hint) from error
+
+    def _check_unprefixed(self) -> None:
+        self._hub.unprefixed.check(self.feeds)
 
     def _follow_topics(self) -> None:
         for queue, feeds in self.feeds.items():
@@ -208,7 +222,7 @@ class Intake:
 
 
 def _ride_out_outage(job: Callable[[], None]) -> None:
-    """Run a job that can wait for its next turn. Only the sessions decide when to give up."""
+    """Run a job that can wait for its next turn. Only ConnectionLost means to give up."""
     try:
         job()
     except ConnectionLost:

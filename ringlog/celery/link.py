@@ -27,7 +27,6 @@ from ringlog.client.network.shared_io import SharedIo
 from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse
 from ringlog.client.runtime import forks
 
-CLIENT_ID = "ringlog-kombu"
 REQUEST_TIMEOUT_MS = 5_000
 OUTAGE_WAIT_S = 4.5
 """How long calls wait for a broker to come back, counted from the first call of an outage."""
@@ -60,13 +59,14 @@ class Link:
             "bootstrap_servers": options.servers,
             "standby_servers": options.standby_servers,
             "credentials": options.credentials,
-            "client_id": CLIENT_ID,
+            "client_id": options.client_id,
         }
         self.consumer_io = SharedIo()
         self.producer = BatchProducer(**self.client_settings, max_block_ms=REQUEST_TIMEOUT_MS)
         self._client = self.producer._client  # noqa: SLF001 shared to save a connection
         self._agent = self.producer._agent  # noqa: SLF001 it knows whether that is connected
         self.admin: Admin = _BorrowingAdmin(self._client)
+        self._outage_wait_s = min(OUTAGE_WAIT_S, options.failover_wait_s or math.inf)
         self._outage_began_s = -math.inf
         self._last_failure_s = -math.inf
 
@@ -76,7 +76,7 @@ class Link:
             now_s = time.monotonic()
             is_new = now_s > self._last_failure_s + OUTAGE_EXPIRY_S
             began_s = now_s if is_new else self._outage_began_s
-            wait_s = max(RETRY_WAIT_S, began_s + OUTAGE_WAIT_S - now_s)
+            wait_s = max(RETRY_WAIT_S, began_s + self._outage_wait_s - now_s)
             try:
                 self._metadata([], round(wait_s * 1000))
             except (DeadlineExceeded, NoBrokerReachable) as error:

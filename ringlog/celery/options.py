@@ -1,11 +1,27 @@
 """What a broker URL and `broker_transport_options` mean."""
 
+import hashlib
+import math
+import re
 from typing import Any, NamedTuple
 
 from ringlog.client import InvalidArgument
 
 DEFAULT_PORT = 5555
 PRIORITIES = range(10)
+NAMES = (
+    "bootstrap_servers",
+    "client_name",
+    "credentials",
+    "global_keyprefix",
+    "max_unread_bytes",
+    "partitions",
+    "priority_steps",
+    "publish_timeout",
+    "queue_order_strategy",
+    "session_timeout",
+    "standby_servers",
+)
 
 
 class Options(NamedTuple):
@@ -13,7 +29,13 @@ class Options(NamedTuple):
 
     servers: str
     credentials: str | None
+    client_id: str
     prefix: str
+    """The start of every topic's name."""
+    url_prefix: str
+    """What `prefix` would be without `global_keyprefix`."""
+    failover_wait_s: float | None
+    """How long to wait for a broker before kombu tries the next URL. None if there is only one."""
     standby_servers: str | None
     partitions: int
     publish_timeout_s: float
@@ -42,10 +64,14 @@ def options_of(connection: Any) -> Options:
     max_unread_bytes = given.get("max_unread_bytes", 64 * 1024 * 1024)
     if not isinstance(max_unread_bytes, int) or max_unread_bytes < 1:
         raise _invalid("max_unread_bytes", max_unread_bytes, "give a positive integer")
+    url_prefix = (connection.virtual_host or "").strip("/") or "celery"
     return Options(
         servers=_joined(given.get("bootstrap_servers", address)),
         credentials=given.get("credentials"),
-        prefix=(connection.virtual_host or "").strip("/") or "celery",
+        client_id=str(given.get("client_name") or "ringlog-kombu"),
+        prefix=_prefix(url_prefix, str(given.get("global_keyprefix") or "")),
+        url_prefix=url_prefix,
+        failover_wait_s=_failover_wait_s(connection),
         standby_servers=_joined(given.get("standby_servers") or "") or None,
         partitions=given.get("partitions", 1),
         publish_timeout_s=given.get("publish_timeout", 30),
@@ -54,6 +80,27 @@ def options_of(connection: Any) -> Options:
         queue_order_strategy=strategy,
         max_unread_bytes=max_unread_bytes,
     )
+
+
+def _prefix(url_prefix: str, key_prefix: str) -> str:
+    """Extend the URL's prefix, so that the rights on `celery*` still cover the topics.
+
+    The hash tells apart key prefixes that differ only in case, in punctuation, or after the cut.
+    """
+    if not key_prefix:
+        return url_prefix
+    readable = re.sub(r"[^A-Za-z0-9]+", "_", key_prefix).strip("_")[:24]
+    digest = hashlib.blake2b(key_prefix.encode(), digest_size=4).hexdigest()
+    return f"{url_prefix}-{readable}-{digest}"
+
+
+def _failover_wait_s(connection: Any) -> float | None:
+    """Share kombu's timeout among the URLs, because it tries no further one after that time."""
+    if len(connection.alt) < 2:
+        return None
+    given = connection.transport_options
+    timeout_s = given.get("connect_retries_timeout", connection.connect_timeout)
+    return float(timeout_s or math.inf) / len(connection.alt)
 
 
 def _joined(servers: str | list[str]) -> str:

@@ -15,11 +15,15 @@ CONFIG = {"retention.ms": "-1"}
 CANCELS_AT_ONCE = 100_000
 OLD_CLIENT_ID = "ringlog-celery"
 """That of 0.3.0, whose workers read only the topic of priority 0."""
+MAX_QUEUE_CHARS = 80
+"""How much of a queue's name is part of its topic's."""
+MAX_TOPIC_CHARS = 122
+"""The name of a queue's dead-letter topic contains this one twice, and may have 249 characters."""
 
 
 @lru_cache(maxsize=4_096)
-def _topic_name(prefix: str, queue: str, priority: int) -> str:
-    name = re.sub(r"[^A-Za-z0-9._-]", "_", queue)[:80]
+def _topic_name(prefix: str, queue: str, priority: int, queue_chars: int) -> str:
+    name = re.sub(r"[^A-Za-z0-9._-]", "_", queue)[:queue_chars]
     if name != queue or queue != queue.lower():  # topic names must differ in more than case
         name += "-" + hashlib.blake2b(queue.encode(), digest_size=4).hexdigest()
     return f"{prefix}-p{priority}.{name}" if priority else f"{prefix}.{name}"
@@ -28,15 +32,20 @@ def _topic_name(prefix: str, queue: str, priority: int) -> str:
 class Queues:
     """Thread-safe."""
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: Link, prefix: str) -> None:
         self._link = link
+        self._prefix = prefix
+        self._queue_chars = MAX_QUEUE_CHARS
+        if prefix != link.options.url_prefix:  # the other topics must keep their names
+            room = MAX_TOPIC_CHARS - len(f"{prefix}-p9.-12345678")
+            self._queue_chars = max(0, min(MAX_QUEUE_CHARS, room))
         self._admin = link.admin
         self._known: set[str] = set()
         """The topics that this process has seen. They may have been deleted since."""
 
     def topic(self, queue: str, priority: int = 0) -> str:
         """Return the name of a queue's topic, which is also the id of its group."""
-        return _topic_name(self._link.options.prefix, queue, priority)
+        return _topic_name(self._prefix, queue, priority, self._queue_chars)
 
     def topics(self, queue: str) -> dict[int, str]:
         """Return the existing topics of a queue, by priority."""

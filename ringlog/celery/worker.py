@@ -5,6 +5,7 @@ start one before the event loop sees the error, and a thread pool keeps its own 
 the worker asks the channel just before it starts each task.
 """
 
+import logging
 from collections.abc import Callable
 from functools import partial
 from typing import Any
@@ -12,15 +13,73 @@ from typing import Any
 from celery import bootsteps
 from celery.exceptions import TaskRevokedError
 
+from ringlog.celery.ignored_options import warn_of_ignored_options
+from ringlog.celery.reloading import prepare_for_reload
+
 
 def prepare_worker(sender: Any, **_: Any) -> None:
     """Handle the signal `worker_init`. Workers on other brokers are left as they are."""
     from celery.worker.consumer import Mingle  # only workers load it
 
     with sender.app.connection_for_read() as connection:
-        if connection.transport.driver_type == "ringlog":
+        if _may_use_ringlog(connection):
             Mingle.compatible_transports.add("ringlog")
-            sender.app.steps["consumer"].add(LeaseGuard)
+            sender.app.steps["consumer"].update({LeaseGuard, NoPrefetch})
+            prepare_for_reload()
+
+
+def warn_at_start(instance: Any, **_: Any) -> None:
+    """Handle the signal `celeryd_after_setup`: the log is set up, and no child is forked yet."""
+    with instance.app.connection_for_read() as connection:
+        if connection.transport.driver_type == "ringlog":
+            warn_of_ignored_options(connection)
+
+
+def _may_use_ringlog(connection: Any) -> bool:
+    is_alternate = any(url.startswith("ringlog://") for url in connection.alt)
+    return is_alternate or connection.transport.driver_type == "ringlog"
+
+
+class NoPrefetch(bootsteps.StartStopStep):
+    """Implements `worker_disable_prefetch`, which Celery applies only to Redis."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+    _wake_if_room: Callable[[], None] | None = None
+
+    def __init__(self, parent: Any, **options: Any) -> None:
+        super().__init__(parent, **options)
+        self.enabled = bool(parent.app.conf.get("worker_disable_prefetch"))
+        if self.enabled:
+            logging.getLogger("celery.worker.consumer.tasks").addFilter(_is_not_about_prefetch)
+
+    def start(self, parent: Any) -> None:
+        """Run after each connection to the broker."""
+        if parent.connection.transport.driver_type != "ringlog":
+            return
+        channel = parent.task_consumer.channel
+        is_within_prefetch_count = channel.qos.can_consume
+
+        def can_consume() -> bool:
+            slots = getattr(parent.controller, "max_concurrency", None) or parent.pool.num_processes
+            taken = len(parent.controller.state.reserved_requests)  # with the running tasks
+            return bool(taken < slots and is_within_prefetch_count())
+
+        channel.qos.can_consume = can_consume
+        if parent.hub is not None:
+            # A task that was acknowledged at its start frees its slot without a call to us.
+            self._wake_if_room = channel.wake_if_room
+            parent.hub.on_tick.add(self._wake_if_room)
+
+    def stop(self, parent: Any) -> None:
+        """Run before each reconnection."""
+        if parent.hub is not None:
+            parent.hub.on_tick.discard(self._wake_if_room)
+
+
+def _is_not_about_prefetch(line: logging.LogRecord) -> bool:
+    """Drop Celery's warning that it ignores the setting on this transport."""
+    text = str(line.msg)
+    return not (text.startswith("worker_disable_prefetch") and "transport: ringlog" in text)
 
 
 class LeaseGuard(bootsteps.StartStopStep):

@@ -6,9 +6,10 @@ import time
 from pathlib import Path
 
 from celery import Celery
-from celery.signals import task_received, worker_ready
+from celery.signals import task_received, worker_init, worker_ready
 
 import ringlog.celery  # noqa: F401 registers the transport
+from ringlog.client import Admin, BatchProducer
 
 
 def make_app(url, folder, **options):
@@ -53,9 +54,20 @@ if "SHOP_URL" in os.environ:
     home = Path(os.environ["SHOP_FOLDER"])
     app = make_app(os.environ["SHOP_URL"], home, **json.loads(os.environ["SHOP_OPTIONS"]))
 
+    if "SHOP_HAS_CLIENTS" in os.environ:
+
+        @worker_init.connect
+        def open_clients(**_):
+            """Leave a record unsent, and a client open that nothing closes at exit."""
+            app.admin = Admin(os.environ["SHOP_HAS_CLIENTS"])
+            app.admin.list_topics()
+            app.audit = BatchProducer(os.environ["SHOP_HAS_CLIENTS"], linger_ms=60_000)
+            app.audit.send("audit", "started")
+
     @worker_ready.connect
     def note_ready(sender, **_):
-        (home / f"ready-{sender.hostname}").touch()
+        with (home / f"ready-{sender.hostname}").open("a") as file:
+            file.write(f"{time.time()}\n")
 
     @task_received.connect
     def note_received(request, **_):

@@ -53,13 +53,13 @@ class Shop:
         self.broker.start() if self.is_redis else self.broker.restart()
 
     @contextmanager
-    def worker(self, name="one", *options, program=CELERY):
+    def worker(self, name="one", *options, program=CELERY, **variables):
         variables = {
             "SHOP_URL": self.url,
             "SHOP_FOLDER": str(self.folder),
             "SHOP_OPTIONS": json.dumps(self.options),
             "C_FORCE_ROOT": "1",
-        }
+        } | variables
         process = subprocess.Popen(
             [*program, "-A", "celery_app", "worker", "-c2", "-n", f"{name}@test", *options],
             cwd=ROOT / "tests/celery_transport",

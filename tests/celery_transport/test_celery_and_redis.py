@@ -1,7 +1,9 @@
 """Restarts, stalls and routing, with the same expectations on ringlog and on Redis."""
 
+import json
 import os
 import signal
+import sys
 import time
 from contextlib import suppress
 
@@ -15,6 +17,8 @@ from kombu.exceptions import OperationalError
 from ringlog.client import Admin, DeliveryExpired
 from ringlog.testing import LocalBroker
 from ringlog.tools.bench.peers.brokers import redis_server
+from ringlog.tools.launch.ports import free_port
+from tests.celery_transport.celery_app import make_app
 from tests.celery_transport.celery_shop import Shop
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
@@ -115,6 +119,118 @@ def test_a_busy_worker_leaves_tasks_to_an_idle_one(shop):
         with shop.worker("two", *options):
             assert result.get(WAIT_TIMEOUT_S) == 3
             assert shop.send("add", 2, 2, queue="mail", priority=7).get(WAIT_TIMEOUT_S) == 4
+
+
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_worker_without_prefetch_takes_only_what_it_can_start(shop, pool):
+    log = shop.folder / "log"
+    with shop.worker("one", "-P", pool, "-c1", "--disable-prefetch", "-f", str(log)):
+        shop.send("slow_once", "long", str(shop.folder / "done"))
+        until(lambda: shop.runs("long"))
+        results = [shop.send("add", number, 0) for number in range(3)]
+        time.sleep(1.5)
+        assert not any(map(shop.was_received, results))
+        with shop.app.connection() as other, other.SimpleQueue("celery") as queue:
+            taken = queue.get(timeout=WAIT_TIMEOUT_S)
+            taken.ack()
+        (shop.folder / "done").touch()
+        rest = [one for one in results if one.id != taken.headers["id"]]
+        assert len([one.get(WAIT_TIMEOUT_S) for one in rest]) == 2
+    assert "disable_prefetch" not in log.read_text()
+
+
+def test_a_worker_reloads_on_sighup(shop):
+    script = shop.folder / "run_celery.py"  # `python -m celery` cannot start itself again
+    script.write_text("from celery.__main__ import main\nmain()\n")
+    variables = {}
+    if not shop.is_redis:
+        variables["SHOP_HAS_CLIENTS"] = shop.broker.address
+        with Admin(shop.broker.address) as admin:
+            admin.create_topic("audit", 1)
+    program = (sys.executable, str(script))
+    with shop.worker("one", "-c1", "--without-mingle", program=program, **variables) as worker:
+        for starts in (2, 3):
+            worker.send_signal(signal.SIGHUP)
+            until(lambda starts=starts: len(shop.runs("ready-one@test")) == starts)
+            assert shop.send("add", starts, 0).get(WAIT_TIMEOUT_S) == starts
+    if not shop.is_redis:
+        with Admin(shop.broker.address) as admin:
+            assert admin.describe_topic("audit").partitions[0].log_end >= 2
+
+
+def test_a_publisher_tries_each_broker_url(shop):
+    scheme = shop.url.partition(":")[0]
+    urls = [f"{scheme}://127.0.0.1:{free_port()}" for _ in range(2)] + [shop.url]
+    with make_app(";".join(urls), shop.folder) as app:
+        sent = app.tasks["add"].apply_async((1, 2), ignore_result=True)
+    with shop.app.connection() as connection, connection.SimpleQueue("celery") as queue:
+        assert queue.get(timeout=WAIT_TIMEOUT_S).headers["id"] == sent.id
+
+
+def test_workers_and_publishers_move_to_the_second_broker_url(shop):
+    folder = shop.folder / "second"
+    folder.mkdir()
+    with redis_server(folder) if shop.is_redis else LocalBroker() as second:
+        urls = f"{shop.url};{shop.url.partition(':')[0]}://{second.address}"
+        with (
+            make_app(urls, shop.folder) as app,
+            shop.worker("one", "-P", "solo", "--without-mingle", SHOP_URL=urls),
+        ):
+            app.tasks["mark"].apply_async(("before",), ignore_result=True)
+            until(lambda: shop.runs("before"))
+            shop.kill_broker()
+            time.sleep(0.5)
+            app.tasks["mark"].apply_async(("after",), ignore_result=True)
+            until(lambda: shop.runs("after"))
+
+
+def test_a_key_prefix_separates_tasks_control_commands_and_revocations(shop):
+    options = {"global_keyprefix": "staging:"}
+    with (
+        make_app(shop.url, shop.folder, **options) as staging,
+        make_app(shop.url, shop.folder, global_keyprefix="production:") as production,
+    ):
+        result = production.tasks["add"].delay(1, 2)
+        staging.control.revoke(result.id)
+        with shop.worker("staging", "-P", "solo", SHOP_OPTIONS=json.dumps(options)):
+            assert staging.tasks["add"].delay(2, 2).get(WAIT_TIMEOUT_S) == 4
+            assert not shop.was_received(result)
+            assert until(lambda: staging.control.ping(limit=1)) == [
+                {"staging@test": {"ok": "pong"}}
+            ]
+            assert production.control.ping() == shop.app.control.ping() == []
+        options = {"global_keyprefix": "production:"}
+        with shop.worker("production", "-P", "solo", SHOP_OPTIONS=json.dumps(options)):
+            assert result.get(WAIT_TIMEOUT_S) == 3
+
+
+@pytest.mark.parametrize("other", ["", "site.", "Site:"])
+def test_a_key_prefix_separates_bindings_and_events(shop, other):
+    exchange = Exchange("shop")
+    events = []
+    with (
+        stranger(shop, global_keyprefix="site:") as ours,
+        stranger(shop, global_keyprefix=other) as theirs,
+    ):
+        queue = Queue("billing", exchange, "paid")
+        queue(ours).declare()
+        Queue("billing", exchange, "refunded")(theirs).declare()
+        theirs.Producer(exchange=exchange).publish("theirs", "paid")
+        ours.Producer(exchange=exchange).publish("ours", "paid")
+        assert queue(theirs).queue_declare().message_count == 0
+        assert receive(ours, [queue], 1) == ["ours"]
+
+        receiver = shop.app.events.Receiver(ours, handlers={"*": events.append})
+        with receiver.consumer_context(wakeup=False) as (connection, _, _):
+            with suppress(TimeoutError):
+                while True:
+                    connection.drain_events(timeout=1)  # Redis subscribes only now
+            for sender, name in ((theirs, "theirs"), (ours, "ours")):
+                with shop.app.events.Dispatcher(sender) as dispatcher:
+                    dispatcher.send(f"site-{name}")
+            while not events:
+                connection.drain_events(timeout=WAIT_TIMEOUT_S)
+    assert [one["type"] for one in events] == ["site-ours"]
 
 
 @pytest.mark.parametrize(("kind", "key"), [("direct", "order.paid"), ("topic", "order.*")])

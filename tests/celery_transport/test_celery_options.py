@@ -1,0 +1,121 @@
+"""Each option of kombu's Redis transport works or gets one warning."""
+
+import json
+import re
+import subprocess
+import sys
+
+import pytest
+from kombu.transport import redis
+
+from ringlog.celery.options import NAMES
+from ringlog.client import Admin
+from ringlog.testing import LocalBroker
+from tests.celery_transport.celery_app import make_app
+from tests.celery_transport.celery_shop import Shop
+from tests.compat.test_mixed_versions import python, release  # noqa: F401 a fixture
+from tests.fixtures.paths import ROOT
+from tests.fixtures.secured import SecuredBroker
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+
+pytestmark = pytest.mark.cluster
+
+WORKING = {
+    "body_encoding",
+    "client_name",
+    "global_keyprefix",
+    "priority_steps",
+    "queue_order_strategy",
+}
+
+PUBLISHER = """
+import json, sys, celery, kombu, ringlog.celery
+options = json.loads(sys.argv[2])
+app = celery.Celery(broker=sys.argv[1], broker_transport_options=options)
+app.conf.broker_use_ssl = True
+app.conf.task_queues = [kombu.Queue("celery", expires=60)]
+for _ in range(2):
+    with app.connection_for_write() as connection:
+        app.send_task("add", connection=connection)
+"""
+
+
+@pytest.fixture
+def shop(tmp_path):
+    with LocalBroker() as broker, Shop(broker, tmp_path) as made:
+        yield made
+
+
+def test_a_publisher_warns_once_of_each_ignored_setting(shop):
+    documented = re.findall(r"^\* ``(\w+)``", redis.__doc__, re.MULTILINE)
+    of_redis = {*redis.SentinelChannel.from_transport_options, *documented, "polling_interval"}
+    options = dict.fromkeys(of_redis - WORKING, 1) | {"sesion_timeout": 5, "colour": "red"}
+    working = {"client_name": "web", "global_keyprefix": "a", "max_retries": 2, "partitions": 2}
+    url = f"ringlog://:secret@{shop.broker.address}"
+    command = [sys.executable, "-c", PUBLISHER, url, json.dumps(options | working)]
+    text = subprocess.run(command, check=True, capture_output=True, text=True).stderr
+    warned = re.findall(r"^ringlog ignores (?:the )?([\w-]+)", text, re.MULTILINE)
+    assert sorted(warned) == sorted([*options, "broker_use_ssl", "password", "x-expires"])
+    assert "did you mean session_timeout?" in text
+    assert text.count("it is unknown") == 2
+    assert "secret" not in text
+
+
+def test_the_guide_lists_every_option():
+    guide = (ROOT / "docs/guides/celery.md").read_text()
+    assert [name for name in NAMES if f"| `{name}` |" not in guide] == []
+
+
+def test_a_worker_and_its_children_warn_once(shop):
+    options = json.dumps({"visibility_timeout": 60, "client_name": "billing"})
+    log = shop.folder / "log"
+    with shop.worker("one", "--without-mingle", "-f", str(log), SHOP_OPTIONS=options):
+        assert shop.send("flaky").get(WAIT_TIMEOUT_S) == 2
+        with Admin(shop.broker.address) as admin:
+            (member,) = admin.describe_group("celery.celery").members
+    assert member.client_id == "billing"
+    (line,) = [one for one in log.read_text().splitlines() if "ringlog ignores" in one]
+    assert "visibility_timeout" in line
+    assert "session_timeout" in line
+
+
+def test_a_key_prefix_has_fixed_topic_names_that_the_usual_rights_cover(tmp_path):
+    with SecuredBroker(tmp_path) as broker:
+        key = str(broker.add_user("shop", topic="celery*", group="celery*"))
+        with Shop(broker, tmp_path, credentials=key, global_keyprefix="staging:") as shop:
+            shop.send("add", 1, 2, ignore_result=True)
+            long = {"global_keyprefix": "{Zürich} " * 40}
+            with (
+                shop.app.connection(transport_options=long) as connection,
+                connection.SimpleQueue("Long name " * 20) as queue,
+            ):
+                queue.put(1, priority=9)
+                assert queue.get(timeout=WAIT_TIMEOUT_S).payload == 1
+                queue.put(2, priority=9, headers={"eta": "2099-01-01T00:00:00+00:00"})
+        with broker.admin() as admin:
+            assert "celery-staging-9a45c172.celery" in admin.list_topics()
+
+
+@pytest.mark.parametrize("release", ["0.4.0"], indirect=True)
+def test_tasks_that_a_release_stored_without_the_prefix_can_be_drained(shop, release):  # noqa: F811 a fixture
+    options = {"global_keyprefix": "production:"}
+    program = (
+        "import celery, ringlog.celery; "
+        f"app = celery.Celery(broker={shop.url!r}, broker_transport_options={options!r}); "
+        "app.send_task('mark', ('old',), priority=9); "
+        "app.send_task('mark', ('tomorrow',), queue='mail', countdown=86_400)"
+    )
+    subprocess.run(python(release, program), check=True)
+    log = shop.folder / "log"
+    words = ("-P", "solo", "--without-mingle", "-Q", "celery,mail,empty")
+    with (
+        make_app(shop.url, shop.folder, **options) as app,
+        shop.worker("new", *words, "-f", str(log), SHOP_OPTIONS=json.dumps(options)),
+    ):
+        assert app.tasks["add"].delay(1, 2).get(WAIT_TIMEOUT_S) == 3
+        until(lambda: log.read_text().count("run a worker without global_keyprefix") == 2)
+    assert "queue 'celery' also has 1 unfinished task without" in log.read_text()
+    assert "queue 'mail' also has scheduled tasks without" in log.read_text()
+    assert not shop.runs("old")
+    with shop.worker("draining", *words):
+        until(lambda: shop.runs("old"))
