@@ -72,6 +72,10 @@ def read(address, topic, group="reader", start=ck.OFFSET_BEGINNING):
         return sorted(rows)
 
 
+def latest_by_key(rows):
+    return {row[3]: row for row in rows}
+
+
 def fill(address):
     admin = cka.AdminClient({"bootstrap.servers": address, "log_level": 0})
     for made in admin.create_topics(
@@ -145,7 +149,8 @@ def test_a_team_moves_from_kafka(tmp_path, capfd):
         for topic in ("orders", "stamped", "payments", "large"):
             assert read(new, topic) == read(old, topic) != []
         assert {row[4] for row in read(new, "payments")} == {b"commit"}
-        assert set(map(repr, read(old, "users"))) <= set(map(repr, read(new, "users")))
+        # Either side may have compacted further than the other.
+        assert latest_by_key(read(new, "users")) == latest_by_key(read(old, "users"))
         assert any(row[4] is None for row in read(new, "users"))
         assert admin.describe_topic("orders").config["retention.ms"] == str(720 * 3_600_000)
         send(new, "orders", [b"moved"])
