@@ -114,8 +114,12 @@ class MetadataHandlers:
             known = self._context.registry.view().topics
             self._context.missing_topics.note(name for name in names if name not in known)
         request = MetadataRequest(names, request.for_use, request.purpose)
+        passed_on = request
+        if names is not None and not self._context.config.auto_create_topics:
+            # The peer sees this broker's rights, and nobody has checked the user's right to create.
+            passed_on = MetadataRequest(names, request.for_use, "look-up")
         self._ask_better_informed(
-            request, reply, partial(self._own_metadata, request, reply, now_ms)
+            passed_on, reply, partial(self._own_metadata, request, reply, now_ms)
         )
 
     def _ask_better_informed(
@@ -144,7 +148,8 @@ class MetadataHandlers:
 
     def _own_metadata(self, request: MetadataRequest, reply: Reply, now_ms: int) -> None:
         names = request.topics
-        if names is not None and self._context.config.auto_create_topics:
+        may_create = self._context.config.auto_create_topics and request.purpose != "look-up"
+        if names is not None and may_create:
             known = self._context.registry.view().topics
             unknown = [name for name in names if name not in known and can_auto_create(name)]
             if unknown:

@@ -181,6 +181,7 @@ class MetadataRequest(Message):
     """`read` or `write` if the client is about to do that. A refusal then suggests this right.
 
     With `list`, a request for all topics also returns those that no pattern may subscribe to.
+    With `look-up`, it creates no topic.
     """
 
 

@@ -11,6 +11,7 @@ from kazoo.client import KazooClient
 from ringlog.broker.kafka.messages import core as kafka
 from ringlog.client import Admin
 from ringlog.client.errors import RegistryLost
+from ringlog.client.protocol.messages import ApiKey, MetadataRequest, MetadataResponse
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.traffic import Traffic
 from tests.fixtures.clusters import (
@@ -30,8 +31,10 @@ from tests.fixtures.clusters import (
     status_of,
     wait_for_brokers,
 )
+from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.processes import ringlog
 from tests.fixtures.waiting import until
+from tests.fixtures.wire_client import WireClient
 from tests.fixtures.zookeeper import ZooKeeperProcess, zookeeper_client
 from tests.kafka.wire import Wire
 
@@ -122,6 +125,36 @@ def test_broker_that_missed_a_topic_leads_clients_to_it(tmp_path, own_zookeeper,
             request = kafka.MetadataRequest([kafka.MetadataRequestTopic(name="orders")])
             response = wire.ask(request, kafka.MetadataResponse)
         assert {row.leader_id for row in response.topics[0].partitions} == {1, 2}
+
+
+def test_a_passed_on_request_creates_no_topic(tmp_path, own_zookeeper):
+    """A broker without `auto_create_topics` has not checked the user's right to create."""
+    with CuttingProxy(own_zookeeper.address) as proxy:
+        cluster = LocalCluster(
+            tmp_path,
+            own_zookeeper.address,
+            brokers=2,
+            zookeeper_of={2: proxy.address},
+            settings=SHORT_SESSION,
+        )
+        cluster.broker(1).settings = {**SHORT_SESSION, "RINGLOG_AUTO_CREATE_TOPICS": "true"}
+        cluster.start_broker(1)  # first, so that it is the controller
+        until(lambda: status_of(cluster.addresses[0]).controller == 1)
+        with cluster:
+            create_topic(cluster, "old", 1, 2)
+            proxy.refuse()
+            proxy.cut()
+            create_topic(cluster, "orders", 1, 1, broker_ids=[1])
+
+            def rows():
+                with closing(WireClient(cluster.addresses[1])) as client:
+                    request = MetadataRequest(["orders", "mistyped"])
+                    found, _ = client.call(ApiKey.METADATA, request, MetadataResponse)
+                return found.topics if found.topics[0].error is None else None
+
+            error = until(rows)[1].error
+            assert error is not None
+            assert "on first use" not in str(error)  # so the peer has not even tried
 
 
 def test_broker_keeps_its_topics_if_the_others_continued_an_old_backup(tmp_path, own_zookeeper):
