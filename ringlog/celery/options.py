@@ -29,13 +29,8 @@ class Options(NamedTuple):
 
     servers: str
     credentials: str | None
-    client_id: str
     prefix: str
     """The start of every topic's name."""
-    url_prefix: str
-    """What `prefix` would be without `global_keyprefix`."""
-    failover_wait_s: float | None
-    """How long to wait for a broker before kombu tries the next URL. None if there is only one."""
     standby_servers: str | None
     partitions: int
     publish_timeout_s: float
@@ -43,6 +38,11 @@ class Options(NamedTuple):
     priority_steps: tuple[int, ...]
     queue_order_strategy: str
     max_unread_bytes: int
+    client_id: str
+    url_prefix: str
+    """What `prefix` would be without `global_keyprefix`."""
+    failover_wait_s: float | None
+    """How long to wait for a broker before kombu tries the next URL. None if there is only one."""
 
 
 def options_of(connection: Any) -> Options:
