@@ -18,7 +18,10 @@ more interruption. For an asyncio producer, "I/O thread" means the I/O iteration
 """
 
 import contextlib
+import errno
 import threading
+from collections.abc import Sequence
+from functools import partial
 from typing import Protocol
 
 import msgspec
@@ -94,6 +97,8 @@ class LoneSender:
         """By broker id."""
         self._in_use: DirectConnection | None = None
         """The connection that only `caller` may touch."""
+        self._is_suspended = False
+        """Whether `caller` is a task that is waiting, and so is not touching its connection."""
         self._wanted: set[int] = set()
         """The brokers to which the I/O thread should open a connection."""
         self._held: Batch | None = None
@@ -196,6 +201,8 @@ class LoneSender:
         if self._held is not batch:
             return  # the sequence number may be another batch's
         header = self._header(batch, queue, connection, payload)
+        if wait is not None:
+            wait = partial(self._suspend, wait)
         response = yield from connection.request(header, payload, batch.sent_ms + timeout_ms, wait)
         offset = -1 if response is None else self._offset_in(response, batch, connection)
         now_ms = monotonic_ms()
@@ -209,6 +216,22 @@ class LoneSender:
         batch.done = batch.callbacks_done = batch.registered = True
         batch.free_records()
         self._agent.on_lone_success(queue, len(payload), batch.sent_ms, now_ms)
+
+    async def _suspend(self, wait: Wait, descriptors: Sequence[int], timeout_ms: int) -> None:
+        """Wait, and let `end` close the connection meanwhile. Raises OSError after `end`.
+
+        The I/O thread cannot stop while an encrypted connection is open, and the task's event loop
+        may never run again. Each side sets its own flag before it reads the other's, so the task
+        never touches a connection that `end` is closing.
+        """
+        try:
+            self._is_suspended = True
+            if not self._has_ended:
+                await wait(descriptors, timeout_ms)
+        finally:
+            self._is_suspended = False
+        if self._has_ended:
+            raise OSError(errno.ECONNABORTED, "the producer is closed")
 
     def _settled_queue(self, batch: Batch) -> PartitionQueue | None:
         """Return the partition's queue if its next batch can simply follow its last one."""
@@ -321,7 +344,8 @@ class LoneSender:
     def _close_connections(self) -> None:
         for broker_id in list(self._connections):
             # Atomic section: no caller can start between the check and the removal.
-            if self.caller is None and (connection := self._connections.pop(broker_id, None)):
+            is_unused = self.caller is None or self._is_suspended
+            if is_unused and (connection := self._connections.pop(broker_id, None)):
                 connection.close()
 
 

@@ -2,14 +2,15 @@
 
 import asyncio
 import itertools
-from contextlib import asynccontextmanager
+import threading
+from contextlib import asynccontextmanager, suppress
 
 import pytest
 
 from ringlog.client import Admin, AsyncBatchProducer, Consumer, DeliveryUnknown
 from ringlog.client.network import direct_connection
 from ringlog.client.producer import lone_sender
-from ringlog.pubsub import get_async_pubsub
+from ringlog.pubsub import Closed, get_async_pubsub
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.secured import SecuredBroker
@@ -178,3 +179,35 @@ def test_pubsub_sends_a_lone_message_from_its_loop(broker, direct, tmp_path):
                 await consumer.acknowledge(message)
 
     asyncio.run(main())
+
+
+def test_pubsub_closes_although_the_loop_of_a_send_has_stopped(service, tmp_path):
+    threads = set(threading.enumerate())
+    pubsub = get_async_pubsub(
+        ringlog_bootstrap_servers=service.proxy.address,
+        ringlog_credentials=service.key and str(service.key),
+        pubsub_state_dir=str(tmp_path / "state"),
+    )
+
+    def new_threads():
+        return {thread.name for thread in set(threading.enumerate()) - threads}
+
+    async def begin_send():
+        producer = await pubsub.create_producer("jobs", dict)
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while True:
+                before = len(service.direct)
+                task = asyncio.create_task(producer.send({}))
+                while len(service.direct) == before and not task.done():
+                    await asyncio.sleep(0)
+                if not task.done():
+                    return task
+
+    loop = asyncio.new_event_loop()
+    task = loop.run_until_complete(begin_send())
+    assert "ringlog-client-ringlog-pubsub" in new_threads()
+    asyncio.run(pubsub.close())
+    until(lambda: "ringlog-client-ringlog-pubsub" not in new_threads())
+    with suppress(Closed):
+        loop.run_until_complete(task)
+    loop.close()
