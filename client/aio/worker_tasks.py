@@ -142,6 +142,7 @@ class AsyncWorkers:
         self._scheduler.enter()
         task = asyncio.current_task()
         assert isinstance(task, _Worker), "workers run in _Worker tasks"
+        owner_cancelling = (self._owner or task).cancelling
         job: RunningRecord | None = None
         try:
             while (work := await self._next(job, task)) is not None:
@@ -149,8 +150,10 @@ class AsyncWorkers:
                 cancels = task.cancels
                 for record in records:
                     await self._handle(record, task)
-                    if task.cancels > cancels:
-                        break  # a pending cancellation must not reach the next record's handler
+                    # A pending cancellation must not reach the next record's handler, and that of
+                    # `run` takes effect only when the loop gets a turn.
+                    if task.cancels > cancels or owner_cancelling() > self._owner_cancels:
+                        break
                 await self._between_records(lambda: asyncio.sleep(0), task)
         except BaseException as error:
             with self._scheduler.changed:

@@ -198,3 +198,20 @@ def test_slow_handlers_get_no_bursts(broker, burst_sizes, monkeypatch):
     monkeypatch.setattr(bursts, "QUICK_NS", 30_000)
     work_off(broker, lambda *_: threading.Event().wait(0.0002), 4)
     assert burst_sizes == []
+
+
+def test_a_handler_that_cancels_run_is_the_last(broker):
+    done, runs = [], []
+
+    async def handler(record):
+        done.append(record.value)
+        if record.value == CHOSEN:
+            runs[0].cancel()
+
+    async def main():
+        async with AsyncConsumer("t", bootstrap_servers=broker.address, **GROUP) as consumer:
+            runs.append(asyncio.create_task(consumer.run(handler)))
+            await asyncio.wait(runs)
+
+    asyncio.run(main())
+    assert done == list(range(CHOSEN + 1))
