@@ -6,10 +6,11 @@ from collections import defaultdict
 
 import pytest
 
-from ringlog.client import Admin, AsyncConsumer, BatchProducer, TopicPartition
+from ringlog.client import Admin, AsyncConsumer, BatchProducer, RinglogError, TopicPartition
 from ringlog.client.aio import worker_tasks
 from ringlog.client.consumer import bursts, worker_threads
 from ringlog.client.fetch.prefetch import PrefetchQueue
+from ringlog.client.group.rebalance_listener import Notice
 from tests.fixtures.clients import consumer_of, make_topic
 from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
@@ -214,4 +215,18 @@ def test_a_handler_that_cancels_run_is_the_last(broker):
             await asyncio.wait(runs)
 
     asyncio.run(main())
+    assert done == list(range(CHOSEN + 1))
+
+
+def test_a_pending_event_comes_before_the_next_record(broker):
+    done = []
+
+    def handler(consumer, record):
+        done.append(record.value)
+        if record.value == CHOSEN:
+            with consumer._changed:  # as a response does, between two steps of the I/O thread
+                consumer._group.core._notify(Notice([], [], RinglogError("refused")))
+
+    with pytest.raises(RinglogError, match="refused"):
+        work_off(broker, handler)
     assert done == list(range(CHOSEN + 1))
