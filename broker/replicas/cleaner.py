@@ -111,14 +111,15 @@ class Cleaner:
         if key not in self._goals:
             partition.close_segment(self._runtime.now_ms())
             self._goals[key] = log.end.offset
-        goal = self._goals[key]
-        if log.compaction.target < goal:
+        if log.compaction.target < self._goals[key]:
             self.check(partition, force=True)
+            if partition.stable_end >= self._goals[key]:
+                # `min.compaction.lag.ms` can keep the target below the goal. More of the log would
+                # then come of age for each check, and retention would wait for that whole lag.
+                self._goals[key] = min(self._goals[key], log.compaction.target)
         if partition.key in self.failures or partition.waits_for_space:
             return False
-        # `min.compaction.lag.ms` can keep the target below the goal. That is not waited for.
-        is_behind = log.compaction.clean < min(goal, log.compaction.target)
-        return is_behind or partition.stable_end < goal
+        return log.compaction.clean < self._goals[key]
 
     def progress(self, partition: Partition) -> float:
         """Return the share of the partition's running pass that is done, or 0 if none runs."""

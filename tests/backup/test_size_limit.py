@@ -1,6 +1,7 @@
 """Overwritten values in a copy of a compacted topic do not push other keys past its size limit."""
 
 import os
+import time
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.runtime.config import ClientConfig
@@ -38,7 +39,8 @@ def overwrite(source, after_each):
             admin.compact_topic("t")
 
 
-def keys_once_small(broker, limit=LIMIT // 2):
+def keys_once_small(broker, limit=LIMIT):
+    """Only compaction takes a log below its limit. If it began early, it may stop just there."""
     with Admin(broker.address) as admin:
         until(lambda: admin.describe_topic("t").partitions[0].size_bytes < limit)
     return {record[3] for record in contents(broker)[0]}
@@ -82,3 +84,18 @@ def test_the_limit_still_holds_if_compaction_frees_too_little(tmp_path):
         for first in (0, 30):
             write(broker.address, map(str, range(first, first + 30)))
             assert str(first).encode() not in keys_once_small(broker, LIMIT + 200_000)
+
+
+def test_the_limit_does_not_wait_for_the_compaction_lag(tmp_path):
+    """A further segment comes of age every 0.5 s, for longer than the test waits."""
+    config = {**CONFIG, "min.compaction.lag.ms": "3600000", "segment.bytes": "16384"}
+    config["retention.bytes"] = "100000"
+    with InProcessBroker(tmp_path, **CHECKS) as broker, Admin(broker.address) as admin:
+        admin.create_topic("t", config={**config, "retention.bytes": "-1"})
+        first_ms = int(time.time() * 1000) - 3_600_000
+        with BatchProducer(broker.address) as producer:
+            for number in range(160):
+                stamp = first_ms + 500 * number
+                producer.send("t", os.urandom(16384), str(number), timestamp_ms=stamp).result()
+        admin.alter_topic("t", config)
+        until(lambda: admin.describe_topic("t").partitions[0].log_start)
