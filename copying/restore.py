@@ -154,8 +154,14 @@ class Restore:
             check_schemas(selection.archive, registry, topics, self._target)
 
     def find_absent_packs(self) -> None:
-        """Add a problem for each pack that the store does not list, without reading any."""
+        """Add a problem for each pack that the store does not list, without reading any.
+
+        A topic in which an earlier run has left gaps is a problem too, as it would be for `run`.
+        """
         for one in self._items:
+            if one.topic.origin.endswith(_WITH_GAPS):
+                self.problems.append(f"an earlier restore has left gaps in {one.topic.name!r}")
+                self.is_damaged = True
             for error in absent_packs(self._selection.archive, one.saved):
                 self.problems.append(f"topic {one.saved.name!r}: {error}")
                 self.is_damaged = True

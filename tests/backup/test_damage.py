@@ -72,6 +72,7 @@ def test_a_later_run_still_names_the_gaps_of_an_interrupted_one(site, monkeypatc
             patch.setattr(Target, "write_groups", interrupt)
             site.restore(target, "--skip-damaged", code=3)
         pack.write_bytes(good)
+        assert "has left gaps in 't'" in site.restore(target, "--dry-run", code=6)
         for _ in range(2):
             assert "t-0 lacks the offsets 3 to 5" in site.restore(target, code=6)
         assert offsets(target) == [0, 1, 2, 6, 7, 8]
