@@ -33,6 +33,10 @@ class StoreFailed(RinglogError):
     """The object store is unreachable, or has refused a request."""
 
 
+class UnexplainedFailure(StoreFailed):
+    """A server has failed a request for no known reason, as some do if the object is corrupt."""
+
+
 class PackName(NamedTuple):
     """What the key of a pack says."""
 
@@ -53,7 +57,8 @@ def _trying_to(what: str) -> Iterator[None]:
         hint = "check its URL, its keys and permissions, and its free space"
         if isinstance(error, BucketError):
             hint = error.hint
-        raise StoreFailed(f"cannot {what} in the object store: {error}", hint=hint) from None
+        kind = StoreFailed if isinstance(error, BucketError) or error.errno else UnexplainedFailure
+        raise kind(f"cannot {what} in the object store: {error}", hint=hint) from None
 
 
 @contextmanager

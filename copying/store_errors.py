@@ -54,6 +54,11 @@ _CAUSES = (
         "the request timed out",
         "check the server's load, and the firewalls and proxies on the way to it",
     ),
+    (
+        r"<Code>SlowDown<|status: (429|50[234])",
+        "the server is overloaded or unavailable",
+        "try again later, and check the server's load and any proxy before it",
+    ),
     (r"<Code>NoSuchBucket<", "the bucket does not exist", "create it, or correct its name"),
     (
         r"<Code>(PermanentRedirect|AuthorizationHeaderMalformed)<|BareRedirect",

@@ -2,9 +2,13 @@
 
 As controller, it reports that the backup has stopped if the cluster remembers one. It also records
 that someone has turned the backup off.
+
+Under release 0.4.0, removing the setting was the way to end a backup. An upgrade must not make such
+a cluster unhealthy, so it gets only a warning. Its record has no time of a complete checkpoint.
 """
 
 from functools import partial
+from typing import Literal
 
 from msgspec.structs import replace
 
@@ -15,6 +19,8 @@ from ringlog.registry.zookeeper.znodes import BadZnode
 from ringlog.storage.errors import DamagedState
 
 RETRY_MS = 1_000
+
+_Expected = Literal["yes", "perhaps", "no"]
 
 
 class AbsentBackup:
@@ -58,27 +64,30 @@ class AbsentBackup:
         if term is None:
             self._read_term = None
             state.absence = ""
-            state.is_off = state.wants_off = False
+            state.is_off = state.may_be_off = state.wants_off = False
         elif term != self._read_term or state.wants_off:
             self._is_busy = True
-            work = partial(self._is_expected, turns_off=state.wants_off)
+            work = partial(self._expected, turns_off=state.wants_off)
             state.wants_off = False  # a client that still waits asks again
             self._context.runtime.run(work, partial(self._on_read, term))
 
-    def _is_expected(self, *, turns_off: bool) -> bool:
-        """Return True if the cluster has had a backup that is not turned off. Runs on a worker."""
+    def _expected(self, *, turns_off: bool) -> _Expected:
+        """Return whether the cluster has had a backup that is not turned off. Runs on a worker."""
         registry = self._context.registry
         try:
             record = registry.backup_record()
-            is_expected = bool(record.checkpoint) and not record.is_off
+            if not record.checkpoint or record.is_off:
+                return "no"
+            expected: _Expected = "yes" if record.complete_ms else "perhaps"
         except (DamagedState, BadZnode):  # only a backup writes the record
             record = BackupRecord()
-            is_expected = True
-        if is_expected and turns_off:
+            expected = "yes"
+        if turns_off:
             registry.store_backup_record(replace(record, is_off=True))
-        return is_expected and not turns_off
+            return "no"
+        return expected
 
-    def _on_read(self, term: int, expects: bool | None, error: Exception | None) -> None:  # noqa: FBT001  a callback
+    def _on_read(self, term: int, expected: _Expected | None, error: Exception | None) -> None:
         runtime, state = self._context.runtime, self._state
         self._is_busy = False
         if error is not None:
@@ -87,9 +96,10 @@ class AbsentBackup:
             runtime.call_at(runtime.monotonic_ms() + RETRY_MS, self._step)
             return
         self._read_term = term
-        state.is_off = not expects
+        state.is_off = expected == "no"
+        state.may_be_off = expected == "perhaps"
         state.absence = ""
-        if expects:
+        if not state.is_off:
             state.absence = (
                 f"the backup has stopped, because the controller, broker {self._context.broker_id},"
                 " has no object_store; give every broker that setting, or run ringlog backup off"

@@ -126,6 +126,7 @@ class BackupAgent:
                 self._writer, self._round_due_s, self._state.status = None, 0, BackupStatus()
                 self._record = None
                 self._state.expiry_error = ""
+                self._state.check_error = ""
                 self._state.due_from_ms = 0
                 self._state.damage = {}
                 self._expiry_due_s = 0
@@ -350,7 +351,7 @@ class BackupAgent:
                     self._pause(self._housekeeping_s - waited_s)
                 checker.run_pass(lambda: self._last)
         except (_Interrupted, StoreFailed):
-            pass  # the rounds report a store that is unavailable
+            pass  # the rounds report a store that is unavailable, and the checker the rest
         except Exception as error:  # noqa: BLE001 the backup must outlive any failure
             _log.warning("the backup is not read back: %s", _describe(error))
 

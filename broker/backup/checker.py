@@ -3,12 +3,16 @@
 A *pass* goes through them in the order of their keys. Its position is stored with each checkpoint,
 so a new controller continues it. Packs that only older checkpoints list are not read: the brokers
 no longer have their records.
+
+Damage costs a new copy of a whole topic, so one bad read does not count as damage. Nor does a
+timeout, an overloaded server or a missing right: a new copy would not help, and each pass would
+make another. The pass then stops at that object, and the cause is a problem until it can go on.
 """
 
 from collections.abc import Callable, Iterator
 
 from ringlog.broker.runtime.backup_state import BackupState
-from ringlog.copying.archive import Archive, StoreFailed
+from ringlog.copying.archive import Archive, StoreFailed, UnexplainedFailure
 from ringlog.copying.formats import Checkpoint
 from ringlog.storage.errors import DamagedState
 
@@ -38,7 +42,7 @@ class Checker:
         self._now_ms = now_ms
 
     def run_pass(self, newest: Callable[[], Checkpoint]) -> None:
-        """Continue the pass to its end. Raises StoreFailed if the whole store is unavailable."""
+        """Continue the pass to its end. Raises StoreFailed if the store prevents that."""
         state, checkpoint = self._state, newest()
         if not checkpoint.number:
             raise StoreFailed("the backup has stopped")
@@ -50,8 +54,9 @@ class Checker:
             if cause and state.is_listed(key):
                 state.add_damage(key, cause, self._now_ms())
             state.checked_key = key
+            state.check_error = ""
             self._pause(max(size_bytes, MIN_OBJECT_BYTES) / self._bytes_per_second)
-        state.checked_key = ""
+        state.checked_key = state.check_error = ""
         state.checked_ms = self._now_ms()
 
     def _objects(self, checkpoint: Checkpoint) -> Iterator[tuple[str, int]]:
@@ -65,17 +70,27 @@ class Checker:
 
     def _fault_of(self, key: str, newest: Callable[[], Checkpoint]) -> str:
         """Return what is wrong with an object while the rest of the store works, or ""."""
-        cause = ""
-        for attempt in range(ATTEMPTS):
-            self._pause(attempt * RETRY_S)
+        failures = 0
+        is_suspect = False
+        while True:
             try:
                 self._archive.check(key)
             except DamagedState as error:
                 self._archive.check_mounted(newest())
-                return str(error).removeprefix(f"{key}: ")
+                if is_suspect:
+                    return str(error).removeprefix(f"{key}: ")
+                is_suspect = True
             except StoreFailed as error:
                 self._archive.check_mounted(newest())
-                cause = error.cause
+                failures += 1
+                if failures < ATTEMPTS:
+                    self._pause(failures * RETRY_S)
+                elif isinstance(error, UnexplainedFailure):
+                    return error.cause
+                else:
+                    self._pause(0)  # raises on a former controller, which must report nothing
+                    text = f"the backup cannot be read back: {error.cause}; {error.hint}"
+                    self._state.check_error = text
+                    raise
             else:
                 return ""
-        return cause

@@ -32,7 +32,13 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
         # In this order, no response pairs a damaged checkpoint with the news that it is replaced.
         damaged = state.damaged(listed=True)
         status = state.status
-        problems = (state.absence, *damaged, *status.problems, state.expiry_error)
+        problems = (
+            state.absence,
+            *damaged,
+            *status.problems,
+            state.check_error,
+            state.expiry_error,
+        )
         reply.send(
             replace(
                 status,

@@ -38,7 +38,7 @@ LINK_DOWN_MS = 2_000
 GROUP_PASSES = 5
 """Groups that were not stuck are checked only in one of this many passes."""
 
-IMMEDIATE_KINDS = frozenset({"mirror", "backup", "missing_topic", "certificate"})
+IMMEDIATE_KINDS = frozenset({"mirror", "backup", "backup_ended", "missing_topic", "certificate"})
 """The kinds that `immediate_problems` finds."""
 
 
@@ -48,7 +48,7 @@ def immediate_problems(context: Context, site: SiteGuard) -> Iterator[Problem]:
     for text in site.differences()[1]:
         yield problem("mirror", DIFFERS + text)
     for text in context.backup.warnings(now_ms, context.config.backup_interval_ms):
-        yield problem("backup", text)
+        yield problem("backup_ended" if context.backup.may_be_off else "backup", text)
     for text in context.missing_topics.warnings(context.registry.view().topics):
         yield problem("missing_topic", text)
     me = context.broker_id

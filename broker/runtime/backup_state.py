@@ -43,9 +43,13 @@ class BackupState:
         """The last object that the running pass has read back."""
         self.checked_ms = 0
         """When the last pass ended."""
+        self.check_error = ""
+        """Why the running pass cannot read its next object, although the store answers."""
 
         self.absence = ""
         """On a controller without a store, the problem if the cluster has had a backup."""
+        self.may_be_off = False
+        """Whether the backup that is absent may have been ended under release 0.4.0."""
         self.wants_off = False
         self.is_off = False
         """Whether a controller without a store knows that the cluster expects no backup."""
@@ -86,6 +90,8 @@ class BackupState:
             found.append("the backup has no recent complete checkpoint; run ringlog backup status")
         if self.damaged(listed=True):
             found.append("the backup has damaged objects; run ringlog backup status")
+        if self.check_error:
+            found.append("the backup cannot be read back; run ringlog backup status")
         if self.expiry_error:
             found.append("the backup cannot delete expired objects; run ringlog backup status")
         return found

@@ -36,6 +36,7 @@ KINDS: Final = {
     "backup": AT_RISK,
     "mirror": AT_RISK,
     "transaction_open": WARNING,
+    "backup_ended": WARNING,
     "certificate": WARNING,
     "listener": WARNING,
     "missing_topic": WARNING,

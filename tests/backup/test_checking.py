@@ -1,5 +1,6 @@
 """The cluster notices a backup that is damaged or has stopped."""
 
+import errno
 import threading
 from contextlib import closing
 
@@ -16,6 +17,8 @@ from ringlog.client.protocol.backup import BackupRequest, BackupStatus
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.copying.selection import find_archive
+from ringlog.copying.store_errors import BucketError
+from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.testing import LocalCluster
 from tests.backup.conftest import contents, flip
 from tests.backup.test_damage import three_rounds
@@ -33,6 +36,17 @@ def problems(broker):
 
 def refuse(*_):
     raise StoreFailed("the store is full")
+
+
+def fail_packs(monkeypatch, error):
+    chunks = ObjectFolder.chunks
+
+    def fail(folder, key):
+        if "/topics/" in key:
+            raise error
+        return chunks(folder, key)
+
+    monkeypatch.setattr(ObjectFolder, "chunks", fail)
 
 
 def test_what_verify_finds_is_a_problem_until_it_is_copied_again(site, monkeypatch):
@@ -103,9 +117,35 @@ def test_an_object_that_is_always_refused_is_damaged_unless_the_store_is_gone(
         run_pass()
     assert state.damage == {}
     share.rename(site.store)
-    monkeypatch.setattr(Archive, "check", refuse)
+    fail_packs(monkeypatch, OSError("500 Internal Server Error"))
     run_pass()
-    assert "the store is full" in state.damaged(listed=True)[0]
+    assert "Internal Server Error" in state.damaged(listed=True)[0]
+
+
+def test_one_bad_read_is_not_damage(checking, monkeypatch):
+    run_pass, state, _ = checking
+    chunks, garbled = ObjectFolder.chunks, [iter([b"garbled on the way"])]
+    monkeypatch.setattr(
+        ObjectFolder, "chunks", lambda *both: garbled.pop() if garbled else chunks(*both)
+    )
+    run_pass()
+    assert (garbled, state.damage) == ([], {})
+
+
+@pytest.mark.parametrize(
+    "error", [BucketError("timed out", "wait"), OSError(errno.ETIMEDOUT, "timed out")]
+)
+def test_a_slow_store_is_a_problem_but_nothing_is_copied_again(site, monkeypatch, error):
+    monkeypatch.setattr("ringlog.broker.backup.checker.RETRY_S", 0)
+    with site.source(**OFTEN, backup_interval_ms=1_000) as source:
+        packs = three_rounds(site, source)
+        with monkeypatch.context() as patch:
+            fail_packs(patch, error)
+            until(lambda: "cannot be read back" in str(problems(source)))
+            status = site.now(source)
+            assert ("timed out" in status["problems"][0], status["notes"]) == (True, [])
+        until(lambda: not problems(source))
+        assert site.packs() == packs
 
 
 def test_a_report_must_be_about_this_clusters_backup(site):

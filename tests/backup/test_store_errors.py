@@ -86,6 +86,8 @@ def test_certificates(site, tmp_path, monkeypatch):
         (403, "RequestTimeTooSkewed", "clock"),
         (403, "InvalidObjectState", "archived"),
         (404, "NoSuchBucket", "the bucket does not exist"),
+        (503, "SlowDown", "overloaded"),
+        (502, "BadGateway", "unavailable"),
         (301, "PermanentRedirect", "another region"),
     ],
 )

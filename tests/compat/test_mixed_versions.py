@@ -29,6 +29,7 @@ from tests.fixtures import clients, gaps, processes
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.clusters import LONG_SESSION, status_of, wait_for_brokers
 from tests.fixtures.replicated_cluster import make_topic, wait_until_in_sync
+from tests.fixtures.waiting import until
 from tests.journal import test_real_files as journal_files
 from tests.kafka import clients as kafka
 from tests.kafka import share
@@ -404,6 +405,25 @@ def test_a_backup_continues_through_an_upgrade_and_a_rollback(release, warns, tm
         words = ["restore", "--from", site.url, "--target", broker.address, "--suffix", ".old"]
         subprocess.run([*python(release, RUN_CLI), *words], check=True)
         assert contents(broker, "t.old") == contents(broker)
+    finally:
+        broker.stop()
+
+
+@pytest.mark.parametrize("release", ["0.4.0"], indirect=True)
+def test_a_backup_that_was_ended_before_an_upgrade_is_only_a_warning(release, tmp_path, capfd):
+    site = Site(tmp_path, capfd)
+    broker = BrokerProcess(tmp_path, ("--object-store", site.url), program=python(release, RUN_CLI))
+    broker.start()
+    try:
+        site.now(broker)
+    finally:
+        broker.stop()
+    broker = BrokerProcess(tmp_path)
+    broker.start()
+    try:
+        with Admin(broker.address) as admin:
+            assert "backup off" in until(lambda: admin.cluster_status().problems)[0].text
+            assert admin.cluster_status().is_healthy
     finally:
         broker.stop()
 

@@ -22,7 +22,10 @@ from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.groups import PrepareGroupRequest
 from ringlog.client.protocol.health import KINDS, STUCK, WARNING
 from ringlog.client.protocol.mirror import AlterSiteRequest, ReportDifferencesRequest, Site
+from ringlog.registry.backup_record import BackupRecord
+from ringlog.registry.errors import RegistryError
 from ringlog.registry.interface import NO_BROKER
+from ringlog.registry.standalone import StandaloneRegistry
 from ringlog.tools.cli import main
 from tests.faults.brokers import FIRST, Brokers
 from tests.fixtures.broker import InProcessBroker
@@ -405,6 +408,23 @@ def unmount_the_backup_store(stage):
     yield
     elsewhere.rename(store)
     assert main(back_up) == 0
+
+
+@scenario("backup_ended")
+def upgrade_after_the_backup_was_ended(stage):
+    records = []  # the controller retries a read that has failed
+
+    def read(_):
+        if not records:
+            raise RegistryError("not yet")
+        return records[-1]
+
+    stage.patch(StandaloneRegistry, "backup_record", read)
+    stage.patch(StandaloneRegistry, "store_backup_record", lambda _, one: records.append(one))
+    yield stage.start()
+    records.append(BackupRecord(checkpoint=7, writers=("ab",)))  # as release 0.4.0 leaves it
+    yield
+    assert main(["backup", "off", "-b", stage.address]) == 0
 
 
 def alter_site(bench, site):
