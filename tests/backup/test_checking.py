@@ -8,7 +8,7 @@ import pytest
 
 from ringlog.broker.backup.checker import MIN_OBJECT_BYTES, Checker
 from ringlog.broker.backup.rounds import Round
-from ringlog.broker.runtime.backup_state import BackupState
+from ringlog.broker.runtime.backup_state import BackupState, unit_of
 from ringlog.client import Admin
 from ringlog.client.errors import InvalidRequest
 from ringlog.client.network.io_thread import Client
@@ -120,6 +120,21 @@ def test_an_object_that_is_always_refused_is_damaged_unless_the_store_is_gone(
     fail_packs(monkeypatch, OSError("500 Internal Server Error"))
     run_pass()
     assert "Internal Server Error" in state.damaged(listed=True)[0]
+
+
+def test_a_pack_that_expires_while_it_is_read_is_not_damage(checking, monkeypatch):
+    run_pass, state, _ = checking
+    chunks = ObjectFolder.chunks
+
+    def expire_first(folder, key):
+        if "/topics/" in key:
+            state.units -= {unit_of(key)}
+            folder.delete([key])
+        return chunks(folder, key)
+
+    monkeypatch.setattr(ObjectFolder, "chunks", expire_first)
+    run_pass()
+    assert (state.damage, state.checked_ms) == ({}, 7)
 
 
 def test_one_bad_read_is_not_damage(checking, monkeypatch):
