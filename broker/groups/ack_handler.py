@@ -206,6 +206,8 @@ class AckHandler:
         for start, end in row.renewed:
             self._locks.restart((row.topic_uuid, row.partition), start, end)
         if not request.is_closing:
+            if row.acked or row.failed:
+                self._locks.note_ack(request.member_id)
             return row
         for held in row.failed:
             self._change(close(ledger, request.member_id, held, self._ack_context()))

@@ -26,7 +26,7 @@ import msgspec
 
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.heartbeats import HeartbeatHandler
-from ringlog.broker.groups.share_locks import ShareLocks
+from ringlog.broker.groups.share_locks import CHECK_INTERVAL_MS, ShareLocks, is_last_check
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.holds import has_unleased_hold
@@ -314,6 +314,7 @@ class LeaseHandler:
                 waiter.request.only,
                 holds,
                 is_on_break,
+                has_suspects and self._locks.may_be_closing(member_id),
             )
             if request_key not in unserved and not self._serve(waiter, holds):
                 unserved.add(request_key)  # skip the search for equivalent requests
@@ -440,7 +441,26 @@ class LeaseHandler:
         found = []
         if self._limit.takes_break(request.member_id, self._context.runtime.monotonic_ms()):
             found = self._lease_from(self._wanted_keys(request), request, holds, is_break=True)
-        return found or self._lease_from(self._eligible_partitions(request, holds), request, holds)
+        if found or self._waits_for_last_check(request.member_id):
+            return found
+        return self._lease_from(self._eligible_partitions(request, holds), request, holds)
+
+    def _waits_for_last_check(self, member_id: str) -> bool:
+        """Return True if a share consumer must first show that it is not closing.
+
+        It gets no other records meanwhile, because their acks would prolong the wait for ever.
+        """
+        if not self._has_suspects or not self._locks.may_be_closing(member_id):
+            return False
+        now_ms = self._context.log.now_ms()
+        for key in self._keys_of(member_id):
+            if self._context.ends.error(key):
+                continue  # no leader can deliver it, so it must not slow the other partitions
+            ledger = self._group.ledger(key)
+            suspect = first_suspect(ledger, self._end(key), now_ms)
+            if suspect is not None and is_last_check(ledger, suspect, self._group.settings):
+                return True
+        return False
 
     def _lease_from(
         self,
@@ -567,7 +587,9 @@ class LeaseHandler:
             self._reply(request.member_id, waiter.reply, AcquireResponse([]))
 
     def _await_retries(self) -> None:
-        """Schedule `serve_waiting` for the time of the next retry."""
+        """Schedule `serve_waiting` for the next retry, or soon if a last check is waiting."""
+        if self._has_suspects and any(self._waits_for_last_check(one) for one, _ in self._waiting):
+            self._serve_within(CHECK_INTERVAL_MS)
         now_ms = self._context.log.now_ms()
         times = (ledger.due.next_ms(now_ms) for ledger in self._group.active.values())
         due_ms = min((time for time in times if time is not None), default=None)

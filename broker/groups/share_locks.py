@@ -21,6 +21,7 @@ from ringlog.broker.groups.state.commands import AnyLedgerCommand, LetGo, Retrie
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.lease_policy import FINAL_CHECK_REASON, needs_final_check
 from ringlog.broker.groups.state.ledger import Ledger
+from ringlog.broker.groups.state.settings import Settings
 from ringlog.broker.groups.state.spans import Spans
 from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.client.errors import BrokerError, FencedMember
@@ -32,6 +33,11 @@ EXPIRED = "its lock expired before it was acknowledged"
 CLOSED = "its share consumer closed without acknowledging it"
 EXTRA_CLOSES = 2
 """How many deliveries beyond `max_attempts` a record gets while its consumers keep closing."""
+CLOSING_MS = 1_000
+"""For this long after an ack, a consumer may be about to close.
+
+A close can queue behind a waiting fetch, which by default takes up to 500 ms.
+"""
 
 
 class ShareLocks:
@@ -45,6 +51,8 @@ class ShareLocks:
         self._group = group
         self._fail = fail
         self._deadlines: dict[PartitionKey, Spans[int]] = {}
+        self._acked_ms: dict[str, int] = {}
+        """The time of each member's latest ack, if that was recent."""
         self._timer: Timer | None = None
         if any(map(group.membership.is_share_consumer, group.membership.members)):
             self._check_later()
@@ -54,6 +62,15 @@ class ShareLocks:
         if key in self._deadlines:
             self._deadlines[key].cut(start, end)
         self._check_later()
+
+    def note_ack(self, member_id: str) -> None:
+        """Note that a share consumer has finished with some of its records."""
+        self._acked_ms[member_id] = self._runtime.monotonic_ms()
+
+    def may_be_closing(self, member_id: str) -> bool:
+        """Return True for a share consumer whose latest ack is less than `CLOSING_MS` old."""
+        acked_ms = self._acked_ms.get(member_id)
+        return acked_ms is not None and self._runtime.monotonic_ms() < acked_ms + CLOSING_MS
 
     def drop(self) -> None:
         """Cancel the timer."""
@@ -68,6 +85,7 @@ class ShareLocks:
     def _check(self) -> None:
         self._timer = None
         now_ms = self._runtime.monotonic_ms()
+        self._acked_ms = {one: at for one, at in self._acked_ms.items() if now_ms < at + CLOSING_MS}
         before = self._deadlines
         self._deadlines = {}
         expired = []
@@ -131,7 +149,7 @@ def close(
     accepts it, whereas a poison record ends that consumer too. So the check is repeated
     `EXTRA_CLOSES` times before it dead-letters the record. The repeats do wait for the backoff.
     Otherwise, when a whole pool stops, the record would pass at once through the waiting fetches
-    of consumers that are already closing.
+    of consumers that are already closing. The last repeat has a further guard (`is_last_check`).
     """
     last_attempt = ack_context.settings.max_attempts + EXTRA_CLOSES
     if _is_in_final_check(ledger, held.start) and held.attempt < last_attempt:
@@ -148,6 +166,23 @@ def close(
     delay_ms = GROUP_BACKOFF if held.attempt >= last_attempt else 0
     failure = replace(held, kind=ACK_TIMEOUT, delay_ms=delay_ms, reason=CLOSED)
     return expire(ledger, member_id, failure, ack_context)
+
+
+def is_last_check(ledger: Ledger, offset: int, settings: Settings) -> bool:
+    """Return True for a record that is dead-lettered if its next consumer closes.
+
+    It must not go to a consumer that `may_be_closing`. In a rolling deployment, such a consumer is
+    the most likely to get it each time:
+
+    1. A worker is told to stop, finishes its job, and acknowledges it.
+    2. It is now the only idle member, so its prefetch acquires the suspect.
+    3. It closes, without its application having seen that record.
+    """
+    return (
+        settings.dead_letters
+        and needs_final_check(ledger, offset)
+        and ledger.attempt_of(offset) >= settings.max_attempts + EXTRA_CLOSES
+    )
 
 
 def _is_in_final_check(ledger: Ledger, offset: int) -> bool:

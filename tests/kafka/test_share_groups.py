@@ -24,6 +24,7 @@ from tests.kafka.share import (
     ACCEPT,
     GROUP_RESOURCE,
     REJECT,
+    RENEW,
     ShareMember,
     alter,
     configure,
@@ -163,6 +164,34 @@ def test_a_rolling_deployment_dead_letters_no_prefetched_record(wire, admin, max
         restarts += 1
     assert restarts == 14
     assert not any(one.parked for one in admin.describe_group("g").partitions)
+
+
+@pytest.mark.parametrize(("max_attempts", "closes"), [(1, 4), (4, 6)])
+def test_workers_that_finish_their_job_and_close_dead_letter_nothing(
+    wire, admin, max_attempts, closes
+):
+    admin.alter_group("g", max_attempts=max_attempts, retry_backoff_ms=0)
+    fill(wire, closes - 2)
+    pool = [ShareMember(wire) for _ in range(closes)]
+    jobs = [until(lambda member=member: member.fetch(1))[0][0] for member in pool]
+    for member, job in zip(pool, jobs, strict=True):
+        member.fetch(1, accept=[job])  # prefetches the one record that is left
+        member.close_session()
+    row = admin.describe_group("g").partitions[0]
+    assert (row.parking, row.parked) == (0, 0)
+    assert ShareMember(wire).take(1) == [(closes, max_attempts + 2)]
+
+
+def test_a_poison_record_reaches_a_worker_that_has_just_finished_a_job(wire, admin):
+    admin.alter_group("g", max_attempts=1, retry_backoff_ms=0)
+    survivor = ShareMember(wire)
+    assert until(lambda: survivor.fetch(1)) == [(0, 1)]
+    for _ in range(3):
+        run_until_closed(wire, lambda offset, _: offset == 1)
+    assert not survivor.ack(0)
+    assert until(lambda: survivor.fetch(1)) == [(1, 3)]
+    survivor.close_session()
+    assert until(lambda: [one.offset for one in admin.list_dead_letters("t", "g")]) == [1]
 
 
 def test_a_pool_that_stops_at_once_dead_letters_nothing(wire, admin):
@@ -361,6 +390,7 @@ def test_fetches_and_acks_need_the_right_to_read_the_topic(tmp_path):
             member.epoch = 0
             assert member.fetch() == []
             assert codes_in(member.response) == member.ack(1) == {Code.TOPIC_AUTHORIZATION_FAILED}
+            assert member.ack(1, kind=RENEW) == {Code.TOPIC_AUTHORIZATION_FAILED}
             assert start_offset(bob) is None
             assert start_offset(ann) == 1
             member.close_session()
