@@ -28,10 +28,11 @@ import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import chain, islice, repeat, starmap
 from operator import attrgetter
 from typing import NamedTuple
+
+import msgspec
 
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
@@ -39,8 +40,7 @@ from ringlog.storage.types import TopicPartition
 MAX_DEFERRED = 2_000
 
 
-@dataclass(slots=True)
-class RunningRecord:
+class RunningRecord(msgspec.Struct):
     """A record that a handler is processing, with the order key that it blocks."""
 
     order: object

@@ -11,7 +11,7 @@ from ringlog.client.protocol.struct import Message
 
 CHANGED_IN_PLACE = {
     "AsyncDelivery", "CoreMetrics", "Delivery", "Drops", "FoundSegments", "JournalScan", "Member",
-    "PartitionReport", "RecoveryReport", "Session", "TimedCall",
+    "PartitionReport", "RecoveryReport", "RunningRecord", "Session", "TimedCall",
     "AsyncScheduledDelivery", "ScheduledDelivery",
     "Batch", "NativeProduce", "ProduceCall", "Task", "Writer",
     "ModelBytesType", "ModelType",  # like msgspec's own, which a recursive type completes later

@@ -3,7 +3,7 @@
 import pytest
 
 from ringlog.broker.peers.replica_states import ReplicaStatus
-from ringlog.broker.replicas import disk_io
+from ringlog.broker.replicas import term_saver
 from ringlog.broker.replicas.raft_group import HANDOVER_WAIT_MS
 from ringlog.client.errors import (
     BrokerError,
@@ -196,8 +196,8 @@ def test_first_rejection_during_a_transfer_names_the_next_leader(cluster: Replic
 
 def test_transfer_saves_the_raft_state_once_on_each_broker(cluster: Replicated, monkeypatch):
     saved = []
-    save = disk_io.save_raft_state
-    monkeypatch.setattr(disk_io, "save_raft_state", lambda *a, **k: saved.append(save(*a, **k)))
+    save = term_saver.save_raft_state
+    monkeypatch.setattr(term_saver, "save_raft_state", lambda *a, **k: saved.append(save(*a, **k)))
     cluster.partition_on(1).group.transfer("directory-uuid-2")
     cluster.settle()
     assert (cluster.leader, len(saved)) == (2, 3)

@@ -23,6 +23,9 @@ class Hurried:
     def expedite(self, batch: Batch) -> None:
         self.batches.append(batch)
 
+    def send_now(self, *_):
+        yield from ()
+
 
 def opened(count: int = 3, owner: Hurried | None = None) -> tuple[Batch, list[AsyncDelivery]]:
     batch = Batch("t", 4, count, 0, owner)

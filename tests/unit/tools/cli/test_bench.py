@@ -188,10 +188,10 @@ def test_png_without_plot_libraries_fails_before_measuring(
     monkeypatch.setattr(plot, "is_installed", lambda: False)
     assert main(["bench", "load", "--png", "x.png"]) == Exit.USAGE
     assert measured == []
-    assert "plotext>=" in capsys.readouterr().err
+    assert "'matplotlib>=" in capsys.readouterr().err
     assert main(["bench", "load"]) == Exit.DONE
     found = capsys.readouterr()
-    assert "plotext>=" in found.err
+    assert "'matplotlib>=" in found.err
     assert ["100", "raw loop", "100", "0.62", "0.62", "0.62"] in rows_of(found.out)
 
 
