@@ -87,6 +87,10 @@ def test_a_reset_that_overlaps_another_is_acked_only_when_durable() -> None:
     assert run_or_fail(368_629_548, 60_000, journal=False).counts["reset"]
 
 
+def test_one_append_can_put_a_learner_far_behind_and_discard_its_log() -> None:
+    assert run(47_174_602, 60_000).counts["quarantine"]
+
+
 def test_a_learner_is_rebuilt_after_its_sole_voter_has_skipped_many_terms(monkeypatch) -> None:
     def after_many_crashes(*arguments, **named):
         start = begin_run(*arguments, **named)

@@ -60,7 +60,7 @@ class RaftChecker(CommittedLog):
         self._terms: dict[str, int] = {}
         self._incarnations: dict[str, int] = {}
         self._blank: set[str] = set()
-        self._terms_behind: dict[str, int] = {}
+        self._last_terms: dict[str, int] = {}
         self._seen_configurations: dict[str, tuple[Position, Position, int, Configuration]] = {}
 
     # -- replica events
@@ -120,7 +120,7 @@ class RaftChecker(CommittedLog):
     def on_event(self, replica: Replica) -> None:
         """Check the replica's state after an event."""
         raft, name = replica.raft, replica.name
-        self._terms_behind[name] = raft.term - raft.view.last_term
+        self._last_terms[name] = raft.view.last_term
         leads = raft.role is RoleName.LEADER
         if leads and self.leaders.get(raft.term) != name:
             self._elected(replica)
@@ -169,8 +169,12 @@ class RaftChecker(CommittedLog):
         """Return True for a non-voter that is as many terms behind as after an unsafe recovery.
 
         A sole voter gets that far ahead of its learners if it crashes often, since it skips terms.
+        The leader's term counts, since one append can raise the replica's and discard its log.
         """
-        is_far_behind = self._terms_behind.get(name, 0) >= RECOVERY_TERM_JUMP // 2
+        newest_term = max(self.leaders, default=0)
+        is_far_behind = (
+            newest_term - self._last_terms.get(name, newest_term) >= RECOVERY_TERM_JUMP // 2
+        )
         return is_far_behind and name not in self.configuration_at(self.end).voters
 
     def _has_nothing(self, name: str) -> bool:
