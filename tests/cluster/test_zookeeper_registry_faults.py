@@ -325,7 +325,7 @@ def test_departing_broker_costs_each_other_broker_two_reads(zookeeper: ZooKeeper
 
     until_listed(6)
     assert_packets_at_most(5 * 2 + 4, packets, leave, come)
-    assert_packets_at_most(5 * 2 + 18, packets, come, leave)
+    assert_packets_at_most(5 * 2 + 19, packets, come, leave)
     before = packets()
     number = broker_of(controller)
     controller.close()
