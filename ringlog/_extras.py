@@ -22,14 +22,15 @@ def install_command(extra: str) -> str:
 def install_packages_command(*packages: str) -> str:
     """Return the command that installs packages into this interpreter's environment.
 
-    The environments of pipx and uv have no `pip`, so that command would install elsewhere.
+    A bare `pip` would install elsewhere unless the environment is active, and those of pipx and uv
+    have no `pip` at all.
     """
     prefix = Path(sys.prefix)
     if (prefix / "pipx_metadata.json").exists():
         return shlex.join(["pipx", "inject", prefix.name, *packages])
     if _is_made_by_uv(prefix):
         return shlex.join(["uv", "pip", "install", "--python", sys.executable, *packages])
-    return shlex.join(["pip", "install", *packages])
+    return shlex.join([sys.executable, "-m", "pip", "install", *packages])
 
 
 def _is_made_by_uv(prefix: Path) -> bool:

@@ -149,7 +149,7 @@ def test_missing_pyarrow_is_explained():
         "BatchProducer('127.0.0.1:1').send_table('t', None)"
     )
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, check=False)
-    assert b"tables need pyarrow; run: pip install" in done.stderr
+    assert f"tables need pyarrow; run: {sys.executable} -m pip install" in done.stderr.decode()
 
 
 def test_guide_works_as_printed(stored, capsys):
