@@ -77,7 +77,7 @@ def broker_from(command: str, folder: Path, shell: Mapping[str, str]) -> Iterato
 def follow_readme(folder, shell):
     """Run the README's commands and programs in order, and check their output."""
     address = shell["RINGLOG_BOOTSTRAP_SERVERS"]
-    text = (ROOT / "README.md").read_text().replace("127.0.0.1:5555", address)
+    text = (ROOT / "README.md").read_text()
     steps = []
     for kind, body in BLOCK.findall(text):
         if kind == "python":
@@ -97,7 +97,7 @@ def follow_readme(folder, shell):
 def follow_tutorial(tmp_path, **variables):
     """Run the README and then the tutorial on one broker, with these environment variables."""
     shell = environment(address := free_address()) | variables
-    text = (ROOT / "docs/tutorial.md").read_text().replace("127.0.0.1:5555", address)
+    text = (ROOT / "docs/tutorial.md").read_text()
     found = BLOCK.findall(text)
     programs = (body for kind, body in found if kind == "python")
     for name, body in zip(re.findall(r"Save this as `(.*?)`", text), programs, strict=True):
