@@ -1,9 +1,13 @@
 """Tests of `ringlog bench report`, and through it of the scenarios that return grids."""
 
 import json
+from functools import partial
+from itertools import count
 
+import msgspec
 import pytest
 
+from ringlog.tools.bench.comparison import Side, compare
 from ringlog.tools.bench.report import run
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
@@ -34,7 +38,7 @@ def test_failing_step_stops_no_other_and_keeps_its_section(report, tmp_path, mon
     assert "--only keys" in capsys.readouterr().err
     text = page.read_text()
     assert [name for name in ("machine", "keys", "delivery") if f"old {name}" in text] == ["keys"]
-    for part in ("`ringlog bench delivery --records 5", "| 12 partitions | ", "| shared | "):
+    for part in ("`ringlog bench delivery --records 5", "| 12 partitions | "):
         assert part in text
     few, many = json.loads((tmp_path / "out/delivery.json").read_text())["cpu"]["rows"].values()
     assert many["ratio"] == pytest.approx(many["ms"] / few["ms"])
@@ -47,6 +51,44 @@ def test_failing_step_stops_no_other_and_keeps_its_section(report, tmp_path, mon
         (tmp_path / "out/delivery.json").write_text(json.dumps({**saved, "stolen_share": share}))
         assert report("", "--page", page) == Exit.DONE
         assert ("% steal time" in page.read_text()) == warns
+
+
+def saved_comparison(**rates):
+    """The saved form of a comparison whose sides had these rates in three rounds."""
+    rounds = {name: iter([1, *found]) for name, found in rates.items()}
+    sides = [Side(name, partial(next, rounds[name]), count().__next__) for name in rates]
+    return msgspec.to_builtins(compare("", sides, runs=3, records=1, value_bytes=1))
+
+
+def test_tables_show_relative_speeds_and_no_noise(report, tmp_path):
+    rates = saved_comparison(
+        first=[100, 100, 400],
+        faster=[200, 300, 500],
+        slower=[50, 50, 50],
+        close=[95, 95, 380],
+        erratic=[200, 200, 200],
+    )
+    machine = {"cores": 2, "processor": "CPU", "file_system": "ext4", "python": "3"}
+    (out := tmp_path / "out").mkdir()
+    (out / "celery.json").write_text(json.dumps({"command": "celery", **machine, **rates}))
+    (out / "handlers.json").write_text(json.dumps({"command": "run", **machine, "handlers": rates}))
+    (page := tmp_path / "page").write_text(marked("celery", "handlers"))
+    assert report("", "--page", page) == Exit.DONE
+    text = page.read_text("utf-8").replace("\N{MULTIPLICATION SIGN}", "x")
+    rows = [line for line in text.splitlines() if line.startswith("| ")]
+    assert rows == [
+        "|  | Tasks/s |",
+        "| first | 100 |",
+        "| faster | 300 (3x) |",
+        "| slower | 50 (0.5x) |",
+        "| close | 95 (≈) |",
+        "| erratic | 200 (≈) |",
+        "| Speed relative to `run` | Bytes |",
+        "| faster | 3x |",
+        "| slower | 0.5x |",
+        "| close | ≈ |",
+        "| erratic | ≈ |",
+    ]
 
 
 @pytest.mark.long
@@ -85,7 +127,7 @@ def test_every_step_gives_a_table(report, tmp_path):
     assert report(",".join(run.STEPS), "--page", page, "--seconds", "880") == Exit.DONE
     text = page.read_text()
     assert "\nold " not in text
-    for part in ("| Kafka, flushing | ", "Small requests/s, 200 partitions", "| 20 schemas | "):
+    for part in ("| Kafka, flushing | ", "Small requests, 200 partitions", "| 20 schemas | "):
         assert part in text
     assert "**Kafka, flushing was NOT warmed up for small requests" in text
     assert "<svg" in (tmp_path / "benchmarks.svg").read_text()

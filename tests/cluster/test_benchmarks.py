@@ -58,7 +58,7 @@ def test_batch_size_is_reduced_for_large_values(tmp_path: Path) -> None:
 
 def test_every_way_to_replay_is_measured(tmp_path: Path) -> None:
     found = reads.measure(tmp_path, records=SIZES["records"], runs=SIZES["runs"])
-    assert names_of(found["raw"]) == ["replay_arrow", "replay"]
+    assert names_of(found["raw"]) == ["replay", "replay_arrow"]
     assert names_of(found["parsed"])[:2] == ['replay, "json"', "replay, json.loads"]
 
 
@@ -71,7 +71,7 @@ def test_every_record_shape_is_produced_and_consumed(tmp_path: Path) -> None:
 def test_handlers_benchmark_has_every_way_of_processing(tmp_path):
     found = handlers.measure(tmp_path, records=500, logs=None, runs=1)
     names = [side.name for side in found["handlers"].sides]
-    assert names == ["run_batches", "poll and ack", "run", "run, 8 threads"]
+    assert names == ["run", "run, 8 threads", "run_batches", "poll and ack"]
 
 
 def test_sends_benchmark_has_every_way_of_sending(tmp_path: Path) -> None:

@@ -57,10 +57,10 @@ def _poll(consumer: Consumer, work: _Work) -> None:
 
 
 _WAYS: dict[str, Callable[[Consumer, _Work], None]] = {
-    "run_batches": lambda consumer, work: consumer.run_batches(work.many),
-    "poll and ack": _poll,
     "run": lambda consumer, work: consumer.run(work.one),
     "run, 8 threads": lambda consumer, work: consumer.run(work.one_of_many, 8),
+    "run_batches": lambda consumer, work: consumer.run_batches(work.many),
+    "poll and ack": _poll,
 }
 
 

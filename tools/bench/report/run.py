@@ -27,6 +27,8 @@ class Step(NamedTuple):
 
 _FEW = "--records 200 --runs 1"
 _FEW_REQUESTS = f"{_FEW} --warm-up 0 --requests 200"
+_MIRROR = "mirror --value-bytes 200 --partitions 6 --records 500000 --runs 3 --failover-after 15"
+_BRIEF_MIRROR = f"{_FEW} --failover-after 5"
 STEPS = {
     "json": Step(
         "peers --only json --brokers kafka --records 100000 --runs 5",
@@ -81,6 +83,8 @@ STEPS = {
     "pubsub": Step("pubsub --consumers 100 --runs 3", "--consumers 2 --sends 5 --runs 1"),
     "compaction": Step("compaction --records 100000", "--records 40"),
     "queue": Step("queue --records 2000 --runs 3", _FEW),
+    "mirror": Step(_MIRROR, _BRIEF_MIRROR),
+    "distant-mirror": Step(f"{_MIRROR} --round-trip-ms 50", _BRIEF_MIRROR),
 }
 """The steps by name. The most important come first, because the time may run out."""
 DEFAULT_STEPS = [
@@ -97,6 +101,8 @@ DEFAULT_STEPS = [
         "sends",
         "handlers",
         "reads",
+        "mirror",
+        "distant-mirror",
     }
 ]
 """The default of `--only`, which stays as it was released."""

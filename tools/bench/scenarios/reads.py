@@ -66,7 +66,7 @@ def measure(folder: Path | None, *, records: int, runs: int) -> dict[str, Compar
         if importlib.util.find_spec("pyarrow") is None:
             _log.warning("skipping replay_arrow, which needs the extra `arrow`")
         else:
-            raw.insert(0, side("replay_arrow", _read_batches))
+            raw.append(side("replay_arrow", _read_batches))
             parsed.append(side("replay_arrow, fields", partial(_read_batches, fields=True)))
         compared = partial(compare, runs=runs, records=records, value_bytes=value_bytes)
         return {"raw": compared("raw values", raw), "parsed": compared("parsed JSON", parsed)}
