@@ -73,6 +73,9 @@ def test_an_outage_fails_delay_and_the_worker_outlasts_it(shop):
     with shop.worker():
         shop.send("mark", "before", ignore_result=True)
         until(lambda: shop.runs("before"))
+        if shop.is_redis:  # kombu's Redis transport ends the worker if an ack is cut off
+            with redis.Redis.from_url(shop.url) as client:
+                until(lambda: not client.hlen("unacked"))
         shop.kill_broker()
         time.sleep(0.5)
         for countdown in (1, None):

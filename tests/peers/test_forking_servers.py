@@ -80,9 +80,10 @@ def test_every_confirmed_record_is_stored_once(broker, tmp_path, capfd, server, 
             list(pool.map(request, range(len(workers), len(workers) + 40)))
         return len(set(workers.values())) > 1
 
-    limits = httpx.Limits(max_keepalive_connections=0)
+    # uWSGI closes each connection without saying so, and another thread could take it from the pool.
+    headers = {"Connection": "close"}
     try:
-        with httpx.Client(timeout=WAIT_TIMEOUT_S, limits=limits, trust_env=False) as http:
+        with httpx.Client(timeout=WAIT_TIMEOUT_S, headers=headers, trust_env=False) as http:
             until(several_workers_have_answered)
     finally:
         os.killpg(process.pid, signal.SIGKILL)

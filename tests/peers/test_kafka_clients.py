@@ -157,9 +157,9 @@ def test_tools_log_in_over_tls(tmp_path, mechanism):
         assert run("TopicCommand", "--list --command-config") == "orders\n"
         if mechanism != "SCRAM-SHA-512":
             return  # the rest does not depend on the mechanism, and each JVM takes seconds
-        run("ConsoleProducer", "--topic orders --producer.config", input="\n".join(NUMBERS))
+        run("ConsoleProducer", "--topic orders --command-config", input="\n".join(NUMBERS))
         reading = f"--topic orders --group g --from-beginning --max-messages {COUNT}"
-        assert run("consumer.ConsoleConsumer", f"{reading} --consumer.config").split() == NUMBERS
+        assert run("consumer.ConsoleConsumer", f"{reading} --command-config").split() == NUMBERS
         with pytest.raises(AssertionError, match="ringlog acl allow billing --topic new"):
             run("TopicCommand", "--create --topic new --command-config")
         with pytest.raises(AssertionError, match="wrong user name or password"):
