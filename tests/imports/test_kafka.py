@@ -176,16 +176,15 @@ def test_a_broker_that_is_down_still_counts_for_the_replicas(run_import):
     assert report["warnings"] == []
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def dropped_sockets():
-    """Collect a socket that kafka-python drops in a failed login, before it fails a later test."""
+    """Collect the sockets of kafka-python's failed connections, before they fail a later test."""
     yield
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)
         gc.collect()
 
 
-@pytest.mark.usefixtures("dropped_sockets")
 def test_a_source_with_tls_and_a_login_and_a_target_with_keys(tmp_path, run_import, monkeypatch):
     for name in ("source", "target"):
         (tmp_path / name).mkdir()
