@@ -80,7 +80,7 @@ def test_every_confirmed_record_is_stored_once(broker, tmp_path, capfd, server, 
             list(pool.map(request, range(len(workers), len(workers) + 40)))
         return len(set(workers.values())) > 1
 
-    # uWSGI closes each connection without saying so, and another thread could take it from the pool.
+    # uWSGI closes each connection without saying so, and another thread could then reuse it.
     headers = {"Connection": "close"}
     try:
         with httpx.Client(timeout=WAIT_TIMEOUT_S, headers=headers, trust_env=False) as http:

@@ -23,9 +23,9 @@ from ringlog.tools.launch.broker_process import BrokerProcess
 PAUSE_S = 0.05
 """The pause between records when CPU time is measured, so that they share no work."""
 WARM_UP_RECORDS = 20
-SETTLE_S = 30
-"""The longest wait before idle time is measured. Ten seconds after the records were sent, a
-checkpoint of the journal starts to flush every partition, and that is not idle work."""
+SETTLE_S = 50
+"""The longest wait before idle time is measured. For up to about 35 s after the records were sent,
+checkpoints of the journal flush every partition, and that is not idle work."""
 
 
 class _Service(NamedTuple):
@@ -111,7 +111,7 @@ def measure_idle_member(folder: Path | None, *, partitions: int, seconds: int) -
     """Measure the CPU use of a member that waits in `poll`, and that of its broker."""
     with _service(folder, partitions) as service:
         service.producer.close()
-        service.consumer.poll(min(3 * seconds, SETTLE_S))
+        service.consumer.poll(min(5 * seconds, SETTLE_S))
         with service.meter.measuring(1):
             service.consumer.poll(seconds)
     elapsed_us, *cpu_us = service.meter.costs[-1]
