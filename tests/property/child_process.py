@@ -26,6 +26,7 @@ from types import FrameType
 import msgspec
 
 INPUT_SECONDS = 10
+"""The CPU time for one input, which a busy machine does not use up. The parent notices a hang."""
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 _ROOT = pathlib.Path(__file__).resolve().parents[2]
 
@@ -55,7 +56,7 @@ def run_in_child(
 
 
 def _on_alarm(signum: int, frame: FrameType | None) -> None:
-    raise TimeoutError(f"an input took over {INPUT_SECONDS} s")
+    raise TimeoutError(f"an input took over {INPUT_SECONDS} s of CPU time")
 
 
 def _limit_address_space(room_mib: int) -> None:
@@ -68,12 +69,12 @@ def main(target_name: str, count: int, seed: int, room_mib: int) -> int:
     """Run the inputs in this process. Print a report, or the input that broke the decoder."""
     target = importlib.import_module(target_name)
     rng = random.Random(seed)
-    signal.signal(signal.SIGALRM, _on_alarm)
+    signal.signal(signal.SIGPROF, _on_alarm)
     _limit_address_space(room_mib)
     refused = 0
     for number in range(count):
         data = target.make(rng, number)
-        signal.alarm(INPUT_SECONDS)
+        signal.setitimer(signal.ITIMER_PROF, INPUT_SECONDS)
         try:
             target.feed(data)
         except target.REFUSALS:
@@ -81,7 +82,7 @@ def main(target_name: str, count: int, seed: int, room_mib: int) -> int:
         except BaseException:
             sys.stderr.write(f"input {number}: {data[:3000].hex()}\n")
             raise
-        signal.alarm(0)
+        signal.setitimer(signal.ITIMER_PROF, 0)
     peak_mib = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss // 1024
     report = Report(accepted=count - refused, refused=refused, peak_mib=peak_mib)
     sys.stdout.buffer.write(msgspec.json.encode(report))

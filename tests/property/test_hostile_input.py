@@ -11,9 +11,10 @@ TARGETS = ["tests.property.fuzz_decoders", "tests.property.fuzz_requests"]
 MEMORY_MIB = 256
 
 
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize("target", TARGETS)
 def test_hostile_input_is_accepted_or_cleanly_rejected(target: str) -> None:
-    run_in_child(target, count=1_500, seed=1, room_mib=MEMORY_MIB)
+    run_in_child(target, count=1_500, seed=1, room_mib=MEMORY_MIB, timeout_seconds=300)
 
 
 @pytest.mark.long
