@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
@@ -238,6 +239,13 @@ def test_a_rebalance_waits_for_the_running_batch(broker):
             may_finish.set()
             until(lambda: len(set(first.rows + second.rows)) == 300)
     assert len(first.rows + second.rows) == 300
+
+
+def test_a_hung_batch_outlasts_its_time_limits_and_uses_no_attempt(broker):
+    fill(broker, 5, partitions=1)
+    table = Table(lambda values: time.sleep(2))
+    work_off(broker, table, 5, max_attempts=1, ack_timeout_ms=500, max_processing_ms=500)
+    assert (table.sizes, dead_letters(broker)) == ([5], {})
 
 
 def test_cancellation_returns_the_whole_batch(broker):

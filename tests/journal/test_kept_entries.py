@@ -8,7 +8,9 @@ import pytest
 from ringlog.broker.replicas.journal import RETRY_MS
 from ringlog.client.errors import PartitionDamaged
 from ringlog.storage.journal.format import MIN_JOURNAL_BYTES
+from ringlog.storage.journal.replay import JournalReplay
 from ringlog.storage.segments.segment import read_whole, write_whole
+from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from ringlog.tools.simulator.disk.files import SimulatedCrash
 from tests.journal.benches import SEGMENT, journaling, power_cut, values_of, write
@@ -69,6 +71,25 @@ def test_a_power_cut_while_the_journal_is_replaced_loses_nothing(bench):
         assert (values_of(last), values_of(last, 1)) == (VALUES, [b"secret"]), call
         assert not [name for name in disk.directory().names() if name.startswith("journal")]
     assert b"secret" not in disk.durable_bytes("journal")
+
+
+def test_a_record_leaves_the_journal_only_once_its_loss_would_be_noticed(bench):
+    for call in range(1, 1000):
+        disk = power_cut(bench)
+        take_away(disk, SEGMENT)
+        replay = JournalReplay.load(disk.directory(), DurableMarks.open(disk.directory()))
+        disk.crash_at(disk.call_count + call, after=True)
+        with suppress(SimulatedCrash):
+            replay.clear_file()
+            pytest.fail("the journal was not replaced")
+        disk = disk.crash(random.Random(call), CrashMode.LOSE_ALL)
+        if b"secret" not in disk.durable_bytes("journal"):
+            break
+    directory = disk.directory().subdirectory("t-1")
+    data = read_whole(directory, SEGMENT)
+    write_whole(directory, SEGMENT, data.replace(b"secret", b"rotten"))
+    with pytest.raises(PartitionDamaged):
+        values_of(bench.restart_on(disk), 1)
 
 
 def test_deleting_the_topic_gives_its_entries_up(bench):

@@ -54,6 +54,17 @@ def test_disorder_far_beyond_the_end_is_noticed_by_sampling(site, caplog, monkey
         assert ("out of order" in caplog.text) == (month in {2, 3})
 
 
+def test_an_exact_range_finds_late_records_after_many_rounds_of_search(site, monkeypatch):
+    monkeypatch.setattr("ringlog.client.consumer.time_range.SEARCH_BYTES", 1)
+    monkeypatch.setattr("ringlog.client.consumer.time_range.SEARCHED_TOGETHER", 1)
+    site.admin.create_topic("t", 2)
+    for partition in range(2):
+        for second in (1, 9, 9, 9, 9, 2, 9):
+            value = (b"%d" % second).ljust(100_000)
+            site.send([value], [NOW_MS + 1000 * second], partition=partition)
+    assert sorted(values(site.consumer().replay("t", end=at(5), exact=True))) == [1, 1, 2, 2]
+
+
 def test_a_value_outside_the_range_is_not_deserialized(site):
     site.send([1, b"bad", 2, b"bad"], [NOW_MS, NOW_MS + 5000, NOW_MS, NOW_MS + 5000])
 
