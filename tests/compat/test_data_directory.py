@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.tools.cli import main
-from tests.compat import level_2_data, level_3_data, level_4_data, sample_data
+from tests.compat import level_2_data, level_3_data, level_4_data, level_5_data, sample_data
 from tests.fixtures.broker import InProcessBroker
 
 # The groups in the archives have been empty for longer than the default retention.
@@ -20,6 +20,7 @@ SETTINGS = {"group_offsets_retention_ms": 2**53}
         ("0_2_0", [level_2_data]),
         ("0_3_0", [level_3_data]),
         ("0_4_0", [level_4_data]),
+        ("0_5_0", [level_5_data]),
     ],
 )
 def test_broker_opens_the_data_of_a_release(release, others, tmp_path):
