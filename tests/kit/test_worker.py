@@ -221,7 +221,6 @@ def test_waits_for_the_topic_and_dead_letters_invalid_values(shop, function):
     assert shop.lines("done") == ["1", "2", "3"]
 
 
-@pytest.mark.long
 @BOTH
 def test_call_that_outlasts_the_shutdown_timeout_is_redelivered(shop, function):
     shop.send({"total": 1})
@@ -236,7 +235,6 @@ def test_call_that_outlasts_the_shutdown_timeout_is_redelivered(shop, function):
     assert shop.lines("done") == ["1"]
 
 
-@pytest.mark.long
 def test_outage_uses_up_no_attempts(shop):
     shop.send(*({"total": total} for total in range(5)))
     (shop.folder / "down").touch()
@@ -248,7 +246,6 @@ def test_outage_uses_up_no_attempts(shop):
     assert (sorted(shop.lines("done")), shop.dead_letters()) == (list("01234"), 0)
 
 
-@pytest.mark.long
 @BOTH
 def test_outage_on_a_quiet_topic_dead_letters_nothing(shop, function):
     shop.send({"total": 1})
@@ -261,7 +258,6 @@ def test_outage_on_a_quiet_topic_dead_letters_nothing(shop, function):
     assert (shop.lines("done"), shop.dead_letters()) == (["1"], 0)
 
 
-@pytest.mark.long
 def test_long_calls_can_be_allowed(shop):
     shop.send({"total": 1})
     options = ("--max-processing", "2h", "--processes", "1", "--until-end")
@@ -275,7 +271,7 @@ def test_long_calls_can_be_allowed(shop):
     "function",
     [
         "charge",
-        pytest.param("charge_async", marks=pytest.mark.long),
+        "charge_async",
     ],
 )
 def test_lone_failing_record_is_dead_lettered_with_its_traceback(shop, function):
@@ -289,7 +285,6 @@ def test_lone_failing_record_is_dead_lettered_with_its_traceback(shop, function)
     assert f", in {function}\n" in letter.traceback
 
 
-@pytest.mark.long
 @BOTH
 def test_calls_run_concurrently_but_not_for_the_same_key(shop, function):
     make_topic(shop.address, shop.name)
@@ -305,7 +300,6 @@ def test_calls_run_concurrently_but_not_for_the_same_key(shop, function):
     assert sorted(shop.lines("done")) == list("01234")
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mode", ["ordered", "exclusive", "shared"])
 def test_mode_is_that_of_the_new_group(shop, mode):
     shop.send({"total": 1})
@@ -316,7 +310,6 @@ def test_mode_is_that_of_the_new_group(shop, mode):
     assert shop.lines("done") == ["1"]
 
 
-@pytest.mark.long
 def test_processes_share_one_partition_in_shared_mode(shop):
     shop.send({"total": 0})
     (shop.folder / "hold").touch()
@@ -337,7 +330,6 @@ def test_processes_share_one_partition_in_shared_mode(shop):
         assert process.wait(WAIT_TIMEOUT_S) == 0
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     "arguments", [["charge"], ["charge_async"], ["charge", "--processes", "1"]], ids=" ".join
 )
@@ -358,7 +350,6 @@ def test_second_signal_exits_at_once_and_loses_nothing(shop, arguments):
     assert shop.lines("done") == ["1"]
 
 
-@pytest.mark.long
 def test_crashed_child_is_restarted_and_stopped_with_its_parent(shop):
     shop.send({"total": 1})
     (shop.folder / "hold").touch()
@@ -374,7 +365,6 @@ def test_crashed_child_is_restarted_and_stopped_with_its_parent(shop):
     assert not runs(shop.lines("started")[1])
 
 
-@pytest.mark.long
 @pytest.mark.parametrize("mode", ["ordered", "shared"])
 def test_job_that_kills_its_process_gets_max_attempts_calls(shop, mode):
     shop.send({"total": 1})
@@ -385,7 +375,6 @@ def test_job_that_kills_its_process_gets_max_attempts_calls(shop, mode):
     assert len(shop.lines("started")) == 2
 
 
-@pytest.mark.long
 def test_long_job_that_outlasts_two_workers_does_not_hold_up_others(shop):
     shop.send({"total": 3600})
     options = ("sleeps", "--mode", "shared", "--concurrency", "4")
@@ -404,7 +393,6 @@ def test_long_job_that_outlasts_two_workers_does_not_hold_up_others(shop):
         process.kill()
 
 
-@pytest.mark.long
 def test_record_that_is_no_envelope_is_dead_lettered(shop):
     shop.send("plain")
     with BatchProducer(shop.address) as producer:
@@ -414,7 +402,6 @@ def test_record_that_is_no_envelope_is_dead_lettered(shop):
     assert (shop.lines("done"), shop.dead_letters()) == (["7"], 1)
 
 
-@pytest.mark.long
 @pytest.mark.parametrize(
     ("arguments", "code", "message"),
     [
@@ -430,7 +417,6 @@ def test_failure_has_an_exit_code(shop, arguments, code, message):
         assert process.wait(WAIT_TIMEOUT_S) == code
 
 
-@pytest.mark.long
 def test_only_a_batch_job_gives_up_on_a_stopped_broker(tmp_path):
     with InProcessBroker(tmp_path / "data") as broker:
         shop = Shop(tmp_path, broker.address)
@@ -480,9 +466,9 @@ def test_new_settings_apply_beside_old_workers_and_outlast_their_restarts(shop):
 @pytest.mark.parametrize(
     ("function", "started"),
     [
-        pytest.param("charge", 6, marks=pytest.mark.long),
+        ("charge", 6),
         ("charge_async", 6),
-        pytest.param("blocks_loop", 1, marks=pytest.mark.long),
+        ("blocks_loop", 1),
     ],
 )
 def test_worker_that_can_start_no_job_fails_its_health_check_and_exits(shop, function, started):

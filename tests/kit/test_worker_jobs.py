@@ -70,7 +70,6 @@ def test_sigterm_finishes_the_batch_and_says_that_records_are_left(shop):
     assert f"stopped before the end: this process acked {len(shop.lines('done'))} records" in log
 
 
-@pytest.mark.long
 def test_only_the_record_that_hangs_a_batch_is_dead_lettered(shop):
     shop.send(*({"total": total} for total in range(8)))
     options = ("--batch=8", "--max-processing=1", "--max-attempts=2", "--until-end")
