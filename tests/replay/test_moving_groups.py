@@ -130,6 +130,27 @@ def test_a_seek_beyond_the_log_skips_nothing(site, caplog):
     assert "beyond the end" in caplog.text
 
 
+@pytest.mark.parametrize("later_records", [0, 20])
+def test_a_seek_that_the_fetcher_has_corrected_skips_nothing(site, caplog, later_records):
+    consumer, record = member_after_one_record(site)
+    consumer.ack(record)
+    consumer.seek("t", 0, 30)
+    until(lambda: consumer.position("t", 0) == 20)
+    site.send(range(later_records))
+    consumer.commit()
+    assert consumer.committed("t", 0) == 1
+    assert "is not committed" in caplog.text
+
+
+def test_a_valid_seek_replaces_one_beyond_the_log(site):
+    consumer, _ = member_after_one_record(site)
+    consumer.seek("t", 0, 110)
+    until(lambda: consumer.position("t", 0) == 20)
+    consumer.seek("t", 0, 11)
+    consumer.commit()
+    assert consumer.committed("t", 0) == 11
+
+
 def test_a_commit_during_an_error_skips_nothing(site):
     consumer, _ = member_after_one_record(site, ack_policy="after")
     consumer.commit()
