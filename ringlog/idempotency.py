@@ -25,6 +25,7 @@ import msgspec
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.record import Record, first_appearance
 from ringlog.client.runtime.config import check_callback_result, check_function, check_number
+from ringlog.client.runtime.failure_watch import watching
 from ringlog.client.runtime.signal_safe import RLock
 from ringlog.envelope import Envelope
 
@@ -97,6 +98,9 @@ class Store(ABC):
     @abstractmethod
     def commit(self, message_id: str) -> None:
         """Record the id as processed."""
+
+    def commit_rejected(self, message_id: str) -> None:  # noqa: B027 only for stores with writes
+        """Commit the handler's writes, such as a note of the rejection, without the id."""
 
     async def call(self, method: Callable[[str], T], message_id: str) -> T:
         """Call `begin` or `commit` from an event loop."""
@@ -219,6 +223,11 @@ class SQLiteStore(Store):
         self.connection.set_authorizer(None)
         self.connection.commit()
 
+    def commit_rejected(self, message_id: str) -> None:  # noqa: ARG002 it is not stored
+        """See `Store.commit_rejected`."""
+        self.connection.set_authorizer(None)
+        self.connection.commit()
+
     async def call(self, method: Callable[[str], T], message_id: str) -> T:
         """Call `method` on a thread, since it may wait for the disk or for another process."""
         done = asyncio.get_running_loop().run_in_executor(None, method, message_id)
@@ -252,7 +261,8 @@ def idempotent(
 
     The decorated handler returns True if the message has been processed, by this call or an earlier
     one. If the handler raises an exception or returns False, its transaction is rolled back, the id
-    is not recorded, and the caller gets that exception or False.
+    is not recorded, and the caller gets that exception or False. A `nack` of the message counts as
+    returning False. So does a `reject`, except that the handler's writes are committed.
 
     Args:
         store: A `MemoryStore` or a `SQLiteStore`.
@@ -313,9 +323,14 @@ def _wrap(
         with store.turn(message_id) as turn:
             turn.result()
             if store.begin(message_id):
-                if (result := handler(message)) is False:
+                with watching(message, functools.partial(_is_made_from, message)) as watch:
+                    result = handler(message)
+                if result is False or watch.failure == "nack":
                     return False
                 check_callback_result("the handler", result)
+                if watch.failure == "reject":
+                    store.commit_rejected(message_id)
+                    return False
                 store.commit(message_id)
         return True
 
@@ -336,13 +351,25 @@ def _wrap_async(
             if not turn.done():
                 await asyncio.wrap_future(turn)
             if await store.call(store.begin, message_id):
-                if (result := await handler(message)) is False:
+                with watching(message, functools.partial(_is_made_from, message)) as watch:
+                    result = await handler(message)
+                if result is False or watch.failure == "nack":
                     return False
                 check_callback_result("the handler", result)
+                if watch.failure == "reject":
+                    await store.call(store.commit_rejected, message_id)
+                    return False
                 await store.call(store.commit, message_id)
         return True
 
     return once
+
+
+def _is_made_from(message: object, record: object) -> bool:
+    """Return whether a handler's message is the value, the envelope or a copy of a record."""
+    if not isinstance(record, Record):
+        return False
+    return message is record.value or _default_key(message) == _default_key(record)
 
 
 def _earlier_keys(message: object) -> list[object]:
@@ -360,7 +387,7 @@ def _default_key(message: object) -> object:
     headers = dict(message.headers)
     if event_id := headers.get("ce_id"):
         parts = headers.get("ce_source") or b"", event_id
-        return [part.decode(errors="backslashreplace") for part in parts]
+        return tuple(part.decode(errors="backslashreplace") for part in parts)
     # The timestamp tells apart records that have the same offset in a recreated topic.
     return message.topic and (
         message.topic,

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from time import monotonic
 from typing import Any, Generic, Self, TypeVar, get_args
 
+from ringlog.client.runtime.failure_watch import note_failure
 from ringlog.client.runtime.signal_safe import RLock
 from ringlog.pubsub import chunks
 from ringlog.pubsub.attempts import AttemptLog
@@ -459,6 +460,7 @@ class Consumer(_Closing, Generic[T]):
 
     def negative_acknowledge(self, message: Message[T], reason: object = "") -> None:
         """Have a message delivered again after a delay, or dead-letter it after `max_attempts`."""
+        note_failure(message, "nack")
         if (entry := self._take(message)) is None:
             return
         with self._redelivered_on_failure():

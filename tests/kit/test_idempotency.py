@@ -11,10 +11,11 @@ from functools import partial
 
 import pytest
 
-from ringlog.client import Record
+from ringlog.client import Admin, BatchProducer, Consumer, Record
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.envelope import Envelope
 from ringlog.idempotency import MemoryStore, SQLiteStore, idempotent
+from tests.fixtures.clients import make_topic, read
 from tests.fixtures.waiting import WAIT_TIMEOUT_S
 
 ORDER = Envelope(id="1", source="shop", type="sold")
@@ -279,3 +280,48 @@ def test_reads_version_1_of_the_table_and_deletes_expired_rows(tmp_path):
             (3,)
         ]
     assert seen == [OTHER]
+
+
+@pytest.mark.parametrize("call", ["nack", "reject"])
+@pytest.mark.parametrize("form", ["record", "envelope", "thread", "asyncio"])
+def test_a_record_that_its_handler_has_failed_is_handled_again(broker, database, call, form):
+    calls = []
+
+    def book(_message):
+        database.connection.execute("INSERT INTO sales VALUES (?)", (len(calls),))
+        if len(calls) == 1 and form == "thread":
+            with ThreadPoolExecutor() as pool:
+                pool.submit(getattr(consumer, call), calls[0]).result()
+        elif len(calls) == 1:
+            getattr(consumer, call)(calls[0])
+
+    async def book_async(message):
+        book(message)
+
+    def handle(record):
+        calls.append(record)
+        if form == "asyncio":
+            asyncio.run(idempotent(database)(book_async)(record))
+        else:
+            idempotent(database)(book)(ORDER if form == "envelope" else record)
+
+    make_topic(broker.address, "t")
+    with BatchProducer(broker.address) as producer:
+        headers = [("ce_source", b"shop"), ("ce_id", b"1")] if form == "envelope" else []
+        producer.send("t", b"1", headers=headers)
+    with Consumer("t", group_id="g", bootstrap_servers=broker.address) as consumer:
+        consumer.run(handle, until_end=True)
+        if call == "reject":
+            with Admin(broker.address) as admin:
+                admin.redrive("t", "g")
+            consumer.run(handle, until_end=True)
+    handle(calls[-1])  # now it is a duplicate
+    rows = database.connection.execute("SELECT id FROM sales ORDER BY id").fetchall()
+    assert rows == ([("2",)] if call == "nack" else [("1",), ("2",)])
+
+
+def test_failing_another_record_does_not_undo_the_call(broker, store):
+    make_topic(broker.address, "t", 2)
+    with Consumer("t", group_id="g", bootstrap_servers=broker.address) as consumer:
+        first, second = read(consumer, 2)
+        assert idempotent(store, name="n")(lambda _: consumer.nack(first))(second)

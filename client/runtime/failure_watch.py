@@ -1,0 +1,49 @@
+"""Lets a wrapper around a handler learn that the handler has nacked or rejected its message."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import Literal
+
+Failure = Literal["nack", "reject"]
+
+
+@dataclass(eq=False, slots=True)
+class Watch:
+    """One running call of a handler."""
+
+    message: object
+    is_source: Callable[[object], bool]
+    """Returns whether the message was made from a given record, as an envelope is."""
+    failure: Failure | None = None
+
+
+_running: set[Watch] = set()
+_in_context: ContextVar[tuple[Watch, ...]] = ContextVar("watches", default=())
+
+
+@contextmanager
+def watching(message: object, is_source: Callable[[object], bool]) -> Iterator[Watch]:
+    """Note the first failure of `message` while the block runs."""
+    watch = Watch(message, is_source)
+    outer = _in_context.get()
+    try:
+        _running.add(watch)
+        _in_context.set((*outer, watch))
+        yield watch
+    finally:
+        _in_context.set(outer)
+        _running.discard(watch)
+
+
+def note_failure(record: object, failure: Failure) -> None:
+    """Tell the calls that are handling `record`.
+
+    The message itself counts from any thread. Its source counts only in the call's own context,
+    because another group in this process may be failing its copy of the same record.
+    """
+    own = _in_context.get()
+    for watch in _running.copy():
+        if watch.message is record or (watch in own and watch.is_source(record)):
+            watch.failure = watch.failure or failure
