@@ -12,6 +12,8 @@ from typing import Any
 from msgspec import inspect
 
 from ringlog.client.runtime import value_types as vt
+from ringlog.client.runtime.nan_in_models import restore_nan
+from ringlog.client.runtime.plain_values import is_plain
 from ringlog.client.runtime.value_comparison import MAX_CLASSES, field_names, fields_of
 
 _MASK = "**********"
@@ -41,11 +43,14 @@ class Converter:
             self._adapter.dump_python, value, by_alias=True, round_trip=True, warnings=False
         )
         fields = dump(mode="json")
-        if _MASK in repr(fields) and _is_masked(dump(), fields):
+        text = repr(fields)
+        if _MASK in text and _is_masked(dump(), fields):
             raise ValueError(
                 f"pydantic would replace a secret in {type(value).__name__} with asterisks; give "
                 "that field a serializer that calls get_secret_value(), or exclude it"
             )
+        if "None" in text and not is_plain(value, attributes_in_model) and not spells_nan(cls):
+            return restore_nan(value, fields, dump)
         return fields
 
     def plain_to_json(self, value: object) -> bytes:

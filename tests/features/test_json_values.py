@@ -12,6 +12,8 @@ import pydantic
 import pytest
 
 from ringlog.client import BatchProducer, Consumer, JsonSerializer, SerializationFailed
+from ringlog.envelope import Envelope
+from ringlog.pubsub import SchemaError
 from ringlog.pubsub.codec import Codec
 from tests.fixtures.clients import make_topic
 from tests.speedups.json_values import random_value
@@ -196,3 +198,42 @@ def test_override_of_model_dump_is_not_ignored_in_silence(encoder_for, caplog):
         encoder_for(cls)(cls(item=1))
     (warning,) = caplog.messages
     assert "Hiding without calling its own model_dump" in warning
+
+
+class Loose(pydantic.BaseModel, extra="allow"):
+    item: Any = pydantic.Field(None, serialization_alias="Item")
+    table: dict = {}
+    hidden: Any = pydantic.Field(None, exclude=True)
+
+
+@pytest.mark.parametrize("number", [math.inf, -math.inf, math.nan])
+@pytest.mark.parametrize(
+    "encode",
+    [
+        JsonSerializer(),
+        lambda value: JsonSerializer()([Holder(value)]),
+        lambda value: Envelope(source="s", type="t", payload=value).to_message(),
+        Codec(Loose).encode,
+        lambda value: Codec(Holder).encode(Holder(value)),
+    ],
+)
+def test_infinity_in_an_untyped_field_is_refused(encode, number):
+    encode(Loose(item=1.0, hidden=number))
+    items = [number, (None, [number]), {1, number}, Holder(number), Loose(item=number)]
+    values = [Loose(item=item) for item in items]
+    for value in (*values, Loose(table={1: number}), Loose(extra=number)):
+        with pytest.raises(
+            (ValueError, SchemaError, SerializationFailed), match="JSON cannot represent"
+        ):
+            encode(value)
+
+
+def test_null_for_nan_can_still_be_chosen(caplog):
+    class Cleaned(Model):
+        @pydantic.field_serializer("item", when_used="json")
+        def without_nan(self, item):
+            return None if math.isnan(item) else item
+
+    assert JsonSerializer(nan_as_null=True)(Loose(item=math.nan)) == b'{"Item":null,"table":{}}'
+    assert JsonSerializer()(Cleaned(item=math.nan)) == b'{"item":null}'
+    assert "can arrive as null" in caplog.text
