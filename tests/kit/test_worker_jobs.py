@@ -102,3 +102,20 @@ def test_a_record_cannot_forge_lines_or_escapes(shop):
     assert "\\x1b[31mred" in log
     assert "\x1b" not in log
     assert not [line for line in log.splitlines() if line.startswith("FORGED")]
+
+
+AUDIT = """
+import logging
+logging.getLogger({logger!r}).addHandler(logging.FileHandler(HERE / "audit", encoding="utf-8"))
+def audit(text: object): logging.getLogger("audit").warning(text)
+"""
+
+
+@pytest.mark.parametrize("logger", ["audit", ""])
+def test_the_applications_entries_are_unchanged_in_its_own_handlers(shop, logger):
+    with (shop.folder / "shop.py").open("a") as module:
+        module.write(AUDIT.format(logger=logger))
+    shop.send("it\x92s\nlate")
+    with shop.worker("audit", "--until-end") as process:
+        assert "\x92" not in log_of(process)
+    assert "it\x92s\nlate\n" in (shop.folder / "audit").read_text(encoding="utf-8")

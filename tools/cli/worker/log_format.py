@@ -8,25 +8,32 @@ from ringlog.tools.cli.output import escape_text
 class _Formatter(logging.Formatter):
     """Escapes another formatter's control characters, and indents all lines but its first."""
 
-    def __init__(self, inner: logging.Formatter) -> None:
+    def __init__(self, inner: logging.Formatter, *, only_ringlog: bool) -> None:
         super().__init__()
         self._inner = inner
+        self._only_ringlog = only_ringlog
 
     def format(self, record: logging.LogRecord) -> str:
         text = self._inner.format(record)
+        if self._only_ringlog and record.name.partition(".")[0] != "ringlog":
+            return text
         return escape_text(text, keep="\n\t").replace("\n", "\n  ")
 
 
 def log_to_stderr() -> None:
     """Set up logging, unless the function's module has done so, and escape plain formats.
 
-    A formatter of the application's own class may write colours or JSON, so it is left alone.
+    In the application's handlers, only ringlog's entries are escaped: its own may be data, such as
+    JSON lines. A formatter of its own class may write colours or JSON, so it is left alone.
     """
-    logging.basicConfig(format="%(asctime)s [%(process)d] %(levelname)s %(name)s: %(message)s")
+    plain = logging.Formatter("%(asctime)s [%(process)d] %(levelname)s %(name)s: %(message)s")
+    stderr = logging.StreamHandler()
+    stderr.setFormatter(_Formatter(plain, only_ringlog=False))
+    logging.basicConfig(handlers=[stderr])
     named = logging.root.manager.loggerDict.copy().values()
     for logger in (logging.root, *(one for one in named if isinstance(one, logging.Logger))):
         for handler in logger.handlers:
             if type(handler.formatter) is logging.Formatter:
-                handler.setFormatter(_Formatter(handler.formatter))
+                handler.setFormatter(_Formatter(handler.formatter, only_ringlog=True))
             elif handler.formatter is None and isinstance(handler, logging.StreamHandler):
-                handler.setFormatter(_Formatter(logging.Formatter()))
+                handler.setFormatter(_Formatter(logging.Formatter(), only_ringlog=True))
