@@ -24,7 +24,7 @@ _GZIP_WBITS = 31
 _XZ_MEMORY_BYTES = 130 << 20
 """Enough for a dictionary of 128 MiB, which is also zstd's own limit. `xz -9` uses half of that."""
 # A signature that is a word includes the bytes after it, so that no line of text matches.
-_KINDS = {
+_TABLES_AND_ARCHIVES = {
     rb"\x1f\x8b\x08": "compressed with gzip",
     rb"BZh[1-9](1AY&SY|\x17rE8P\x90)": "compressed with bzip2",
     rb"\xfd7zXZ\x00": "compressed with xz",
@@ -37,7 +37,6 @@ _KINDS = {
     rb"Rar!\x1a\x07": "a RAR archive",
     rb".{256}\x00ustar": "a tar archive",
     rb"\xd0\xcf\x11\xe0": "an Office document",
-    rb"%PDF-\d\.\d\s": "a PDF document",
     rb"ARROW1\x00\x00|\xff{4}...\x00.\x00{3}": "an Arrow or Feather file",
     rb"Obj\x01": "an Avro container file",
     rb"ORC[^ -~].{0,16}[\x02-\x08]": "an ORC file",
@@ -45,11 +44,16 @@ _KINDS = {
     rb".{8}DUCK.\x00{3}": "a DuckDB database",
     rb"\x93NUMPY": "a NumPy file",
     rb"\x89HDF\r\n": "an HDF5 file",
+}
+OPAQUE_KINDS = {
+    rb"%PDF-\d\.\d\s": "a PDF document",
     rb"\x80[\x04\x05]\x95": "a Python pickle",
     rb"\x89PNG\r\n": "a PNG image",
     rb"\xff\xd8\xff[\xdb\xe0-\xef]": "a JPEG image",
     rb"\x7fELF": "an ELF program",
 }
+"""Files without rows inside, so whoever sends one means its bytes."""
+_KINDS = _TABLES_AND_ARCHIVES | OPAQUE_KINDS
 
 
 def kind_of(chunks: Iterator[bytes], delimiter: bytes) -> tuple[str | None, Iterator[bytes]]:

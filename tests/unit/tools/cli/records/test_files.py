@@ -86,7 +86,6 @@ def test_joined_streams_are_read_and_damage_is_an_error(shell, monkeypatch, name
     [
         (b"PK\x03\x04\n", "a zip archive"),
         (b"SQLite format 3\0", "an SQLite database"),
-        (b"\x89PNG\r\n\x1a\n", "a PNG image"),
         (gzip.compress(bytes(257) + b"ustar", mtime=0), "a tar archive"),
         (b"PAR1\x15\x04 and no footer", "Parquet input is damaged"),
     ],
@@ -97,6 +96,25 @@ def test_a_binary_file_is_refused_before_anything_is_sent_unless_raw(shell, cont
     assert message in error
     assert "warning" not in shell.produce(content + b"\n", "--raw")
     assert shell.consume(shell.topic, *test_formats.ALL) == content + b"\n"
+
+
+@pytest.mark.parametrize(
+    "start", [b"\x7fELF", b"\x89PNG\r\n", b"\xff\xd8\xff\xe0", b"%PDF-1.7\n", b"\x80\x04\x95"]
+)
+def test_a_file_without_rows_is_sent_byte_for_byte_with_a_warning(shell, start):
+    content = start + bytes(range(256)) + b"\r\n\n"
+    shell.produce(content, "--text", code=Exit.USAGE)
+    warnings = shell.produce(content)
+    assert "cut into records" in warnings
+    assert "--text" not in warnings
+    assert shell.consume(shell.topic, *test_formats.ALL) == content
+
+
+@pytest.mark.parametrize("name", CODECS)
+def test_raw_keeps_a_file_compressed(shell, name):
+    content = CODECS[name].compress(b"a\nb\n") + b"\n"
+    shell.produce(content, "--raw")
+    assert shell.consume(shell.topic, *test_formats.ALL) == content
 
 
 def test_binary_records_between_own_delimiters_stay_unchanged(shell):
