@@ -14,7 +14,7 @@ from ringlog.broker.config.instances import for_instance
 from ringlog.broker.config.sources import build_config
 from ringlog.broker.server import run
 from ringlog.tools.cli.output import say
-from ringlog.tools.launch.repeated_options import LastOne, ZooKeeperHosts
+from ringlog.tools.launch.repeated_options import LastOne, LastServers
 
 MAX_CONFIG_BYTES = 1 << 20
 
@@ -96,7 +96,7 @@ Add a standalone broker to a cluster, keeping its topics:
 @click.option("--id", "broker_id", type=int, metavar="N", help="Broker ID, unique in the cluster.")
 @click.option(
     "--zookeeper",
-    cls=ZooKeeperHosts,
+    cls=LastServers,
     metavar="HOSTS",
     help="Join the cluster at HOST:PORT,HOST:PORT[/CHROOT]. Default: run standalone.",
 )

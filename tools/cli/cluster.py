@@ -22,7 +22,7 @@ from ringlog.tools.cli.output import counted, print_json, print_table, say, time
 from ringlog.tools.cli.recover import recover
 from ringlog.tools.cli.zookeeper import password as zookeeper_password
 from ringlog.tools.launch.cluster_command import local
-from ringlog.tools.launch.repeated_options import LastOne, OnlyOne
+from ringlog.tools.launch.repeated_options import LastOne
 
 MAX_SHOWN_PROBLEMS = 50
 """Maximum rows in the table of problems. `--json` lists all that the broker reported."""
@@ -259,7 +259,7 @@ def _broker_state(*, registered: bool, connected: bool) -> str:
 @command.command(name="can-stop")
 @click.option(
     "--broker",
-    cls=OnlyOne,
+    cls=LastOne,
     required=True,
     type=click.IntRange(0),
     metavar="ID",

@@ -317,6 +317,8 @@ def discard(
     They stay readable until they are purged.
     """
     is_selected = _selection(topic, match, records) or (lambda _: True)
+    if len(records) > 1:
+        say(f"--record is repeated; selecting {' and '.join(records)}")
     ends: dict[tuple[str, int], int] = {}
 
     def preview(letter: DeadLetter) -> object:

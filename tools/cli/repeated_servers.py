@@ -4,7 +4,6 @@ A client takes the cluster of whichever address answers first. But a script may 
 override an earlier one, and must reach the cluster that it names last.
 """
 
-from collections.abc import Mapping
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
@@ -16,17 +15,24 @@ from ringlog.client.errors import (
     RinglogError,
 )
 from ringlog.tools.cli.output import say, without_warnings
+from ringlog.tools.launch.repeated_options import only_last_servers
 
 _REFUSED = ""
-"""In place of a cluster id, for an invalid address or a broker that refuses this client."""
+"""In place of an identity, for an invalid address or a broker that refuses this client."""
 
 
 def of_one_cluster(option: str, values: list[str], credentials: str | None, timeout_ms: int) -> str:
-    """Ask each value's brokers for their cluster, and join those to use. Raises ValueError."""
-    ask = partial(_cluster_id, credentials=credentials, timeout_ms=timeout_ms)
+    """Ask each value's brokers for their cluster, and join those in the last one's."""
+    ask = partial(_identity, credentials=credentials, timeout_ms=timeout_ms)
     with without_warnings(), ThreadPoolExecutor(len(values)) as pool:
         clusters = dict(zip(values, pool.map(ask, values), strict=True))
-    chosen = _choose(clusters)
+    last = values[-1]
+    if not clusters[last]:
+        # Nothing shows that an earlier value is in its cluster. The command reports the error.
+        say(f"warning: {only_last_servers(option, values)}")
+        return last
+    # A silent value is left out, because it could come up later as part of any cluster.
+    chosen = [value for value in values if clusters[value] == clusters[last]]
     used = ",".join(chosen)
     for value, cluster in clusters.items():
         if value not in chosen:
@@ -36,24 +42,11 @@ def of_one_cluster(option: str, values: list[str], credentials: str | None, time
     return used
 
 
-def _choose(clusters: Mapping[str, str | None]) -> list[str]:
-    """A silent value is left out, because it could come up later as part of any cluster."""
-    *_, last = clusters
-    answered = [value for value, cluster in clusters.items() if cluster]
-    if clusters[last] == _REFUSED or not answered:
-        return [last]  # the command reports the error
-    if clusters[last] is not None:
-        return [value for value in answered if clusters[value] == clusters[last]]
-    if len({clusters[value] for value in answered}) > 1:
-        raise ValueError(
-            f"{last} does not answer, and {' and '.join(answered)} are not in one cluster; "
-            "give the addresses of only one."
-        )
-    return answered
+def _identity(servers: str, credentials: str | None, timeout_ms: int) -> str | None:
+    """Return the cluster's id and its brokers' addresses, or None if no broker answers.
 
-
-def _cluster_id(servers: str, credentials: str | None, timeout_ms: int) -> str | None:
-    """Return None if no broker answers."""
+    The id is not enough, because a cluster started from a copy of another's disks has it too.
+    """
     try:
         with Admin(
             servers,
@@ -61,7 +54,8 @@ def _cluster_id(servers: str, credentials: str | None, timeout_ms: int) -> str |
             bootstrap_timeout_ms=timeout_ms,
             request_timeout_ms=2 * timeout_ms,
         ) as admin:
-            return admin.describe_cluster().cluster_id
+            cluster = admin.describe_cluster()
+            return " ".join([cluster.cluster_id, *sorted(one.endpoint for one in cluster.brokers)])
     except AuthenticationFailed:
         return _REFUSED
     except (NoBrokerReachable, DeadlineExceeded):

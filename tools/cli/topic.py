@@ -266,12 +266,18 @@ def delete_records(
     name: str, partitions: tuple[int, ...], offsets: tuple[int, ...], bootstrap_servers: str | None
 ) -> None:
     """Delete the records of partitions before an offset."""
+    is_repeated = len(partitions) > 1 or len(offsets) > 1
     if len(offsets) == 1 or len(partitions) == 1:
         offsets = offsets[-1:] * len(partitions)
     if len(offsets) != len(partitions):
         raise click.UsageError("give --before-offset once, or once for each --partition")
+    selected = dict(zip(partitions, offsets, strict=True))
+    if is_repeated:
+        for partition, offset in selected.items():
+            records = "all records" if offset == -1 else f"the records before offset {offset}"
+            say(f"deleting {records} of {name}-{partition}")
     with open_admin(bootstrap_servers) as admin:
-        for partition, offset in dict(zip(partitions, offsets, strict=True)).items():
+        for partition, offset in selected.items():
             log_start = admin.delete_records(name, partition, offset)
             say(f"{name}-{partition} now starts at offset {log_start}")
 

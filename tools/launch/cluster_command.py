@@ -17,7 +17,7 @@ from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.local_cluster import PORTS_PER_BROKER, LocalBroker, LocalCluster
 from ringlog.tools.launch.peer_servers import Server
 from ringlog.tools.launch.ports import HOST, is_free
-from ringlog.tools.launch.repeated_options import ZooKeeperHosts
+from ringlog.tools.launch.repeated_options import LastServers
 from ringlog.tools.launch.signals import interruptible
 from ringlog.tools.launch.zookeeper_install import install_missing
 from ringlog.tools.launch.zookeeper_server import ZooKeeperServer, find_class_path, find_java
@@ -54,7 +54,7 @@ _POLL_INTERVAL_S = 0.25
 )
 @click.option(
     "--zookeeper",
-    cls=ZooKeeperHosts,
+    cls=LastServers,
     metavar="HOSTS",
     help="Use this running ZooKeeper instead of starting one.",
 )

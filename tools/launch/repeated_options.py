@@ -1,4 +1,4 @@
-"""Options that select things, and so must not drop a value when they are repeated.
+"""Options that select things, and so must not silently drop a value when they are repeated.
 
 click keeps only the last value, which is right for a setting. Pass one of these classes as `cls`
 to give the command a single value that stands for all of them.
@@ -39,46 +39,28 @@ class _Combined(click.Option):
 
 
 class CommaList(_Combined):
-    """A list with commas, such as of addresses."""
+    """A list with commas."""
 
     def combine(self, values: list[str]) -> str:
         """Join the lists."""
         return ",".join(filter(None, values))
 
 
-class KafkaServers(CommaList):
-    """Addresses of Kafka brokers."""
+class LastServers(_Combined):
+    """Addresses of ZooKeeper or Kafka, where nothing shows that two values are one cluster."""
 
     def combine(self, values: list[str]) -> str:
-        """Join the lists, with a warning."""
-        return _unchecked(self, super().combine(values))
+        """Return the last, with a warning."""
+        click.echo(f"warning: {only_last_servers(self.opts[0], values)}", err=True)
+        return values[-1]
 
 
-def _unchecked(option: click.Option, servers: str) -> str:
-    """Warn a user who meant to override the first value, since any of them may now be reached."""
-    text = f"{option.opts[0]} is repeated; using {servers!r}, which must be one cluster"
-    click.echo(f"warning: {text}", err=True)
-    return servers
-
-
-def _last(option: click.Option, values: list[str]) -> str:
-    click.echo(f"warning: {option.opts[0]} is repeated; only {values[-1]!r} is read", err=True)
-    return values[-1]
-
-
-class ZooKeeperHosts(_Combined):
-    """`HOST:PORT,...[/CHROOT]`."""
-
-    def combine(self, values: list[str]) -> str:
-        """Join the hosts, and put their common chroot at the end."""
-        if "none" in values:
-            return values[-1]  # it turns a mirror's arbiter off, as a setting would
-        parts = [value.partition("/") for value in values]
-        chroots = sorted({f"/{chroot}" for _, _, chroot in parts if chroot})
-        if len(chroots) > 1:
-            return _last(self, values)  # they name different clusters
-        joined = ",".join(hosts for hosts, _, _ in parts if hosts)
-        return _unchecked(self, joined + "".join(chroots))
+def only_last_servers(option: str, values: list[str]) -> str:
+    """Return the warning that earlier addresses are dropped."""
+    return (
+        f"{option} is repeated; only {values[-1]!r} is used, because the others may be in "
+        f"another cluster. To list servers of one cluster, write {option} a,b"
+    )
 
 
 class AnyPattern(_Combined):
@@ -94,16 +76,10 @@ class AnyPattern(_Combined):
                 groups += re.compile(value).groups
             except (re.error, OverflowError, RecursionError) as error:
                 raise ValueError(f"{value!r} is not a regular expression: {error}") from None
+        patterns = " or ".join(map(repr, values))
+        click.echo(f"{self.opts[0]} is repeated; selecting what matches {patterns}", err=True)
         # Flags such as (?i) must apply only to their own pattern.
         return "|".join(re.sub(r"(?s)^\(\?([a-z]+)\)(.*)", r"(?\1:\2)", one) for one in values)
-
-
-class OnlyOne(_Combined):
-    """The subject of a safety check, whose exit code 0 would be taken to cover every value."""
-
-    def combine(self, values: list[str]) -> str:
-        """Refuse them."""
-        raise ValueError(f"the command takes one, not {' and '.join(values)}; run it for each.")
 
 
 class LastOne(_Combined):
@@ -111,4 +87,5 @@ class LastOne(_Combined):
 
     def combine(self, values: list[str]) -> str:
         """Return the last, with a warning."""
-        return _last(self, values)
+        click.echo(f"warning: {self.opts[0]} is repeated; only {values[-1]!r} is read", err=True)
+        return values[-1]

@@ -26,7 +26,7 @@ from ringlog.tools.cli.options import (
     require_extra,
 )
 from ringlog.tools.cli.output import print_json, print_table, say
-from ringlog.tools.launch.repeated_options import AnyPattern, KafkaServers, LastOne
+from ringlog.tools.launch.repeated_options import AnyPattern, LastOne, LastServers
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
 
 if TYPE_CHECKING:
@@ -46,7 +46,7 @@ def command() -> None:
 @command.command()
 @click.option(
     "--source",
-    cls=KafkaServers,
+    cls=LastServers,
     required=True,
     metavar=_ADDRESSES,
     help="Kafka's bootstrap addresses.",

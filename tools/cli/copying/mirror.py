@@ -37,7 +37,7 @@ from ringlog.tools.cli.options import (
     json_option,
 )
 from ringlog.tools.cli.output import escape_text, print_json, print_table, say, without_warnings
-from ringlog.tools.launch.repeated_options import AnyPattern, ZooKeeperHosts
+from ringlog.tools.launch.repeated_options import AnyPattern, LastServers
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -104,7 +104,7 @@ def command() -> None:
 )
 @click.option(
     "--arbiter",
-    cls=ZooKeeperHosts,
+    cls=LastServers,
     metavar="ZOOKEEPER",
     help="Fail over automatically, with this ZooKeeper (HOST:PORT,.../CHROOT) as the arbiter. "
     "`none` turns that off. Default: as in the last run, at first none.",

@@ -17,6 +17,7 @@ from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     SCHEMA_REGISTRY_VARIABLE,
     Amount,
+    Brokers,
     FiniteRange,
     bootstrap_option,
     default_schema_registry_option,
@@ -29,7 +30,6 @@ from ringlog.tools.cli.worker.running import Worker
 from ringlog.tools.cli.worker.subprocesses import kill_children
 from ringlog.tools.cli.worker.supervisor import supervise
 from ringlog.tools.cli.worker.values import value_settings
-from ringlog.tools.launch.repeated_options import CommaList
 
 PAUSE_AFTER_FAILURES = 3
 BATCH_WAIT_S = 0.1
@@ -133,7 +133,7 @@ GROUP_OPTIONS = ("mode", "max_attempts", *GROUP_DURATIONS)
 )
 @click.option(
     "--standby-servers",
-    cls=CommaList,
+    cls=Brokers,
     metavar="HOST:PORT,...",
     help="Brokers of the standby site, where the worker continues after a failover.",
 )

@@ -1,4 +1,4 @@
-"""A repeated option that selects things drops none of its values."""
+"""A repeated option that selects things drops none of its values in silence."""
 
 import json
 import re
@@ -11,6 +11,7 @@ from ringlog.testing import LocalBroker
 from ringlog.tools.cli import cli, main
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.launch.ports import HOST, free_port
+from tests.fixtures.clients import make_topic
 
 SELECTING = {"--broker", "--file", "--groups", "--match", "--only", "--topics", "--zookeeper"}
 
@@ -58,9 +59,23 @@ def test_servers_and_partitions_add_up(broker, capsys):
             assert [one.log_start for one in admin.describe_topic("t").partitions] == starts
 
 
-def test_an_earlier_server_stands_in_for_one_that_is_down(broker, capsys):
-    assert main(["topic", "list", "-b", broker.address, "-b", f"{HOST}:{free_port()}"]) == 0
-    assert f"does not answer; using {broker.address}" in capsys.readouterr().err
+def test_a_deletion_names_its_whole_selection_first(broker, capsys):
+    make_topic(broker.address, "t", partitions=2)
+    options = ["--partition=0", "--before-offset=0", "--partition=1", "--before-offset=-1"]
+    assert main(["topic", "delete-records", "t", *options, "-b", broker.address]) == 0
+    first, second, *_ = capsys.readouterr().err.splitlines()
+    assert first.endswith("deleting the records before offset 0 of t-0")
+    assert second.endswith("deleting all records of t-1")
+    main(["dlq", "discard", "t", "g", "--record=0@1", "--record=0@2", "-b", broker.address])
+    assert "selecting 0@1 and 0@2" in capsys.readouterr().err
+
+
+def test_an_earlier_server_never_stands_in_for_one_that_is_down(broker, capsys):
+    make_topic(broker.address, "t")
+    assert main(["topic", "delete", "t", "-b", broker.address, "-b", f"{HOST}:{free_port()}"]) == 4
+    assert "-b a,b" in capsys.readouterr().err
+    with Admin(broker.address) as admin:
+        assert "t" in admin.list_topics()
 
 
 def test_servers_of_another_cluster_are_overridden(broker, capsys):
@@ -72,18 +87,19 @@ def test_servers_of_another_cluster_are_overridden(broker, capsys):
         sources = f"--source {alias} --source {other.address} --source {broker.address}"
         found = parsed("mirror run", f"{sources} --target {alias} --target {other.address}")
         assert (found["source"], found["target"]) == (f"{alias},{broker.address}", other.address)
-        with pytest.raises(click.BadParameter, match="not in one cluster"):
-            parsed("topic list", f"-b {alias} -b {other.address} -b {HOST}:{free_port()}")
+        standbys = f"--standby-servers {alias} --standby-servers {other.address}"
+        found = parsed("worker", f"jobs:run --topic t --group g {standbys}")
+        assert found["standby_servers"] == other.address
     assert main(["topic", "list", "-b", broker.address, "-b", f"{HOST}:port"]) == Exit.USAGE
 
 
-def test_patterns_and_zookeeper_hosts_add_up(capsys):
+def test_patterns_add_up_but_zookeeper_hosts_do_not(capsys):
     sites = "--source a:1 --target d:1"
     found = parsed(
         "mirror run", f"{sites} --topics (?i)a --topics b.* --arbiter x:1/r --arbiter y:1"
     )
-    assert found["arbiter"] == "x:1,y:1/r"
-    assert "must be one cluster" in capsys.readouterr().err
+    assert found["arbiter"] == "y:1"
+    assert "selecting what matches '(?i)a' or 'b.*'" in capsys.readouterr().err
     names = ["A", "ab", "B", "bc"]
     assert [name for name in names if re.fullmatch(found["topics"], name)] == ["A", "bc"]
 
@@ -91,7 +107,6 @@ def test_patterns_and_zookeeper_hosts_add_up(capsys):
 @pytest.mark.parametrize(
     ("name", "arguments", "message"),
     [
-        ("cluster can-stop", "--broker 1 --broker 2", "takes one, not 1 and 2"),
         ("dlq redrive", "t g --match (a --match b)", "not a regular expression"),
         ("dlq redrive", r"t g --match (a) --match (b)\1", "by its number"),
     ],
@@ -105,6 +120,9 @@ def test_values_that_cannot_add_up_are_refused(name, arguments, message):
     ("name", "first", "last"),
     [
         ("broker", "--zookeeper a:1/x", "--zookeeper b:1/y"),
+        ("broker", "--zookeeper a:1", "--zookeeper b:1"),
+        ("import kafka", "--source a:1", "--source b:1 --target c:1"),
+        ("cluster can-stop", "--broker 1", "--broker 2"),
         ("restore", "--cluster a", "--from file:///backups --cluster b --target c:1"),
     ],
 )
@@ -122,7 +140,7 @@ def test_a_settings_file_that_is_not_read_gets_a_warning(tmp_path, capsys):
 def test_a_server_that_refuses_the_key_is_not_replaced_by_an_earlier_one(broker, capsys):
     with LocalBroker(keys=True) as secured:
         assert main(["topic", "create", "t", "-b", broker.address, "-b", secured.address]) != 0
-        assert f"using {secured.address}" in capsys.readouterr().err
+        assert f"only {secured.address!r} is used" in capsys.readouterr().err
         alias = secured.address.replace(HOST, "localhost")
         given = f"--source {alias} --source {secured.address} --target {broker.address}"
         found = parsed("mirror run", f"{given} --source-credentials {secured.credentials}")
