@@ -25,6 +25,11 @@ PUBLIC_TESTS = (
     "tests/pubsub/test_schemas.py",
     "tests/cluster/test_cli_*.py",
 )
+PUBLIC_SINCE_0_5_0 = (
+    "tests/replay/test_*.py",
+    "tests/unit/tools/cli/test_repeated.py",
+    "tests/unit/tools/cli/records/test_files.py",
+)
 MOVED = {
     "ringlog.tools.console": "ringlog.services.console",
     "ringlog.tools.mirror": "ringlog.services.mirror",
@@ -66,7 +71,9 @@ def test_only_the_listed_tests_of_the_release_fail(tmp_path):
     command = [sys.executable, "-m", "pytest", "-q", "-n", "3", "-m", "not long and not peers"]
     command += ["--continue-on-collection-errors", "--tb=short"]
     command += ["--junitxml=report.xml", "-o", "junit_family=xunit1"]
-    for pattern in PUBLIC_TESTS:
+    releases = list(COMMITS)
+    newer = PUBLIC_SINCE_0_5_0 if releases.index(RELEASE) >= releases.index("0.5.0") else ()
+    for pattern in (*PUBLIC_TESTS, *newer):
         files = sorted(tmp_path.glob(pattern))
         assert files, f"release {RELEASE} has no {pattern}"
         command += files

@@ -45,6 +45,10 @@ def test_a_hand_written_schema_is_used_and_extended():
         encode(old(**values | {"count": 2**31}))
     finer = old(**values | {"at": values["at"].replace(microsecond=1)})
     assert encode(finer) == encode(old(**values))
+    strict = AvroSerializer(registry, "s", old, check_every_value=True)
+    strict(old(**values))
+    with pytest.raises(ValueError, match=r"at `\$\.at`"):
+        strict(finer)
 
     new = order(count=int, at=datetime, price=Decimal, a=(Size, Size.SMALL), b=(Size, Size.LARGE))
     data = AvroSerializer(registry, "s", new)(new(**values))
