@@ -205,7 +205,8 @@ def main(folder: Path) -> None:
         sys.exit("Maven is needed to download Kafka's schemas; install it (apt-get install maven)")
     with tempfile.TemporaryDirectory() as scratch:
         artifact = f"-Dartifact=org.apache.kafka:kafka-clients:{KAFKA_VERSION}"
-        command = ["mvn", "-B", "-q", "dependency:copy", artifact, f"-DoutputDirectory={scratch}"]
+        command = ["mvn", "-B", "-q", "--strict-checksums", "dependency:copy", artifact]
+        command.append(f"-DoutputDirectory={scratch}")
         if subprocess.run(command, cwd=scratch, check=False).returncode:
             sys.exit("Maven could not download kafka-clients; its output is above")
         with zipfile.ZipFile(Path(scratch, f"kafka-clients-{KAFKA_VERSION}.jar")) as jar:

@@ -1,15 +1,18 @@
 """Install outside software into the user's cache, without root, with the machine's package tools.
 
-Those tools already know the user's mirrors and proxies. This module needs only the standard
-library, because `tools/zookeeper` imports it without installing ringlog's dependencies.
+Those tools already know the user's mirrors and proxies, and check each download against the
+repository's checksum. This module needs only the standard library, because `tools/zookeeper`
+imports it without installing ringlog's dependencies.
 """
 
 import fcntl
 import os
+import re
 import shutil
 import subprocess
 import sys
 import tempfile
+import zipfile
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
@@ -99,7 +102,14 @@ def from_maven(folder: Path, *artifacts: str, java_home: Path | None = None) -> 
     )
     goal = ("dependency:copy-dependencies", "-DoutputDirectory=lib", "-DincludeScope=runtime")
     variables = {"JAVA_HOME": str(java_home)} if java_home else {}
-    run("mvn", "-B", "-q", *goal, cwd=folder, variables=variables)
+    run("mvn", "-B", "-q", "--strict-checksums", *goal, cwd=folder, variables=variables)
+    # Maven does not check again what an earlier, lenient run has left in its local repository.
+    for jar in folder.glob("lib/*.jar"):
+        if not zipfile.is_zipfile(jar):
+            raise ProcessFailed(
+                f"{jar.name} from Maven is truncated, or is not a jar",
+                hint="delete it from Maven's local repository (~/.m2/repository), and try again",
+            )
 
 
 def from_conda_forge(folder: Path, *packages: str) -> None:
@@ -107,20 +117,35 @@ def from_conda_forge(folder: Path, *packages: str) -> None:
     run("micromamba", "create", "-qy", "-p", folder, "-cconda-forge", *packages)
 
 
-def from_apt(folder: Path, *packages: str) -> None:
-    """Unpack Debian packages into `folder`, without their dependencies or installation scripts."""
+def from_apt(folder: Path, *packages: str, with_dependencies: bool = False) -> None:
+    """Unpack Debian packages into `folder`, without running their installation scripts.
+
+    `with_dependencies` adds the packages that they need and that the system does not have.
+    """
+
+    def download(work: Path, *options: str) -> None:
+        names = set(packages)
+        if with_dependencies:
+            install = ("install", "--simulate", "--no-install-recommends", "-oDir::Log::Planner=")
+            plan = run("apt-get", *options, *install, *packages)
+            names.update(re.findall(r"^Inst (\S+)", plan, re.MULTILINE))
+        run("apt-get", *options, "-oAcquire::Retries=3", "download", *sorted(names), cwd=work)
+
     folder.mkdir(exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder) as name:
         work = Path(name)
         try:
-            run("apt-get", "download", *packages, cwd=work)
+            download(work)
         except ProcessFailed:
             # The system's package lists may be missing or stale, and only root can update them.
             own = cache_directory() / "apt"
             (own / "partial").mkdir(parents=True, exist_ok=True)
             options = (f"-oDir::State::Lists={own}", f"-oDir::Cache={work}")
-            run("apt-get", *options, "-oAcquire::Languages=none", "update")
-            run("apt-get", *options, "download", *packages, cwd=work)
+            # The hooks of an update would change the system's own caches.
+            no_hooks = work / "apt.conf"
+            no_hooks.write_text("#clear APT::Update;\n")
+            run("apt-get", *options, "-c", no_hooks, "-oAcquire::Languages=none", "update")
+            download(work, *options)
         for archive in work.glob("*.deb"):
             run("dpkg", "--extract", archive, folder)
     # Packages link to their own files by absolute paths, as Java does to its settings in /etc.

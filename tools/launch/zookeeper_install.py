@@ -64,10 +64,10 @@ def install_missing(say: Callable[[str], None]) -> None:
     needs_zookeeper = _is_missing(find_class_path, HOME_VARIABLE)
     then = f"; then {_DOWNLOAD_ZOOKEEPER}" if needs_zookeeper else ""
     if needs_java:
-        tools = {"apt-get": _java_from_apt, "micromamba": _java_from_conda_forge}
+        tools = {"apt-get": java_from_apt, "micromamba": _java_from_conda_forge}
         _install("Java", CACHED_JAVA, tools, _DOWNLOAD_JAVA + then, say)
     if needs_zookeeper:
-        tools = {"mvn": zookeeper_from_maven, "apt-get": _zookeeper_from_apt}
+        tools = {"mvn": zookeeper_from_maven, "apt-get": zookeeper_from_apt}
         _install("ZooKeeper", CACHED_ZOOKEEPER, tools, _DOWNLOAD_ZOOKEEPER, say)
 
 
@@ -111,7 +111,8 @@ def _install(
     raise ProcessFailed(f"cannot install {what}: {', and '.join(reasons)}", hint=by_hand)
 
 
-def _java_from_apt(folder: Path) -> None:
+def java_from_apt(folder: Path) -> None:
+    """Unpack the distribution's Java, with its programs in `folder/bin`."""
     # The name of the real package depends on the release of the distribution.
     downloads.from_apt(folder, "default-jre-headless")
     default = folder / "usr/lib/jvm/default-java"
@@ -139,7 +140,8 @@ def zookeeper_from_maven(folder: Path, version: str = ZOOKEEPER_VERSION) -> None
     )
 
 
-def _zookeeper_from_apt(folder: Path) -> None:
+def zookeeper_from_apt(folder: Path) -> None:
+    """Make `folder` usable as ZOOKEEPER_HOME, with the distribution's jars."""
     (folder / "lib").mkdir(parents=True)
     unpacked = folder / "unpacked"
     downloads.from_apt(unpacked, *_DEBIAN_JARS)

@@ -14,7 +14,8 @@ from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.zookeeper_install import install_missing
 from ringlog.tools.launch.zookeeper_server import ZooKeeperFailed, find_class_path, find_java
 
-MAVEN = 'mkdir lib && echo "$JAVA_HOME" >lib/zookeeper-1.jar'
+EMPTY_JAR = r"PK\005\006" + r"\000" * 18
+MAVEN = f'mkdir lib && echo "$JAVA_HOME" >java-home && printf "{EMPTY_JAR}" >lib/zookeeper-1.jar'
 MICROMAMBA = 'mkdir -p "$4/bin" && echo "#!/bin/sh" >"$4/bin/java" && chmod +x "$4/bin/java"'
 
 
@@ -52,7 +53,7 @@ def test_next_tool_is_tried_and_later_runs_find_the_result(tool, tmp_path):
     cache = tmp_path / "cache/ringlog/servers"
     assert find_java() == str(cache / "java/bin/java")
     assert find_class_path(debian=tmp_path) == [str(cache / "zookeeper/lib/*")]
-    assert (cache / "zookeeper/lib/zookeeper-1.jar").read_text() == f"{cache}/java\n"
+    assert (cache / "zookeeper/java-home").read_text() == f"{cache}/java\n"
     assert install() == ""
     shutil.rmtree(cache / "zookeeper")
     assert install() == f"installing ZooKeeper into {cache}/zookeeper with mvn"
@@ -74,6 +75,16 @@ def test_failed_download_is_not_used(tool, tmp_path):
     with pytest.raises(ZooKeeperFailed) as missing:
         find_class_path(debian=tmp_path)
     assert "ringlog cluster local --install" in missing.value.hint
+
+
+def test_truncated_jar_is_not_used(tool, tmp_path):
+    tool("java")
+    tool("mvn", f'{MAVEN}; echo PK >lib/cut.jar; echo "$*" >{tmp_path}/arguments')
+    with pytest.raises(ProcessFailed, match=r"cut\.jar from Maven is truncated"):
+        install()
+    assert "--strict-checksums" in (tmp_path / "arguments").read_text()
+    with pytest.raises(ZooKeeperFailed):
+        find_class_path(debian=tmp_path)
 
 
 @pytest.mark.parametrize("variable", ["JAVA_HOME", "ZOOKEEPER_HOME"])
