@@ -18,6 +18,7 @@ from tests.backup.workloads import ask, committed
 from tests.fixtures import gaps
 from tests.fixtures.clients import make_topic
 from tests.fixtures.seaweedfs import s3_bucket
+from tests.fixtures.seeds import seeds
 from tests.fixtures.waiting import until
 from tests.transactions.raw import RawProducer
 
@@ -108,9 +109,7 @@ def check_restore(site, capfd, expected, name):
     return lacking
 
 
-@pytest.mark.parametrize(
-    "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))]
-)
+@seeds(0)
 def test_a_restore_is_whole_or_names_exactly_what_is_missing(site, capfd, monkeypatch, seed):
     rng = random.Random(seed)
     monkeypatch.setattr(uploader, "FETCH_BYTES", rng.choice([100, 100_000]))

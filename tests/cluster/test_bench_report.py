@@ -92,6 +92,7 @@ def test_tables_show_relative_speeds_and_no_noise(report, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.measures_memory
 def test_transactions_step_fills_its_section(report, tmp_path, monkeypatch):
     step = run.Step("transactions --records 0 --aborted 100", "")
     monkeypatch.setitem(run.STEPS, "transactions", step)
@@ -114,6 +115,7 @@ def test_bad_options_are_refused_before_measuring(report, tmp_path):
 
 
 @pytest.mark.long
+@pytest.mark.measures_memory
 def test_steps_end_when_the_time_is_used_up(report, monkeypatch, capsys):
     monkeypatch.setitem(run.STEPS, "idle-member", run.Step("idle-member --partitions 1", ""))
     assert report("idle-member,keys", "--seconds", "9") == Exit.FAILED

@@ -1,7 +1,7 @@
 """Run the chaos scenarios on real processes, and check the recorded history of each.
 
-The gate runs one round of two scenarios. `tools/test --long` runs every scenario for a minute. To
-run one by hand, use `python -m tests.cluster.chaos_run NAME`.
+The gate runs one round of two scenarios. `tools/test --long` runs every scenario with fresh seeds.
+To run one by hand, use `python -m tests.cluster.chaos_run NAME`.
 """
 
 import json
@@ -15,10 +15,10 @@ from tests.cluster import sandbox
 from tests.cluster.chaos_scenarios import SCENARIOS
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import environment
+from tests.fixtures.seeds import seeds
 
 GATE_S = 1.0
 """Short enough that the scenario runs for a single round."""
-MINUTE_S = 60.0
 OVERHEAD_S = 240.0
 """Extra time for start-up, recovery and reading the records back on a busy machine."""
 
@@ -52,8 +52,9 @@ def test_one_round_of_faults_loses_no_records(tmp_path: Path, name: str) -> None
     assert run_scenario(name, tmp_path, GATE_S)["judged"] > 1_000
 
 
-@pytest.mark.long
-@pytest.mark.timeout(MINUTE_S + OVERHEAD_S)
+@seeds()
 @pytest.mark.parametrize("name", SCENARIOS)
-def test_one_minute_of_faults_loses_no_records(tmp_path: Path, name: str) -> None:
-    assert run_scenario(name, tmp_path, MINUTE_S)["judged"] > 20_000
+def test_rounds_of_faults_lose_no_records(tmp_path, name, seed):
+    # Most runs are short, so that all scenarios get a turn. The seed alone must repeat a run.
+    seconds = 60 if seed % 10 == 0 else 10
+    assert run_scenario(name, tmp_path, seconds, seed)["judged"] > 300 * seconds

@@ -9,13 +9,12 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
-import pytest
-
 from ringlog.client.group_info import GroupInfo, GroupProgress
 from ringlog.tools.launch.local_cluster import LocalCluster
 from tests.cluster.steady_load import SteadyLoad
 from tests.cluster.working_member import Worker
 from tests.fixtures.replicated_cluster import BROKERS, make_topic, wait_until_in_sync
+from tests.fixtures.seeds import seeds
 from tests.fixtures.waiting import until
 
 PARTITIONS = 12
@@ -86,9 +85,7 @@ def await_committed(
     return found[0].partitions
 
 
-@pytest.mark.long
-@pytest.mark.timeout(1_200)
-@pytest.mark.parametrize("seed", range(10))
+@seeds()
 def test_every_record_is_processed_despite_member_and_broker_failures(
     cluster: LocalCluster, tmp_path: Path, seed: int
 ) -> None:

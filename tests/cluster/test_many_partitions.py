@@ -78,6 +78,7 @@ def measure_steps(folder: Path, partitions: int) -> dict[str, float]:
 
 
 @pytest.mark.long
+@pytest.mark.measures_memory
 @pytest.mark.timeout(3 * TIMEOUT_S)
 def test_cpu_time_scales_linearly_to_ten_thousand_partitions(tmp_path: Path) -> None:
     few, many = measure_steps(tmp_path / "few", FEW), measure_steps(tmp_path / "many", MANY)

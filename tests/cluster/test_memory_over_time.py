@@ -33,6 +33,7 @@ def resident(pids: dict[str, int]) -> dict[str, float]:
 
 
 @pytest.mark.long
+@pytest.mark.measures_memory
 @pytest.mark.timeout(1200)
 def test_memory_does_not_grow_between_minutes_two_and_ten(tmp_path: Path) -> None:
     with CliBroker(tmp_path, RINGLOG_RETENTION_CHECK_INTERVAL_MS="1000") as broker:

@@ -10,6 +10,7 @@ import pytest
 from tests.cluster import sandbox
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import environment
+from tests.fixtures.seeds import seeds
 
 TIMEOUT_S = 900.0
 
@@ -20,9 +21,9 @@ pytestmark = [
 ]
 
 
-def cut(mode: str, folder: Path, images: int) -> dict[str, int]:
+def cut(mode: str, folder: Path, images: int, seed: int = 1) -> dict[str, int]:
     """Run `power_cut_run` in a sandbox, assert that its checks pass, and return its statistics."""
-    program = (sys.executable, "-m", "tests.cluster.power_cut_run", mode)
+    program = (sys.executable, "-m", "tests.cluster.power_cut_run", mode, "--seed", str(seed))
     done = subprocess.run(
         sandbox.inside(*program, "--images", str(images), "--folder", str(folder)),
         cwd=ROOT,
@@ -38,9 +39,10 @@ def cut(mode: str, folder: Path, images: int) -> dict[str, int]:
     return found
 
 
+@seeds()
 @pytest.mark.parametrize(("mode", "images"), [("alone", 20), ("cluster", 10)])
-def test_acknowledged_records_survive_power_cut(tmp_path: Path, mode: str, images: int) -> None:
-    found = cut(mode, tmp_path, images)
+def test_acknowledged_records_survive_power_cut(tmp_path, mode, images, seed):
+    found = cut(mode, tmp_path, images, seed)
     assert found["lost"] == 0 < found["acknowledged"]
 
 

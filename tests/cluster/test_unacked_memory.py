@@ -63,6 +63,7 @@ def read(broker: CliBroker, group_id: str, policy: AckPolicy, mode: str) -> tupl
 
 
 @pytest.mark.long
+@pytest.mark.measures_memory
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     ("policy", "mode", "max_bytes"),

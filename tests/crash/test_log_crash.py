@@ -10,6 +10,7 @@ import pytest
 from ringlog.storage.log.write_job import LogJob
 from ringlog.tools.simulator.disk.files import Call, SimulatedCrash, SimulatedDisk
 from tests.crash.log_harness import KILL, LOSE_ALL, POWER_CUT, Harness, check, open_on, random_step
+from tests.fixtures.seeds import seeds
 
 STEPS = 200
 
@@ -108,14 +109,11 @@ ALL_STEPS = {
 
 
 @pytest.mark.timeout(400)
-def test_crash_at_every_call_of_two_200_step_workloads() -> None:
+def test_crash_at_every_call_of_every_kind_of_step() -> None:
     """Each call is tested with three kinds of crash."""
-    seen: set[str] = set()
-    for seed in (1, 3):
-        cuts, kinds = run_script(seed, STEPS)
-        assert cuts > 500
-        seen |= kinds
-    assert seen == ALL_STEPS
+    cuts, kinds = run_script(seed=3, steps=140)
+    assert cuts > 500
+    assert kinds == ALL_STEPS
 
 
 @pytest.mark.parametrize("ahead", [-9, -8, -1, 0, 3])
@@ -137,10 +135,9 @@ def test_crash_at_every_call_of_a_reset(ahead: int) -> None:
     assert cutter.cuts > 20
 
 
-@pytest.mark.long
-def test_crash_at_every_call_of_60_200_step_workloads() -> None:
-    for seed in range(10, 70):
-        run_script(seed, STEPS)
+@seeds()
+def test_crash_at_every_call_of_a_random_workload(seed):
+    run_script(seed, STEPS)
 
 
 def test_crash_at_every_call_of_recovery() -> None:

@@ -9,8 +9,7 @@ import pytest
 from ringlog.tools.simulator.disk.crash_images import SimulatedFileNode
 from ringlog.tools.simulator.violation import Violation
 from tests.faults.schedules import ScriptedRun
-
-SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 200))]
+from tests.fixtures.seeds import seeds
 
 
 def power_cut_between_two_majorities(stage: ScriptedRun) -> None:
@@ -31,7 +30,7 @@ def power_cut_between_two_majorities(stage: ScriptedRun) -> None:
     stage.wait(3_000)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@seeds(0)
 def test_power_cut_between_two_majorities_loses_nothing(seed: int) -> None:
     """NATS issues 7564 and 7567: lost writes and permanently diverged replicas."""
     stage = ScriptedRun(seed)
@@ -39,7 +38,7 @@ def test_power_cut_between_two_majorities_loses_nothing(seed: int) -> None:
     stage.end()
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@seeds(0)
 def test_power_cut_between_two_network_partitions_loses_nothing(seed: int) -> None:
     stage = ScriptedRun(seed)
     names = stage.order()
@@ -69,7 +68,7 @@ def test_power_cut_schedule_loses_data_when_flushes_are_disabled(
         assert caught.value.rule in {"JU2", "JU3", "JU4"}, str(caught.value)
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@seeds(0)
 def test_bit_flips_on_a_minority_lose_no_record(seed: int) -> None:
     """NATS issues 7549 and 7556: two of five nodes are repeatedly killed and corrupted."""
     stage = ScriptedRun(seed)
@@ -85,7 +84,7 @@ def test_bit_flips_on_a_minority_lose_no_record(seed: int) -> None:
     stage.end()
 
 
-@pytest.mark.parametrize("seed", SEEDS)
+@seeds(0)
 def test_replica_removal_during_partitions_and_crashes_loses_no_record(seed: int) -> None:
     """NATS issue 7545: a node is removed while one is partitioned and three crash."""
     stage = ScriptedRun(seed)

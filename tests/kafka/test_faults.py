@@ -15,6 +15,7 @@ import pytest
 from ringlog.storage.types import TopicPartition
 from ringlog.testing import LocalCluster
 from ringlog.tools.history.checker import STORED, Final, History
+from tests.fixtures.seeds import seeds
 from tests.fixtures.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(900)]
@@ -106,7 +107,10 @@ def inject_faults(cluster, wait_for_progress):
 
 
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
-def test_history_has_no_anomalies(tmp_path, protocol):
+@seeds()
+def test_history_has_no_anomalies(tmp_path, protocol, seed):
+    """Only timing varies between runs, so the seed is unused."""
+
     def wait_for(condition):
         until(
             lambda: running.done() or condition(),

@@ -10,6 +10,7 @@ import pytest
 from ringlog.client import Admin
 from ringlog.testing import LocalCluster
 from tests.fixtures.certificates import kafka_tls
+from tests.fixtures.seeds import seeds
 from tests.kafka.clients import consume, produce
 from tests.kafka.secured import PASSWORD, logged_in
 from tests.kafka.test_authorization import admin, ask, codes_in
@@ -34,9 +35,10 @@ while True:
 """
 
 
-@pytest.mark.long
-@pytest.mark.timeout(600)
-def test_no_record_is_lost_or_returns_after_its_accept(tmp_path):
+@seeds()
+@pytest.mark.cluster
+def test_no_record_is_lost_or_returns_after_its_accept(tmp_path, seed):
+    """Only timing varies between runs, so the seed is unused."""
     tls = kafka_tls(tmp_path)
     certificate = str(tls["kafka_tls_certificate"])
     login = {

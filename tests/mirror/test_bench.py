@@ -21,6 +21,7 @@ def test_the_benchmark_reports_both_rates_and_the_memory(tmp_path, capfd):
 
 @pytest.mark.cluster
 @pytest.mark.long
+@pytest.mark.measures_memory
 def test_the_benchmark_measures_a_failover_over_a_delayed_link(tmp_path, capfd):
     words = ("--records", "2000", "--runs", "1", "--round-trip-ms", "50", "--failover-after", "6")
     assert main(["bench", "mirror", *words, "--data-dir", str(tmp_path), "--json"]) == 0

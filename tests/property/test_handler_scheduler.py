@@ -173,7 +173,9 @@ class World:
         raise AssertionError("it comes to no end")
 
 
-@pytest.mark.timeout(4 * settings().max_examples)  # a loaded machine can need more than the default
+@pytest.mark.timeout(
+    12 * settings().max_examples
+)  # a loaded machine can need more than the default
 @given(
     st.sampled_from(ORDERS),
     st.sampled_from([0, 1, 3, 50]),

@@ -25,6 +25,7 @@ from ringlog.storage.records.codec import (
     record_size_bound,
 )
 from ringlog.storage.types import Offset
+from tests.fixtures.seeds import seeds
 from tests.property.child_process import run_in_child
 from tests.property.record_strategies import near_miss_sections, record_lists
 from tests.property.reference_decoder import reference_decode
@@ -290,16 +291,9 @@ def test_fuzzing_under_an_address_space_limit() -> None:
     assert report.refused > 500
 
 
-@pytest.mark.long
-def test_long_fuzzing_under_an_address_space_limit() -> None:
-    for seed in range(8):
-        run_in_child(
-            "tests.property.fuzz_record_codec",
-            count=40_000,
-            seed=seed,
-            room_mib=192,
-            timeout_seconds=600,
-        )
+@seeds()
+def test_long_fuzzing_under_an_address_space_limit(seed):
+    run_in_child("tests.property.fuzz_record_codec", count=5_000, seed=seed, room_mib=192)
 
 
 def test_batch_with_the_most_headers_decodes_within_a_memory_limit() -> None:

@@ -4,10 +4,10 @@ import json
 import random
 from contextlib import suppress
 
-import pytest
 from pyarrow import parquet
 
 from ringlog.client import BatchProducer, TopicPartition
+from tests.fixtures.seeds import seeds
 
 BASE_MS = 1_700_000_000_000
 PARTITIONS = [TopicPartition("t", number) for number in range(2)]
@@ -75,9 +75,7 @@ def of_table(table):
     return sorted(zip(*columns.values(), strict=True))
 
 
-@pytest.mark.parametrize(
-    "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(3, 40))]
-)
+@seeds(0, 1, 2)
 def test_all_ways_to_replay_equal_a_filter_over_the_log(site, seed, monkeypatch):
     monkeypatch.setattr("ringlog.storage.log.late_records.SPAN_BYTES", 1_000)
     monkeypatch.setattr("ringlog.client.consumer.time_range.SEARCH_BYTES", 10_000)

@@ -17,15 +17,16 @@ from ringlog.pubsub import SchemaError
 from ringlog.pubsub.codec import Codec
 from ringlog.schemas import AvroDeserializer, AvroSerializer, SchemaRefused
 from tests.fixtures.schema_registry import record
+from tests.fixtures.seeds import seeds
 from tests.schemas.generated import REQUIRED, LocalRegistry, Types, make_class
 
 pytestmark = pytest.mark.timeout(600)
-examples = pytest.mark.parametrize("count", [300, pytest.param(5000, marks=pytest.mark.long)])
+EXAMPLES = 300
 
 
-def run_seeds(check, count):
+def run_seeds(check, block):
     results = []
-    for seed in range(count):
+    for seed in range(block * EXAMPLES, (block + 1) * EXAMPLES):
         try:
             results.append(check(Random(seed)))
         except Exception as error:
@@ -112,9 +113,9 @@ def send_and_receive(random):
     return types.is_risky
 
 
-@examples
-def test_a_checked_value_arrives_equal_or_is_refused(count):
-    assert sum(run_seeds(send_and_receive, count)) < count / 2
+@seeds(0)
+def test_a_checked_value_arrives_equal_or_is_refused(seed):
+    assert sum(run_seeds(send_and_receive, seed)) < EXAMPLES / 2
 
 
 def enum(*symbols, **more):
@@ -221,6 +222,6 @@ def change_and_read(random):
     return True
 
 
-@examples
-def test_what_the_registry_accepts_is_read_correctly(count):
-    assert count / 3 < sum(run_seeds(change_and_read, count)) < count
+@seeds(0)
+def test_what_the_registry_accepts_is_read_correctly(seed):
+    assert EXAMPLES / 3 < sum(run_seeds(change_and_read, seed)) < EXAMPLES

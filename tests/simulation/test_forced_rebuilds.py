@@ -16,6 +16,7 @@ from ringlog.tools.simulator.raft.options import Fault, draw
 from ringlog.tools.simulator.raft.replica import Replica
 from ringlog.tools.simulator.raft.world import Group, Options, World, stream
 from ringlog.tools.simulator.violation import Violation
+from tests.fixtures.seeds import seeds
 
 
 class Operator:
@@ -84,18 +85,14 @@ def run(seed: int) -> Counter[str]:
     return world.counts
 
 
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        range(6),
-        range(6, 30),
-        pytest.param(range(30, 200), marks=[pytest.mark.long, pytest.mark.timeout(600)]),
-    ],
-    ids=["few", "more", "many"],
-)
-def test_forced_rebuilds_lose_no_acked_records(seeds: range) -> None:
+@seeds()
+def test_random_forced_rebuilds_lose_no_acked_records(seed):
+    run(seed)
+
+
+def test_forced_rebuilds_lose_no_acked_records() -> None:
     counts: Counter[str] = Counter()
-    for seed in seeds:
+    for seed in range(6):
         try:
             counts += run(seed)
         except Violation as error:
@@ -108,4 +105,4 @@ def test_forced_rebuilds_lose_no_acked_records(seeds: range) -> None:
         "acked",
         "power cut",
     ):
-        assert counts[what] >= len(seeds) // 3, f"{what}: {counts[what]}"
+        assert counts[what] >= 2, f"{what}: {counts[what]}"

@@ -13,6 +13,7 @@ from ringlog.storage.state.last_run import begin_run
 from ringlog.tools.simulator.raft.options import WEIGHTS, Fault, draw
 from ringlog.tools.simulator.raft.world import Options, Report, World, run
 from ringlog.tools.simulator.violation import Violation
+from tests.fixtures.seeds import seeds
 from tests.simulation import fresh_seeds
 
 SEEDS = range(20, 130)
@@ -26,57 +27,47 @@ def run_or_fail(seed: int, ms: int = 10_000, **options: str | bool) -> Report:
         pytest.fail(f"seed {seed}, {ms} ms, {options}: {error}")
 
 
-def test_invariants_hold_and_groups_recover() -> None:
-    assert sum(run_or_fail(seed).counts["acked"] for seed in range(SEEDS.start))
-
-
-@pytest.mark.timeout(600)  # one test sums the counts of all seeds, which can take minutes
+@pytest.mark.timeout(600)
 def test_invariants_hold_under_every_kind_of_fault() -> None:
+    """Runs seeds until every kind of fault and outcome has occurred."""
+    wanted = {kind.value for kind in Fault}
+    wanted |= {"election", "cut", "quarantine", "asked", "kill", "power cut", "lose all"}
+    wanted |= {"acked", "unknown", "read", "sure", "deleted", "stopped by its disk", "asleep"}
+    wanted |= {"journaled", "journal flip"}
     counts: Counter[str] = Counter()
     for seed in SEEDS:
         report = run_or_fail(seed)
         counts.update(report.counts, events=report.events, messages=report.messages)
-    # Make sure that every kind of fault and outcome really occurred.
-    kinds = {kind.value for kind in Fault}
-    for what in kinds | {"election", "cut", "quarantine", "asked", "kill", "power cut", "lose all"}:
-        assert counts[what], f"no {what} in seeds {SEEDS}"
-    for what in ("acked", "unknown", "read", "sure", "deleted", "stopped by its disk", "asleep"):
-        assert counts[what], f"no {what} in seeds {SEEDS}"
-    assert counts["journaled"]
-    assert counts["journal flip"]
+        if not (missing := {what for what in wanted if not counts[what]}):
+            break
+    assert not missing
     assert counts["messages"] * 3 >= counts["events"]
 
 
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        range(5),
-        range(5, 25),
-        pytest.param(range(25, 1_000), marks=pytest.mark.long),
-    ],
-    ids=["few", "more", "many"],
-)
-def test_invariants_hold_when_followers_run_out_of_space(seeds: range) -> None:
-    assert sum(run_or_fail(seed, full_disks=True).counts["no room"] for seed in seeds)
+def test_invariants_hold_when_followers_run_out_of_space() -> None:
+    assert sum(run_or_fail(seed, full_disks=True).counts["no room"] for seed in range(5))
 
 
-@pytest.mark.parametrize(
-    "seeds",
-    [
-        range(15),
-        pytest.param(range(15, 500), marks=pytest.mark.long),
-    ],
-    ids=["few", "many"],
-)
-def test_invariants_hold_when_sole_replicas_resume_their_terms(seeds: range) -> None:
-    resumed = 0
-    for seed in seeds:
-        plan = draw(random.Random(seed), "members")
-        plan.groups, plan.records_shutdown = [[name] for name in plan.names[:2]], True
-        plan.weights = {Fault.STOP: 8, Fault.CRASH: 2, Fault.CHANGE: 1}
-        plan.targeted_fault_chance = 0.1
-        resumed += run(seed, options=Options(plan=plan)).counts["resumed term"]
-    assert resumed
+@seeds()
+def test_invariants_hold_with_full_disks(seed):
+    run_or_fail(seed, full_disks=True)
+
+
+def run_sole_replicas(seed):
+    plan = draw(random.Random(seed), "members")
+    plan.groups, plan.records_shutdown = [[name] for name in plan.names[:2]], True
+    plan.weights = {Fault.STOP: 8, Fault.CRASH: 2, Fault.CHANGE: 1}
+    plan.targeted_fault_chance = 0.1
+    return run(seed, options=Options(plan=plan))
+
+
+def test_invariants_hold_when_sole_replicas_resume_their_terms() -> None:
+    assert any(run_sole_replicas(seed).counts["resumed term"] for seed in range(15))
+
+
+@seeds()
+def test_invariants_hold_with_sole_replicas(seed):
+    run_sole_replicas(seed)
 
 
 def test_a_replica_may_crash_while_it_discards_a_damaged_tail() -> None:
@@ -121,7 +112,7 @@ def test_simulator_runs_the_production_classes() -> None:
 
 
 @pytest.mark.long
-def test_fresh_seeds_resume_until_a_failure_or_a_change(tmp_path) -> None:
+def test_count_of_seeds_resumes_until_a_failure_or_a_change(tmp_path) -> None:
     path = tmp_path / "results"
     path.write_text("older-code 1 passed\n")
     assert fresh_seeds.run_fresh_seeds(path, 2, 100) == 2
@@ -131,7 +122,6 @@ def test_fresh_seeds_resume_until_a_failure_or_a_change(tmp_path) -> None:
     assert " 7 passed" in path.read_text()
 
 
-@pytest.mark.long
-@pytest.mark.timeout(0)
-def test_invariants_hold_in_long_runs() -> None:
-    fresh_seeds.run_fresh_seeds(fresh_seeds.results_file())
+@seeds()
+def test_invariants_hold_for_a_minute_of_faults(seed):
+    run_or_fail(seed, fresh_seeds.FAULT_MS)

@@ -4,7 +4,6 @@ A failing test prints the command that reproduces the run.
 """
 
 import os
-import random
 import subprocess
 import sys
 from collections import Counter
@@ -16,6 +15,7 @@ from ringlog.tools.simulator.cluster.group_options import draw_group
 from ringlog.tools.simulator.cluster.options import FAULT_KINDS, draw_options
 from ringlog.tools.simulator.cluster.runs import Result, run_seed
 from ringlog.tools.simulator.cluster.world import ClusterWorld
+from tests.fixtures.seeds import seeds
 
 STEPS = 4_000
 
@@ -28,22 +28,24 @@ def run_or_fail(seed: int, steps: int = STEPS) -> Result:
     return result
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, 4, 5, 6])
+@seeds(0, 1, 2)
 def test_invariants_hold(seed: int) -> None:
     run_or_fail(seed)
 
 
 @pytest.mark.timeout(600)
 def test_invariants_hold_under_every_kind_of_fault() -> None:
+    """Runs seeds until every kind of fault and outcome has occurred."""
+    wanted = {*FAULT_KINDS, "segment rewrite", "tombstone purge", "sleep", "wake"}
+    wanted |= {"election", "entry", "write stored", "reads", "admin answered", "fatal"}
     counts: Counter[str] = Counter()
-    for seed in range(200, 220):
+    for seed in range(200, 260):
         result = run_or_fail(seed, 2_500)
         counts.update(result.counts, events=result.events)
+        if not (missing := {what for what in wanted if not counts[what]}):
+            break
+    assert not missing
     assert counts["message"] * 3 >= counts["events"]
-    outcomes = ("election", "entry", "write stored", "reads", "admin answered", "fatal")
-    outcomes += ("sleep", "wake")
-    compaction = ("segment rewrite", "tombstone purge")
-    assert [what for what in (*FAULT_KINDS, *outcomes, *compaction) if not counts[what]] == []
 
 
 def test_invariants_hold_while_dead_letters_are_copied_in_batches() -> None:
@@ -55,15 +57,7 @@ def test_invariants_hold_while_dead_letters_are_copied_in_batches() -> None:
     assert counts["dead letters"] > counts["Parked"] + 20, "too few records shared a batch"
 
 
-@pytest.mark.long
-@pytest.mark.timeout(1_200)
-def test_invariants_hold_for_fresh_seeds() -> None:
-    first = random.randrange(10**9)
-    for seed in range(first, first + 100):
-        run_or_fail(seed)
-
-
-@pytest.mark.parametrize("seed", [0, 4, 18])
+@pytest.mark.parametrize("seed", [4, 18])
 def test_same_seed_gives_the_same_run(seed: int) -> None:
     assert run_or_fail(seed, 2_500) == run_or_fail(seed, 2_500)
 

@@ -1,11 +1,11 @@
 """The cluster simulator with transactions: correct code passes, and planted bugs are found."""
 
-import random
 from collections import Counter
 
 import pytest
 
 from ringlog.tools.simulator.cluster.runs import run_seed
+from tests.fixtures.seeds import seeds
 from tests.simulation.mutant_trial import applied
 from tests.simulation.mutants import Mutant
 
@@ -68,11 +68,9 @@ def test_invariants_hold():
     assert min(counts[f"inputs {outcome}"] for outcome in ("committed", "aborted")) > 10
 
 
-@pytest.mark.long
-def test_invariants_hold_for_fresh_seeds():
-    first = random.randrange(10**9)
-    for seed in range(first, first + 30):
-        run_or_fail(seed, 30_000)
+@seeds()
+def test_invariants_hold_in_longer_runs(seed):
+    run_or_fail(seed, 30_000)
 
 
 @pytest.mark.long

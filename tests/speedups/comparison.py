@@ -1,6 +1,6 @@
 """Run the C decoder and the Python decoder on the same input, and generate damaged input.
 
-`python -m tests.speedups.comparison ROUNDS` is the fuzzer that runs under AddressSanitizer.
+`python -m tests.speedups.comparison ROUNDS SEED` is the fuzzer that runs under AddressSanitizer.
 """
 
 import random
@@ -86,7 +86,4 @@ def fuzz(rounds, seed):
 
 if __name__ == "__main__":
     assert speedups.EXTENSION_LOADED
-    seed = random.randrange(2**32)
-    sys.stdout.write(f"seed {seed}\n")
-    sys.stdout.flush()
-    assert fuzz(int(sys.argv[1]), seed)
+    assert fuzz(int(sys.argv[1]), int(sys.argv[2]))

@@ -82,4 +82,4 @@ def fuzz_is_plain(rounds, seed):
 
 if __name__ == "__main__":  # under AddressSanitizer
     assert speedups.EXTENSION_LOADED
-    assert fuzz_is_plain(int(sys.argv[1]), seed=2)
+    assert fuzz_is_plain(int(sys.argv[1]), int(sys.argv[2]))

@@ -17,6 +17,7 @@ from ringlog.storage.records.batch import HEADER_SIZE, read_header
 from ringlog.storage.records.codec import encode_batch, encode_records
 from ringlog.storage.records.encoder import write_records
 from tests.fixtures.paths import ROOT
+from tests.fixtures.seeds import seeds
 from tests.property.record_strategies import near_miss_records, record_lists
 from tests.speedups.comparison import compare_decoders, fuzz
 
@@ -96,27 +97,22 @@ raise SystemExit(pytest.main())
 """
 
 
+@seeds()
+@pytest.mark.parametrize(
+    ("fuzzer", "rounds"), [("comparison", 30_000), ("test_columns", 3_000), ("json_values", 5_000)]
+)
+def test_extension_passes_fuzzing_under_address_sanitizer(tmp_path, fuzzer, rounds, seed):
+    run_under_sanitizer(tmp_path, "-m", f"tests.speedups.{fuzzer}", str(rounds), str(seed))
+
+
 @pytest.mark.long
 @pytest.mark.timeout(600)
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "command",
-    [
-        ["-m", "tests.speedups.comparison", "300000"],
-        ["-m", "tests.speedups.test_columns", "10000"],
-        ["-m", "tests.speedups.json_values", "20000"],
-        [
-            "-c",
-            PYTEST_WITH_THIS_BUILD,
-            "-s",
-            "--assert=plain",
-            ROOT / "tests/speedups/test_append.py",
-            ROOT / "tests/speedups/test_rows.py",
-        ],
-    ],
-    ids=["decoder", "columns", "json", "producer"],
-)
-def test_extension_passes_fuzzing_under_address_sanitizer(tmp_path, command):
+def test_producer_passes_its_tests_under_address_sanitizer(tmp_path):
+    tests = [ROOT / "tests/speedups" / name for name in ("test_append.py", "test_rows.py")]
+    run_under_sanitizer(tmp_path, "-c", PYTEST_WITH_THIS_BUILD, "-s", "--assert=plain", *tests)
+
+
+def run_under_sanitizer(tmp_path, *command):
     shutil.copytree(ROOT / "ringlog", tmp_path / "ringlog")
     folder = tmp_path / "ringlog/speedups"
     flags = ("-shared", "-fPIC", "-g", "-O1", "-Wall", "-Wextra", "-Werror")

@@ -21,8 +21,8 @@ def binaries(valid, ends, data):
     return [data[start:end] if valid[n // 8] >> n % 8 & 1 else None for n, (start, end) in spans]
 
 
-def fuzz(rounds):
-    rng = random.Random(1)
+def fuzz(rounds, seed=1):
+    rng = random.Random(seed)
     compared = 0
     for _ in range(rounds):
         data, header = damage(rng, random_batch(rng))
@@ -44,4 +44,4 @@ def test_columns_equal_the_decoded_records():
 
 
 if __name__ == "__main__":  # for the run under the sanitizer
-    assert fuzz(int(sys.argv[1]))
+    assert fuzz(int(sys.argv[1]), int(sys.argv[2]))

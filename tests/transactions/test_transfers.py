@@ -15,6 +15,7 @@ import pytest
 from ringlog.client import BatchProducer, Consumer
 from ringlog.testing import LocalCluster
 from tests.fixtures.paths import ROOT
+from tests.fixtures.seeds import seeds
 from tests.fixtures.waiting import until
 
 pytestmark = [pytest.mark.cluster, pytest.mark.long, pytest.mark.timeout(1_200)]
@@ -69,7 +70,9 @@ class Bank:
 
 
 @pytest.mark.parametrize("kind", ["ordered", "shared", "classic", "consumer"])
-def test_totals_are_exact(tmp_path, kind):
+@seeds()
+def test_totals_are_exact(tmp_path, kind, seed):
+    random.seed(seed)
     with LocalCluster(directory=tmp_path) as cluster, ExitStack() as stack:
         for name in ("transfers", "entries"):
             cluster.create_topic(name, 6)
