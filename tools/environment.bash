@@ -11,6 +11,7 @@
 
 MINIMUM_PYTHON="3.11"
 NETWORK_ATTEMPTS=3
+UV_VERSION="0.14.0"
 
 say() { printf '%s\n' "$*" >&2; }
 fail() {
@@ -192,6 +193,22 @@ pip_install() {
         fail "pip could not install: $*" "check the network, or set PIP_INDEX_URL to a reachable package index"
 }
 
+# uv_install ARGUMENT...: install with uv, which is several times faster than pip. uv does not read
+# pip's settings, so pass on the index, and fail if others restrict where packages come from.
+uv_install() (
+    local pip=("$VENV/bin/python" -m pip --disable-pip-version-check) settings section index
+    settings="$("${pip[@]}" config list)" || return 1
+    [[ ! "$settings" =~ \.(no-index|extra-index-url|proxy|constraint|require-hashes)= ]] || return 1
+    for section in global install :env:; do # in rising order of precedence
+        index="$(sed -n "s/^$section\.index-url='\(.*\)'\$/\1/p" <<<"$settings")"
+        [ -z "$index" ] || export UV_DEFAULT_INDEX="$index"
+    done
+    PATH="$VENV/bin:$PATH"
+    command -v uv >/dev/null || "${pip[@]}" install -q --only-binary uv "uv==$UV_VERSION" >&2 || return 1
+    uv pip install -q --python "$VENV/bin/python" --cache-dir "$SCRATCH/../uv" \
+        --reinstall-package ringlog "$@" >&2
+)
+
 # Print a fingerprint of the packaging configuration and the C sources. If it changes, ringlog is
 # reinstalled. It also changes when the tests gain a compiler, because they then need the extension.
 installation_stamp() {
@@ -243,8 +260,11 @@ prepare_environment() {
     if [ "$kind" = plain ]; then
         install_copy ""
     elif [ -w "$ROOT" ]; then
-        # The tests keep their bytecode in SCRATCH, and Python then ignores what pip has compiled.
-        pip_install --no-compile --editable "$ROOT[test]"
+        uv_install --editable "$ROOT[test]" || {
+            say "cannot use uv here; installing with pip"
+            # The tests keep their bytecode in SCRATCH, and Python then ignores what pip has compiled.
+            pip_install --no-compile --editable "$ROOT[test]"
+        }
         installation_stamp test >"$stamp"
         return 0
     else

@@ -22,9 +22,8 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      # As root, tools/test installs the system packages that it needs.
-      - run: sudo RINGLOG_PYTHON="$(command -v python)" tools/test
-      - run: sudo tools/test full
+      # As root, tools/test skips nothing.
+      - run: sudo RINGLOG_PYTHON="$(command -v python)" .ci/run
 
   wheels:
     runs-on: ${{ matrix.runner }}

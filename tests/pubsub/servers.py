@@ -5,7 +5,7 @@
         with server.stopped():
             ...
 
-`tools/test` installs Mosquitto and Redis. The others are installed into the user's cache directory
+`tools/test` unpacks Mosquitto and Redis into the user's cache. The others are installed there
 on first use: RabbitMQ with micromamba, and Pulsar and Kafka with Maven.
 """
 

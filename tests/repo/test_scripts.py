@@ -142,6 +142,11 @@ def test_user_without_packages_runs_the_other_tests_and_gets_the_install_command
         (machine.bin / name).symlink_to(shutil.which(name))
     machine.command("python3", f'#!/bin/bash\nexec {sys.executable} "$@"\n')
     (tmp_path / "venv").symlink_to(sys.prefix)
+    if sys.pycache_prefix:  # compiling every module again would take most of this test's time
+        clone_id = subprocess.check_output(["cksum"], input=str(ROOT), text=True).split()[0]
+        scratch = tmp_path / "cache/ringlog" / clone_id
+        scratch.mkdir(parents=True)
+        (scratch / "bytecode").symlink_to(sys.pycache_prefix)
     tests = ("features/test_ring_lookup.py", "features/test_broker_listing.py")
     done = machine.run("tools/test", *(str(ROOT / "tests" / name) for name in tests))
     assert done.returncode == 0, done.stdout + done.stderr
@@ -152,7 +157,9 @@ def test_user_without_packages_runs_the_other_tests_and_gets_the_install_command
     assert totals.endswith(" passed, 0 failed, 1 skipped")
     assert "sudo apt-get install -y git openssl gcc " in command
     assert "default-jre-headless" in command
-    assert machine.apt_calls == ""
+    assert all(
+        "download" in call or "--simulate" in call for call in machine.apt_calls.splitlines()
+    )
 
 
 def test_ringlog_is_reinstalled_once_when_a_compiler_arrives(tmp_path):
@@ -160,6 +167,7 @@ def test_ringlog_is_reinstalled_once_when_a_compiler_arrives(tmp_path):
         ROOT="$1" VENV="$2"
         source "$ROOT/tools/environment.bash"
         make_environment() { :; }
+        uv_install() { false; }
         pip_install() { echo "$*"; }
         prepare_environment test
     """
@@ -211,6 +219,9 @@ def test_help_lists_every_option_and_installs_nothing(script: str, tmp_path: Pat
     [
         ("tools/test", "--lon"),
         ("tools/test", "-k"),
+        ("tools/test", "--minutes"),
+        ("tools/test", "--seed"),
+        ("tools/test", "--since"),
         ("tools/test", "tests/missing"),
         ("tools/quickstart", "--kep"),
         ("tools/quickstart", "no-such-file"),
