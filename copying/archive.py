@@ -5,15 +5,20 @@ controller, one therefore fails to write its checkpoint, and its packs are never
 
 The winner then writes a spare copy of the checkpoint. It is read if the first is damaged, and it
 shows that the checkpoint existed if the first is missing.
+
+An object is *damaged* if it is missing, corrupt or unreadable. Servers with checksums of their own
+never send corrupt bytes, but fail the read. So an object is unreadable if its reads keep failing
+for no known reason while other objects can be read. Any other failure is one of the store.
 """
 
 import errno
 import heapq
 import re
+import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import groupby, islice
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from ringlog.client.errors import RinglogError
 from ringlog.copying import formats
@@ -25,6 +30,13 @@ from ringlog.storage.errors import DamagedState
 from ringlog.storage.types import Buffer
 
 CREATE_ATTEMPTS = 3
+READ_ATTEMPTS = 3
+RETRY_S = 1
+WITNESSES = 4
+"""The most objects of each kind that are tried to see whether the store works."""
+MAX_CAUSE = 300
+
+T = TypeVar("T")
 
 _PACK = re.compile(r"(?P<span>(?P<number>\d+)-[0-9a-f]+)-(?P<index>\d+)(?P<unfinished>\..*)?")
 
@@ -35,6 +47,10 @@ class StoreFailed(RinglogError):
 
 class UnexplainedFailure(StoreFailed):
     """A server has failed a request for no known reason, as some do if the object is corrupt."""
+
+
+class Unreadable(DamagedState):
+    """The store has this object and works, but cannot read all of it."""
 
 
 class PackName(NamedTuple):
@@ -73,7 +89,7 @@ def _reading(key: str) -> Iterator[None]:
             if error.errno not in {errno.EIO, errno.EBADMSG}:  # how a disk reports a bad sector
                 raise
             cause = f"the object cannot be read: {error.strerror}"
-            raise DamagedState(cause, path=key, hint=formats.SKIP_HINT) from None
+            raise Unreadable(cause, path=key, hint=formats.SKIP_HINT) from None
 
 
 class Archive:
@@ -119,15 +135,23 @@ class Archive:
         return self.has(self.checkpoint_key(number)) or self.has(self.spare_key(number))
 
     def checkpoint(self, number: int) -> Checkpoint:
-        """Read a checkpoint. Raises DamagedState if both copies are missing or corrupt."""
-        key = self.checkpoint_key(number)
-        try:
-            return formats.decode_checkpoint(key, self._read(key))
-        except DamagedState:
-            with suppress(DamagedState):
-                spare = self.spare_key(number)
-                return formats.decode_checkpoint(spare, self._read(spare))
-            raise
+        """Read a checkpoint. Raises DamagedState if both copies are damaged."""
+        keys = (self.checkpoint_key(number), self.spare_key(number))
+        errors: dict[str, Exception] = {}
+        for key in keys:
+            try:
+                return formats.decode_checkpoint(key, self._read_once(key))
+            except (DamagedState, StoreFailed) as error:
+                errors[key] = error
+        for key in keys:
+            if isinstance(errors[key], UnexplainedFailure):
+                try:
+                    return formats.decode_checkpoint(key, self._read(key))
+                except DamagedState as error:
+                    errors[key] = error
+        # A copy that the store has failed to deliver may still be intact.
+        failures = (one for one in errors.values() if isinstance(one, StoreFailed))
+        raise next(failures, errors[keys[0]])
 
     def check_mounted(self, checkpoint: Checkpoint) -> None:
         """Raise StoreFailed unless the store still has a checkpoint that was read from it.
@@ -144,8 +168,7 @@ class Archive:
 
     def check(self, key: str) -> None:
         """Read an object in little memory. Raises DamagedState if it is missing or corrupt."""
-        with _reading(key):
-            formats.check_object(key, self._store.chunks(key))
+        self._with_retries(key, self._check_once)
 
     def last_intact(
         self, numbers: Sequence[int], on_damage: Callable[[DamagedState], None]
@@ -159,14 +182,17 @@ class Archive:
         return None
 
     def last_up_to(
-        self, numbers: Sequence[int], time_ms: int, on_damage: Callable[[DamagedState], None]
+        self,
+        numbers: Sequence[int],
+        is_too_late: Callable[[Checkpoint], bool],
+        on_damage: Callable[[DamagedState], None],
     ) -> Checkpoint | None:
-        """Return the last intact one of these checkpoints up to a time, by binary search."""
+        """Return the last intact checkpoint that is not too late, by binary search."""
         best = None
         while numbers:
             middle = len(numbers) // 2
             found = self.last_intact(numbers[: middle + 1], on_damage)
-            if found is not None and found.time_ms > time_ms:
+            if found is not None and is_too_late(found):
                 numbers = numbers[: numbers.index(found.number)]
             else:
                 best = found or best
@@ -186,6 +212,9 @@ class Archive:
         key = self.pack_key(topic_uuid, span, index)
         try:
             return decode_pack(key, self._read(key))
+        except Unreadable as error:
+            left = decode_pack(key, self._readable_start(key))
+            return left._replace(damage=error) if left.damage else left
         except DamagedState as error:
             return Pack([], error)
 
@@ -238,16 +267,58 @@ class Archive:
         return f"{self.span_prefix(topic_uuid, span)}-{index:03}"
 
     def has(self, key: str) -> bool:
-        """Return True if an object can be read, even if it is corrupt."""
+        """Return True if an object exists, even if it is corrupt or unreadable."""
         try:
             self._read(key)
-        except DamagedState:
-            return False
+        except DamagedState as error:
+            return isinstance(error, Unreadable)
         return True
 
     def _read(self, key: str) -> Buffer:
+        return self._with_retries(key, self._read_once)
+
+    def _read_once(self, key: str) -> Buffer:
         with _reading(key):
             return self._store.read(key)
+
+    def _check_once(self, key: str) -> None:
+        with _reading(key):
+            formats.check_object(key, self._store.chunks(key))
+
+    def _readable_start(self, key: str) -> bytes:
+        data = bytearray()
+        with suppress(DamagedState, UnexplainedFailure), _reading(key):
+            for piece in self._store.chunks(key):
+                data += piece
+        return bytes(data)
+
+    def _with_retries(self, key: str, read: Callable[[str], T]) -> T:
+        """Call `read`. Raises Unreadable if it keeps failing between reads that succeed."""
+        failures = 0
+        while True:
+            try:
+                return read(key)
+            except UnexplainedFailure as error:
+                if not self._can_read_other_than(key):
+                    raise
+                failures += 1
+                if failures == READ_ATTEMPTS:
+                    reason = error.cause.partition(": ")[2][-MAX_CAUSE:]
+                    cause = f"the object cannot be read, although others can: {reason}"
+                    raise Unreadable(cause, path=key, hint=formats.SKIP_HINT) from None
+            time.sleep(failures * RETRY_S)  # noqa: TID251 the store's methods block anyway
+
+    def _can_read_other_than(self, key: str) -> bool:
+        # The probe proves nothing: a server can deliver an empty object without its disks.
+        for folder in ("checkpoints", "spares", "topics"):
+            with _trying_to("list the objects"):
+                others = list(islice(self._store.under(f"{self.cluster_id}/{folder}"), WITNESSES))
+            for other in others:
+                if other != key:
+                    with suppress(DamagedState, UnexplainedFailure):
+                        self._check_once(other)
+                        return True
+        return False
 
     def create(self, key: str, data: bytes) -> None:
         """Write an object, unless its key is taken."""

@@ -1,6 +1,6 @@
 """Finds checkpoints in a backup, and reads and checks their packs."""
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -39,13 +39,23 @@ class History:
                 return found
             key = self._archive.checkpoint_key(max(self.numbers, default=0))
             raise DamagedState("no checkpoint of the backup is intact", path=key)
-        if found := self._archive.last_up_to(self.numbers, at_ms, self._on_damage):
-            return found
+        if candidates := list(self._last_of_each_run(at_ms)):
+            return max(candidates, key=lambda one: one.time_ms)
         oldest = self.oldest_intact()
         raise ImportRefused(
             f"the backup has no checkpoint up to {time_of(at_ms)}",
             hint=f"the oldest is from {time_of(oldest.time_ms)}" if oldest else "none is intact",
         )
+
+    def _last_of_each_run(self, at_ms: int) -> Iterator[Checkpoint]:
+        """Search each run of rising times on its own, newest first. A clock may have gone back."""
+        archive, numbers = self._archive, self.numbers
+        while (last := archive.last_intact(numbers, lambda _error: None)) is not None:
+            first = bisect_left(numbers, last.rising_from)
+            run = numbers[first:]
+            if found := archive.last_up_to(run, lambda one: one.time_ms > at_ms, self._on_damage):
+                yield found
+            numbers = numbers[:first]
 
     def is_damaged(self, number: int) -> bool:
         """Return True for a checkpoint that cannot be read, although it has not expired.

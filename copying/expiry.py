@@ -22,7 +22,7 @@ def expire(
     Args:
         archive: The backup.
         newest: A checkpoint that the caller has written.
-        before_ms: The start of the retention period.
+        before_ms: The start of the retention period, as a `Checkpoint.steady_ms`.
         pause: Called between deletions. It may raise to end the work.
 
     Returns:
@@ -37,7 +37,8 @@ def expire(
     numbers = archive.ascending()
     first = next(numbers, newest.number)
     candidates = range(first, newest.number + 1)
-    oldest = archive.last_up_to(candidates, before_ms, lambda _error: None) or Checkpoint()
+    oldest = archive.last_up_to(candidates, lambda one: one.steady_ms > before_ms, lambda _: None)
+    oldest = oldest or Checkpoint()
     if first < oldest.number:  # checkpoints go first, so that none ever lacks a pack
         expired = [first, *takewhile(lambda number: number < oldest.number, numbers)]
         keys = (key(one) for one in expired for key in (archive.spare_key, archive.checkpoint_key))

@@ -74,6 +74,13 @@ class Copy(msgspec.Struct, frozen=True):
     """Its size when it was first complete."""
     complete_ms: int = 0
     """It has every record that was acknowledged before this time."""
+    compacted: int = 0
+    """If the topic's compaction ended before the copy began, the sum of its compacted offsets."""
+
+    @property
+    def first_checkpoint(self) -> int:
+        """The number of the first checkpoint that could list it."""
+        return int(self.generation.partition("-")[0])
 
     @property
     def size_bytes(self) -> int:
@@ -152,6 +159,15 @@ class Checkpoint(msgspec.Struct, frozen=True):
     """A mirror copies each partition on its own, so a standby can have part of a transaction."""
     has_spare: bool = False
     """Whether its writer stores a second copy of it. Releases up to 0.4.0 do not."""
+    skew_ms: int = 0
+    """How far `time_ms` is ahead of `steady_ms`."""
+    rising_from: int = 0
+    """The first checkpoint since the clock last went back. `time_ms` rises from that one on."""
+
+    @property
+    def steady_ms(self) -> int:
+        """Its time without the jumps of any clock. Checkpoints expire by this."""
+        return self.time_ms - self.skew_ms
 
     @property
     def size_bytes(self) -> int:
@@ -210,8 +226,10 @@ def seal(key: str, version: int, parts: Sequence[Buffer]) -> bytes:
 
 
 def check_object(key: str, chunks: Iterator[Buffer]) -> None:
-    """Raise DamagedState unless these pieces are an intact object. The first holds the header."""
+    """Raise DamagedState unless these pieces are an intact object."""
     first = next(chunks, b"")
+    while len(first) <= HEADER_BYTES and (more := next(chunks, None)) is not None:
+        first = b"".join([first, more])
     body = memoryview(first)[HEADER_BYTES:]
     magic, version, checksum = _HEADER.unpack_from(first) if body else (b"", 0, 0)
     if magic != _MAGIC or checksum != _checksum(key, version, chain([body], chunks)):

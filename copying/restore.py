@@ -18,10 +18,10 @@ from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
-from ringlog.client.protocol.ancestors import Ancestor, ancestors_of
+from ringlog.client.protocol.ancestors import SAVED_OFFSETS, Ancestor, ancestors_of
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.mirror import IMPORT_SOURCE, GroupProgress, lineage_of
-from ringlog.client.protocol.owned_topics import DEAD_LETTERS, SCHEMAS, owner_of
+from ringlog.client.protocol.owned_topics import DEAD_LETTERS, ORDINARY, SCHEMAS, owner_of
 from ringlog.client.protocol.scheduled import (
     PrepareScheduleRequest,
     PrepareScheduleResponse,
@@ -64,6 +64,8 @@ class Choice(NamedTuple):
     """Whether to bring the schemas along, or check them if the target has its own."""
     skips_damage: bool = False
     """Whether to go on with gaps, or with an older checkpoint, where objects are damaged."""
+    offset_gap: int = 0
+    """The number of offsets to leave unused after the records of each partition."""
 
 
 class Restored(NamedTuple):
@@ -83,6 +85,7 @@ class _Item(NamedTuple):
     topic: Topic
     source: str
     """For a dead-letter topic or a companion, the name of its source topic."""
+    offset_gap: int
 
 
 class Restore:
@@ -126,7 +129,7 @@ class Restore:
                 up_to=time_of(copy.complete_ms) if copy.complete_ms else "never",
                 checkpoint=self._selection.topics[saved.name].checkpoint.number,
             )
-            for saved, copy, topic, _ in self._items
+            for saved, copy, topic, *_ in self._items
         ]
 
     def check(self) -> None:
@@ -170,7 +173,12 @@ class Restore:
         """After `check`, restore and open the topics to producers. Raises ImportRefused."""
         self._open(self._items)
         self._write(self._items, on_progress)
-        refused = self._target.write_groups(self._rows)
+        self._warn_of_size_limits()
+        for item in self._items:
+            self._leave_offset_gap(item)
+        items = {one.saved.topic_uuid: one for one in self._items}
+        rows = [_past_offset_gap(row, items.get(row.topic_uuid)) for row in self._rows]
+        refused = self._target.write_groups(rows)
         if self._is_whole:
             self._add_users()
         if running := [name for name, why in refused.items() if isinstance(why, GroupNotEmpty)]:
@@ -261,9 +269,12 @@ class Restore:
         # A later checkpoint does not continue a tail: it may have the transactions left out here.
         version = saved.tail.span.name if saved.tail else copy.generation
         origin = f"{ORIGIN}{saved.topic_uuid.hex()} {version}"
+        # Dead letters and the other owned topics are counted by their offsets.
+        gap = choice.offset_gap if kind is ORDINARY and SAVED_OFFSETS not in saved.name else 0
         with suppress(NotAuthorized):  # `check` reports this if the topic is needed
-            if self._target.origin_of(saved.name + choice.suffix) == origin + _WITH_GAPS:
-                origin += _WITH_GAPS
+            found = self._target.origin_of(saved.name + choice.suffix)
+            if found.removesuffix(_WITH_GAPS).removesuffix(_gap_mark(saved, gap)) == origin:
+                origin = found
         topic = Topic(
             name=saved.name + choice.suffix,
             origin=origin,
@@ -272,7 +283,8 @@ class Restore:
             replication_factor=factor or None,
             ancestors=(*ancestors_of(saved.config), _as_ancestor(saved)),
         )
-        return _Item(saved, copy, topic, source.name if source and kind.is_made_by_broker else "")
+        source_name = source.name if source and kind.is_made_by_broker else ""
+        return _Item(saved, copy, topic, source_name, gap)
 
     def _check_target(self, items: Sequence[_Item], rows: Sequence[GroupProgress]) -> None:
         """Refuse a target that is not ready, before anything is changed."""
@@ -283,7 +295,8 @@ class Restore:
                 hint="nothing was changed; choose other topics with --topics, restore under "
                 "other names with --suffix, or delete these on the target; for a topic that was "
                 "created again, add --at with a time before its deletion; to continue an "
-                "interrupted restore, add --at with the time that it printed",
+                "interrupted restore, add --at with the time that it printed, and keep its "
+                "--offset-gap",
             )
         topics = defaultdict[str, set[str]](set)
         for row in rows:
@@ -309,7 +322,7 @@ class Restore:
         target = self._target
         target.open(one.topic for one in items if not one.source)
         existing = {*target.topics, *target.admin.list_topics()}
-        for saved, _, topic, source in items:
+        for saved, _, topic, source, _ in items:
             group_id = owner_of(saved).group_id
             if source in existing and not group_id:
                 asked = PrepareScheduleRequest(source, create=True, timeout_ms=TIMEOUT_MS)
@@ -327,7 +340,8 @@ class Restore:
         except UnknownTopic:
             return ""
         pairs = zip(rows, item.saved.ends, strict=False)
-        is_ahead = any(row.log_end > end for row, end in pairs)
+        has_gap = _gap_mark(item.saved, item.offset_gap) in item.topic.origin
+        is_ahead = not has_gap and any(row.log_end > end for row, end in pairs)
         why = f"topic {item.topic.name!r} on the target was restored from a later checkpoint"
         return self._target.conflict(item.topic) or (why if is_ahead else "")
 
@@ -335,7 +349,7 @@ class Restore:
         target, by_uuid = self._target, {one.saved.topic_uuid: one for one in items}
         spans = [
             (saved, span)
-            for saved, _, topic, _ in items
+            for saved, _, topic, *_ in items
             for span in saved.spans
             if any(target.ends[topic.name, n] < end for n, end in span.ends.items())
         ]
@@ -358,6 +372,35 @@ class Restore:
         target.write({key: Chunk([], end) for key, end in ends.items()})
         rows = {(one.topic.name, n): p for one in items for n, p in enumerate(one.copy.partitions)}
         target.trim({key: one.start for key, one in rows.items()})
+
+    def _leave_offset_gap(self, item: _Item) -> None:
+        if not item.offset_gap:
+            return
+        name = item.topic.name
+        origin = self._target.topics[name].origin
+        # The mark comes first. Without it, a restore of a later checkpoint would take the gap for
+        # records that it need not write.
+        if (mark := _gap_mark(item.saved, item.offset_gap)) not in origin:
+            first, damage, _ = origin.partition(_WITH_GAPS)
+            self._target.change_origin(name, first + mark + damage)
+        ends = enumerate(item.saved.ends)
+        self._target.write({(name, n): Chunk([], end + item.offset_gap) for n, end in ends})
+
+    def _warn_of_size_limits(self) -> None:
+        for item in self._items:
+            config = item.topic.config
+            if "retention.bytes" not in config or "compact" in (config.get("cleanup.policy") or ""):
+                continue
+            found = self._target.admin.describe_topic(item.topic.name)
+            limit = int(found.config["retention.bytes"])
+            if limit >= 0 and any(
+                row.log_start > one.start or row.size_bytes > limit
+                for row, one in zip(found.partitions, item.copy.partitions, strict=False)
+            ):
+                self._warn(
+                    f"topic {found.name!r} is above its retention.bytes, which deletes its oldest "
+                    "records; to keep all, restore it anew with --config retention.bytes=-1"
+                )
 
     def _begin_topic(self, item: _Item) -> Coverage:
         """Note the gaps that an earlier run has left in a topic, and continue from its ends."""
@@ -460,10 +503,27 @@ def _with_gaps(chunks: dict[Key, Chunk], holes: Sequence[Missing]) -> dict[Key, 
     return chunks
 
 
+def _gap_mark(saved: TopicBackup, gap: int) -> str:
+    """Return the part of a topic's origin that says where unused offsets follow its records."""
+    return f" (skips {gap} after {sum(saved.ends)})"
+
+
+def _past_offset_gap(row: GroupProgress, item: _Item | None) -> GroupProgress:
+    """Move a group that has read all records over the gap, which would otherwise count as lag."""
+    if item is None or not item.offset_gap or row.partition >= len(item.copy.partitions):
+        return row
+    end = item.saved.ends[row.partition]
+    return replace(row, offset=end + item.offset_gap, settled=[]) if row.offset >= end else row
+
+
 def _as_ancestor(saved: TopicBackup) -> Ancestor:
     if (lineage := lineage_of(saved.config)) is None:
-        return Ancestor(ids=(saved.topic_uuid.hex(),))
-    return Ancestor(ids=(saved.topic_uuid.hex(), lineage.origin), promotions=lineage.promotions)
+        return Ancestor(ids=(saved.topic_uuid.hex(),), ends=tuple(saved.ends))
+    return Ancestor(
+        ids=(saved.topic_uuid.hex(), lineage.origin),
+        promotions=lineage.promotions,
+        ends=tuple(saved.ends),
+    )
 
 
 def _consumers_run(groups: Sequence[str], state: str) -> ImportRefused:

@@ -26,6 +26,7 @@ VERSIONS_NOTE = (
 _KEY_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY")
 _TIMEOUT = timedelta(minutes=2)
 _RETRIES = 5
+_WHOLE_BYTES = 1 << 30
 
 
 class ObjectStore(Protocol):
@@ -108,15 +109,35 @@ class _Bucket:
         return True
 
     def read(self, key: str) -> Buffer:
-        with as_os_error():
-            result = self._store.get(key)
-            self._note_version(result.meta["version"])
-            return memoryview(result.bytes())
+        pieces = list(self._download(key, _WHOLE_BYTES))
+        return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def chunks(self, key: str) -> Iterator[Buffer]:
-        with as_os_error():
-            for chunk in self._store.get(key).stream(min_chunk_size=CHUNK_BYTES):
-                yield memoryview(chunk)
+        return self._download(key, CHUNK_BYTES)
+
+    def _download(self, key: str, piece_bytes: int) -> Iterator[Buffer]:
+        """Yield an object, and resume a broken download for as long as that makes progress.
+
+        obstore counts its retries and their time from the first request. On a slow link it would
+        give up on every large object, which would then look damaged.
+        """
+        position = 0
+        while True:
+            start = position
+            options: Any = {"range": {"offset": start}} if start else None
+            with as_os_error():
+                result = self._store.get(key, options=options)
+            self._note_version(result.meta["version"])
+            try:
+                with as_os_error():
+                    for piece in result.stream(min_chunk_size=piece_bytes):
+                        position += len(piece)
+                        yield memoryview(piece)
+                return
+            except OSError:
+                if position == start and piece_bytes == 1:
+                    raise
+                piece_bytes = 1  # obstore drops an unfinished piece, which would hide progress
 
     def _note_version(self, version: str | None) -> None:
         if version not in {None, "", "null"}:

@@ -69,7 +69,7 @@ class Topic(NamedTuple):
     """The settings to set, or with None to reset. Others are left alone."""
     replication_factor: int | None = None
     ancestors: tuple[Ancestor, ...] = ()
-    """For a source in ringlog: its own ancestors, and then the source without its ends."""
+    """For a source in ringlog: its own ancestors, then the source. Its ends default to ours."""
 
 
 class Batch(NamedTuple):
@@ -330,7 +330,8 @@ class Target:
             if not topic.ancestors:
                 continue
             ends = tuple(self.ends[name, number] for number in range(topic.partitions))
-            ancestors = (*topic.ancestors[:-1], replace(topic.ancestors[-1], ends=ends))
+            *earlier, source = topic.ancestors
+            ancestors = (*earlier, replace(source, ends=source.ends or ends))
             try:
                 self.admin.alter_topic(name, {IMPORT_ANCESTORS: ancestors_setting(ancestors)})
             except (InvalidConfig, UnsupportedVersion) as error:

@@ -3,7 +3,11 @@
 It is an ordinary client of the cluster, so no produce request ever waits for it. Its state is the
 newest checkpoint in the store, from which any broker can continue, and a record in the registry by
 which it recognises that store. A second thread deletes expired objects, and a third reads the
-backup back. A copy with a damaged object is replaced by the next rounds.
+backup back. A span with a damaged object is replaced by the next rounds.
+
+Checkpoints expire by a *steady* time, so that no wrong date deletes any. It continues from the
+newest checkpoint's, and advances with the monotonic clock. The wall clock only tells how long the
+backup had no controller, and is believed only if that was short.
 """
 
 import logging
@@ -21,13 +25,14 @@ from ringlog.broker.backup.rounds import Round
 from ringlog.broker.backup.source import Source
 from ringlog.broker.backup.uploader import Writer
 from ringlog.broker.cluster.context import Context
+from ringlog.broker.replicas.retention_clock import MIN_JUMP_MS
 from ringlog.broker.runtime.backup_state import unit_of
 from ringlog.client.errors import RinglogError
 from ringlog.client.network.io_thread import Client
 from ringlog.client.protocol.backup import BackupStatus
 from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.copying.expiry import expire
-from ringlog.copying.formats import Checkpoint, Copy
+from ringlog.copying.formats import Checkpoint
 from ringlog.copying.stores import VERSIONS_NOTE, open_store
 from ringlog.registry.backup_record import BackupRecord
 from ringlog.registry.errors import RegistryError
@@ -67,7 +72,11 @@ class BackupAgent:
         self._writer_id = secrets.token_hex(8)
         self._record: BackupRecord | None = None
         self._last = Checkpoint()
-        self._last_reset_ms = 0
+        self._reset_ticket = 0
+        self._renew_ticket = 0
+        self._renew_before = 0
+        """The first checkpoint after the last request to replace all copies."""
+        self._steady_origin_ms = 0
         self._housekeeper: threading.Thread | None = None
         self._reader: threading.Thread | None = None
         self._round_due_s = self._expiry_due_s = self._read_due_s = 0.0
@@ -96,6 +105,16 @@ class BackupAgent:
     def now_ms(self) -> int:
         """Return the Unix time."""
         return time.time_ns() // 1_000_000
+
+    def steady_ms(self) -> int:
+        """Return the time by which checkpoints expire."""
+        return self._steady_origin_ms + self._context.runtime.monotonic_ms()
+
+    def _continue_time_of(self, newest: Checkpoint) -> None:
+        pause_ms = self.now_ms() - newest.time_ms
+        if newest.number and not 0 <= pause_ms <= newest.interval_ms + MIN_JUMP_MS:
+            pause_ms = 0
+        self._steady_origin_ms = newest.steady_ms + pause_ms - self._context.runtime.monotonic_ms()
 
     def allowance(self) -> Callable[[int], bool]:
         """Return a function that limits the rate of reads, and is true for one interval."""
@@ -131,7 +150,7 @@ class BackupAgent:
                 self._state.damage = {}
                 self._expiry_due_s = 0
                 self._wake.wait()
-            elif wait_s > 0 and self._state.wanted_ms <= self._last.complete_ms:
+            elif wait_s > 0 and self._state.wanted_ticket <= self._state.complete_ticket:
                 self._wake.wait(wait_s)
             else:
                 with suppress(_Interrupted):
@@ -140,15 +159,14 @@ class BackupAgent:
 
     def _attempt(self) -> None:
         """Run a round, and report what fails."""
+        ticket, reset_ticket = self._state.begin_round()
         began_ms = self.now_ms()
-        reset_ms = self._state.reset_ms
         # A store that hangs gives neither a checkpoint nor an error, so the clock starts now.
         self._state.due_from_ms = self._state.due_from_ms or began_ms
-        # A client that still waits asks again.
-        self._state.wanted_ms = 0
-        self._state.reset_ms = 0
         try:
-            self._make_checkpoint(reset_ms)
+            self._make_checkpoint(reset_ticket)
+            if not self._last.problems:
+                self._state.complete_ticket = ticket
             self._start_housekeeping()
             self._start_reading_back()
         except _Interrupted:
@@ -162,19 +180,25 @@ class BackupAgent:
             if is_stopped:
                 self._last = Checkpoint()  # nothing is known to be restorable
             self._report((_describe(error),), stopped_ms=began_ms if is_stopped else 0)
+            self._state.stopped_ticket = ticket if is_stopped else 0
 
-    def _make_checkpoint(self, reset_ms: int) -> None:
+    def _make_checkpoint(self, reset_ticket: int) -> None:
         began_s = time.monotonic()
-        is_reset = reset_ms > self._last_reset_ms
+        is_reset = reset_ticket > self._reset_ticket
         if is_reset or self._writer is None or not self._store_has_last():
             self._attach(is_reset=is_reset)
-            self._last_reset_ms = max(self._last_reset_ms, reset_ms)
+            self._reset_ticket = max(self._reset_ticket, reset_ticket)
         assert self._writer is not None
         assert self._record is not None
         previous = self._record.checkpoint
         self._writer.begin_round(previous + 1)
+        if is_reset or self._state.renew_ticket > self._renew_ticket:
+            self._renew_ticket = self._state.renew_ticket
+            self._renew_before = previous + 1
+        # Another controller may have started anew since, in a store with lower numbers.
+        self._renew_before = min(self._renew_before, previous + 1)
         work = Round(self._context, self._writer, self._last, self)
-        checkpoint = work.run(self._is_spoiled)
+        checkpoint = work.run(self._renew_before)
         self._pause()
         self._archive.add_checkpoint(checkpoint)
         # If a share was unmounted during the round, the checkpoint is on the local disk.
@@ -212,6 +236,7 @@ class BackupAgent:
         self._archive.probe()
         self._remember(with_writer(record, max(numbers, default=0), newest, self._writer_id))
         self._last = newest
+        self._continue_time_of(newest)
         source = Source(self._client)
         self._writer = Writer(self._writer_id, self._archive, source, self._context.rng)
         status = self._state.status
@@ -250,10 +275,6 @@ class BackupAgent:
             checked_ms=state.checked_ms,
         )
         self._context.registry.store_backup_record(self._record)
-
-    def _is_spoiled(self, copy: Copy) -> bool:
-        is_damaged = any(span.name in self._state.damage for span in copy.spans)
-        return is_damaged or copy.began_ms < self._state.renew_ms
 
     def _report(self, problems: tuple[str, ...], *, stopped_ms: int = 0) -> None:
         last = self._last
@@ -298,9 +319,9 @@ class BackupAgent:
 
     def _forget_expired_damage(self) -> None:
         """Drop the note on a damaged object a retention period after it was last needed."""
-        damage, now_ms = self._state.damage, self.now_ms()
+        damage, now_ms = self._state.damage, self.steady_ms()
         for unit, one in damage.copy().items():
-            if unit in self._state.units:
+            if unit in self._state.units or one.needed_ms > now_ms:
                 damage[unit] = replace(one, needed_ms=now_ms)
             elif one.needed_ms + self._config.backup_retention_ms < now_ms:
                 del damage[unit]
@@ -320,7 +341,7 @@ class BackupAgent:
             )
 
     def _expire(self, newest: Checkpoint) -> None:
-        before_ms = self.now_ms() - self._config.backup_retention_ms
+        before_ms = newest.steady_ms - self._config.backup_retention_ms
         lacking = expire(self._archive, newest, before_ms, self._pause)
         self._expiry_due_s = time.monotonic() + self._housekeeping_s
         if lacking:

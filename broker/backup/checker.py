@@ -4,7 +4,7 @@ A *pass* goes through them in the order of their keys. Its position is stored wi
 so a new controller continues it. Packs that only older checkpoints list are not read: the brokers
 no longer have their records.
 
-Damage costs a new copy of a whole topic, so one bad read does not count as damage. Nor does a
+Damage costs a new copy of a whole span, so one bad read does not count as damage. Nor does a
 timeout, an overloaded server or a missing right: a new copy would not help, and each pass would
 make another. The pass then stops at that object, and the cause is a problem until it can go on.
 """
@@ -12,7 +12,7 @@ make another. The pass then stops at that object, and the cause is a problem unt
 from collections.abc import Callable, Iterator
 
 from ringlog.broker.runtime.backup_state import BackupState
-from ringlog.copying.archive import Archive, StoreFailed, UnexplainedFailure
+from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.copying.formats import Checkpoint
 from ringlog.storage.errors import DamagedState
 
@@ -85,8 +85,6 @@ class Checker:
                 failures += 1
                 if failures < ATTEMPTS:
                     self._pause(failures * RETRY_S)
-                elif isinstance(error, UnexplainedFailure):
-                    return error.cause
                 else:
                     self._pause(0)  # raises on a former controller, which must report nothing
                     text = f"the backup cannot be read back: {error.cause}; {error.hint}"

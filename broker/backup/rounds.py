@@ -22,7 +22,7 @@ from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.copying.archive import StoreFailed
 from ringlog.copying.consistency import End, Key, Requirements, is_met
-from ringlog.copying.formats import Checkpoint, Copy, Tail, TopicBackup
+from ringlog.copying.formats import Checkpoint, Tail, TopicBackup
 from ringlog.registry.errors import FeatureRefused
 from ringlog.registry.features import BACKUP_TAILS
 from ringlog.registry.model import TopicInfo
@@ -36,6 +36,9 @@ class Pace(Protocol):
 
     def now_ms(self) -> int:
         """Return the Unix time."""
+
+    def steady_ms(self) -> int:
+        """Return the time by which checkpoints expire."""
 
     def allowance(self) -> Callable[[int], bool]:
         """Start a topic's turn, and return the `may_go_on` function of `Upload.run`."""
@@ -66,17 +69,18 @@ class Round:
         self._before = {one.topic_uuid: one for one in last.topics}
         self._pace = pace
         self._now_ms = pace.now_ms()
+        self._steady_ms = pace.steady_ms()
         self._problems: list[str] = []
 
-    def run(self, is_spoiled: Callable[[Copy], bool]) -> Checkpoint:
-        """Return the checkpoint. A copy for which `is_spoiled` is true is made anew."""
+    def run(self, renew_before: int) -> Checkpoint:
+        """Return the checkpoint. Copies from before checkpoint `renew_before` are made anew."""
         registry = self._context.registry
         site = site_in(registry.view())
         cut = take_cut(self._writer.source, registry.view, self._context.rng.getrandbits(63))
         self._problems += cut.problems
         # An election spoils one cut. Do not wait a whole interval to find out if that was all.
         self.has_backlog = bool(cut.problems) and not self._last.problems
-        turns = self._copy_topics(cut, is_spoiled)
+        turns = self._copy_topics(cut, renew_before)
         stored = self._writer.finish_round()
         if error := self._writer.packs.error:
             self._problems.insert(0, "; ".join(filter(None, (error.cause, error.hint))))
@@ -86,6 +90,7 @@ class Round:
             self._problems.append(f"users and ACLs: {access.error}")
         if len(self._problems) > MAX_PROBLEMS:
             self._problems[MAX_PROBLEMS:] = [f"and {len(self._problems) - MAX_PROBLEMS} more"]
+        has_gone_back = self._now_ms < self._last.time_ms
         return Checkpoint(
             number=self._writer.number,
             time_ms=self._now_ms,
@@ -99,11 +104,13 @@ class Round:
             earlier=self._last.link_from(topics),
             is_of_standby=site is not None and site.role == "standby",
             has_spare=True,
+            skew_ms=self._now_ms - self._steady_ms,
+            rising_from=self._writer.number if has_gone_back else self._last.rising_from,
         )
 
     # -- copying ---------------------------------------------------------------------------
 
-    def _copy_topics(self, cut: Cut, is_spoiled: Callable[[Copy], bool]) -> dict[str, _Turn]:
+    def _copy_topics(self, cut: Cut, renew_before: int) -> dict[str, _Turn]:
         def order(name: str) -> tuple[bool, str]:  # leave compaction little time to pass the cut
             return "compact" not in cut.topics[name].config.get("cleanup.policy", ""), name
 
@@ -114,7 +121,7 @@ class Round:
             topic = cut.topics[name]
             before = self._unchanged(topic)
             copy = before.building or before.done
-            if copy is not None and is_spoiled(copy):
+            if copy is not None and copy.first_checkpoint < renew_before:
                 copy = None
             turn = _Turn(Upload(self._writer, topic, copy, self._now_ms))
             try:
@@ -129,8 +136,8 @@ class Round:
 
     def _copy_topic(self, topic: TopicInfo, bounds: dict[int, Bounds], turn: _Turn) -> None:
         may_go_on = self._pace.allowance()
-        expired_ms = self._now_ms - self._context.config.backup_retention_ms
-        if not turn.upload.run(bounds, expired_ms, may_go_on):
+        retention_ms = self._context.config.backup_retention_ms
+        if not turn.upload.run(bounds, retention_ms, self._context.backup.damage, may_go_on):
             self._retry(f"topic {topic.name!r} is still being copied")
             return
         turn.has_stable_part = True

@@ -1,9 +1,12 @@
 """Brings the copy of one topic up to date.
 
-A copy only grows. It is replaced by a new generation, which starts from the log start, if:
+A copy grows, and a damaged span of it is read again from the log. The whole copy is replaced by a
+new generation, which starts from the log start, if:
 
 - the log no longer continues it, as after an unsafe recovery or a restored data directory;
-- compaction may have removed a tombstone before it was copied; or
+- compaction may have removed a tombstone before it was copied;
+- compaction has changed the records of a damaged span, which then no longer fit the other spans;
+- the topic is no longer compacted, so that a restore would keep the copy's overwritten values; or
 - compaction has made it wasteful, or it is older than the retention of the backup. Erased keys
   thereby leave the backup too.
 """
@@ -11,7 +14,7 @@ A copy only grows. It is replaced by a new generation, which starts from the log
 import logging
 import zlib
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from random import Random
 
 from msgspec.structs import replace
@@ -84,21 +87,33 @@ class Upload:
         self._parts: list[tuple[Extent, Buffer]] = []
         self._pending_bytes = 0
         self._overlaps = False
+        self._is_compacting = "compact" in topic.config.get("cleanup.policy", "")
         self._at_once = min(FETCHES_AT_ONCE, 1 + PACK_BYTES // max_batch_bytes_of(topic.config))
 
     def run(
-        self, bounds: dict[int, Bounds], expired_ms: int, may_go_on: Callable[[int], bool]
+        self,
+        bounds: dict[int, Bounds],
+        retention_ms: int,
+        damaged: Container[str],
+        may_go_on: Callable[[int], bool],
     ) -> bool:
         """Copy up to `bounds`, and return True if the copy is then complete.
 
         Args:
             bounds: The offsets of all partitions, from the time `now_ms` or later.
-            expired_ms: The start of the backup's retention period.
+            retention_ms: The backup's retention period.
+            damaged: The names of the spans to replace.
             may_go_on: Called with each number of bytes read. It waits to limit the rate, and
                 returns False if the topic has used up its time.
         """
-        if self._is_broken(bounds) or self._is_wasteful(bounds, expired_ms):
+        if self._is_broken(bounds) or self._is_wasteful(bounds, retention_ms):
             self._start_over()
+        if not self._heal(bounds, damaged, may_go_on):
+            return False
+        if self._is_compacting:
+            self.copy = replace(self.copy, compacted=0)
+        elif not self.copy.spans:
+            self.copy = replace(self.copy, compacted=sum(one.compacted for one in bounds.values()))
         numbers = range(len(self._read), len(bounds))
         self._read += [PartitionCopy(horizon=bounds[number].horizon) for number in numbers]
         due, has_time = bounds, True
@@ -123,6 +138,61 @@ class Upload:
         """Return the latest state of the copy that needs no pack after `ticket`."""
         return next(copy for needed, copy in reversed(self._versions) if needed <= ticket)
 
+    def _heal(
+        self,
+        bounds: Mapping[int, Bounds],
+        damaged: Container[str],
+        may_go_on: Callable[[int], bool],
+    ) -> bool:
+        """Replace the damaged spans. Return False if the next round must go on with that."""
+        covered = {number: one.start for number, one in bounds.items()}
+        for span in self.copy.spans:
+            ranges = {n: range(covered[n], end) for n, end in span.ends.items() if covered[n] < end}
+            covered |= {number: offsets.stop for number, offsets in ranges.items()}
+            if span.name not in damaged:
+                continue
+            if _is_compacted_into(ranges, bounds):
+                self._start_over()
+                return True
+            healed = self._copy_again(span, ranges, may_go_on)
+            after = self._writer.source.bounds(self._topic, list(ranges))
+            if self._is_broken(after) or _is_compacted_into(ranges, after):
+                self._start_over()
+                return False
+            if healed is None:
+                return False
+            spans = tuple(healed if one is span else one for one in self.copy.spans)
+            self.copy = replace(self.copy, spans=spans)
+            self._versions.append((self._writer.packs.ticket, self.copy))
+            if not may_go_on(0):
+                return False
+        return True
+
+    def _copy_again(
+        self, old: Span, ranges: Mapping[int, range], may_go_on: Callable[[int], bool]
+    ) -> Span | None:
+        """Start to store these offsets in a new span. Return None if some were just deleted."""
+        writer, topic = self._writer, self._topic
+        span = Span(writer.new_name(), old.began_ms)
+        parts: list[tuple[Extent, Buffer]] = []
+        pending_bytes = 0
+        for number, offsets in ranges.items():
+            offset = offsets.start
+            while offset < offsets.stop:
+                fetched = dict(writer.source.fetch(topic, {number: offset}, 4 * FETCH_BYTES))
+                if not (data := batches_below(fetched[number], offsets.stop)):
+                    return None
+                extent, _ = checked_extent(number, data)
+                offset = extent.end
+                parts.append((extent, data))
+                pending_bytes += len(data)
+                if pending_bytes >= PACK_BYTES:
+                    span = writer.packs.add(topic.topic_uuid, span, parts)
+                    parts = []
+                    pending_bytes = 0
+                may_go_on(len(data))  # half a span is of no use, so only the rate counts
+        return writer.packs.add(topic.topic_uuid, span, parts) if parts else span
+
     def _is_behind(self, number: int, bounds: Bounds) -> bool:
         """Note a partition's log start, and return True if it has records to copy."""
         one = self._read[number]
@@ -134,7 +204,7 @@ class Upload:
     def _next_goal(self, number: int, goal: Bounds, after: Bounds) -> Bounds:
         """Keep a goal's end, unless records may have been removed in favour of later ones."""
         is_new_leader = after.leader_epoch != goal.leader_epoch
-        is_compacted = after.compacted or "compact" in self._topic.config.get("cleanup.policy", "")
+        is_compacted = after.compacted or self._is_compacting
         end = max(goal.end, self._read[number].end)
         if after.compacted > end or (is_new_leader and is_compacted):
             return after
@@ -185,7 +255,7 @@ class Upload:
         self._versions.append((writer.packs.ticket, self.copy))
 
     def _has_room(self, span: Span) -> bool:
-        return span.packs < SPAN_PACKS and self._now_ms < span.began_ms + SPAN_MS
+        return span.packs < SPAN_PACKS and abs(self._now_ms - span.began_ms) < SPAN_MS
 
     def _start_over(self) -> None:
         self.copy = Copy(self._writer.new_name(), self._now_ms)
@@ -227,11 +297,19 @@ class Upload:
                     return True
         return False
 
-    def _is_wasteful(self, bounds: Mapping[int, Bounds], expired_ms: int) -> bool:
+    def _is_wasteful(self, bounds: Mapping[int, Bounds], retention_ms: int) -> bool:
         copy = self.copy
+        compacted = sum(one.compacted for one in bounds.values())
+        if not self._is_compacting and compacted > copy.compacted:
+            return True
+        is_old = abs(self._now_ms - copy.began_ms) > retention_ms  # the clock may have gone back
         is_large = copy.size_bytes > 2 * copy.first_bytes + WASTE_BYTES
-        is_due = bool(copy.complete_ms) and (is_large or copy.began_ms < expired_ms)
-        return is_due and any(one.compacted for one in bounds.values())
+        is_due = bool(copy.complete_ms) and (is_large or is_old)
+        return is_due and compacted > 0
+
+
+def _is_compacted_into(ranges: Mapping[int, range], bounds: Mapping[int, Bounds]) -> bool:
+    return any(bounds[number].compacted > offsets.start for number, offsets in ranges.items())
 
 
 def batches_below(data: Buffer, end: int) -> Buffer:

@@ -27,7 +27,13 @@ from ringlog.broker.groups.share_locks import (
     has_finished_leaving,
     with_attempts,
 )
-from ringlog.broker.groups.state.acks import AckContext, acknowledged_end, first_unleased, settle
+from ringlog.broker.groups.state.acks import (
+    AckContext,
+    acknowledged_end,
+    first_unleased,
+    settle,
+    with_empty,
+)
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import Command, ParkingStarted
 from ringlog.broker.groups.state.holds import check_failures, end_hold, hold_records
@@ -164,7 +170,7 @@ class AckHandler:
             if row.acked or row.failed:
                 settlement = settle(
                     ledger,
-                    row.acked,
+                    with_empty(ledger, row.acked, row.empty if self._is_shared else None),
                     row.failed,
                     member_id=request.member_id,
                     high_watermark=end,

@@ -156,7 +156,7 @@ class GroupLog:
         return self._anchor_ms
 
     def _set_clock(self, at_least_ms: int) -> None:
-        self._anchor_ms = max(self._runtime.now_ms(), at_least_ms)
+        self._anchor_ms = max(self._partition.log.stamp_ms(self._runtime.now_ms()), at_least_ms)
         self._anchor_monotonic_ms = self._runtime.monotonic_ms()
 
     # -- writing ---------------------------------------------------------------------------

@@ -4,9 +4,10 @@ from msgspec.structs import replace
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.routing import Routing
+from ringlog.broker.runtime.backup_state import BackupState
 from ringlog.broker.runtime.interface import Handler, Reply
 from ringlog.client.errors import InvalidConfig, InvalidRequest
-from ringlog.client.protocol.backup import MAX_DAMAGED, BackupRequest
+from ringlog.client.protocol.backup import MAX_DAMAGED, BackupRequest, BackupStatus
 
 MAX_TEXT = 600
 
@@ -22,16 +23,9 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
             _turn_off(context)
         if request.damaged:
             _take_damage(context, request)
-        if wanted_ms := min(request.wanted_ms, now_ms):
-            state.wanted_ms = max(state.wanted_ms, wanted_ms)
-            if request.is_full:
-                state.renew_ms = max(state.renew_ms, wanted_ms)
-                if request.is_reset:
-                    state.reset_ms = wanted_ms
-            state.wake()
         # In this order, no response pairs a damaged checkpoint with the news that it is replaced.
         damaged = state.damaged(listed=True)
-        status = state.status
+        status = _progress_of(request, state, now_ms) if request.wanted_ms else state.status
         problems = (
             state.absence,
             *damaged,
@@ -55,6 +49,23 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
         )
 
     return handle
+
+
+def _progress_of(request: BackupRequest, state: BackupState, now_ms: int) -> BackupStatus:
+    """Ask for a checkpoint, and return a status that shows whether there is one."""
+    ticket = state.ask(request)
+    is_done = state.complete_ticket > ticket
+    is_stopped = state.stopped_ticket > ticket
+    status = replace(state.status, is_done=is_done)
+    # Clients up to 0.5.0 compare only the times, so those must agree with the tickets.
+    if not is_stopped:
+        status.stopped_ms = min(status.stopped_ms, request.wanted_ms - 1)
+    if not is_done:
+        status.complete_ms = min(status.complete_ms, request.wanted_ms - 1)
+    elif status.complete_ms < min(request.wanted_ms, now_ms):
+        state.wanted_ticket = next(state.tickets)
+        state.wake()
+    return status
 
 
 def _turn_off(context: Context) -> None:

@@ -11,4 +11,4 @@ def backup_samples(context: Context) -> Iterator[Sample | None]:
     if context.config.object_store or (context.backup.absence and not context.backup.may_be_off):
         yield Sample("backup_interval_seconds", context.config.backup_interval_ms / 1000)
         if complete_ms := context.backup.status.complete_ms:
-            yield Sample("backup_age_seconds", (context.runtime.now_ms() - complete_ms) / 1000)
+            yield Sample("backup_age_seconds", abs(context.runtime.now_ms() - complete_ms) / 1000)

@@ -1,12 +1,19 @@
-"""What the backup's threads and the reactor tell each other."""
+"""What the backup's threads and the reactor tell each other.
 
+Requests and rounds take *tickets* from one counter. A round answers the requests whose tickets are
+lower than its own. Times could not tell that, because the clock may step between the two.
+"""
+
+import itertools
 import logging
+import threading
 from collections.abc import Callable
 
-from ringlog.client.protocol.backup import OVERDUE_INTERVALS, BackupStatus
+from ringlog.client.protocol.backup import OVERDUE_INTERVALS, BackupRequest, BackupStatus
 from ringlog.registry.backup_record import Damage
 
 MAX_SHOWN = 20
+MAX_REQUESTS = 1_000
 
 _log = logging.getLogger(__name__)
 
@@ -24,12 +31,19 @@ class BackupState:
         self.status = BackupStatus()
         self.due_from_ms = 0
         """While `status` is unknown, the time from which a complete checkpoint is overdue."""
-        self.wanted_ms = 0
-        """A client waits for a checkpoint that is complete up to this time."""
-        self.renew_ms = 0
-        """A client has asked to replace the copies that began before this time."""
-        self.reset_ms = 0
-        """A client that began to wait at this time asks to start anew in the present store."""
+        self.tickets = itertools.count(1)
+        self.wanted_ticket = 0
+        """That of the last request that waits for a complete checkpoint."""
+        self.renew_ticket = 0
+        """That of the last request to replace all copies."""
+        self._reset_ticket = 0
+        """That of a waiting request to start anew in the present store."""
+        self.complete_ticket = 0
+        """That of the last round whose checkpoint was complete. Set after `status`."""
+        self.stopped_ticket = 0
+        """That of the last round that found the wrong store. Set after `status`."""
+        self._asking = threading.Lock()
+        self._requests: dict[tuple[int, bool, bool], int] = {}
         self.expiry_error = ""
         """Why expired objects could not be deleted. Only a success clears it."""
         self.notes: tuple[str, ...] = ()
@@ -54,6 +68,30 @@ class BackupState:
         self.is_off = False
         """Whether a controller without a store knows that the cluster expects no backup."""
 
+    def ask(self, request: BackupRequest) -> int:
+        """Ask for a round, and return the ticket, which is the same when a client asks again."""
+        key = (request.wanted_ms, request.is_full, request.is_reset)
+        with self._asking:  # or a round could answer this request without seeing that it is full
+            ticket = self._requests.setdefault(key, next(self.tickets))
+            if request.is_full:
+                self.renew_ticket = max(self.renew_ticket, ticket)
+                if request.is_reset:
+                    self._reset_ticket = ticket
+            self.wanted_ticket = max(self.wanted_ticket, ticket)
+        if len(self._requests) > MAX_REQUESTS:
+            del self._requests[next(iter(self._requests))]
+        self.wake()
+        return ticket
+
+    def begin_round(self) -> tuple[int, int]:
+        """Return the round's ticket, and that of a request to start anew, or 0."""
+        with self._asking:
+            reset_ticket = self._reset_ticket
+            # A client that still waits asks again.
+            self.wanted_ticket = 0
+            self._reset_ticket = 0
+            return next(self.tickets), reset_ticket
+
     def is_listed(self, key: str) -> bool:
         """Return True if the newest checkpoint needs an object."""
         return unit_of(key) in self.units
@@ -64,7 +102,7 @@ class BackupState:
         if self.damage.setdefault(unit_of(key), found) is found:
             _log.warning("the backup is damaged: %s: %s", key, cause)
             if self.is_listed(key):
-                self.wanted_ms = max(self.wanted_ms, now_ms + 1)
+                self.wanted_ticket = next(self.tickets)
                 self.wake()
 
     def damaged(self, *, listed: bool) -> tuple[str, ...]:
@@ -86,7 +124,7 @@ class BackupState:
         found = []
         is_known = status.complete_ms or status.problems
         since_ms = status.complete_ms if is_known else self.due_from_ms or now_ms
-        if now_ms - since_ms > OVERDUE_INTERVALS * interval_ms:
+        if abs(now_ms - since_ms) > OVERDUE_INTERVALS * interval_ms:
             found.append("the backup has no recent complete checkpoint; run ringlog backup status")
         if self.damaged(listed=True):
             found.append("the backup has damaged objects; run ringlog backup status")

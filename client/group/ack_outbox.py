@@ -214,6 +214,8 @@ class AckOutbox:
         part = self.sending.next_part(
             self._position.key, end, alone, most=self.max_ranges, read=deliveries.epochs.ends
         )
+        if (gap := deliveries.large_gap) and any(end in gap for _, end in pairs(part.acked)):
+            part.empty = (gap.start, gap.stop)
         if deliveries.lost:
             deliveries.lost.drop_below(self._position.committed)
             lost = (one for acked in pairs(part.acked) for one in deliveries.lost.parts(*acked))

@@ -49,3 +49,5 @@ class BackupStatus(Message):
     """When the controller last finished reading the backup back. None from release 0.4.0."""
     is_off: bool = False
     """Whether the controller has no store, and the cluster expects no backup."""
+    is_done: bool | None = None
+    """Whether a complete checkpoint began after `wanted_ms` was first sent. None before 0.6.0."""

@@ -277,6 +277,8 @@ class SettlePartition(Message):
     """The (start, end) ranges within `acked` whose records were lost to damage."""
     renewed: tuple[tuple[Int64, Int64], ...] = ()
     """The (start, end) ranges whose locks a Kafka share consumer renews."""
+    empty: tuple[Int64, Int64] | None = None
+    """In shared mode, a range without records, which is acked as far as nobody has leased it."""
 
 
 class SettleRequest(Message):

@@ -58,6 +58,7 @@ class Site:
 @pytest.fixture
 def site(tmp_path, capfd, monkeypatch):
     monkeypatch.setattr("ringlog.broker.backup.agent.PAUSE_S", 0.02)
+    monkeypatch.setattr("ringlog.copying.archive.RETRY_S", 0)
     return Site(tmp_path, capfd)
 
 

@@ -1,4 +1,4 @@
-"""Whichever object is deleted, truncated or flipped, a restore is whole or names what it lacks."""
+"""Whichever object is missing, corrupt or unreadable, a restore is whole or names what it lacks."""
 
 import json
 import random
@@ -11,6 +11,7 @@ from ringlog.client import Admin, BatchProducer
 from ringlog.copying.packs import decode_pack
 from ringlog.copying.selection import find_archive
 from ringlog.copying.stores import open_store
+from ringlog.storage.fs.object_folder import ObjectFolder
 from ringlog.tools.cli import main
 from tests.backup.conftest import contents
 from tests.backup.test_restore import work
@@ -23,6 +24,21 @@ from tests.fixtures.waiting import until
 from tests.transactions.raw import RawProducer
 
 TOPICS = ("t", "wide", "compacted")
+ROTTEN = b"<the server breaks off here>"
+
+
+@pytest.fixture(autouse=True)
+def server_with_checksums(monkeypatch):
+    read = ObjectFolder.read
+
+    def chunks(folder, key):
+        data, is_rotten, _ = bytes(read(folder, key)).partition(ROTTEN)
+        yield data
+        if is_rotten:
+            raise OSError("the connection was closed")
+
+    monkeypatch.setattr(ObjectFolder, "chunks", chunks)
+    monkeypatch.setattr(ObjectFolder, "read", lambda *both: b"".join(chunks(*both)))
 
 
 def back_up(site, source, rng):
@@ -54,9 +70,11 @@ def back_up(site, source, rng):
 def damage(store, key, rng):
     data = bytearray(store.read(key))
     store.delete([key])
-    how = rng.choice(["delete", "truncate", "flip", "flip"]) if data else "delete"
+    how = rng.choice(["delete", "truncate", "flip", "unreadable"]) if data else "delete"
     if how == "truncate":
         store.create(key, bytes(data[: rng.randrange(len(data))]))
+    elif how == "unreadable":
+        store.create(key, bytes(data[: rng.randrange(len(data))]) + ROTTEN)
     elif how == "flip":
         data[rng.randrange(len(data))] ^= 1 << rng.randrange(8)
         store.create(key, bytes(data))

@@ -115,6 +115,7 @@ def test_a_bad_sector_is_damage_but_an_unmounted_store_is_not(site, monkeypatch)
         return read(folder, key)
 
     monkeypatch.setattr(ObjectFolder, "read", fail)
+    monkeypatch.setattr(ObjectFolder, "chunks", lambda *both: iter([fail(*both)]))
     with site.target() as target:
         assert "is mounted" in site.restore(target, "--skip-damaged", code=3)
         site.store.symlink_to(share)

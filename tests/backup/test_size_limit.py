@@ -54,6 +54,20 @@ def test_a_restore(site):
         assert keys_once_small(target) == {b"quiet", b"busy"}
 
 
+def test_a_topic_that_is_no_longer_compacted(site):
+    with site.source() as source, Admin(source.address) as admin, site.target() as target:
+        overwrite(source, lambda: site.now(source))
+        unchanged = ("--config", "cleanup.policy=delete", "--suffix", ".old")
+        assert "above its retention.bytes" in site.restore(target, *unchanged)
+        admin.alter_topic("t", {"cleanup.policy": "delete"})
+        site.now(source)
+        assert "retention.bytes" not in site.restore(target)
+        assert contents(target) == contents(source)
+        packs = site.packs()
+        site.now(source)
+        assert site.packs() == packs
+
+
 def test_an_import_that_is_still_running(tmp_path):
     def batch(offset, key):
         data = encode_batch([os.urandom(60_000)], keys=[key], base_offset=offset)

@@ -61,6 +61,32 @@ def test_restart_with_the_clock_ten_years_ahead_deletes_nothing(
     assert after.offset_at(m.EARLIEST) == 0
 
 
+@pytest.mark.usefixtures("rare_health_checks")
+def test_records_written_while_the_clock_is_behind_are_kept():
+    bench = Bench(disk_check_interval_ms=600_000, scrub_bytes_per_second=0)
+    bench.create(segment_bytes="16384", retention_ms=str(2 * DAY_MS))
+    bench.wall_ms -= YEAR_MS
+    for _ in range(5):
+        bench.produce(batch(b"x" * 16_000, at_ms=bench.wall_ms))
+    bench.wall_ms += YEAR_MS
+    bench.advance(HOUR_MS)
+    assert bench.offset_at(m.EARLIEST) == 0
+
+
+@pytest.mark.usefixtures("rare_health_checks")
+def test_a_group_that_empties_after_a_start_with_an_old_date_is_kept(monkeypatch):
+    bench, _, _ = group_broker(group_offsets_retention_ms=2 * HOUR_MS)
+    bench.advance(4 * HOUR_MS)
+    monkeypatch.setattr(core_bench, "NOW_MS", NOW_MS - YEAR_MS)
+    bench = bench.restarted()
+    user = ScriptedMember(bench)
+    user.join()
+    bench.advance(8_000)
+    user.heartbeat(epoch=g.LEAVING)
+    bench.advance(HOUR_MS)
+    assert described(bench).state == "empty"
+
+
 def test_lasting_clock_change_is_accepted_after_a_day(
     caplog: pytest.LogCaptureFixture,
 ) -> None:

@@ -214,6 +214,8 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "socket threading",
         "checks that libzmq can get descriptors and threads",
     ),
+    "broker/runtime/backup_state.py": ("threading", "orders requests and the backup's rounds"),
+    "copying/archive.py": ("time", "waits between the attempts to read an object"),
     "copying/backups.py": ("concurrent", "downloads several packs at once"),
     "broker/network/reactor.py": ("*", "the event loop"),
     "broker/peers/link.py": ("*", "connects to a peer, with DNS on a separate thread"),

@@ -66,9 +66,16 @@ class _Handler(BaseHTTPRequestHandler):
             self._answer(200, f"<ListBucketResult>{self._list(query)}</ListBucketResult>".encode())
             return
         try:
-            self._answer(200, bytes(self.server.objects.read(self._key())))
+            data = bytes(self.server.objects.read(self._key()))
         except FileNotFoundError:
             self._answer(404)
+            return
+        if asked := re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", "")):
+            first = int(asked[1])
+            last = min(int(asked[2] or len(data)), len(data) - 1)
+            self._answer(206, data[first : last + 1], f"bytes {first}-{last}/{len(data)}")
+        else:
+            self._answer(200, data)
 
     def _list(self, query: dict[str, str]) -> str:
         objects = self.server.objects
@@ -105,11 +112,13 @@ class _Handler(BaseHTTPRequestHandler):
     def _body(self) -> bytes:
         return self.rfile.read(int(self.headers.get("Content-Length", 0)))
 
-    def _answer(self, status: int, body: bytes = b"") -> None:
+    def _answer(self, status: int, body: bytes = b"", content_range: str = "") -> None:
         self.server.requests.append(self.command)
         time.sleep(self.server.delay_s)
         self.send_response(status)
         self.send_header("Content-Length", str(len(body)))
+        if content_range:
+            self.send_header("Content-Range", content_range)
         self.send_header("ETag", '"0"')
         self.send_header("Last-Modified", self.date_time_string())
         self.end_headers()

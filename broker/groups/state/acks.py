@@ -92,6 +92,14 @@ def settle(
     return AckResult(commands, is_refused)
 
 
+def with_empty(ledger: Ledger, acked: list[int], empty: tuple[int, int] | None) -> list[int]:
+    """Add the unleased parts of a range without records to these flat ranges."""
+    if empty is None or empty[0] >= empty[1]:
+        return acked
+    _checked(ledger, acked, ())
+    return merged([*acked, *(edge for part in ledger.leases.gaps(*empty) for edge in part)])
+
+
 def count_attempt(
     ledger: Ledger,
     start: int,

@@ -31,6 +31,9 @@ from ringlog.storage.types import TopicPartition
 KEY_LOOKUP = 0
 """A special attempt number: read the records only to learn their keys, without delivering them."""
 
+LARGE_GAP = 10_000
+"""A larger gap is reported to the coordinator, which would otherwise lease it piece by piece."""
+
 _offset = attrgetter("offset")
 
 
@@ -192,6 +195,8 @@ class RangeReader:
                 self._deliveries.add_gap(first, last, is_lost=is_lost)
         self.pending = pending
         self.stamp += 1
+        if end - start > LARGE_GAP and not is_lost:
+            self._deliveries.large_gap = range(start, end)
         if self._in_flight.is_isolating:
             self._in_flight.request_step(sends_acks=True)
         if not pending:

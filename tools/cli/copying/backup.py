@@ -119,7 +119,9 @@ def _warn(text: str) -> None:
 
 def _print_status(found: BackupStatus, *, as_json: bool) -> None:
     if as_json:
-        print_json(msgspec.structs.asdict(found))
+        fields = msgspec.structs.asdict(found)
+        del fields["is_done"]  # the exit code says that
+        print_json(fields)
         return
     verb = "is not" if found.stopped_ms else "is"
     lines = [f"cluster {found.cluster_id} {verb} backed up to {found.object_store}"]
@@ -152,7 +154,7 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
     """
     found = _status_of(bootstrap_servers)
     _print_status(found, as_json=as_json)
-    is_overdue = found.now_ms - found.complete_ms > OVERDUE_INTERVALS * found.interval_ms
+    is_overdue = abs(found.now_ms - found.complete_ms) > OVERDUE_INTERVALS * found.interval_ms
     return Exit.FAILED if is_overdue or found.problems else Exit.DONE
 
 
@@ -217,7 +219,7 @@ def _await_checkpoint(servers: str | None, request: BackupRequest, timeout: floa
     with closing(Client(client_config(servers, "-b"))) as client:
         request.wanted_ms = _ask(client, BackupRequest()).now_ms + 1
         time.sleep(0.002)
-        while (found := _ask(client, request)).complete_ms < request.wanted_ms or found.damaged:
+        while not _is_done(request, found := _ask(client, request)) or found.damaged:
             if found.stopped_ms >= request.wanted_ms and not request.is_reset:
                 raise ImportRefused(found.problems[0])
             for text in sorted(set(found.problems) - said):
@@ -230,6 +232,12 @@ def _await_checkpoint(servers: str | None, request: BackupRequest, timeout: floa
                 )
             time.sleep(POLL_S)
     return found
+
+
+def _is_done(request: BackupRequest, found: BackupStatus) -> bool:
+    if found.is_done is None:  # an older controller, whose checkpoint must not be from the future
+        return request.wanted_ms <= found.complete_ms <= found.now_ms
+    return found.is_done and bool(found.complete_ms)
 
 
 def checkpoint_options(function: Callable[P, R]) -> Callable[P, R]:
@@ -454,7 +462,8 @@ def delete(
 
     If it is interrupted, run it again.
     """
-    url = url or _status_of(bootstrap_servers).object_store
+    running = BackupStatus() if url else _status_of(bootstrap_servers)
+    url = url or running.object_store
     store = open_store(url)
     archive = next((one for one in Archive.all_in(store) if one.cluster_id == cluster), None)
     if archive is None:
@@ -464,7 +473,9 @@ def delete(
     newest = backups.History(archive, _warn).newest_intact() or Checkpoint()
     when = time_of(newest.time_ms)
     recent_ms = OVERDUE_INTERVALS * (newest.interval_ms or DEFAULT_INTERVAL_MS)
-    if not force and time.time() * 1000 < newest.time_ms + recent_ms:
+    is_recent = time.time() * 1000 < newest.time_ms + recent_ms
+    is_written = cluster == running.cluster_id and not running.problems  # whatever the clocks say
+    if not force and (is_recent or is_written):
         raise ImportRefused(
             f"cluster {cluster} may still be running: its last checkpoint is from {when}",
             hint="if it is gone, add --force",

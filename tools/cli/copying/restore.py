@@ -6,11 +6,17 @@ from ringlog.copying.formats import SKIP_HINT, time_of
 from ringlog.copying.restore import Choice, Restore
 from ringlog.copying.selection import Selection, find_archive
 from ringlog.copying.target import Target
+from ringlog.storage.records.gaps import MAX_GAP
 from ringlog.tools.cli.copying.backup import checkpoint_options, client_config, progress_of
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Brokers, json_option, parse_settings
 from ringlog.tools.cli.output import counted, print_json, print_table, say
 from ringlog.tools.launch.repeated_options import LastOne
+
+_REUSED_OFFSETS = (
+    "note: new records will reuse the offsets of those that came after the checkpoint; if an "
+    "application stores its own offsets, restore with --offset-gap 100000000 before producers start"
+)
 
 
 @click.command(name="restore")
@@ -51,6 +57,15 @@ from ringlog.tools.launch.repeated_options import LastOne
     help="Go on past missing or corrupt objects: restore every intact record, and list the rest.",
 )
 @click.option(
+    "--offset-gap",
+    type=click.IntRange(0, MAX_GAP),
+    default=0,
+    metavar="COUNT",
+    help="Leave this many offsets unused at the end of each partition, so that offsets which "
+    "applications have stored do not point at new records. Choose more than a partition can have "
+    "received since the checkpoint.",
+)
+@click.option(
     "--dry-run",
     is_flag=True,
     help="Print and check the plan, look for missing objects, and change nothing.",
@@ -68,6 +83,7 @@ def command(  # noqa: PLR0913  one for each option
     config: tuple[str, ...],
     without_schemas: bool,
     skip_damaged: bool,
+    offset_gap: int,
     dry_run: bool,
     as_json: bool,
 ) -> int:
@@ -83,7 +99,11 @@ def command(  # noqa: PLR0913  one for each option
     Example: ringlog restore --from s3://backups/ringlog --target broker1:5555 --topics orders
     """
     choice = Choice(
-        suffix, parse_settings(config), with_schemas=not without_schemas, skips_damage=skip_damaged
+        suffix,
+        parse_settings(config),
+        with_schemas=not without_schemas,
+        skips_damage=skip_damaged,
+        offset_gap=offset_gap,
     )
     warnings: list[str] = []
 
@@ -99,6 +119,8 @@ def command(  # noqa: PLR0913  one for each option
         restore = Restore(selection, written, choice, warn)
         _print_plan(selection, restore, as_json=as_json)
         restore.check()
+        if not offset_gap and not suffix:
+            say(_REUSED_OFFSETS)
         _run(restore, dry_run=dry_run)
     if as_json:
         print_json({**_summary(selection, restore), "warnings": warnings, "dry_run": dry_run})
