@@ -23,7 +23,7 @@ class Health(NamedTuple):
     when progress stopped.
     """
     why: str
-    """The reason if `state` is not `ok`."""
+    """The reason if `state` is not `ok`. In that state, the quota for which a consumer waits."""
     hint: str
     """What to do about `why`."""
     halted: tuple[TopicPartition, ...] = ()

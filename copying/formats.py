@@ -8,7 +8,8 @@ Each object begins with `RLBK`, the format, and a CRC-32C of its key and the res
 the rest is compressed MessagePack. `copying/packs.py` describes the rest of a pack.
 
 Format 2 adds tails. Only a checkpoint that has one is written in it, because release 0.3.0 can
-safely ignore the other fields that it does not know.
+safely ignore the other fields that it does not know. Format 3 is for a checkpoint with an ACL for
+`purge` or `redrive`, which earlier releases cannot decode.
 """
 
 import struct
@@ -21,13 +22,14 @@ import msgspec
 from crc32c import crc32c
 
 from ringlog.client.protocol.mirror import IMPORT_SOURCE, GroupProgress
-from ringlog.registry.access import AccessState
+from ringlog.registry.access import DEAD_LETTER_OPERATIONS, AccessState
 from ringlog.storage.errors import DamagedState, StorageError
 from ringlog.storage.state.transaction_state import TransactionState
 from ringlog.storage.types import Buffer
 
 FIRST_FORMAT = 1
-FORMAT = 2
+TAILS_FORMAT = 2
+FORMAT = 3
 _MAGIC = b"RLBK"
 _HEADER = struct.Struct(">4sHI")
 HEADER_BYTES = _HEADER.size
@@ -194,7 +196,9 @@ class Checkpoint(msgspec.Struct, frozen=True):
 
 def encode_checkpoint(key: str, checkpoint: Checkpoint) -> bytes:
     """Return the object for a checkpoint."""
-    version = FORMAT if any(one.tail for one in checkpoint.topics) else FIRST_FORMAT
+    version = TAILS_FORMAT if any(one.tail for one in checkpoint.topics) else FIRST_FORMAT
+    if any(rule.operation in DEAD_LETTER_OPERATIONS for rule in checkpoint.access.rules):
+        version = FORMAT
     return seal(key, version, [zlib.compress(msgspec.msgpack.encode(checkpoint))])
 
 

@@ -132,6 +132,10 @@ class Restore:
             for saved, copy, topic, *_ in self._items
         ]
 
+    def new_names(self) -> dict[str, str]:
+        """Return the name of each topic on the target, by its name in the backup."""
+        return {one.saved.name: one.topic.name for one in self._items}
+
     def check(self) -> None:
         """Raise ImportRefused if the plan is in doubt, or the target is not ready for it."""
         selection = self._selection
@@ -172,6 +176,8 @@ class Restore:
     def run(self, on_progress: Callable[[int, int], None]) -> None:
         """After `check`, restore and open the topics to producers. Raises ImportRefused."""
         self._open(self._items)
+        if self._is_whole:  # first, so that the denials apply as soon as there are records
+            self._add_users()
         self._write(self._items, on_progress)
         self._warn_of_size_limits()
         for item in self._items:
@@ -179,8 +185,6 @@ class Restore:
         items = {one.saved.topic_uuid: one for one in self._items}
         rows = [_past_offset_gap(row, items.get(row.topic_uuid)) for row in self._rows]
         refused = self._target.write_groups(rows)
-        if self._is_whole:
-            self._add_users()
         if running := [name for name, why in refused.items() if isinstance(why, GroupNotEmpty)]:
             # Once a producer has written, no later run could give these groups their progress.
             raise _consumers_run(running, "the topics stay closed to producers")
@@ -283,6 +287,10 @@ class Restore:
             replication_factor=factor or None,
             ancestors=(*ancestors_of(saved.config), _as_ancestor(saved)),
         )
+        if kind is DEAD_LETTERS and not choice.suffix:
+            owner = owner_of(saved)
+            owning = source.name if source else owner.topic
+            topic = topic._replace(dead_letters_of=(owning, owner.group_id))
         source_name = source.name if source and kind.is_made_by_broker else ""
         return _Item(saved, copy, topic, source_name, gap)
 
@@ -320,7 +328,7 @@ class Restore:
 
     def _open(self, items: Sequence[_Item]) -> None:
         target = self._target
-        target.open(one.topic for one in items if not one.source)
+        target.open(one.topic for one in items if not (one.source or one.topic.dead_letters_of))
         existing = {*target.topics, *target.admin.list_topics()}
         for saved, _, topic, source, _ in items:
             group_id = owner_of(saved).group_id
@@ -330,9 +338,8 @@ class Restore:
             elif source in existing:
                 body = g.PrepareGroupRequest(group_id, [source], topic.name, TIMEOUT_MS)
                 target.call(AT_CONTROLLER, body).expect(g.PrepareGroupResponse)
-            elif group_id and not self._choice.suffix:
-                self._warn(f"{topic.name!r} becomes an ordinary topic, as its source is missing")
-        target.open(one.topic for one in items)
+        for text in target.open(one.topic for one in items):
+            self._warn(text)
 
     def _conflict(self, item: _Item) -> str:
         try:

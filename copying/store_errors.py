@@ -4,14 +4,20 @@ obstore reports every failed connection as "error sending request". The reason i
 of Rust values that follows its message, so that text is searched.
 """
 
+import os
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 
 CA_VARIABLE = "AWS_CA_BUNDLE"
 
-_VARYING = re.compile(r" in [\d.]+.?s\b|<(RequestId|HostId)>.*?</\1>")
+_VARYING = re.compile(r" in [\d.]+.?s\b")
 """Parts of an error that differ with each attempt, so that it would be reported again and again."""
+
+_ECHOED = re.compile(r"<(?!Error>|Code>|Message>)([\w-]+)>.*?(?:</\1>|$)")
+"""The other elements of an error, in which a server repeats the request with its token."""
+_SECRET_PARAMETER = re.compile(r"(?i)((?:token|signature)[=:] ?)[\w%+/=.~-]{16,}")
+_SECRET_VARIABLES = ("AWS_SESSION_TOKEN", "AWS_TOKEN", "AWS_SECRET_ACCESS_KEY")
 
 _CHECK_KEYS = "check AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN"
 _CHECK_ENDPOINT = "check the URL's endpoint and region"
@@ -97,6 +103,12 @@ class BucketError(OSError):
         self.hint = hint
 
 
+def _without_secrets(text: str) -> str:
+    for secret in filter(None, map(os.environ.get, _SECRET_VARIABLES)):
+        text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "...", text)
+    return _SECRET_PARAMETER.sub(r"\1...", _ECHOED.sub("", text))
+
+
 @contextmanager
 def as_os_error() -> Iterator[None]:
     """Raise obstore's errors as OSError. Only a missing object is a FileNotFoundError."""
@@ -106,7 +118,7 @@ def as_os_error() -> Iterator[None]:
         yield
     except (BaseError, FileNotFoundError) as error:
         whole = " ".join(str(error).split())
-        text = _VARYING.sub("", whole.partition(" Debug source")[0])[:600]
+        text = _VARYING.sub("", _without_secrets(whole.partition(" Debug source")[0]))[:600]
         for pattern, cause, hint in _CAUSES:
             if re.search(pattern, whole):
                 raise BucketError(f"{cause} ({text})", hint) from None

@@ -12,6 +12,7 @@ Call `open`, then `write`, `trim` and `write_groups` as often as needed, and at 
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import accumulate
 from typing import NamedTuple, Self
 
@@ -28,7 +29,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.network.engine import RequestSpec
 from ringlog.client.network.io_thread import Client
-from ringlog.client.network.partition_read import batches_in, partition_read
+from ringlog.client.network.partition_read import batches_in, read_within_quota
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, AtLeader, Response, Route
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
@@ -40,6 +41,7 @@ from ringlog.client.protocol.ancestors import (
     ancestors_setting,
 )
 from ringlog.client.protocol.chunking import chunk_slices
+from ringlog.client.protocol.owned_topics import owner_of
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.copying.consistency import cut_off
 from ringlog.storage.records.batch import iter_batches
@@ -70,6 +72,8 @@ class Topic(NamedTuple):
     replication_factor: int | None = None
     ancestors: tuple[Ancestor, ...] = ()
     """For a source in ringlog: its own ancestors, then the source. Its ends default to ours."""
+    dead_letters_of: tuple[str, str] | None = None
+    """The topic, or "" if it is unknown, and the group whose ACLs apply to it."""
 
 
 class Batch(NamedTuple):
@@ -143,8 +147,11 @@ class Target:
             return ""
         return f"topic {topic.name!r} on the target {why}"
 
-    def open(self, topics: Iterable[Topic]) -> None:
+    def open(self, topics: Iterable[Topic]) -> list[str]:
         """Create or update topics, and close them to producers. Unchanged ones cost nothing.
+
+        Returns:
+            A warning for each dead-letter topic that cannot keep its owner.
 
         Raises:
             ImportRefused: A topic has a conflict. No topic was changed.
@@ -154,8 +161,25 @@ class Target:
             raise ImportRefused(
                 "; ".join(conflicts[:10]), hint="delete it there, or leave it out with --topics"
             )
-        for topic in changed:
+        warnings = []
+        for topic in sorted(changed, key=lambda one: one.dead_letters_of is not None):
+            if topic.dead_letters_of and not self._create_owned(topic, *topic.dead_letters_of):
+                warnings.append(
+                    f"{topic.name!r} becomes an ordinary topic, which every user with a rule for "
+                    "that name can read: it exists already, or the brokers are older than 0.6.0"
+                )
             self._open(topic)
+        return warnings
+
+    def _create_owned(self, topic: Topic, source: str, group_id: str) -> bool:
+        """Create a dead-letter topic if it is missing. Return False if it lacks its owner."""
+        with suppress(UnknownTopic):
+            return owner_of(self.admin.describe_topic(topic.name)).group_id == group_id
+        request = g.PrepareGroupRequest(
+            group_id, [], topic.name, TIMEOUT_MS, copy_of=source, copy_partitions=topic.partitions
+        )
+        response = self.call(AT_CONTROLLER, request).expect(g.PrepareGroupResponse)
+        return bool(response.dead_letter_topics)
 
     def _open(self, topic: Topic) -> None:
         name, wanted = topic.name, {**topic.config, mi.IMPORT_SOURCE: topic.origin}
@@ -264,7 +288,7 @@ class Target:
     def read(self, key: Key, offset: int, max_bytes: int = 1) -> Buffer:
         """Return batches from the one that contains an offset, or nothing if it was deleted."""
         where = m.FetchPartition(key[0], self._uuids[key[0]], key[1], offset, max_bytes)
-        response = self._client.call(*partition_read(where), timeout_ms=TIMEOUT_MS)
+        response = read_within_quota(self._client, where, TIMEOUT_MS)
         return batches_in(response, offset)
 
     def lost_ranges(self, name: str) -> Iterator[tuple[int, int, int]]:

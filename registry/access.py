@@ -65,6 +65,15 @@ class Operation(enum.StrEnum):
     ALL = "all"
     DESCRIBE_CONFIGS = "describe-configs"
     IDEMPOTENT_WRITE = "idempotent-write"
+    PURGE = "purge"
+    REDRIVE = "redrive"
+
+
+DEAD_LETTER_OPERATIONS: Final = (Operation.PURGE, Operation.REDRIVE)
+"""Operations on a topic that Kafka does not have. They are parts of `delete` and `write`.
+
+Allowing `all` does not allow them, or a user whose `write` is denied would gain `redrive`.
+"""
 
 
 OPERATIONS: Final = {
@@ -125,18 +134,20 @@ class Rule(msgspec.Struct, frozen=True, order=True, array_like=True, forbid_unkn
 
     def applies(self, operation: Operation, resource: Resource, name: str) -> bool:
         """Return True if this rule has a say in the operation on the named resource."""
-        if self.operation is Operation.IDEMPOTENT_WRITE:
+        if not self.covers(operation, resource):
             return False
+        if self.pattern.endswith("*"):
+            return name.startswith(self.pattern[:-1])
+        return name == self.pattern
+
+    def covers(self, operation: Operation, resource: Resource) -> bool:
+        """Return True if this rule has a say in the operation on the names that it matches."""
+        if resource is not self.resource or self.operation is Operation.IDEMPOTENT_WRITE:
+            return False
+        if self.operation is Operation.ALL:
+            return self.effect == "deny" or operation not in DEAD_LETTER_OPERATIONS
         is_implied = operation is Operation.DESCRIBE and self.effect == "allow"
-        return (
-            resource is self.resource
-            and (is_implied or self.operation in {operation, Operation.ALL})
-            and (
-                name.startswith(self.pattern[:-1])
-                if self.pattern.endswith("*")
-                else name == self.pattern
-            )
-        )
+        return is_implied or operation is self.operation
 
 
 class AccessState(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -170,10 +181,11 @@ def new_rule(user: str, effect: str, resource: str, pattern: str, operation: str
         raise BadAccessChange(
             f"denying {operation} would have no effect", hint="deny describe or write instead"
         )
-    if operation not in OPERATIONS[kind] + KAFKA_OPERATIONS[kind]:
+    operations = OPERATIONS[kind] + (DEAD_LETTER_OPERATIONS if kind is Resource.TOPIC else ())
+    if operation not in operations + KAFKA_OPERATIONS[kind]:
         raise BadAccessChange(
             f"{operation[:64]!r} is not an operation on a {kind}",
-            hint=f"valid operations: {', '.join(OPERATIONS[kind])}",
+            hint=f"valid operations: {', '.join(operations)}",
         )
     valid = _ID_PATTERN if kind is Resource.TRANSACTIONAL_ID else _PATTERN
     if pattern if kind is Resource.CLUSTER else valid.fullmatch(pattern) is None:

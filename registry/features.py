@@ -63,7 +63,9 @@ HEALTH_REPORTS: Final = Feature(4, "report problems and in-sync replicas")
 """Stores nothing either."""
 SPREAD_FAILOVER: Final = Feature(5, "vary the order of candidates between partitions")
 """Stores nothing. A partition uses it if the brokers of all its remaining voters support it."""
+DEAD_LETTER_RIGHTS: Final = Feature(6, "store an ACL for purge or redrive")
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
+    "ringlog.deleted_source=*": DEAD_LETTER_OWNERS,
     "cleanup.policy=*compact*": Feature(2, "use cleanup.policy=compact"),
     "ringlog.mirror.*": Feature(2, "mirror topics"),
     'ringlog.mirror.site=*"copies_deletions":true*': Feature(3, "mirror deletions"),

@@ -8,10 +8,11 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping, Sequence
 
 from ringlog.registry import model
-from ringlog.registry.access import AccessState, has_level_4_rules
+from ringlog.registry.access import DEAD_LETTER_OPERATIONS, AccessState, has_level_4_rules
 from ringlog.registry.errors import TopicMissing
 from ringlog.registry.features import (
     ACCESS_CONTROL,
+    DEAD_LETTER_RIGHTS,
     PRODUCER_ACLS,
     UNDERSCORE_NAMES,
     Feature,
@@ -100,7 +101,10 @@ class TopicChanges(ABC):
     def change_access(self, change: Callable[[AccessState], AccessState]) -> None:
         """Change the users and ACLs with a function of `registry.access`."""
         self.require_feature_level(ACCESS_CONTROL)
-        if has_level_4_rules(model.change_access(self.view(), change).access):  # a trial
+        trial = model.change_access(self.view(), change).access
+        if any(rule.operation in DEAD_LETTER_OPERATIONS for rule in trial.rules):
+            self.require_feature_level(DEAD_LETTER_RIGHTS)
+        elif has_level_4_rules(trial):
             self.require_feature_level(PRODUCER_ACLS)
         self._change(lambda state: model.change_access(state, change))
 

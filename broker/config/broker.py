@@ -490,6 +490,13 @@ class BrokerConfig:
         "this many replicas times the number of live brokers.",
         limits=(1, 1_000_000),
     )
+    max_dead_letter_partitions_per_user: int = setting(
+        0,
+        "With keys, the most partitions in the dead-letter topics that one user may read. With 0, "
+        "a user gets no more once they take half of `max_topics` or `max_partitions`, and the "
+        "cluster is within a tenth of one of those limits.",
+        limits=(0, 1_000_000_000),
+    )
     auto_create_topics: bool = setting(
         False,  # noqa: FBT003  the default of a boolean field
         "Create a topic automatically when a client first uses it.",

@@ -27,6 +27,7 @@ from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC, Prepa
 from ringlog.client.protocol.owned_topics import (
     DEAD_LETTER_OF,
     DEAD_LETTERS,
+    DELETED_SOURCE,
     Owner,
     apparent_owner,
     dead_letter_owner,
@@ -157,6 +158,9 @@ def required_topics(
             needs.append(
                 _dead_letter_spec(dead_letter_topic, topic, request.group_id, max_batch_bytes)
             )
+    if request.copy_of is not None:
+        needs.append(_copy_spec(request, request.copy_of, topics))
+        names.append(request.dead_letter_topic)
     _check_distinct(request, needs)
     there = {folded_name(name): topic for name, topic in topics.items()}
     for need in needs:
@@ -194,6 +198,27 @@ def _dead_letter_spec(
     request_id = hashlib.blake2b(owner.encode(), digest_size=16).digest()
     count = sum(not row.creating for row in topic.partitions)
     return TopicSpec(name, count, replication_factor_of(topic), config, request_id)
+
+
+def _copy_spec(
+    request: PrepareGroupRequest, source_name: str, topics: Mapping[str, TopicInfo]
+) -> TopicSpec:
+    """Describe a dead-letter topic for a restore or an import, which sets its other settings."""
+    check_dead_letter_topic_name(request.dead_letter_topic)
+    if request.copy_partitions < 1 or len(source_name) > MAX_TOPIC_NAME_LENGTH:
+        raise InvalidGroup("a copy of a dead-letter topic needs partitions, and a valid source")
+    source = topics.get(source_name)
+    owner = dead_letter_owner(source.topic_uuid if source else bytes(16), request.group_id)
+    config = {DEAD_LETTER_OF: owner}
+    if source is None and source_name:
+        config[DELETED_SOURCE] = source_name
+    return TopicSpec(
+        name=request.dead_letter_topic,
+        partitions=request.copy_partitions,
+        replication_factor=replication_factor_of(source) if source else -1,
+        config=config,
+        request_id=hashlib.blake2b(owner.encode(), digest_size=16).digest(),
+    )
 
 
 def dead_letter_size_limit(source_config: Mapping[str, str], max_batch_bytes: int) -> int:

@@ -18,6 +18,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.controller import OnComplete
 from ringlog.broker.cluster.replication_factor import warnings_of
@@ -53,7 +55,8 @@ from ringlog.client.protocol.messages import (
     TopicMetadata,
 )
 from ringlog.client.protocol.mirror import lineage_of
-from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, owner_of
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, is_plain_name, owner_of
+from ringlog.registry.access import Operation
 from ringlog.registry.interface import NO_BROKER
 from ringlog.registry.model import TopicInfo, TopicState
 from ringlog.storage.shell import shell_command
@@ -68,6 +71,20 @@ AUTO_CREATE_MS = 5000
 
 PASS_ON_MS = 2000
 """How long a better informed broker gets to respond, before this one responds itself."""
+
+
+def listed_topics(context: Context, user: str, *, all_kinds: bool = False) -> list[str]:
+    """Return the topics that a user may describe, except internal and unlisted ones."""
+    topics = context.registry.view().topics
+    names = list(topics)
+    if context.authorizer is not None:
+        names = list(filter(context.authorizer.topic_filter(user, Operation.DESCRIBE), names))
+    return [
+        name
+        for name in names
+        if is_plain_name(name)
+        or (not topics[name].is_internal and (all_kinds or owner_of(topics[name]).kind.is_listed))
+    ]
 
 
 class Creator(Protocol):
@@ -135,7 +152,9 @@ class MetadataHandlers:
             if reply.done:
                 return
             if answer.body is not None:
-                reply.send(answer.body)
+                is_listing = isinstance(request, MetadataRequest) and request.topics is None
+                body = answer.body
+                reply.send(self._visible_part(body, reply.user) if is_listing else body)
                 return
             try:
                 otherwise()
@@ -145,6 +164,14 @@ class MetadataHandlers:
         self._context.internal_client.request(
             AtBroker(broker_id), request, timeout_ms=PASS_ON_MS, on_done=answered, retry=False
         )
+
+    def _visible_part(self, body: Message, user: str) -> Message:
+        """Filter a peer's answer, which was made with this broker's rights."""
+        authorizer = self._context.authorizer
+        if authorizer is None or not isinstance(body, MetadataResponse):
+            return body
+        sees = authorizer.topic_filter(user, Operation.DESCRIBE)
+        return replace(body, topics=[one for one in body.topics if sees(one.name)])
 
     def _own_metadata(self, request: MetadataRequest, reply: Reply, now_ms: int) -> None:
         names = request.topics
@@ -163,12 +190,7 @@ class MetadataHandlers:
         members = self._context.registry.membership()
         names = request.topics
         if names is None:
-            names = [
-                topic.name
-                for topic in topics.values()
-                if not topic.is_internal
-                and (request.purpose == "list" or owner_of(topic).kind.is_listed)
-            ]
+            names = listed_topics(self._context, reply.user, all_kinds=request.purpose == "list")
         for name in names if request.for_use else ():
             if name in topics and topics[name].state is TopicState.CREATING:
                 reply.fail(self._routing.unknown_topic_error(name))

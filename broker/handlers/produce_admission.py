@@ -40,8 +40,9 @@ from ringlog.broker.runtime.interface import Reply
 from ringlog.broker.runtime.log_throttle import LimitedLog
 from ringlog.broker.runtime.quotas import RECHECK_MS, Throttle, Turn
 from ringlog.broker.runtime.workers import WorkersClosed
-from ringlog.broker.security.authorizer import Authorizer, Need
+from ringlog.broker.security.authorizer import Authorizer
 from ringlog.broker.security.permissions import TOPIC, WRITE
+from ringlog.broker.security.rights import Need
 from ringlog.client.errors import BrokerStopping, InvalidRequest, QuotaExceeded
 from ringlog.client.protocol.messages import ACKS_ALL, ProduceRequest, ProduceResult
 from ringlog.registry.model import RegistryState

@@ -17,7 +17,7 @@ from ringlog.broker.runtime.interface import Reply
 from ringlog.broker.runtime.log_throttle import LimitedLog
 from ringlog.broker.runtime.observed_reply import ObservedReply
 from ringlog.broker.runtime.quotas import Resume, Throttle, Turn
-from ringlog.client.protocol.messages import FetchRequest, Message
+from ringlog.client.protocol.messages import FetchRequest, FetchResponse, Message
 from ringlog.storage.types import Buffer
 
 MIN_FETCH_WAIT_MS = 100
@@ -29,12 +29,15 @@ _log = logging.getLogger(__name__)
 class _ChargedFetch(ObservedReply):
     """Charges the returned records to a throttle."""
 
-    def __init__(self, reply: Reply, throttle: Throttle) -> None:
+    def __init__(self, reply: Reply, throttle: Throttle, *, is_held: bool) -> None:
         super().__init__(reply)
         self._throttle = throttle
+        self._is_held = is_held
 
     def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:
         self._throttle.charge(sum(map(len, frames)))
+        if self._is_held and isinstance(body, FetchResponse):
+            body.held_by_quota = self._throttle.rate()
         super().send(body, frames)
 
 
@@ -60,7 +63,7 @@ class ThrottledFetch:
         def resume(turn: Turn) -> None:
             rest = msgspec.structs.replace(request, max_wait_ms=wait_ms - turn.waited_ms)
             allowed_bytes = (throttle.rate() or None) if turn.passed else 0
-            charged = _ChargedFetch(reply, throttle)
+            charged = _ChargedFetch(reply, throttle, is_held=not turn.passed)
             self._fetch.handle(rest, frames, charged, now_ms, allowed_bytes=allowed_bytes)
 
         wait_ms = min(request.max_wait_ms, self._config.fetch_max_wait_ms)

@@ -46,6 +46,7 @@ from ringlog.broker.groups.internal_topics import (
 from ringlog.broker.replicas.manager import PartitionManager, unknown_topic
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Reply, Timer
+from ringlog.broker.security.dead_letter_limit import check_dead_letter_limit
 from ringlog.client.errors import (
     BrokerError,
     InvalidConfig,
@@ -428,6 +429,8 @@ class TopicHandlers:
         needs, names = required_topics(
             request, topics, max_batch_bytes=self._config.max_message_bytes
         )
+        brokers = max(1, sum(map(len, self._brokers())))
+        check_dead_letter_limit(self._context, reply.user, request, needs, brokers)
         response = self._pending_response(reply, request.timeout_ms, "preparing")
         ended = response.on_complete(lambda _topic: PrepareGroupResponse(names))
         left = len(needs)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from msgspec.structs import asdict, replace
 
 from ringlog.broker.config.endpoint import parse_endpoint
+from ringlog.broker.handlers.metadata import listed_topics
 from ringlog.broker.kafka.calls import Call, Gateway, Handlers
 from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import admin, replicas
@@ -18,7 +19,6 @@ from ringlog.broker.kafka.messages import core as kafka
 from ringlog.broker.kafka.security.operations import authorized_operations
 from ringlog.client.errors import BrokerError, UnknownTopic
 from ringlog.client.protocol import messages as native
-from ringlog.client.protocol.owned_topics import owner_of
 from ringlog.registry.access import Operation, Resource
 from ringlog.registry.errors import BadTopicName
 from ringlog.registry.model import TopicState, check_topic_name
@@ -79,7 +79,7 @@ async def metadata(request: kafka.MetadataRequest, call: Call) -> kafka.Metadata
             )
         else:
             names[row.name] = None
-    refused = call.refused_topics(Operation.DESCRIBE, names)
+    refused = call.refused_topics(Operation.DESCRIBE, names if request.topics else ())
     missing = [n for n in names if n not in topics and n not in refused and _is_valid(n)]
     missing = [name for name in missing if name not in newer]
     if missing and request.allow_auto_topic_creation and context.config.auto_create_topics:
@@ -145,13 +145,7 @@ def _passed_on(
 
 def visible_topics(call: Call) -> list[str]:
     """Return the topics that the user may describe, except internal and unlisted ones."""
-    return [
-        name
-        for name, topic in call.gateway.context.registry.view().topics.items()
-        if not topic.is_internal
-        and owner_of(topic).kind.is_listed
-        and call.allows(Operation.DESCRIBE, Resource.TOPIC, name)
-    ]
+    return listed_topics(call.gateway.context, call.user)
 
 
 def _rights(call: Call, topic: kafka.MetadataResponseTopic) -> int:

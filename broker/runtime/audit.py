@@ -40,6 +40,7 @@ class AuditLog:
         self._by_source = LogThrottle(every_ms=INTERVAL_MS, at_once=FAILURES_PER_SOURCE)
         self._in_total = LogThrottle(every_ms=INTERVAL_MS, at_once=FAILURES_IN_TOTAL)
         self._suppressed: Counter[str] = Counter()
+        self._polled_ms: dict[tuple[str, str], int] = {}
 
     def login_failed(self, listener: str, address: str, reason: str, user: str = "") -> None:
         """Record a failed login from an IP address. `user` is the name it claimed, if any."""
@@ -62,6 +63,13 @@ class AuditLog:
             _write(logging.INFO, {"event": "action", **fields})
         else:
             self._write_failure("action", user, fields)
+
+    def is_repeat(self, user: str, request: str) -> bool:
+        """Return True if a client sends a request again, as it does while it waits for it."""
+        now_ms = self._monotonic_ms()
+        recent = {key: ms for key, ms in self._polled_ms.items() if now_ms < ms + INTERVAL_MS}
+        self._polled_ms = recent | {(user, request): now_ms}
+        return (user, request) in recent
 
     def _write_failure(self, event: str, source: str, fields: Mapping[str, object]) -> None:
         now_ms = self._monotonic_ms()

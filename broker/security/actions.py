@@ -10,6 +10,8 @@ from ringlog.broker.runtime.observed_reply import ObservedReply
 from ringlog.client.errors import BrokerError, NotController, NotLeader, RinglogError
 from ringlog.client.network.requests import API_OF
 from ringlog.client.protocol.access import AlterUserRequest
+from ringlog.client.protocol.backup import BackupRequest
+from ringlog.client.protocol.groups import SettleRequest
 from ringlog.client.protocol.messages import Message
 from ringlog.storage.types import Buffer
 
@@ -28,12 +30,19 @@ def recorder(audit: AuditLog, user: str, request: Message) -> Record:
         details["scram"] = [verifier.mechanism for verifier in request.scram]
     if isinstance(request, AlterUserRequest) and request.quota is not None:
         details["quota"] = request.quota._asdict()
+    action = API_OF[type(request)].name.lower()
+    if isinstance(request, SettleRequest):
+        action = "finish_dead_letters"
+        offsets = {row.partition: row.acked for row in request.partitions}
+        details = {"group_id": request.group_id, "purpose": request.purpose, "offsets": offsets}
 
     def record(error: RinglogError | None) -> None:
         # After a redirect, the broker that executes the request records it.
         if not isinstance(error, NotController | NotLeader):
             outcome = None if error is None else f"{error.code}: {error.cause}"
-            audit.action(user, API_OF[type(request)].name.lower(), details, outcome)
+            is_polled = isinstance(request, BackupRequest) and error is None
+            if not (is_polled and audit.is_repeat(user, repr(request))):
+                audit.action(user, action, details, outcome)
 
     return record
 

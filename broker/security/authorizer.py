@@ -1,56 +1,28 @@
 """Decides which user a key belongs to, and what a user may do.
 
-- Everything is denied unless a rule allows it, and a `deny` rule overrides any `allow` rule.
-- The built-in users, whose keys are in the broker's key file, may do everything. Only they are
-  served while the stored users and ACLs cannot be read.
-- `client.protocol.owned_topics` says whose rules apply to each kind of topic.
-- An operation on a dead-letter topic needs the same right on its source topic, and the right to
-  read (or, to describe it, describe) its group. That also holds after the source was deleted. If
-  the source's name is unknown, the operation needs the right to alter the cluster.
-- The group that tracks a redrive follows the group whose dead letters it redrives.
-- Internal topics need the right to alter the cluster, except that everyone may describe `__groups`
-  to find a coordinator.
+The built-in users, whose keys are in the broker's key file, may do everything. Only they are served
+while the stored users and ACLs cannot be read. `broker.security.rights` decides for the others.
 """
 
-from collections import defaultdict
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
-
-import msgspec
 
 from ringlog.broker.runtime.audit import AuditLog
-from ringlog.broker.security.grants import denial, is_granted, may_use_transactional_id
 from ringlog.broker.security.keys import KEY_CHARACTERS, KeyRing
-from ringlog.client.admin.dead_letter_topic import (
-    REDRIVE_KEPT_LENGTH,
-    REDRIVE_SUFFIX,
-    redrive_group_of,
-)
+from ringlog.broker.security.rights import AccessRules, Need, Rights
+from ringlog.broker.security.rule_set import NameTest
 from ringlog.client.errors import NotAuthorized
-from ringlog.client.protocol.groups import GROUPS_TOPIC
-from ringlog.client.protocol.mirror import SITE_SETTING, SITE_TOPIC, Site
-from ringlog.client.protocol.owned_topics import SCHEMAS, Acls, Owner, apparent_owner, owner_of
 from ringlog.registry.access import (
     SUPERUSERS,
     UNREADABLE_HINT,
     Operation,
     Resource,
-    Rule,
     User,
 )
-from ringlog.registry.model import RegistryState, is_internal_name
+from ringlog.registry.model import RegistryState
 from ringlog.storage.shell import shell_command
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 MAX_CACHED = 50_000
-
-
-class Need(NamedTuple):
-    """A right that a request needs."""
-
-    operation: Operation
-    resource: Resource
-    name: str = ""
 
 
 class Authorizer:
@@ -75,7 +47,8 @@ class Authorizer:
         self._state = RegistryState()
         self._names: dict[str, str] = {}
         """The owner of each public key."""
-        self._rules: dict[str, list[Rule]] = {}
+        self._rules = AccessRules(())
+        self._rights = Rights(self._rules, {})
         self._allowed: set[tuple[str, Operation, Resource, str]] = set()
         self._subscribers: list[tuple[Callable[[], None], bool]] = []
         self._announced = (self.state().access, keys.credentials)
@@ -86,10 +59,11 @@ class Authorizer:
         state = self._view()
         if state is not self._state:
             access = state.access
-            self._state, self._rules = state, defaultdict(list)
-            self._names = {key: u.name for u in access.users.values() for key in u.public_keys}
-            for rule in access.rules:
-                self._rules[rule.user].append(rule)
+            if access is not self._state.access:
+                self._names = {key: u.name for u in access.users.values() for key in u.public_keys}
+                self._rules = AccessRules(access.rules)
+            self._state = state
+            self._rights = Rights(self._rules, state.topics)
             self._allowed.clear()
         return state
 
@@ -138,13 +112,19 @@ class Authorizer:
         question = (user, operation, resource, name)
         if question in self._allowed:
             return True
-        if self.user(user) is None or self._missing(user, Need(operation, resource, name)):
+        if self.user(user) is None or self._rights.missing(user, Need(operation, resource, name)):
             return False
         if len(self._allowed) >= MAX_CACHED:
             self._allowed.clear()
         if len(name) <= MAX_TOPIC_NAME_LENGTH:
             self._allowed.add(question)
         return True
+
+    def topic_filter(self, user: str, operation: Operation) -> NameTest:
+        """Return the test of whether the user may read or describe a topic. Do not keep it."""
+        if self.user(user) is None:
+            return lambda _name: user in SUPERUSERS
+        return self._rights.topic_filter(user, operation)
 
     def require(self, user: str, operation: Operation, resource: Resource, name: str = "") -> None:
         """Raise NotAuthorized unless the user may perform the operation. See `refusal`."""
@@ -174,10 +154,10 @@ class Authorizer:
             return NotAuthorized(f"{cause}: the ACLs cannot be read: {why}", hint=UNREADABLE_HINT)
         if self.user(user) is None:
             return NotAuthorized(f"{cause}: the user was removed", hint="see ringlog user list")
-        missing = self._missing(user, need) or need
+        missing = self._rights.missing(user, need) or need
         if missing != need:
             cause += f", which needs the right to {_describe(missing)}"
-        if (rule := self._denial(user, missing)) is not None:
+        if (rule := self._rights.denial(user, missing)) is not None:
             denied = Need(rule.operation, rule.resource, rule.pattern)
             lead = "" if denied == missing else "deny what must stay denied separately, then "
             remove = shell_command("ringlog acl remove", user, deny=True, **_options(denied))
@@ -189,77 +169,6 @@ class Authorizer:
         options = _options(missing, suggest if missing == need else "")
         allow = shell_command("ringlog acl allow", user, **options)
         return NotAuthorized(cause, hint=f"{lead}, run: {allow}")
-
-    def _is_mirror(self, user: str) -> bool:
-        """Return True for a mirror's user, as long as it could grant itself any right."""
-        if (topic := self._state.topics.get(SITE_TOPIC)) is None:
-            return False
-        if user not in msgspec.json.decode(topic.config[SITE_SETTING], type=Site).mirror_users:
-            return False
-        return self._missing(user, Need(Operation.ALTER, Resource.CLUSTER)) is None
-
-    def _missing(self, user: str, need: Need) -> Need | None:
-        """Return the right that the user lacks for `need`, or None if it has them all."""
-        operation, resource, name = need
-        if resource is Resource.TOPIC and is_internal_name(name):
-            if name == GROUPS_TOPIC and operation is Operation.DESCRIBE:
-                return None
-            return self._missing(user, Need(Operation.ALTER, Resource.CLUSTER))
-        if self._denial(user, need) is not None:
-            return need
-        if resource is Resource.TOPIC:
-            topic = self._state.topics.get(name)
-            owner = apparent_owner(name) if topic is None else owner_of(topic)
-            if owner.kind is SCHEMAS and self._is_mirror(user):
-                return None  # it copies the schemas with any topic
-            if owner.kind.acls is Acls.OWNER_AND_GROUP:
-                return self._missing_for_dead_letters(user, need, owner)
-            # A request can repeat the suffix in a name of any length, so bound the recursion.
-            if owner.kind.acls is Acls.OWNER and apparent_owner(owner.topic).kind is not owner.kind:
-                return self._missing(user, need._replace(name=owner.topic))
-        if resource is Resource.GROUP and name.endswith(REDRIVE_SUFFIX):
-            return self._missing_for_redrives(user, need)
-        if resource is Resource.TRANSACTIONAL_ID:
-            own = self._rules.get(user, ())
-            is_allowed = may_use_transactional_id(own, self._state.access.rules, operation, name)
-        else:
-            is_allowed = self._is_allowed(user, need)
-        return None if is_allowed else need
-
-    def _missing_for_redrives(self, user: str, need: Need) -> Need | None:
-        """Follow the redriven group. A long id is cut and hashed, so look for it in the rules."""
-        patterns = [
-            one.pattern for one in self._rules.get(user, ()) if one.resource is need.resource
-        ]
-        ids = [one for one in patterns if redrive_group_of(one) == need.name]
-        ids.append(need.name.removesuffix(REDRIVE_SUFFIX))
-        # A prefix that reaches into the part that was cut cannot be checked, so it can only deny.
-        kept = need.name[:REDRIVE_KEPT_LENGTH] if len(need.name) == MAX_TOPIC_NAME_LENGTH else None
-        prefixes = [p[:-1] for p in patterns if p[-1] == "*" and p[:REDRIVE_KEPT_LENGTH] == kept]
-        for name in ids + prefixes:
-            if self._denial(user, redriven := need._replace(name=name)) is not None:
-                return redriven
-        if any(self._is_allowed(user, need._replace(name=name)) for name in (need.name, *ids)):
-            return None
-        return need._replace(name=ids[0])
-
-    def _missing_for_dead_letters(self, user: str, need: Need, owner: Owner) -> Need | None:
-        topics = self._state.topics.values()
-        source = next((t.name for t in topics if t.topic_uuid.hex() == owner.uuid_hex), owner.topic)
-        if not source:
-            return self._missing(user, Need(Operation.ALTER, Resource.CLUSTER))
-        on_group = need.operation if need.operation is Operation.DESCRIBE else Operation.READ
-        needs = [need._replace(name=source), Need(on_group, Resource.GROUP, owner.group_id)]
-        if need.operation is Operation.CREATE:
-            # A group that names its dead-letter topic asks to create it at every join.
-            needs[:1] = [need, Need(Operation.READ, Resource.TOPIC, source)]
-        return next((one for one in needs if not self._is_allowed(user, one)), None)
-
-    def _is_allowed(self, user: str, need: Need) -> bool:
-        return is_granted(self._rules.get(user, ()), *need)
-
-    def _denial(self, user: str, need: Need) -> Rule | None:
-        return denial(self._rules.get(user, ()), *need)
 
 
 def _describe(need: Need) -> str:

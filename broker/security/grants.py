@@ -1,48 +1,44 @@
 """Decides whether one user's rules grant a right on a name. The console uses it too."""
 
-from collections.abc import Sequence
-
+from ringlog.broker.security.rule_set import NameTest, RuleSet
 from ringlog.client.protocol.owned_topics import SCHEMAS_TOPIC, Acls, apparent_owner
-from ringlog.registry.access import Operation, Resource, Rule
+from ringlog.registry.access import Operation, Resource
 
 
-def is_granted(rules: Sequence[Rule], operation: Operation, resource: Resource, name: str) -> bool:
+def is_granted(rules: RuleSet, operation: Operation, resource: Resource, name: str) -> bool:
     """Return True if a rule allows the operation, and none denies it.
 
     For a topic that has only its owner's ACLs, the caller must ask about the owner instead.
     """
-    if denial(rules, operation, resource, name) is not None:
+    if denied_name(rules, operation, resource, name) is not None:
         return False
-    allowing = [rule for rule in rules if rule.applies(operation, resource, name)]
+    is_allowed = rules.matcher("allow", operation, resource)(name)
     if resource is not Resource.TOPIC:
-        return bool(allowing)
+        return is_allowed
     owner = apparent_owner(name)
-    if owner.kind.acls is Acls.OWN_OR_OWNER and not allowing:
-        return _allows(rules, operation, resource, owner.topic)
-    if owner.kind.acls is Acls.OWN_WITH_LIMITED_WILDCARDS and allowing:
-        is_named = any(rule.pattern == name for rule in allowing)
+    if owner.kind.acls is Acls.OWN_OR_OWNER and not is_allowed:
+        return rules.allows(operation, resource, owner.topic)
+    if owner.kind.acls is Acls.OWN_WITH_LIMITED_WILDCARDS and is_allowed:
+        is_named = any(
+            one.pattern == name and one.covers(operation, resource) for one in rules.rules
+        )
         return is_named or _wildcard_covers_schemas(rules, operation, name)
-    return bool(allowing)
+    return is_allowed
 
 
-def denial(
-    rules: Sequence[Rule], operation: Operation, resource: Resource, name: str
-) -> Rule | None:
-    """Return a rule that denies the operation, if there is one."""
+def denied_name(rules: RuleSet, operation: Operation, resource: Resource, name: str) -> str | None:
+    """Return the name, or that of its owner, if a rule denies the operation on it."""
     names = [name]
     # A consumer that must not write to a topic still stores the chunks of its dead letters.
     if resource is Resource.TOPIC and operation not in {Operation.CREATE, Operation.WRITE}:
         owner = apparent_owner(name)
         if owner.kind.acls is Acls.OWN_OR_OWNER:
             names.append(owner.topic)
-    for rule in rules:
-        if rule.effect == "deny" and any(rule.applies(operation, resource, one) for one in names):
-            return rule
-    return None
+    return next(filter(rules.matcher("deny", operation, resource), names), None)
 
 
 def may_use_transactional_id(
-    own: Sequence[Rule], everyones: Sequence[Rule], operation: Operation, name: str
+    own: RuleSet, is_given: NameTest, operation: Operation, name: str
 ) -> bool:
     """Return True if a user with the rules `own` may write or describe a transactional id.
 
@@ -51,49 +47,43 @@ def may_use_transactional_id(
     user who may write nothing, and for an id that a rule has given to someone by name or prefix.
     """
     need = (operation, Resource.TRANSACTIONAL_ID, name)
-    if any(rule.applies(*need) for rule in own):
+    if own.matcher("allow", *need[:2])(name) or own.matcher("deny", *need[:2])(name):
         return is_granted(own, *need)
     if operation is Operation.DESCRIBE:
         return is_granted(own, Operation.DESCRIBE, Resource.GROUP, name)
-    if any(
-        one.effect == "allow" and one.pattern != "*" and one.applies(*need) for one in everyones
-    ):
+    if is_given(name):
         return False
     # A pattern stands for the names that it matches: a denial covers it only if it covers them all.
-    patterns = (rule.pattern for rule in own if rule.resource is Resource.TOPIC)
+    patterns = (rule.pattern for rule in own.rules if rule.resource is Resource.TOPIC)
     may_write = any(is_granted(own, Operation.WRITE, Resource.TOPIC, one) for one in patterns)
     is_administrator = is_granted(own, Operation.ALTER, Resource.CLUSTER, "")
     return (may_write or is_administrator) and is_granted(own, Operation.READ, Resource.GROUP, name)
 
 
-def _wildcard_covers_schemas(rules: Sequence[Rule], operation: Operation, name: str) -> bool:
+def _wildcard_covers_schemas(rules: RuleSet, operation: Operation, name: str) -> bool:
     """Return True if a wildcard rule counts for the schema registry's topic.
 
     That topic has the schemas of all subjects, while the registry shows a user only those of the
     topics that the user may describe. Wildcards cannot simply be ignored, because a registry or a
     mirror may have its own rights from one.
     """
-    if _allows(rules, Operation.ALTER, Resource.CLUSTER, ""):
+    if rules.allows(Operation.ALTER, Resource.CLUSTER, ""):
         return True  # this user can grant itself any right
     if operation in {Operation.DELETE, Operation.ALTER}:
         return False  # a short retention deletes the schemas too
     if any(
         rule.pattern.startswith(SCHEMAS_TOPIC) and rule.applies(operation, Resource.TOPIC, name)
-        for rule in rules
+        for rule in rules.rules
     ):
         return True  # this prefix matches only schemas, so it was meant for them
-    on_topics = [rule for rule in rules if rule.resource is Resource.TOPIC]
+    on_topics = [rule for rule in rules.rules if rule.resource is Resource.TOPIC]
     hiding = {Operation.DESCRIBE, Operation.ALL}
     if any(rule.effect == "deny" and rule.operation in hiding for rule in on_topics):
         return False
     sees_all_subjects = any(rule.effect == "allow" and rule.pattern == "*" for rule in on_topics)
     can_run_registry = all(
-        _allows(rules, needed, Resource.TOPIC, name) for needed in (Operation.READ, Operation.WRITE)
+        rules.allows(needed, Resource.TOPIC, name) for needed in (Operation.READ, Operation.WRITE)
     )
     if operation is Operation.WRITE:
         return can_run_registry  # a record in this topic can delete or replace any schema
     return sees_all_subjects or can_run_registry
-
-
-def _allows(rules: Sequence[Rule], operation: Operation, resource: Resource, name: str) -> bool:
-    return {rule.effect for rule in rules if rule.applies(operation, resource, name)} == {"allow"}

@@ -19,7 +19,9 @@ from msgspec.structs import replace
 from ringlog.broker.runtime.error_codes import broker_error
 from ringlog.broker.runtime.interface import Handler, Reply
 from ringlog.broker.security.actions import AuditedReply, Record, recorder
-from ringlog.broker.security.authorizer import Authorizer, Need
+from ringlog.broker.security.authorizer import Authorizer
+from ringlog.broker.security.rights import Need
+from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
 from ringlog.client.errors import BrokerError, ErrorInfo, NotAuthorized
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import cluster as c
@@ -32,11 +34,12 @@ from ringlog.client.protocol import transactions as tx
 from ringlog.client.protocol.backup import BackupRequest
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
-from ringlog.client.protocol.owned_topics import is_name_for_broker
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, is_name_for_broker
 from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
 from ringlog.client.protocol.scheduled import PrepareScheduleRequest
 from ringlog.client.runtime.credentials import BROKER
 from ringlog.registry.access import Operation, Resource
+from ringlog.registry.model import RegistryState
 from ringlog.storage.types import Buffer
 
 READ, WRITE, CREATE = Operation.READ, Operation.WRITE, Operation.CREATE
@@ -67,8 +70,10 @@ class Permission(NamedTuple):
     """Given the response, `Sees` and the user, returns the part that the user may see."""
     waits: bool = False
     """Whether the request can wait for records, and must be checked again afterwards."""
-    changes: bool = False
+    changes: bool | Callable[[Any], bool] = False
     """Whether the request is an administrative action."""
+    lesser: Callable[[Any, RegistryState], Need | None] | None = None
+    """Returns a right that is enough for this request in place of `needs`, if there is one."""
     is_internal: bool = False
     """Whether only brokers may send the request."""
 
@@ -117,8 +122,31 @@ def _dead_letter_topic(request: Any) -> Iterator[Need]:  # noqa: ANN401  any gro
         yield Need(CREATE, TOPIC, name)
 
 
-def _visible_topics(response: m.MetadataResponse, sees: Sees, _user: str) -> m.Message:
-    return replace(response, topics=[one for one in response.topics if sees(TOPIC, one.name)])
+def _purge(request: m.DeleteRecordsRequest, state: RegistryState) -> Need | None:
+    found = state.topics.get(request.topic)
+    is_of_dead_letters = found is not None and DEAD_LETTER_OF in found.config
+    return Need(Operation.PURGE, TOPIC, request.topic) if is_of_dead_letters else None
+
+
+def _new_group(request: ga.AlterGroupRequest, _state: RegistryState) -> Need | None:
+    """A group without settings of its own is no more than a consumer could create by joining."""
+    plain = ga.AlterGroupRequest(request.group_id, g.GroupSettings(), create=True)
+    return Need(READ, GROUP, request.group_id) if request == plain else None
+
+
+def _copied_owner(request: g.PrepareGroupRequest) -> list[Need]:
+    return [] if request.copy_of is None else [Need(ALTER, CLUSTER)]
+
+
+def _changes_backup(request: BackupRequest) -> bool:
+    return bool(request.wanted_ms or request.damaged or request.turns_off)
+
+
+def _finishes_dead_letters(request: g.SettleRequest | g.CommitOffsetsRequest) -> bool:
+    """Return True for the acks by which dead letters count as redriven or discarded."""
+    if not request.group_id.endswith(REDRIVE_SUFFIX):
+        return False
+    return not isinstance(request, g.SettleRequest) or any(one.acked for one in request.partitions)
 
 
 def _visible_offsets(response: g.FetchCommittedResponse, sees: Sees, _user: str) -> m.Message:
@@ -176,7 +204,7 @@ INSPECT = Permission([cluster(DESCRIBE)])
 
 PERMISSIONS: dict[type[m.Message], Permission] = {
     m.VersionsRequest: ANY_USER,
-    m.MetadataRequest: Permission(visible=_visible_topics),  # named topics: see `_Guard`
+    m.MetadataRequest: Permission(),  # see `_Guard`; the handler lists only visible topics
     m.InitProducerIdRequest: ANY_USER,
     # Records.
     m.ProduceRequest: ANY_USER,  # `produce_admission` requires WRITE on each batch's topic
@@ -196,25 +224,33 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     m.DescribeTopicRequest: Permission([topic(DESCRIBE, "name")]),
     m.AlterTopicRequest: Permission([topic(ALTER, "name")], changes=True),
     m.AddPartitionsRequest: Permission([topic(ALTER, "name")], changes=True),
-    m.DeleteRecordsRequest: Permission([topic(DELETE)], changes=True),
+    m.DeleteRecordsRequest: Permission([topic(DELETE)], changes=True, lesser=_purge),
     CompactRequest: Permission([topic(ALTER)], changes=True),
     # Groups.
     PrepareScheduleRequest: Permission(
-        [lambda one: [Need(WRITE if one.create else DESCRIBE, TOPIC, one.topic)]]
+        [lambda one: [Need(WRITE if one.create else DESCRIBE, TOPIC, one.topic)]],
+        changes=lambda one: one.create,
     ),
     g.PrepareGroupRequest: Permission(
-        [_prepared_id, topics(READ), _dead_letter_topic], changes=True
+        [_prepared_id, topics(READ), _dead_letter_topic, _copied_owner], changes=True
     ),
     g.GroupHeartbeatRequest: Permission([group(READ), topics(READ), _dead_letter_topic]),
-    g.SettleRequest: Permission([group(READ)]),
+    g.SettleRequest: Permission([group(READ)], changes=_finishes_dead_letters),
     g.AcquireRequest: Permission([group(READ)], waits=True),
-    g.CommitOffsetsRequest: Permission([group(READ), partitions(READ)]),
+    g.CommitOffsetsRequest: Permission(
+        [group(READ), partitions(READ)], changes=_finishes_dead_letters
+    ),
     g.FetchCommittedRequest: Permission([group(DESCRIBE)], visible=_visible_offsets),
     ga.ListGroupsRequest: Permission(visible=_visible_groups),
     ga.DescribeGroupRequest: Permission([group(DESCRIBE)], visible=_visible_group),
-    ga.AlterGroupRequest: Permission([group(ALTER), _dead_letter_topic], changes=True),
+    ga.AlterGroupRequest: Permission(
+        [group(ALTER), _dead_letter_topic], changes=True, lesser=_new_group
+    ),
     ga.ResetGroupRequest: Permission([group(READ), topic(READ)], changes=True),
     ga.DeleteGroupRequest: Permission([group(DELETE)], changes=True),
+    ga.RedriveRequest: Permission(
+        [topic(Operation.REDRIVE), topic(READ, "dead_letter_topic")], changes=True
+    ),
     # Transactions. The coordinator also checks that a batch or an ack comes from the id's user.
     tx.InitTransactionsRequest: Permission([transactional_id]),
     tx.HoldAcksRequest: Permission([group(READ)]),
@@ -240,11 +276,8 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     c.PauseBalancerRequest: ADMINISTER,
     c.RepublishRequest: ADMINISTER,
     BackupRequest: Permission(
-        [
-            lambda one: [
-                Need(ALTER if one.wanted_ms or one.damaged or one.turns_off else DESCRIBE, CLUSTER)
-            ]
-        ]
+        [lambda one: [Need(ALTER if _changes_backup(one) else DESCRIBE, CLUSTER)]],
+        changes=_changes_backup,
     ),
     r.TransferLeaderRequest: ADMINISTER,
     r.DigestReplicaRequest: Permission([cluster(DESCRIBE), topic(READ)]),
@@ -256,7 +289,9 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     mi.MirrorTopicRequest: ADMINISTER,
     mi.MirrorAppendRequest: Permission([cluster(ALTER)]),
     mi.ExportGroupsRequest: Permission([cluster(ALTER)]),
-    mi.ImportGroupsRequest: Permission([cluster(ALTER)]),
+    mi.ImportGroupsRequest: Permission(
+        [cluster(ALTER)], changes=lambda one: one.site_version == mi.IMPORTING
+    ),
     mi.ExportAccessRequest: Permission([cluster(ALTER)]),
     mi.ImportAccessRequest: ADMINISTER,
     mi.ReportDifferencesRequest: Permission([cluster(ALTER)]),
@@ -285,7 +320,11 @@ def check(authorizer: Authorizer, user: str, request: m.Message) -> Permission:
         raise NotAuthorized(f"only brokers may send a {type(request).__name__}")
     for needs in permission.needs:
         for need in needs(request):
-            authorizer.require(user, *need)
+            if not authorizer.allows(user, *need):
+                lesser = (
+                    permission.lesser(request, authorizer.state()) if permission.lesser else None
+                )
+                authorizer.require(user, *(lesser or need))
     return permission
 
 
@@ -315,7 +354,9 @@ def serve(
 def audit_entry(authorizer: Authorizer, user: str, request: m.Message) -> Record | None:
     """Return the function that records an administrative request, or None for any other."""
     permission = PERMISSIONS.get(type(request))
-    return recorder(authorizer.audit, user, request) if permission and permission.changes else None
+    changes = permission is not None and permission.changes
+    is_action = changes(request) if callable(changes) else changes
+    return recorder(authorizer.audit, user, request) if is_action else None
 
 
 def _serve(
@@ -328,9 +369,10 @@ def _serve(
     now_ms: int,
 ) -> None:
     permission = check(authorizer, user, request)
-    if permission.visible or permission.waits or permission.per_partition:
+    is_metadata = isinstance(request, m.MetadataRequest)
+    if is_metadata or permission.visible or permission.waits or permission.per_partition:
         reply = guard = _Guard(authorizer, user, permission, request, reply)
-        if isinstance(request, m.MetadataRequest) and request.topics:
+        if is_metadata and request.topics:
             request = guard.allowed_metadata(request)
         elif permission.per_partition:
             request = guard.allowed_partitions()
@@ -430,16 +472,36 @@ class _Guard:
                     result = permission.per_partition.refused(refusal)
                 results.append(result)
             body = replace(body, results=results)
-        elif isinstance(request, m.MetadataRequest) and request.topics:
-            rows = {row.name: row for row in body.topics}
-            rows |= {name: m.TopicMetadata(name, b"", [], e) for name, e in self.refused.items()}
-            body = replace(body, topics=[rows[name] for name in dict.fromkeys(request.topics)])
+        elif isinstance(request, m.MetadataRequest):
+            body = replace(body, topics=self._metadata_rows(request, body.topics))
         elif permission.visible:
             body = permission.visible(body, self._sees, self.user)
         self._reply.send(body, frames)
 
     def fail(self, error: BrokerError) -> None:
         self._reply.fail(error)
+
+    def _metadata_rows(
+        self, request: m.MetadataRequest, served: list[m.TopicMetadata]
+    ) -> list[m.TopicMetadata]:
+        authorizer = self._authorizer
+        if request.topics:
+            rows = {row.name: row for row in served}
+            for row in served if authorizer.auto_create and request.purpose != "look-up" else ():
+                if row.topic_uuid and row.name not in self._state.topics:
+                    authorizer.audit.action(
+                        self.user, "auto_create_topic", {"name": row.name}, None
+                    )
+            rows |= {name: m.TopicMetadata(name, b"", [], e) for name, e in self.refused.items()}
+            return [rows[name] for name in dict.fromkeys(request.topics)]
+        if request.purpose != READ:
+            return served
+        may_read = authorizer.topic_filter(self.user, READ)
+        error = NotAuthorized(f"user {self.user!r} may not read this topic").info()
+        return [
+            row if may_read(row.name) else replace(row, topic_uuid=b"", partitions=[], error=error)
+            for row in served
+        ]
 
     def _sees(self, resource: Resource, name: str) -> bool:
         return self._authorizer.allows(self.user, DESCRIBE, resource, name)

@@ -7,7 +7,7 @@ reconfigured or deleted, and an unrelated topic with a matching name is never re
 
 import hashlib
 from bisect import bisect_right
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -16,6 +16,7 @@ from ringlog.client.errors import CorruptRecord, OffsetNotAvailable, RinglogErro
 from ringlog.client.group_info import DeadLetter
 from ringlog.client.network.operations import SendRequests, Steps
 from ringlog.client.network.partition_read import PartitionRead, partition_read
+from ringlog.client.network.quota import is_held_by_quota
 from ringlog.client.network.requests import AtLeader, Response
 from ringlog.client.protocol.messages import (
     EARLIEST,
@@ -59,6 +60,11 @@ class DeadLetterTopic(NamedTuple):
     def redrive_group(self) -> str:
         """The id of the group that tracks which of these dead letters were redriven."""
         return redrive_group_of(self.group_id)
+
+    def owns(self, letter: DeadLetter) -> bool:
+        """Return True for a dead letter of this topic and group, in its own partition."""
+        is_in_place = letter.partition == letter.record.partition
+        return is_in_place and (letter.topic, letter.group_id) == (self.topic, self.group_id)
 
 
 class PlainTopic(NamedTuple):
@@ -226,9 +232,14 @@ def try_list_offset_bounds(
 
 
 def fetch_records(
-    topic: TopicToRead, offsets: dict[int, int], timeout_ms: int
+    topic: TopicToRead,
+    offsets: dict[int, int],
+    timeout_ms: int,
+    while_held: Callable[[], Steps[None]] | None = None,
 ) -> Steps[dict[int, FetchedRecords]]:
     """Fetch at least one batch from each given partition and offset, in parallel.
+
+    A wait for the user's quota has no limit. `while_held` runs repeatedly during it.
 
     Raises:
         OffsetNotAvailable: Repeated fetches returned nothing although the offset exists.
@@ -236,20 +247,25 @@ def fetch_records(
         RinglogError: A partition leader returned an error.
     """
     fetched_by_partition: dict[int, FetchedRecords] = {}
-    for _ in range(MAX_EMPTY_FETCHES):
+    rounds = 0
+    while rounds < MAX_EMPTY_FETCHES:
         missing = {
             number: at for number, at in offsets.items() if number not in fetched_by_partition
         }
         if not missing:
             return fetched_by_partition
         responses = yield SendRequests(
-            [_read_at(topic, number, offset) for number, offset in missing.items()],
+            [read_at(topic, number, offset) for number, offset in missing.items()],
             timeout_ms,
         )
         for (number, offset), response in zip(missing.items(), responses, strict=True):
-            fetched = _parse_fetch_response(topic, number, offset, response)
+            fetched = parse_fetch_response(topic, number, offset, response)
             if fetched is not None:
                 fetched_by_partition[number] = fetched
+        if not any(map(is_held_by_quota, responses)):
+            rounds += 1
+        elif while_held is not None:
+            yield from while_held()
     if len(fetched_by_partition) < len(offsets):
         number = min(offsets.keys() - fetched_by_partition.keys())
         raise OffsetNotAvailable(
@@ -259,14 +275,16 @@ def fetch_records(
     return fetched_by_partition
 
 
-def _read_at(topic: TopicToRead, number: int, offset: int) -> PartitionRead:
+def read_at(topic: TopicToRead, number: int, offset: int) -> PartitionRead:
+    """Return the fetch of a partition's batches from an offset."""
     target = FetchPartition(topic.name, topic.topic_uuid, number, offset, FETCH_BYTES)
     return partition_read(target, wait_ms=FETCH_WAIT_MS)
 
 
-def _parse_fetch_response(
+def parse_fetch_response(
     topic: TopicToRead, number: int, offset: int, response: Response
 ) -> FetchedRecords | None:
+    """Return the records of a `read_at`, if there are any. Raises as `fetch_records`."""
     result = response.expect(FetchResponse).results[0]
     if result.error is not None:
         raise error_from(result.error)

@@ -10,6 +10,7 @@ falsely suggest that all is well, so an error is raised instead.
 import logging
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from fnmatch import fnmatchcase
 
 from msgspec import structs
 
@@ -32,6 +33,8 @@ from ringlog.client.errors import InvalidArgument, RinglogError, UnknownGroup, U
 from ringlog.client.group_info import DeadLetter, DeadLetterCounts, GroupInfo, RedriveResult
 from ringlog.client.network.operations import SendRequests, Steps, send_request
 from ringlog.client.network.requests import ANY_BROKER, AtLeader
+from ringlog.client.network.rights_hints import needing
+from ringlog.client.protocol.access import DescribeAccessRequest, DescribeAccessResponse
 from ringlog.client.protocol.group_admin import DescribeGroupRequest, DescribeGroupResponse
 from ringlog.client.protocol.groups import FetchCommittedRequest, FetchCommittedResponse
 from ringlog.client.protocol.messages import (
@@ -83,7 +86,8 @@ class DeadLetterCalls(GroupAdminCalls):
         limit = DEFAULT_LIST_LIMIT if max_records is None else max_records
         check_number("max_records", limit, 1, MAX_LIST_LIMIT)
         letters: list[DeadLetter] = []
-        dlqs = yield from self._dead_letter_topics(topic, group_id)
+        with needing(topic="read"):
+            dlqs = yield from self._dead_letter_topics(topic, group_id)
         for dlq in dlqs:
             letters += yield from self._read_dead_letters(dlq, limit, pending=pending)
         if max_records is None and len(letters) >= limit:
@@ -123,7 +127,9 @@ class DeadLetterCalls(GroupAdminCalls):
                 f"invalid ends {ends!r}", hint="pass describe_dead_letters().ends"
             )
         count = 0
-        for dlq in (yield from self._dead_letter_topics(topic, group_id, "purge")):
+        with needing(topic="purge"):
+            dlqs = yield from self._dead_letter_topics(topic, group_id, "purge")
+        for dlq in dlqs:
             count += yield from self._purge(dlq, ends)
         return count
 
@@ -211,18 +217,16 @@ class DeadLetterCalls(GroupAdminCalls):
         dry_run: bool,
     ) -> Steps[RedriveResult]:
         verb, past = ("discard", "discarded") if options.discards else ("redrive", "redrove")
-        dlqs = yield from self._dead_letter_topics(topic, group_id, verb)
+        with needing(topic="read" if options.discards else f"read,{options.least_right}"):
+            dlqs = yield from self._dead_letter_topics(topic, group_id, verb)
         if not (dlqs and dlqs[0].topic):  # the source's name is unknown only without dead letters
             return RedriveResult(0, 0, 0, 0)
         topic = dlqs[0].topic
         if not options.discards:
             found = yield from self._topic_description(topic)  # raises if the topic was deleted
-            options = options._replace(
-                partitions=len(found.partitions),
-                max_batch_bytes=int(found.config["max.message.bytes"]),
-                is_compacted="compact" in found.config.get("cleanup.policy", ""),
-                has_append_time=found.config.get("message.timestamp.type") == "LogAppendTime",
-            )
+            options = options.for_topic(len(found.partitions), found.config)
+            if options.least_right == "redrive":
+                options = options._replace(is_by_broker=(yield from self._may_redrive(topic)))
         ends: dict[DeadLetterTopic, OffsetBounds] = {}
         unread: PartitionErrors = {}
         for dlq in dlqs:
@@ -330,8 +334,11 @@ class DeadLetterCalls(GroupAdminCalls):
         # unavailable partition would block long enough for the session to expire.
         due = [n for n in ends if n < options.partitions and redriven[n].count_pending(*ends[n])]
         _, unavailable = yield from try_list_offset_bounds(dlq.topic, b"", due, self._timeout_ms)
+        verb = "discard" if options.discards else "redrive"
+        if options.new_value is not None:
+            verb = "resend"
         member = RedriveMember(
-            dlq, self._make_id().hex(), timeout_ms=self._timeout_ms, clock=self._clock
+            dlq, self._make_id().hex(), timeout_ms=self._timeout_ms, clock=self._clock, verb=verb
         )
         run = self._new_redrive(dlq, member, options, totals)
         checkpoints = None
@@ -374,6 +381,15 @@ class DeadLetterCalls(GroupAdminCalls):
         )
 
     # -- helpers ----------------------------------------------------------------------------
+
+    def _may_redrive(self, topic: str) -> Steps[bool]:
+        """Return True if this user's rules give it the right `redrive` on a topic."""
+        request = DescribeAccessRequest()
+        found = (yield from send_request(ANY_BROKER, request, timeout_ms=self._timeout_ms)).body
+        if not isinstance(found, DescribeAccessResponse):
+            return False  # the broker has no users yet
+        own = (one for one in found.acls if (one.user, one.operation) == (found.caller, "redrive"))
+        return {one.effect for one in own if fnmatchcase(topic, one.pattern)} == {"allow"}
 
     def _count(self, dlqs: Sequence[DeadLetterTopic], *, pending: bool) -> Steps[int]:
         """Count dead letters from their offsets, without fetching them."""

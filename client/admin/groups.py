@@ -30,6 +30,7 @@ from ringlog.client.network.requests import (
     AtLeader,
     Response,
 )
+from ringlog.client.network.rights_hints import needing
 from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,
     DeleteGroupRequest,
@@ -166,13 +167,15 @@ class GroupAdminCalls:
         _check_target(to)
         check_text("group_id", group_id)
         try:
-            found = yield from self._require_topic(topic_name(topic))
+            with needing(topic="read"):
+                found = yield from self._require_topic(topic_name(topic))
         except UnknownTopic as error:
             raise (yield from self._with_group_hint(error, group_id, first="group")) from None
         offsets = yield from self._resolve_target(found, to)
         try:
             response = yield from self._ask_coordinator(group_id, DescribeGroupRequest(group_id))
-            read = {row.topic for row in response.expect(DescribeGroupResponse).partitions}
+            with needing(topic="read"):
+                read = {row.topic for row in response.expect(DescribeGroupResponse).partitions}
         except UnknownGroup as error:
             if not create:
                 raise UnknownGroup(error.cause, hint=NEW_GROUP_HINT) from None

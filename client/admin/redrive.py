@@ -28,7 +28,10 @@ Progress is stored as the acks of a dedicated consumer group. Each batch goes th
 
 import hashlib
 import inspect
-from collections.abc import Callable, Iterator, Sequence
+import logging
+import re
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from ringlog.client.admin.dead_letter_topic import (
@@ -50,16 +53,20 @@ from ringlog.client.admin.repeated_letters import (
 )
 from ringlog.client.errors import (
     InvalidArgument,
+    NotAuthorized,
     OffsetOutOfRange,
     OutcomeUnknown,
+    QuotaExceeded,
     RinglogError,
     error_from,
     reworded,
     some_of,
 )
 from ringlog.client.group_info import DeadLetter, RedriveResult
+from ringlog.client.network.engine import RequestSpec
 from ringlog.client.network.operations import SendRequests, Steps
-from ringlog.client.network.requests import UNKNOWN_OUTCOME, AtLeader
+from ringlog.client.network.requests import UNKNOWN_OUTCOME, AtLeader, Response
+from ringlog.client.protocol.group_admin import RedriveRequest
 from ringlog.client.protocol.messages import (
     ACKS_ALL,
     ProducePartition,
@@ -71,6 +78,8 @@ from ringlog.client.runtime.config import check_callback_result
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, ONE_GROUP_HEADER
 from ringlog.storage.shell import shell_command
+
+log = logging.getLogger("ringlog.client")
 
 PREFIX = "ringlog.redrive."
 COUNT = PREFIX + "count"
@@ -105,6 +114,23 @@ class RedriveOptions(NamedTuple):
     discards: bool = False
     new_value: bytes | None = None
     """The value to send in place of the dead letter's own."""
+    is_by_broker: bool = False
+    """Whether a broker makes the copies, which the right `redrive` allows."""
+
+    def for_topic(self, partitions: int, config: Mapping[str, str]) -> "RedriveOptions":
+        """Return these options with what they need of the source topic."""
+        return self._replace(
+            partitions=partitions,
+            max_batch_bytes=int(config["max.message.bytes"]),
+            is_compacted="compact" in config.get("cleanup.policy", ""),
+            has_append_time=config.get("message.timestamp.type") == "LogAppendTime",
+        )
+
+    @property
+    def least_right(self) -> str:
+        """The operation on the source topic that sending the copies needs."""
+        is_harmless = self.only_this_group and self.new_value is None and not self.is_compacted
+        return "redrive" if is_harmless else "write"
 
 
 class RedriveTotals:
@@ -280,7 +306,9 @@ class Redrive:
         self, number: int, fetched: FetchedRecords, stop: int
     ) -> Steps[FetchedRecords]:
         while fetched.end < stop:
-            more = yield from fetch_records(self._dlq, {number: fetched.end}, self._timeout_ms)
+            more = yield from fetch_records(
+                self._dlq, {number: fetched.end}, self._timeout_ms, self._keep_alive
+            )
             fetched = FetchedRecords(fetched.records + more[number].records, more[number].end)
         return fetched
 
@@ -297,7 +325,7 @@ class Redrive:
             fetched = yield from self._fetch_until(number, FetchedRecords([], at), at + 1)
             for letter in filter(None, map(DeadLetter.of, fetched.records)):
                 offset = letter.record.offset
-                if offset < end and offset not in redriven and self._is_ours(letter):
+                if offset < end and offset not in redriven and self._dlq.owns(letter):
                     self._repeated.add(letter)
             first = first or fetched
             at = fetched.end
@@ -316,7 +344,9 @@ class Redrive:
             raise errors[number]
         (at, end), self._latest = bounds[number], {}
         while at < end:
-            fetched = yield from fetch_records(source, {number: at}, self._timeout_ms)
+            fetched = yield from fetch_records(
+                source, {number: at}, self._timeout_ms, self._keep_alive
+            )
             records, at, copies = fetched[number]
             for one in records:
                 earlier = self._latest.get(one.key, ()) if one.offset in copies else ()
@@ -337,7 +367,7 @@ class Redrive:
             letter = DeadLetter.of(record)
             if record.offset in redriven:
                 totals.already_redriven += 1
-            elif letter is None or not self._is_ours(letter):
+            elif letter is None or not self._dlq.owns(letter):
                 totals.foreign += 1
             elif match is not None and not _is_match(match(letter)):
                 totals.unmatched += 1
@@ -360,12 +390,6 @@ class Redrive:
         place = letter.offset, letter.timestamp_ms
         return self._latest is None or place in self._latest.get(letter.record.key, ())
 
-    def _is_ours(self, letter: DeadLetter) -> bool:
-        dlq = self._dlq
-        return (letter.topic, letter.group_id) == (dlq.topic, dlq.group_id) and (
-            letter.partition == letter.record.partition
-        )
-
     def _batches(
         self, number: int, letters: list[DeadLetter]
     ) -> Iterator[tuple[list[DeadLetter], bytes]]:
@@ -386,12 +410,8 @@ class Redrive:
     def _split_to_fit(self, letters: list[DeadLetter]) -> Iterator[tuple[list[DeadLetter], bytes]]:
         """Yield batches within the topic's size limit, splitting or compressing as needed."""
         largest = self._options.max_batch_bytes
-        batch = self._encode_batch(letters)
-        # A single record may have been compressed, or have left no space for more headers.
-        for has_history, compression in FALLBACKS if len(letters) == 1 else ():
-            if len(batch) > largest:
-                other = self._encode_batch(letters, compression, has_history=has_history)
-                batch = min(batch, other, key=len)
+        generation = self._generation(letters)
+        batch = encode_copies(self._dlq, letters, self._options, generation, self._wall_ms())
         if len(batch) <= largest:
             yield letters, batch
         elif len(letters) > 1:
@@ -417,7 +437,7 @@ class Redrive:
         batch: list[DeadLetter] = []
         size_bytes = 0
         for letter in letters:
-            letter_bytes = _size_of(letter)
+            letter_bytes = size_of(letter)
             if batch and (len(batch) >= limit or size_bytes + letter_bytes > BATCH_BYTES):
                 yield batch
                 batch, size_bytes = [], 0
@@ -475,22 +495,22 @@ class Redrive:
             The error if the produce request failed. Otherwise, whether the coordinator's limit on
                 unacked ranges has been reached.
         """
-        topic, member = self._dlq.topic, self._member
+        member = self._member
         assert member is not None, "a dry run sends nothing"
         offsets = sorted(offset for one in letters for offset in self._repeated.offsets_of(one))
         if self._options.discards:
             is_full = yield from member.ack(number, offsets, handed_end)
             self._count(letters)
             return is_full
-        body = ProduceRequest(ACKS_ALL, self._timeout_ms, [ProducePartition(topic, b"", number)])
         was_sent = number in self.in_doubt
         self.in_doubt.add(number)
-        (response,) = yield SendRequests(
-            [(AtLeader(topic, number), body, (batch,))], self._timeout_ms
-        )
-        error = response.error
-        if error is None and (info := response.expect(ProduceResponse).results[0].error):
+        response = yield from self._produce(number, letters, batch)
+        error, body = response.error, response.body
+        if error is None and isinstance(body, ProduceResponse) and (info := body.results[0].error):
             error = error_from(info)
+        if isinstance(error, NotAuthorized) and self._options.least_right == "redrive":
+            hint = re.sub(r"(acl allow .*) write$", r"\1 redrive", error.hint)
+            error = reworded(error, hint=hint)
         if error is not None:
             if was_sent or response.lost or isinstance(error, UNKNOWN_OUTCOME):
                 return OutcomeUnknown(
@@ -510,42 +530,89 @@ class Redrive:
         self._totals.redriven += len(letters)
         self._totals.duplicates += sum(len(self._repeated.offsets_of(one)) - 1 for one in letters)
 
-    def _encode_batch(
-        self, letters: list[DeadLetter], compression: str | None = None, *, has_history: bool = True
-    ) -> bytes:
-        generation = (
-            "" if self._member is None else self._member.generations[letters[0].record.partition]
+    def _generation(self, letters: list[DeadLetter]) -> str:
+        return "" if self._member is None else self._member.generations[letters[0].record.partition]
+
+    def _keep_alive(self) -> Steps[None]:
+        if self._member is not None:
+            yield from self._member.wait(0)
+
+    def _produce(self, number: int, letters: list[DeadLetter], batch: bytes) -> Steps[Response]:
+        """Send a batch, for as long as only the user's quota refuses it."""
+        dlq = self._dlq
+        body = ProduceRequest(
+            ACKS_ALL, self._timeout_ms, [ProducePartition(dlq.topic, b"", number)]
         )
-        now_ms = self._wall_ms()
-        stored_ms = SET_BY_BROKER if self._options.has_append_time else now_ms
-        headers = [
-            [*redriven_headers(one), origin_header(failed_record(one), stored_ms)]
-            if has_history
-            else _own_headers(one)
-            for one in letters
-        ]
-        for letter, pairs in zip(letters, headers, strict=True):
-            is_corrected = self._options.new_value is not None or CORRECTS in dict(letter.headers)
-            if has_history and is_corrected:
-                pairs.append((CORRECTS, original_value_hash(letter)))
-        values = [letter.record.value for letter in letters]
-        if (new_value := self._options.new_value) is not None:
-            values = [new_value] * len(letters)
-            generation += f":{hashlib.blake2b(new_value).hexdigest()}"  # it repeats no other batch
-        if self._options.only_this_group:
-            # Use other producer ids, so that this epoch cannot fence a later ordinary redrive.
-            generation += ":one group"
-            headers = [[*one, (ONE_GROUP_HEADER, self._dlq.group_id.encode())] for one in headers]
-        return encode_batch(
-            values,
-            keys=[letter.record.key for letter in letters],
-            headers=headers,
-            timestamps=now_ms,
-            compression=compression,
-            producer_id=batch_producer_id(self._dlq, letters, generation),
-            producer_epoch=ONE_GROUP_EPOCH if self._options.only_this_group else 0,
-            base_sequence=0,
-        )
+        request: RequestSpec = (AtLeader(dlq.topic, number), body, (batch,))
+        if self._options.is_by_broker:
+            offsets = [self._repeated.offset_of_content(one) for one in letters]
+            generation = self._generation(letters)
+            asked = RedriveRequest(dlq.topic, number, dlq.name, dlq.topic_uuid, offsets, generation)
+            request = (AtLeader(dlq.topic, number), asked)
+        while True:
+            (response,) = yield SendRequests([request], self._timeout_ms)
+            if response.lost or not isinstance(response.error, QuotaExceeded):
+                return response
+            log.warning("the redrive waits: %s", response.error.cause)
+            yield from self._keep_alive()
+
+
+def encode_copies(
+    dlq: DeadLetterTopic,
+    letters: list[DeadLetter],
+    options: RedriveOptions,
+    generation: str,
+    now_ms: int,
+) -> bytes:
+    """Return the batch that redrives these dead letters. It may exceed the topic's limit."""
+    encode = partial(_encode_batch, dlq, letters, options, generation, now_ms)
+    batch = encode(compression=None, has_history=True)
+    # A single record may have been compressed, or have left no space for more headers.
+    for has_history, compression in FALLBACKS if len(letters) == 1 else ():
+        if len(batch) > options.max_batch_bytes:
+            batch = min(batch, encode(compression=compression, has_history=has_history), key=len)
+    return batch
+
+
+def _encode_batch(
+    dlq: DeadLetterTopic,
+    letters: list[DeadLetter],
+    options: RedriveOptions,
+    generation: str,
+    now_ms: int,
+    *,
+    compression: str | None,
+    has_history: bool,
+) -> bytes:
+    stored_ms = SET_BY_BROKER if options.has_append_time else now_ms
+    headers = [
+        [*redriven_headers(one), origin_header(failed_record(one), stored_ms)]
+        if has_history
+        else _own_headers(one)
+        for one in letters
+    ]
+    for letter, pairs in zip(letters, headers, strict=True):
+        is_corrected = options.new_value is not None or CORRECTS in dict(letter.headers)
+        if has_history and is_corrected:
+            pairs.append((CORRECTS, original_value_hash(letter)))
+    values = [letter.record.value for letter in letters]
+    if (new_value := options.new_value) is not None:
+        values = [new_value] * len(letters)
+        generation += f":{hashlib.blake2b(new_value).hexdigest()}"  # it repeats no other batch
+    if options.only_this_group:
+        # Use other producer ids, so that this epoch cannot fence a later ordinary redrive.
+        generation += ":one group"
+        headers = [[*one, (ONE_GROUP_HEADER, dlq.group_id.encode())] for one in headers]
+    return encode_batch(
+        values,
+        keys=[letter.record.key for letter in letters],
+        headers=headers,
+        timestamps=now_ms,
+        compression=compression,
+        producer_id=batch_producer_id(dlq, letters, generation),
+        producer_epoch=ONE_GROUP_EPOCH if options.only_this_group else 0,
+        base_sequence=0,
+    )
 
 
 def batch_producer_id(dlq: DeadLetterTopic, letters: Sequence[DeadLetter], generation: str) -> int:
@@ -591,7 +658,8 @@ def _parse_count(text: bytes | None) -> int:
     return int(text) if text is not None and text.isdigit() and len(text) < 10 else 0
 
 
-def _size_of(letter: DeadLetter) -> int:
+def size_of(letter: DeadLetter) -> int:
+    """Return the bytes of a dead letter's key, value and headers."""
     record = letter.record
     return (
         len(record.key or b"")

@@ -70,10 +70,17 @@ class RedriveMember:
     """The only member of a redrive group. Its methods are generators that yield requests."""
 
     def __init__(
-        self, dlq: DeadLetterTopic, member_id: str, *, timeout_ms: int, clock: Callable[[], int]
+        self,
+        dlq: DeadLetterTopic,
+        member_id: str,
+        *,
+        timeout_ms: int,
+        clock: Callable[[], int],
+        verb: str = "redrive",
     ) -> None:
         """Prepare a member that has not joined yet. `clock` returns monotonic ms."""
         self._dlq = dlq
+        self._purpose = f"{verb} {dlq.name}"
         self._group_id = dlq.redrive_group
         self._member_id = member_id
         self._timeout_ms = timeout_ms
@@ -152,7 +159,9 @@ class RedriveMember:
         row = SettlePartition(
             self._dlq.topic_uuid, number, ranges_of(offsets), [], handed_end=handed_end
         )
-        body = SettleRequest(self._group_id, self._member_id, self._epoch, [row])
+        body = SettleRequest(
+            self._group_id, self._member_id, self._epoch, [row], purpose=self._purpose
+        )
         response = yield from self._ask(body)
         (result,) = response.expect(SettleResponse).results
         if result.error is not None:

@@ -71,6 +71,10 @@ class RepeatedLetters:
         record = structs.replace(latest.record, offset=letter.record.offset)
         return structs.replace(latest, record=record)
 
+    def offset_of_content(self, letter: DeadLetter) -> int:
+        """Return the offset of the dead letter from which `corrected` takes the record."""
+        return self._corrections.get(self.offsets_of(letter)[0], letter).record.offset
+
     def offsets_of(self, letter: DeadLetter) -> list[int]:
         """Return the offsets of this dead letter and of the others for its record, in order."""
         return self._repeats.get(letter.record.offset, [letter.record.offset])

@@ -11,6 +11,7 @@ from ringlog.client.admin.dead_letter_topic import (
 )
 from ringlog.client.network.operations import Steps, send_request
 from ringlog.client.network.requests import ANY_BROKER
+from ringlog.client.network.rights_hints import needing
 from ringlog.client.protocol import scheduled as s
 
 
@@ -31,8 +32,9 @@ def list_scheduled(topic: str, max_records: int, timeout_ms: int) -> Steps[list[
     """Implement `Admin.list_scheduled`. Only ids and offsets are kept while the log is read."""
     request = s.PrepareScheduleRequest(topic, create=False, timeout_ms=timeout_ms)
     response = yield from send_request(ANY_BROKER, request, timeout_ms=timeout_ms)
-    if not response.expect(s.PrepareScheduleResponse).exists:
-        return []
+    with needing(topic="read"):
+        if not response.expect(s.PrepareScheduleResponse).exists:
+            return []
     log = PlainTopic(topic + s.SUFFIX, topic_uuid=b"", partitions=1)
     ((offset, end),) = yield from list_offset_bounds(log, timeout_ms)
     pending: dict[bytes, tuple[int, int]] = {}

@@ -55,8 +55,10 @@ class Assignment:
         if pattern is not None:
             self._check_open()
             timeout_ms = self._client.config.request_timeout_ms
-            answer = yield from send_request(ANY_BROKER, MetadataRequest(), timeout_ms=timeout_ms)
-            names = tuple(one.name for one in matching(pattern, answer.expect(MetadataResponse)))
+            request = MetadataRequest(purpose="read")
+            answer = yield from send_request(ANY_BROKER, request, timeout_ms=timeout_ms)
+            rows = matching(pattern, answer.expect(MetadataResponse), self._agent.unreadable)
+            names = tuple(one.name for one in rows)
         found = yield from self._lookups.partitions_of(names)
         if (group := self._group) is None:
             yield from self._assign(found, names, on_assign, on_revoke, pattern)

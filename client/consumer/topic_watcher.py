@@ -4,11 +4,12 @@ The watcher requests metadata every `WATCH_MS`. It is idle for a subscription by
 partitions are then assigned by the coordinator, or noticed by `client.network.partition_watch`.
 """
 
+import logging
 import re
 from collections.abc import Sequence
 from functools import partial
 
-from ringlog.client.errors import InvalidArgument, RinglogError
+from ringlog.client.errors import ErrorCode, InvalidArgument, RinglogError, some_of
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.fetch.partition_state import FetchStatus
 from ringlog.client.group.member import GroupCore
@@ -17,6 +18,8 @@ from ringlog.client.network.requests import ANY_BROKER, Request, Response
 from ringlog.client.protocol.messages import MetadataRequest, MetadataResponse, TopicMetadata
 from ringlog.client.protocol.owned_topics import apparent_owner
 from ringlog.client.runtime.arguments import topic_names
+
+log = logging.getLogger("ringlog.client")
 
 WATCH_MS = 3_000
 
@@ -43,16 +46,27 @@ def subscription(topics: Topics | None, pattern: object = None) -> Topics:
         raise InvalidArgument(f"invalid pattern {given!r}: {error}", hint=hint) from None
 
 
-def matching(pattern: re.Pattern[str], metadata: MetadataResponse) -> list[TopicMetadata]:
-    """Return the online topics that match, by name, except the kinds that patterns skip."""
-    found = (
+def matching(
+    pattern: re.Pattern[str], metadata: MetadataResponse, unreadable: set[str]
+) -> list[TopicMetadata]:
+    """Return the online topics that match, by name, except the kinds that patterns skip.
+
+    Those that the user may not read are added to `unreadable`, with a warning if they are new.
+    """
+    found = [
         one
         for one in metadata.topics
-        if one.error is None
-        and pattern.fullmatch(one.name)
+        if pattern.fullmatch(one.name)
         and apparent_owner(one.name, one.dead_letter_of).kind.matches_patterns
-    )
-    return sorted(found, key=lambda one: one.name)
+    ]
+    refused = {
+        one.name for one in found if one.error and one.error.code == ErrorCode.NOT_AUTHORIZED
+    }
+    if new := sorted(refused - unreadable):
+        unreadable.update(new)
+        text = "the pattern %r leaves out %s, which this user may not read"
+        log.warning(text, pattern.pattern, some_of(new))
+    return sorted((one for one in found if one.error is None), key=lambda one: one.name)
 
 
 class TopicWatcher:
@@ -80,7 +94,7 @@ class TopicWatcher:
             self._is_waiting = True
             request = Request(
                 ANY_BROKER,
-                MetadataRequest(),
+                MetadataRequest(purpose="read"),
                 timeout_ms=self._client.config.request_timeout_ms,
                 on_done=partial(self._on_metadata, pattern),
             )
@@ -94,7 +108,7 @@ class TopicWatcher:
         self._is_waiting = False
         if not isinstance(answer.body, MetadataResponse):
             return
-        topics = matching(pattern, answer.body)
+        topics = matching(pattern, answer.body, self._agent.unreadable)
         names = tuple(one.name for one in topics)
         with self._agent.changed:
             if self._agent.pattern is not pattern:

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 from ringlog.client.errors import DeadlineExceeded, LogDiverged, OffsetOutOfRange, RinglogError
 from ringlog.client.fetch.partition_state import DIVERGED_ATTEMPTS, FetchState, FetchStatus
 from ringlog.client.health import Health
+from ringlog.client.network.quota import QUOTA_HINT
 from ringlog.client.protocol.transactions import BLOCKED_HINT
 
 SLOW_LINK_HINT = (
@@ -42,7 +43,14 @@ def health_of(
         elif state.status is FetchStatus.HALTED or state.has_non_retriable_error:
             return Health("stuck", begun_ms, why, hint or "seek to retry the partition", halted)
         waiting = waiting or Health("waiting", begun_ms, why, hint)
-    return waiting or _behind_transaction(slots, since_ms) or Health("ok", since_ms, "", "")
+    return waiting or _behind_transaction(slots, since_ms) or _working(slots, since_ms)
+
+
+def _working(states: list[FetchState], since_ms: int) -> Health:
+    for state in states:
+        if state.quota_wait and state.has_backlog and not state.is_blocked:
+            return Health("ok", since_ms, state.quota_wait, QUOTA_HINT)
+    return Health("ok", since_ms, "", "")
 
 
 def _behind_transaction(states: list[FetchState], since_ms: int) -> Health | None:

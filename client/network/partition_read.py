@@ -1,11 +1,15 @@
 """One read of one partition's batches, for code that is not a consumer."""
 
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from ringlog.client.errors import error_from
+from ringlog.client.network.quota import is_held_by_quota
 from ringlog.client.network.requests import AtLeader, Response
 from ringlog.client.protocol.messages import FetchPartition, FetchRequest, FetchResponse
 from ringlog.storage.types import Buffer
+
+if TYPE_CHECKING:
+    from ringlog.client.network.io_thread import Client
 
 
 class PartitionRead(NamedTuple):
@@ -25,6 +29,14 @@ def partition_read(where: FetchPartition, *, wait_ms: int = 0) -> PartitionRead:
         reads_gaps=True,
     )
     return PartitionRead(AtLeader(where.topic, where.partition), request)
+
+
+def read_within_quota(client: "Client", where: FetchPartition, timeout_ms: int) -> Response:
+    """Make a read, and repeat it for as long as the user's quota holds it back."""
+    while True:
+        response = client.call(*partition_read(where), timeout_ms=timeout_ms)
+        if not is_held_by_quota(response):
+            return response
 
 
 def batches_in(response: Response, offset: int) -> Buffer:

@@ -10,6 +10,7 @@ from ringlog.client.errors import InvalidArgument, RecordTooLarge, RinglogError
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.operations import Steps, send_request
 from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER
+from ringlog.client.network.rights_hints import needing
 from ringlog.client.producer.accumulator import ANY_PARTITION, Record, Topic
 from ringlog.client.producer.partitioners import NAMED_PARTITIONERS
 from ringlog.client.producer.send_path import SendPath
@@ -79,7 +80,8 @@ class Scheduling:
                 timeout_ms = max(1, ceil(until_ms - monotonic_ms()))
             request = s.PrepareScheduleRequest(topic, create, timeout_ms)
             response = yield from send_request(route, request, timeout_ms=timeout_ms)
-            self._known[topic] = found = response.expect(s.PrepareScheduleResponse)
+            with needing(topic="write"):
+                self._known[topic] = found = response.expect(s.PrepareScheduleResponse)
             if found.exists:
                 return
 

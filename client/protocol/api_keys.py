@@ -73,3 +73,4 @@ class ApiKey(enum.IntEnum):
     CAN_STOP = 70
     IN_SYNC = 71
     CHECK_PASSWORD = 72
+    REDRIVE = 73

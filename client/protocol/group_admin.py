@@ -129,3 +129,16 @@ class DeleteGroupRequest(Message):
     """Delete an empty group and its progress. No topics are deleted."""
 
     group_id: str
+
+
+class RedriveRequest(Message):
+    """Append unchanged copies of dead letters to their topic, for their group only. Any broker."""
+
+    topic: str
+    partition: Int64
+    dead_letter_topic: str
+    dead_letter_uuid: bytes
+    offsets: list[Int64]
+    """Up to 64 offsets in the dead-letter topic. The copies form one batch."""
+    generation: str
+    """A request with the same offsets and generation is a retry."""

@@ -97,6 +97,11 @@ class PrepareGroupRequest(Message):
     timeout_ms: Int64
     for_transactions: bool = False
     """Whether `group_id` is a transactional id, whose producer needs only `__groups`."""
+    copy_of: str | None = None
+    """Create `dead_letter_topic` for copies of this topic's dead letters. The topic need not exist,
+    and "" stands for an unknown one. Needs `alter` on the cluster, and a broker of 0.6.0.
+    """
+    copy_partitions: Int64 = 0
 
 
 class PrepareGroupResponse(Message):
@@ -295,6 +300,8 @@ class SettleRequest(Message):
 
     Brokers before 0.5.0 ignore this.
     """
+    purpose: str = ""
+    """For the audit log: what the client has done with these dead letters, and their topic."""
 
 
 class SettleResult(Message):

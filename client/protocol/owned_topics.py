@@ -15,6 +15,8 @@ DEAD_LETTER_OF = "ringlog.dead_letter_of"
 """Topic setting that marks a dead-letter topic: `<source topic UUID in hex>:<group id>`."""
 DELETED_SOURCE = "ringlog.deleted_source"
 """Setting of a dead-letter topic that holds the name of its source topic once that is deleted."""
+DEAD_LETTER_OWNER = "ringlog.dead_letter_owner"
+"""`<source topic>:<group id>`, or empty. Kafka's DescribeConfigs returns it only on request."""
 DEAD_LETTER_SUFFIX = ".dlq"
 CHUNKS_SUFFIX = "..chunks"
 DEAD_CHUNKS_SUFFIX = "..dead-chunks"
@@ -125,6 +127,11 @@ def apparent_owner(name: str, dead_letter_of: str = "", deleted_source: str = ""
         if name.endswith(suffix):
             return Owner(CHUNKS, name.removesuffix(suffix))
     return Owner(ORDINARY)
+
+
+def is_plain_name(name: str) -> bool:
+    """Return True only for names that give a topic neither an owner nor rules of its own."""
+    return name[:1] != "_" and ".." not in name and scheduled.SUFFIX not in name
 
 
 class Topic(Protocol):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ringlog.client import Consumer, DeadlineExceeded, Record, TopicPartition
+from ringlog.client.network.quota import is_held_by_quota
 from ringlog.client.topic_info import PartitionInfo
 from ringlog.services.console.payloads import Payload, one_line, payload
 
@@ -114,6 +115,8 @@ def read_range(
     records: list[Record] = []
     until_s = time.monotonic() + _READ_TIMEOUT_S
     while len(records) < most and start <= (position := consumer.position(where)) < end:
+        if is_held_by_quota(consumer.health()):
+            until_s = time.monotonic() + _READ_TIMEOUT_S
         if time.monotonic() > until_s:
             why = consumer.health().why or "no records arrived"
             raise DeadlineExceeded(f"cannot read {where}: {why}", hint="try again")

@@ -1,6 +1,6 @@
 """Predicts from a user's ACLs which changes the brokers would refuse, so that none is offered.
 
-The brokers still decide. `broker.security.authorizer` has the rules that this module follows.
+The brokers still decide. `broker.security.rights` has the rules that this module follows.
 """
 
 from collections.abc import Iterator, Sequence
@@ -8,10 +8,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from ringlog.broker.security.grants import denial, is_granted, may_use_transactional_id
+from ringlog.broker.security.grants import denied_name, is_granted, may_use_transactional_id
+from ringlog.broker.security.rule_set import RuleSet
 from ringlog.client.protocol.access import Acl
 from ringlog.client.protocol.owned_topics import Acls, apparent_owner, owner_of
-from ringlog.registry.access import Operation, Resource, Rule
+from ringlog.registry.access import DEAD_LETTER_OPERATIONS, Operation, Resource, Rule
 from ringlog.registry.model import is_internal_name
 from ringlog.services.console.overview import Overview
 
@@ -31,18 +32,19 @@ _Need = tuple[Operation, Resource, str]
 class Rights(NamedTuple):
     """The rules of one user who is not built in."""
 
-    rules: Sequence[Rule]
+    rules: RuleSet
     overview: Overview
 
     @classmethod
     def of(cls, acls: Sequence[Acl], overview: Overview) -> "Rights":
         """Convert the rules that a broker has listed."""
-        return cls([msgspec.convert(msgspec.structs.astuple(one), Rule) for one in acls], overview)
+        rules = [msgspec.convert(msgspec.structs.astuple(one), Rule) for one in acls]
+        return cls(RuleSet(rules), overview)
 
     def missing(self, segments: Sequence[str]) -> str:
         """Describe a right that the user lacks for the change at an address, or return ""."""
         if list(segments) == ["new-topic"]:
-            names = (one.pattern for one in self.rules)
+            names = (one.pattern for one in self.rules.rules)
             may_create = any(self._has(Operation.CREATE, Resource.TOPIC, name) for name in names)
             return "" if may_create else "create topics"
         lacked = (" ".join(need).rstrip() for need in self._needs(segments) if not self._has(*need))
@@ -53,7 +55,9 @@ class Rights(NamedTuple):
             case ["topics", topic, change]:
                 yield from self._on_topic(change, topic)
             case ["dead-letters", topic, group, change]:
-                yield from self._on_topic(change, topic)
+                is_own_right = change in DEAD_LETTER_OPERATIONS
+                if not (is_own_right and self._has(Operation(change), Resource.TOPIC, topic)):
+                    yield from self._on_topic(change, topic)
                 yield Operation.READ, Resource.GROUP, group
             case ["transactions", transactional_id]:
                 yield Operation.WRITE, Resource.TRANSACTIONAL_ID, transactional_id
@@ -82,10 +86,10 @@ class Rights(NamedTuple):
             return
         for operation in _ON_TOPICS.get(change, ()):
             yield operation, Resource.TOPIC, source
-            if denial(self.rules, operation, Resource.TOPIC, name) is not None:
+            if denied_name(self.rules, operation, Resource.TOPIC, name) is not None:
                 yield operation, Resource.TOPIC, name
 
     def _has(self, operation: Operation, resource: Resource, name: str) -> bool:
         if resource is Resource.TRANSACTIONAL_ID:  # the rules of other users are not known here
-            return may_use_transactional_id(self.rules, (), operation, name)
+            return may_use_transactional_id(self.rules, lambda _name: False, operation, name)
         return is_granted(self.rules, operation, resource, name)

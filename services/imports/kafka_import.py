@@ -82,9 +82,8 @@ class KafkaImport:
             for text in lost:
                 self._warn(f"topic {one.name!r}: {text}")
             chosen = factor if factor > DEFAULT_REPLICAS else None
-            self._topics.append(
-                Topic(one.name, one.origin, one.partitions, config, chosen, one.ancestors)
-            )
+            topic = Topic(one.name, one.origin, one.partitions, config, chosen, one.ancestors)
+            self._topics.append(topic._replace(dead_letters_of=one.dead_letters_of))
         keys = [(one.name, number) for one in self._topics for number in range(one.partitions)]
         groups = self._source.group_offsets(self._group_pattern)
         self._starts = self._source.offsets(keys, EARLIEST)
@@ -136,7 +135,8 @@ class KafkaImport:
         """Make one pass."""
         ends, target = self._survey(), self._target
         known = set(target.ends)
-        target.open(self._topics)
+        for text in target.open(self._topics):
+            self._warn(text)
         for name in target.topics.keys() - {one.name for one in self._topics}:
             self._warn(f"topic {name!r} was deleted on the source; its copy is kept")
         for key in sorted(ends.keys() - known):  # an earlier run may have copied other records

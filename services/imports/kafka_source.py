@@ -15,6 +15,7 @@ from ringlog.client.errors import InvalidGroup
 from ringlog.client.protocol.ancestors import Ancestor, ancestors_of
 from ringlog.client.protocol.groups import GroupSettings
 from ringlog.client.protocol.mirror import GroupProgress
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_OWNER, DEAD_LETTER_SUFFIX
 from ringlog.copying.target import Chunk, Key
 from ringlog.registry.model import is_internal_name
 from ringlog.services.imports.kafka_batches import committed_chunk
@@ -51,6 +52,7 @@ class SourceTopic(NamedTuple):
     replication_factor: int
     settings: dict[str, SourceSetting]
     ancestors: tuple[Ancestor, ...] = ()
+    dead_letters_of: tuple[str, str] | None = None
 
 
 class KafkaSource:
@@ -120,7 +122,26 @@ class KafkaSource:
             topics.append(
                 SourceTopic(topic.name, origin, len(topic.partitions), factor, settings, ancestors)
             )
-        return topics
+        owners = self._dead_letter_owners([one.name for one in topics if one.ancestors])
+        return [one._replace(dead_letters_of=owners.get(one.name)) for one in topics]
+
+    def _dead_letter_owners(self, names: list[str]) -> dict[str, tuple[str, str]]:
+        """Ask a ringlog source for the topic and the group of each dead-letter topic."""
+        resources = [(_TOPIC, name, [DEAD_LETTER_OWNER]) for name in names]
+        request = DescribeConfigsRequest(resources=resources, min_version=1)
+        owners = {}
+        for row in self.connection.send([(None, request)])[0].results if resources else ():
+            name = row.resource_name
+            check(row.error_code, f"the owner of topic {name!r}")
+            if row.configs and row.configs[0].value:
+                source, _, group_id = row.configs[0].value.partition(":")
+                owners[name] = (source, group_id)
+            elif not row.configs and name.endswith(DEAD_LETTER_SUFFIX):
+                self._warn(
+                    f"{name!r} becomes an ordinary topic, which every user with a rule for that "
+                    "name can read: the source is older than 0.6.0"
+                )
+        return owners
 
     def has(self, key: Key) -> bool:
         """Return False if the partition has been found to be deleted."""

@@ -11,7 +11,8 @@ from typing import NamedTuple
 from msgspec import structs
 
 from ringlog.client.errors import ErrorCode, ErrorInfo
-from ringlog.client.network.partition_read import partition_read
+from ringlog.client.network.partition_read import partition_read, read_within_quota
+from ringlog.client.network.quota import is_held_by_quota
 from ringlog.client.network.requests import AtLeader, Response
 from ringlog.client.protocol.messages import (
     COMPACTED,
@@ -146,7 +147,7 @@ def _last_with_records(source: SiteClient, prefix: Prefix) -> BatchHeader | None
         row = FetchPartition(
             topic.name, topic.topic_uuid, prefix.partition, offset, LOOK_BACK_BYTES
         )
-        frames = source.client.call(*partition_read(row), timeout_ms=CHANGE_TIMEOUT_MS).frames
+        frames = read_within_quota(source.client, row, CHANGE_TIMEOUT_MS).frames
         if not frames:
             break
         headers = (one for _, one in iter_batches(frames[0]) if one.base_offset < prefix.end)
@@ -166,6 +167,9 @@ def _read_headers(
         part = rows[first : first + CONCURRENT_READS]
         requests = [(AtLeader(row.topic, row.partition), batch_request(row)) for row in part]
         responses = site.client.call_all(requests, timeout_ms=CHANGE_TIMEOUT_MS)
+        for index, row in enumerate(part):
+            if is_held_by_quota(responses[index]):
+                responses[index] = read_within_quota(site.client, row, CHANGE_TIMEOUT_MS)
         headers += [
             ErrorInfo(ErrorCode.BUSY, "") if response.error else header_in(response, row.offset)
             for row, response in zip(part, responses, strict=True)

@@ -41,6 +41,7 @@ from ringlog.client.protocol.mirror import (
 from ringlog.client.protocol.owned_topics import (
     DEAD_LETTER_OF,
     DEAD_LETTERS,
+    DELETED_SOURCE,
     SCHEMAS,
     Ownership,
     dead_letter_owner,
@@ -227,6 +228,8 @@ def copy_changes(
     owner, group_id = dead_letter_source(topic, here)
     if owner is not None and owner.name in there.topics:
         config[DEAD_LETTER_OF] = dead_letter_owner(there.topics[owner.name].topic_uuid, group_id)
+    elif owner is not None:  # the rules for its source's name must apply there too
+        config[DELETED_SOURCE] = owner.name
     if copy is None:
         factor = min(topic.replication_factor, len(there.brokers))
         factor = factor if factor > DEFAULT_REPLICAS else -1

@@ -98,6 +98,17 @@ def test_a_refusal_is_explained_and_is_not_taken_for_a_missing_object(status, co
             archive.checkpoint(1)
 
 
+@pytest.mark.parametrize(
+    "part", ["<Token-0>{}</Token-0>", "<Message>x-amz-security-token:{}</Message>", "own-token"]
+)
+def test_an_error_prints_no_token(site, monkeypatch, part):
+    monkeypatch.setenv("AWS_SESSION_TOKEN", "own-token")
+    echo = part.format("of+the/instance" * 60)
+    with answering(400, f"<Error><Code>ExpiredToken</Code>{echo}</Error>") as port:
+        text = listing(site, f"http://{HOST}:{port}")[1]
+    assert ("ExpiredToken" in text, "own-token" in text, "instance" in text) == (True, False, False)
+
+
 def test_connections(site, monkeypatch):
     assert "refused the connection" in listing(site, f"http://{HOST}:{free_port()}")[1]
     with answering(200, "") as port:

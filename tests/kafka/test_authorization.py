@@ -1,6 +1,7 @@
 """Every Kafka request type without a login, with a wrong password, and without and with rights."""
 
 import itertools
+import re
 import sys
 from typing import NamedTuple
 
@@ -24,6 +25,14 @@ REFUSALS = {
     "id": Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
     "cluster": Code.CLUSTER_AUTHORIZATION_FAILED,
 }
+UNAUDITED = re.compile(
+    # These change nothing.
+    "Describe|Fetch|AlterReplicaLogDirs|"
+    # These find nothing to change here. Otherwise they make a native request, which is logged.
+    "DeleteAcls|ElectLeaders|Reassignments|^AlterConfigs|"
+    # The flow of records, which is too frequent to be logged.
+    "Produce|Txn|(Join|Sync|Leave)Group|Heartbeat|OffsetCommit|Acknowledge"
+)
 _numbers = itertools.count()
 
 
@@ -239,7 +248,7 @@ each_case = pytest.mark.parametrize(
 
 
 @pytest.fixture(scope="module")
-def broker(tmp_path_factory):
+def broker(tmp_path_factory, every_failure_audited):
     folder = tmp_path_factory.mktemp("secured")
     with SecuredKafkaBroker(folder, auto_create_topics=True, **kafka_tls(folder)) as running:
         running.add_kafka_user("owner", topic="*", group="*")
@@ -314,7 +323,7 @@ def test_without_a_login_and_after_a_wrong_password(broker, index):
 
 
 @each_case
-def test_without_and_with_rights(broker, operator, name, index):
+def test_without_and_with_rights(broker, operator, name, index, caplog):
     request, needs, allowed = cases(name)[index]
     needs = [need.split(":") for need in needs.split()]
     with broker.wire_as(name) as wire:
@@ -333,6 +342,9 @@ def test_without_and_with_rights(broker, operator, name, index):
         for operation, resource in needs:
             operator.allow(name, operation, **on(resource, name))
         assert codes_in(ask(wire, request)) == {allowed} - {0}
+    is_exempt = getattr(request, "validate_only", False) or UNAUDITED.search(type(request).__name__)
+    if not is_exempt and any(operation != "describe" for operation, _ in needs):
+        assert f'"event": "action", "user": "{name}"' in caplog.text
 
 
 def test_hidden_topics_and_groups_are_not_named(broker, operator, name):

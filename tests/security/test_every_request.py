@@ -1,5 +1,6 @@
 """Every native request type, sent with no key, a wrong key, without rights and with them."""
 
+import re
 from typing import NamedTuple
 
 import msgspec
@@ -97,6 +98,16 @@ CASES = [
         CONSUME,
         "STALE_TOPIC",
     ),
+    Case(
+        ga.RedriveRequest("t", 0, "absent", b"", [0], ""),
+        "topic:t:redrive topic:absent:read",
+        "STALE_TOPIC",
+    ),
+    Case(
+        g.PrepareGroupRequest("g", [], "copy", WAIT, copy_of="gone", copy_partitions=1),
+        f"group:g:read topic:copy:create {ALTER}",
+    ),
+    Case(PrepareScheduleRequest("t", True, WAIT), "topic:t:write"),
     Case(ga.DeleteGroupRequest("absent"), "group:absent:delete", "UNKNOWN_GROUP"),
     Case(tx.InitTransactionsRequest("id", WAIT, b"1"), "transactional-id:id:write"),
     Case(tx.HoldAcksRequest("g", MEMBER, 1, 0, 0, []), "group:g:read", "UNKNOWN_TRANSACTION"),
@@ -134,9 +145,17 @@ CASES = [
     Case(mi.ReportDifferencesRequest(1, 0, []), ALTER, "MIRROR_CONFLICT"),
 ]
 
+UNAUDITED = re.compile(
+    # These change nothing.
+    "Describe|List|Fetch|Export|Digest|Versions|CheckPassword|"
+    # The flow of records, which is too frequent to be logged.
+    "Produce|Init|GroupHeartbeat|Settle|Acquire|CommitOffsets|HoldAcks|EndTransaction|"
+    "MirrorAppend|ImportGroups|ReportDifferences"
+)
+
 
 @pytest.fixture(scope="module")
-def broker(tmp_path_factory):
+def broker(tmp_path_factory, every_failure_audited):
     with SecuredBroker(tmp_path_factory.mktemp("secured")) as running, running.admin() as admin:
         for name in ("t", "doomed", "growing"):
             admin.create_topic(name)
@@ -191,7 +210,7 @@ def test_no_request_is_answered_or_executed_without_an_accepted_key(broker):
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: type(case.request).__name__)
-def test_request_needs_exactly_its_rights(broker, case):
+def test_request_needs_exactly_its_rights(broker, case, caplog):
     user = f"{type(case.request).__name__}{CASES.index(case)}"
     needed = [a.Acl(user, "allow", *right.split(":")) for right in case.rights.split()]
     with broker.client_as(broker.add_user(user)) as client, broker.admin() as admin:
@@ -215,6 +234,9 @@ def test_request_needs_exactly_its_rights(broker, case):
             allow(acl)
         error = error_of(client, case.request)
         assert (ErrorCode(error.code).name if error else "OK") == case.outcome, error
+    is_exempt = case.outcome == "NOT_AUTHORIZED" or case.rights.endswith("describe")
+    if not (is_exempt or UNAUDITED.match(user)):
+        assert f'"event": "action", "user": "{user}"' in caplog.text
 
 
 def test_request_type_without_a_permission_is_refused_even_for_the_admin(broker, monkeypatch):

@@ -15,7 +15,7 @@ from ringlog._extras import install_command, install_packages_command
 from ringlog.client.runtime.units import DURATION, SIZE
 from ringlog.tools.bench import machine, plot
 from ringlog.tools.bench.cluster_processes import BROKERS
-from ringlog.tools.bench.jobs import handlers
+from ringlog.tools.bench.jobs import handlers, listing
 from ringlog.tools.bench.machine import with_load_average
 from ringlog.tools.bench.outcome import Outcome, Table, of_comparisons, of_grids, spreads
 from ringlog.tools.bench.peers import brokers as peer_brokers
@@ -711,6 +711,17 @@ def _values(data_dir: Path | None, **sizes: int) -> Outcome:
     """Compare sending models, dataclasses and structs with encoding them yourself."""
     require_extra("this benchmark", "bench", "pydantic")
     return of_grids(values.measure(data_dir, **sizes))
+
+
+@scenario(
+    "listing",
+    _count("--topics", 1_000, "Topics in the cluster.", 9_000),
+    _count("--runs", 9, "Listings to take the median of.", 100),
+)
+def _listing(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Measure what a list of all topics costs the broker, for users with and without ACLs."""
+    require_extra("this benchmark", "bench", "confluent_kafka")
+    return of_grids(listing.measure(data_dir, **sizes))
 
 
 @scenario(

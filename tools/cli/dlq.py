@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from ringlog.client import Admin, RinglogError
 from ringlog.client.group_info import DeadLetter
+from ringlog.client.network.rights_hints import needing
 from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
 from ringlog.client.topic_info import TopicInfo
 from ringlog.tools.cli.exits import Exit
@@ -275,7 +276,8 @@ def purge(topic: str, group_id: str | None, bootstrap_servers: str | None, *, ye
     """Delete all dead letters of TOPIC and GROUP_ID, redriven or not."""
     with open_admin(bootstrap_servers) as admin:
         group_id = group_id or _group_of(admin, topic)
-        shown = None if yes else admin.describe_dead_letters(topic, group_id)
+        with needing(topic="purge"):
+            shown = None if yes else admin.describe_dead_letters(topic, group_id)
         if shown is not None and not is_confirmed(
             f"Delete all dead letters of topic {topic} and group {group_id} "
             f"({shown.total} now, {shown.pending} pending)?"

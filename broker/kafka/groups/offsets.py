@@ -32,7 +32,9 @@ from ringlog.broker.kafka.groups.coordinators import (
 from ringlog.broker.kafka.groups.rebalance import Phase, classic_group
 from ringlog.broker.kafka.messages import groups as kafka
 from ringlog.broker.kafka.messages import transactions as txn
+from ringlog.broker.kafka.security.audited import audited
 from ringlog.broker.transactions.calls import spawn
+from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
 from ringlog.client.errors import BrokerError, Busy, ErrorCode
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol import groups as native
@@ -400,9 +402,15 @@ async def offset_delete(
         return kafka.OffsetDeleteResponse(group_code(error))
 
 
+def _is_administrative(request: kafka.OffsetCommitRequest) -> bool:
+    """Return True for a commit that deletes or resets offsets, or finishes dead letters."""
+    rows = (row for topic in request.topics for row in topic.partitions)
+    return request.group_id.endswith(REDRIVE_SUFFIX) or any(r.committed_offset < 0 for r in rows)
+
+
 HANDLERS: Handlers = {
-    kafka.OffsetCommitRequest: offset_commit,
+    kafka.OffsetCommitRequest: audited("commit_offsets", offset_commit, _is_administrative),
     txn.TxnOffsetCommitRequest: txn_offset_commit,
     kafka.OffsetFetchRequest: offset_fetch,
-    kafka.OffsetDeleteRequest: offset_delete,
+    kafka.OffsetDeleteRequest: audited("delete_offsets", offset_delete),
 }

@@ -3,7 +3,7 @@
 import enum
 
 from ringlog.broker.kafka.calls import Call
-from ringlog.registry.access import OPERATIONS, Operation, Resource
+from ringlog.registry.access import DEAD_LETTER_OPERATIONS, OPERATIONS, Operation, Resource
 
 NOT_REPORTED = -(2**31)
 
@@ -25,6 +25,8 @@ class KafkaOperation(enum.IntEnum):
 
 def kafka_operations(resource: Resource, operation: Operation) -> tuple[KafkaOperation, ...]:
     """Return the operations whose ACLs together equal one rule."""
+    if operation in DEAD_LETTER_OPERATIONS:
+        return ()  # Kafka's tools neither see nor delete such a rule
     if operation is Operation.ALTER and resource is Resource.TOPIC:
         return KafkaOperation.ALTER, KafkaOperation.ALTER_CONFIGS
     if operation is Operation.ALTER and resource is Resource.GROUP:

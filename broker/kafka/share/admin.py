@@ -15,6 +15,7 @@ from ringlog.broker.kafka.groups.coordinators import (
 from ringlog.broker.kafka.messages import share as kafka
 from ringlog.broker.kafka.messages.groups import OffsetFetchRequestTopics
 from ringlog.broker.kafka.schema import NO_UUID
+from ringlog.broker.kafka.security.audited import audited
 from ringlog.broker.kafka.security.operations import authorized_operations
 from ringlog.broker.kafka.share.members import share_group
 from ringlog.client.errors import BrokerError
@@ -219,6 +220,6 @@ async def delete_offsets(
 HANDLERS: Handlers = {
     kafka.ShareGroupDescribeRequest: describe,
     kafka.DescribeShareGroupOffsetsRequest: describe_offsets,
-    kafka.AlterShareGroupOffsetsRequest: alter_offsets,
-    kafka.DeleteShareGroupOffsetsRequest: delete_offsets,
+    kafka.AlterShareGroupOffsetsRequest: audited("alter_share_offsets", alter_offsets),
+    kafka.DeleteShareGroupOffsetsRequest: audited("delete_offsets", delete_offsets),
 }

@@ -65,6 +65,7 @@ STEPS = {
     "handlers": Step("handlers", _FEW, takes_logs=True),
     "reads": Step("reads", _FEW),
     "values": Step("values", "--records 200 --runs 1"),
+    "listing": Step("listing", "--topics 10 --runs 1"),
     "schemas": Step("schemas", "--schemas 20 --runs 1"),
     "backup": Step("backup", f"{_FEW} --megabytes 1", limit_s=400, takes_logs=True),
     "scheduled": Step("scheduled", "--pending 9 --rate 9 --seconds 1", 400, takes_logs=True),

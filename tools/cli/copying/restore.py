@@ -8,6 +8,7 @@ from ringlog.copying.selection import Selection, find_archive
 from ringlog.copying.target import Target
 from ringlog.storage.records.gaps import MAX_GAP
 from ringlog.tools.cli.copying.backup import checkpoint_options, client_config, progress_of
+from ringlog.tools.cli.copying.new_readers import warnings_about_readers
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Brokers, json_option, parse_settings
 from ringlog.tools.cli.output import counted, print_json, print_table, say
@@ -119,6 +120,8 @@ def command(  # noqa: PLR0913  one for each option
         restore = Restore(selection, written, choice, warn)
         _print_plan(selection, restore, as_json=as_json)
         restore.check()
+        for text in warnings_about_readers(selection, restore, written):
+            warn(text)
         if not offset_gap and not suffix:
             say(_REUSED_OFFSETS)
         _run(restore, dry_run=dry_run)

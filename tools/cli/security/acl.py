@@ -29,7 +29,8 @@ def _rule_options(function: Callable[P, R]) -> Callable[P, R]:
             required=True,
             multiple=True,
             metavar="LIST",
-            help="Any of read, write, create, delete, alter, describe and all, with commas.",
+            help="Any of read, write, create, delete, alter, describe, all, purge and redrive, "
+            "with commas.",
         ),
         click.option("--cluster", is_flag=True, help="The cluster: brokers, plans, users, ACLs."),
         click.option(

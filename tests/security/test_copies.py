@@ -1,0 +1,159 @@
+"""A restore, a mirror or an import keeps who may read each record, or says so beforehand."""
+
+import itertools
+import random
+import re
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ringlog.broker.security.rights import AccessRules, Need, Rights
+from ringlog.broker.security.rule_set import RuleSet
+from ringlog.client import Credentials
+from ringlog.client.protocol import messages as m
+from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE
+from ringlog.client.runtime.config import ClientConfig
+from ringlog.copying.formats import TopicBackup
+from ringlog.registry.access import Operation, Resource, new_rule
+from ringlog.services.mirror.sites import SiteClient
+from tests.backup.conftest import site  # noqa: F401 a fixture
+from tests.fixtures.mirror import mirror_between
+from tests.fixtures.secured import SecuredBroker
+from tests.fixtures.waiting import until
+from tests.kafka.secured import PASSWORD, SecuredKafkaBroker
+from tests.security.test_acls import dead_letter
+from tests.security.test_every_request import error_of
+
+# ruff: noqa: F811
+
+DEAD_LETTERS = ["gone.g.dlq", "kept.g.dlq", "renewed.g.dlq"]
+NAMES = ["kept", "renewed", *DEAD_LETTERS]
+PATTERNS = ["*", "gone", "gone*", "gone.*", "kept", "kept*", "kept.g.dlq", "renewed", "r*"]
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory):
+    """A broker whose users have random rules, and dead letters of three kinds of topic."""
+    folder, rng = tmp_path_factory.mktemp("source"), random.Random(0)
+    store = (folder / "store").as_uri()
+    with SecuredKafkaBroker(folder, object_store=store) as broker, broker.admin() as admin:
+        broker.users = {f"u{number}": broker.add_user(f"u{number}") for number in range(20)}
+        for user in broker.users:
+            admin.allow(user, "read", topic=rng.sample(PATTERNS, 3), group=rng.choice("g*h"))
+            admin.deny(user, rng.choice(["read", "all"]), topic=rng.choice(PATTERNS[1:]))
+        broker.add_kafka_user("importer", topic="*", group="*", cluster=True)
+        for name in ("kept", "gone", "renewed"):
+            admin.create_topic(name)
+            dead_letter(broker, broker.admin_key, name, "g")
+        admin.delete_topic("gone")
+        admin.delete_topic("renewed")
+        admin.create_topic("renewed")
+        yield broker
+
+
+@pytest.fixture
+def target(source, site, monkeypatch):
+    """An empty broker with the same keys, users and ACLs."""
+    monkeypatch.setenv("RINGLOG_CREDENTIALS", str(source.admin_key))
+    site.url = source.config.object_store
+    site.now(source)
+    with (
+        SecuredBroker(site.folder / "target", broker_key=str(source.broker_key)) as broker,
+        broker.admin(source.admin_key) as admin,
+        source.admin() as original,
+    ):
+        for user, key in source.users.items():
+            admin.add_user(user, Credentials.load(key).public_key)
+            for acl in original.list_acls(user):
+                getattr(admin, acl.effect)(user, acl.operation, **{acl.resource: acl.pattern})
+        yield broker
+
+
+def readers(broker, users, names, suffix=""):
+    found = set()
+    for user, key in users.items():
+        with broker.client_as(key) as client:
+            for name in names:
+                fetch = m.FetchRequest(
+                    0, 1, 1000, [m.FetchPartition(name + suffix, b"", 0, 0, 1000)]
+                )
+                if error_of(client, fetch) is None:
+                    found.add((user, name))
+    return found
+
+
+@pytest.mark.parametrize(
+    ("way", "names"),
+    [*itertools.product(["restore", "import"], [NAMES, DEAD_LETTERS]), ("mirror", DEAD_LETTERS)],
+)
+def test_a_copy_keeps_every_users_rights(source, target, site, way, names):
+    pattern = "|".join(names)
+    before = readers(source, source.users, names)
+    assert {name for _, name in before} == set(names)
+    if way == "restore":
+        for _ in range(2):
+            text = site.restore(target, *([] if names is NAMES else ["--topics", pattern]))
+            assert "will be able" not in text
+    elif way == "import":
+        login = site.folder / "login"
+        login.write_text(
+            "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n"
+            f"sasl.username=importer\nsasl.password={PASSWORD}\n"
+        )
+        where = ("--source", source.kafka, "--source-config", login, "--target", target.address)
+        code, text = site.run("import", "kafka", *where, "--topics", pattern)
+        assert code == 0, text
+    else:
+        key = Credentials.load(source.admin_key)
+        here, there = (
+            SiteClient(ClientConfig((b.address,), credentials=key)) for b in (source, target)
+        )
+        with here, there, mirror_between(here, there, topics=pattern):
+            until(lambda: len({name for _, name in readers(target, source.users, names)}) == 3)
+    assert readers(target, source.users, names) == before
+
+
+def test_a_new_name_is_announced_for_exactly_the_users_that_it_lets_in(source, target, site):
+    text = site.restore(target, "--suffix", ".old", "--dry-run")
+    site.restore(target, "--suffix", ".old")
+    gained = readers(target, source.users, NAMES, ".old") - readers(source, source.users, NAMES)
+    assert gained
+    assert set(re.findall(r"user '(\w+)' will be able", text)) == {user for user, _ in gained}
+
+
+RULES = st.lists(
+    st.builds(
+        new_rule,
+        st.just("u"),
+        st.sampled_from(["allow", "allow", "deny"]),
+        st.sampled_from(["topic", "group"]),
+        st.sampled_from(["*", "a", "a*", "ab", "ab*", "a.*", "b", "b*", "_*", "d", "d*"]),
+        st.sampled_from(["read", "describe", "delete", "all"]),
+    ),
+    max_size=10,
+)
+
+
+@given(RULES, st.sampled_from([Operation.READ, Operation.DESCRIBE]))
+def test_the_indexes_agree_with_the_rules(rules, operation):
+    plain = [
+        "a",
+        "ab",
+        "ac",
+        "b",
+        "a..chunks",
+        "a.ringlog-scheduled",
+        "_ringlog_schemas",
+        "__groups",
+    ]
+    configs = {name: {} for name in plain}
+    configs |= {f"d{n}": {DEAD_LETTER_OF: f"{one.encode().hex()}:b"} for n, one in enumerate(plain)}
+    configs["d"] = {DEAD_LETTER_OF: "00:a", DELETED_SOURCE: "b"}
+    topics = {name: TopicBackup(name, name.encode(), 1, one) for name, one in configs.items()}
+    rights = Rights(AccessRules(rules), topics)
+    for name in topics:
+        need = Need(operation, Resource.TOPIC, name)
+        assert rights.topic_filter("u", operation)(name) == (rights.missing("u", need) is None)
+        effects = {rule.effect for rule in rules if rule.applies(*need)}
+        assert RuleSet(rules).allows(*need) == (effects == {"allow"})
