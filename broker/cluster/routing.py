@@ -98,7 +98,9 @@ class Routing:
         """
         self.replicas_of: Callable[[bytes], Mapping[int, Replica]] = lambda _topic_uuid: {}
         """Returns the local replicas of a topic UUID, by partition. Set by `Cluster`."""
-        self._leader_cache: Memo[LeaderInputs, Sequence[Leader]] = Memo()
+        self._leader_cache: Memo[LeaderInputs, Sequence[Leader]] = Memo(
+            lambda: len(registry.view().topics)
+        )
 
     def brokers(self) -> list[BrokerInfo]:
         """Return the brokers that clients may use: those that are registered or connected."""

@@ -107,7 +107,9 @@ class MetadataHandlers:
         self._routing = routing
         self._creator = creator
         self._waiting: dict[_Wait, None] = {}
-        self._metadata_cache: Memo[tuple[TopicInfo, Sequence[Leader]], TopicMetadata] = Memo()
+        self._metadata_cache: Memo[tuple[TopicInfo, Sequence[Leader]], TopicMetadata] = Memo(
+            lambda: len(context.registry.view().topics)
+        )
 
     def on_change(self) -> None:
         """Recheck the requests that wait for auto-created topics, after a cluster change."""

@@ -10,14 +10,16 @@ V = TypeVar("V")
 
 
 class Memo(Generic[G, V]):
-    """An LRU cache of up to `MAX_ENTRIES` values, each stored with the inputs it was computed from.
+    """An LRU cache of values, each stored with the inputs it was computed from.
 
     Callers must not mutate the inputs or the values.
     """
 
-    __slots__ = ("_entries",)
+    __slots__ = ("_count_names", "_entries")
 
-    def __init__(self) -> None:
+    def __init__(self, count_names: Callable[[], int] = int) -> None:
+        """Keep `MAX_ENTRIES` values, or one for each name, so that a full listing finds all."""
+        self._count_names = count_names
         self._entries: dict[str, tuple[G, V]] = {}
 
     def get(self, name: str, inputs: G, make: Callable[[], V]) -> V:
@@ -25,7 +27,7 @@ class Memo(Generic[G, V]):
         entry = self._entries.pop(name, None)
         if entry is None or entry[0] != inputs:
             entry = inputs, make()
-            if len(self._entries) >= MAX_ENTRIES:
+            while len(self._entries) >= max(MAX_ENTRIES, self._count_names()):
                 del self._entries[next(iter(self._entries))]
         self._entries[name] = entry
         return entry[1]

@@ -149,6 +149,10 @@ class Authorizer:
         """
         need = need._replace(name=need.name[:MAX_TOPIC_NAME_LENGTH])
         self.audit.denied(user, need.operation, f"{need.resource} {need.name}".rstrip())
+        return self.explain(user, need, suggest=suggest)
+
+    def explain(self, user: str, need: Need, *, suggest: str = "") -> NotAuthorized:
+        """Like `refusal`, without an audit entry."""
         cause = f"user {user!r} may not {_describe(need)}"
         if why := self.state().access.error:
             return NotAuthorized(f"{cause}: the ACLs cannot be read: {why}", hint=UNREADABLE_HINT)

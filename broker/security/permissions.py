@@ -22,7 +22,7 @@ from ringlog.broker.security.actions import AuditedReply, Record, recorder
 from ringlog.broker.security.authorizer import Authorizer
 from ringlog.broker.security.rights import Need
 from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
-from ringlog.client.errors import BrokerError, ErrorInfo, NotAuthorized
+from ringlog.client.errors import BrokerError, ErrorInfo, NotAuthorized, reworded
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import cluster as c
 from ringlog.client.protocol import group_admin as ga
@@ -320,11 +320,14 @@ def check(authorizer: Authorizer, user: str, request: m.Message) -> Permission:
         raise NotAuthorized(f"only brokers may send a {type(request).__name__}")
     for needs in permission.needs:
         for need in needs(request):
-            if not authorizer.allows(user, *need):
-                lesser = (
-                    permission.lesser(request, authorizer.state()) if permission.lesser else None
-                )
-                authorizer.require(user, *(lesser or need))
+            if authorizer.allows(user, *need):
+                continue
+            lesser = permission.lesser(request, authorizer.state()) if permission.lesser else None
+            if lesser is None:
+                raise authorizer.refusal(user, need)
+            if not authorizer.allows(user, *lesser):
+                hint = authorizer.explain(user, lesser).hint
+                raise reworded(authorizer.refusal(user, need), hint=hint)
     return permission
 
 

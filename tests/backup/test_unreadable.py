@@ -37,7 +37,7 @@ def break_off(site, monkeypatch):
 
         def install(is_affected, size_bytes):
             class Handler(bucket.RequestHandlerClass):
-                def do_GET(self):  # noqa: N802
+                def do_GET(self):  # noqa: N802 inherited
                     socket, self.wfile = self.wfile, io.BytesIO()
                     super().do_GET()
                     head, blank, body = self.wfile.getvalue().partition(b"\r\n\r\n")

@@ -102,6 +102,7 @@ DEFAULT_STEPS = [
         "sends",
         "handlers",
         "reads",
+        "listing",
         "mirror",
         "distant-mirror",
     }

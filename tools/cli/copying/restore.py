@@ -127,11 +127,8 @@ def command(  # noqa: PLR0913  one for each option
         _run(restore, dry_run=dry_run)
     if as_json:
         print_json({**_summary(selection, restore), "warnings": warnings, "dry_run": dry_run})
-    elif dry_run:
-        say("dry run: nothing was changed" + (f"; {SKIP_HINT}" if restore.is_damaged else ""))
     else:
-        but = f", with {counted(len(restore.problems), 'problem')}" if restore.problems else ""
-        say(f"restored {counted(len(restore.plan()), 'topic')}{but}")
+        say(_last_line(restore, dry_run=dry_run))
     return Exit.DAMAGED if restore.is_damaged else Exit.FAILED if restore.problems else Exit.DONE
 
 
@@ -144,6 +141,13 @@ def _run(restore: Restore, *, dry_run: bool) -> None:
             restore.run(on_progress)
     for text in restore.problems[known:]:
         say(f"problem: {text}")
+
+
+def _last_line(restore: Restore, *, dry_run: bool) -> str:
+    if dry_run:
+        return "dry run: nothing was changed" + (f"; {SKIP_HINT}" if restore.is_damaged else "")
+    but = f", with {counted(len(restore.problems), 'problem')}" if restore.problems else ""
+    return f"restored {counted(len(restore.plan()), 'topic')}{but}"
 
 
 def _print_plan(selection: Selection, restore: Restore, *, as_json: bool) -> None:
