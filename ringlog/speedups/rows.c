@@ -1,6 +1,6 @@
 /* Write the rows of a table as JSON, without a Python object for each piece of text.
  *
- * `client.runtime.arrow_rows._Column` describes the input. All of it is immutable bytes, which are
+ * `client.tables.arrow_rows._Column` describes the input. All of it is immutable bytes, which are
  * read from front to back through `take`. The output is byte for byte that of msgspec. */
 
 #include "speedups.h"

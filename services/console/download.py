@@ -12,8 +12,8 @@ from starlette.concurrency import run_in_threadpool
 from starlette.responses import Response, StreamingResponse
 
 from ringlog.client import ClientClosed, Consumer, InvalidArgument, Record
-from ringlog.client.consumer.tables.text import RECORD_COLUMNS, CsvLines, record_row, to_json
 from ringlog.client.errors import LeaderNotAvailable
+from ringlog.client.tables.text import RECORD_COLUMNS, CsvLines, record_row, to_json
 from ringlog.client.topic_info import TopicInfo
 from ringlog.services.console import browse
 from ringlog.services.console.records import chosen_partitions, first_offsets

@@ -143,6 +143,14 @@ def test_mistakes_send_nothing(stored):
     assert not stored()
 
 
+def test_a_refused_query_can_be_cast_and_sent_again(stored):
+    rows = from_duckdb().select("7::BIGNUM AS n")
+    with BatchProducer() as producer:
+        with pytest.raises(InvalidArgument, match="column 'n'") as _holds_the_reader:
+            producer.send_table("t", rows)
+        assert producer.send_table("t", rows.select("n::VARCHAR")).result() == 2
+
+
 def test_missing_pyarrow_is_explained():
     program = (
         "import sys; sys.modules['pyarrow'] = None; from ringlog.client import BatchProducer; "

@@ -29,7 +29,7 @@ PACKAGE_ORDER = {
     "storage": ("fs", "records", "state", "segments", "journal", "log", "compaction", "integrity"),
     "registry": ("placement", "zookeeper"),
     "client": (
-        *("protocol", "runtime", "network", "fetch", "group"),
+        *("protocol", "runtime", "tables", "network", "fetch", "group"),
         *("consumer", "producer", "admin", "aio"),
     ),
     "broker": (

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from ringlog.client.consumer.tables.text import bytes_field
+from ringlog.client.tables.text import bytes_field
 
 Content = tuple[bytes | None, bytes | None, tuple[tuple[str, bytes | None], ...], int | None]
 """A record's key, value, headers and timestamp."""

@@ -1,9 +1,4 @@
-"""Records as tables, for `replay_arrow` and `ringlog export`.
-
-`rows` parses values, and `text` writes them as CSV or JSON. The other modules need pyarrow:
-`inference` finds the type of each column, `arrays` converts values to it, and `batches` builds the
-record batches.
-"""
+"""A replay as Arrow batches. `client.tables` converts the values."""
 
 import importlib.util
 from typing import TYPE_CHECKING
@@ -23,7 +18,7 @@ def table_for(topic: str, fields: object, config: ConsumerConfig) -> "Table":
             "replay_arrow() needs pyarrow", hint=f"run {install_command('arrow')}"
         )
     from ringlog.client.consumer.tables.batches import FieldTable, Table
-    from ringlog.client.consumer.tables.rows import RowParser
+    from ringlog.client.tables.rows import RowParser
 
     if fields is False:
         return Table()

@@ -11,9 +11,9 @@ import click
 
 from ringlog.client import Consumer
 from ringlog.client.consumer.replay import Replay
-from ringlog.client.consumer.tables.rows import RowParser, parse_json
 from ringlog.client.errors import ClientError, InvalidArgument, RinglogError
 from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.tables.rows import RowParser, parse_json
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,

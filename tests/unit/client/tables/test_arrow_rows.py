@@ -11,7 +11,8 @@ import pytest
 
 from ringlog import speedups
 from ringlog.client import InvalidArgument
-from ringlog.client.runtime.arrow_rows import json_rows, key_bytes, timestamps_ms
+from ringlog.client.tables.arrays import to_columns
+from ringlog.client.tables.arrow_rows import json_rows, key_bytes, timestamps_ms
 
 NOON = datetime(2024, 7, 1, 12, tzinfo=UTC)
 NOON_MS = 1_719_835_200_000
@@ -141,3 +142,15 @@ def test_timestamps(value):
 def test_other_timestamps_are_refused(value):
     with pytest.raises(InvalidArgument, match="timestamp column"):
         timestamps_ms(pa.array([value]))
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"),
+    [(kind, form) for kind, _, form in FORMS if not str(kind).startswith(("run_end", "list_view"))],
+    ids=str,
+)
+def test_each_form_is_read_back(kind, expected):
+    rows = [{"x": expected}, {"x": None}]
+    (array,) = to_columns(rows, [pa.field("x", kind)], selects=False)
+    assert array.type == kind
+    assert list(map(json.loads, json_rows(pa.record_batch({"x": array})))) == rows

@@ -8,8 +8,8 @@ from datetime import UTC, datetime, timedelta
 
 import msgspec
 
-from ringlog.client.consumer.tables.rows import Row
 from ringlog.client.record import Record
+from ringlog.client.tables.rows import Row
 
 METADATA_COLUMNS = ("partition", "offset", "timestamp", "key", "key_base64", "headers")
 RECORD_COLUMNS = (*METADATA_COLUMNS, "value", "value_base64")

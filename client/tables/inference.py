@@ -12,14 +12,11 @@ from typing import Any
 
 import pyarrow as pa
 
-from ringlog.client.consumer.tables.rows import Row, check_width
+from ringlog.client.tables.column_types import JSON_TEXT, NOT_FINITE
+from ringlog.client.tables.rows import Row, check_width
 
 log = logging.getLogger("ringlog.client")
 
-JSON_TEXT = {b"ringlog.encoding": b"json"}
-"""The metadata of a field whose strings are JSON."""
-NOT_FINITE = frozenset({"NaN", "Infinity", "-Infinity"})
-"""The strings that stand for floats, if a field also has numbers. JSON has no numbers for them."""
 MAX_NESTED_COLUMNS = 250
 MAX_DEPTH = 16
 
