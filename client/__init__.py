@@ -94,6 +94,7 @@ if TYPE_CHECKING:
         UserExists,
     )
     from ringlog.client.health import Health
+    from ringlog.client.jobs.import_job import ImportJob
     from ringlog.client.metrics import ConsumerMetrics, ProducerMetrics
     from ringlog.client.producer.bulk import BulkDelivery
     from ringlog.client.producer.delivery import Delivery, RecordMetadata, ScheduledDelivery
@@ -144,6 +145,7 @@ __all__ = [
     "GroupSettingsDiffer",
     "GroupTaken",
     "Health",
+    "ImportJob",
     "InternalError",
     "InvalidArgument",
     "InvalidConfig",
@@ -227,6 +229,7 @@ _MODULES = {
     "ScheduledRecord": "admin.scheduled",
     "TransactionInfo": "admin.transactions",
     "Health": "health",
+    "ImportJob": "jobs.import_job",
     "JsonSerializer": "producer.serializers",
     "ProducerMetrics": "metrics",
     "Record": "record",

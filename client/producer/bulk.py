@@ -5,7 +5,7 @@ batches, and hands back each record that does not, which the producer then passe
 partitions, back-pressure and errors are therefore those of `send`, and no input is read ahead.
 """
 
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager
 from datetime import datetime
 from itertools import repeat, zip_longest
@@ -46,6 +46,20 @@ class Columns(NamedTuple):
     keys: Iterable[object] | None
     headers: ManyHeaders | None
     timestamps: Timestamps | None
+
+
+class Records(NamedTuple):
+    """Serialized records, as columns of equal length."""
+
+    keys: Sequence[bytes | None] = ()
+    values: Sequence[bytes | None] = ()
+    headers: Sequence[Any] = ()
+    timestamps: Sequence[Any] = ()
+
+    def for_send(self, topic: str, partition: int | None) -> Iterator[Row]:
+        """Return the arguments of `send` for each record."""
+        keys, values, headers, timestamps = self
+        return zip(repeat(topic), values, keys, headers, repeat(partition), timestamps)
 
 
 def rows_of(topic: str, columns: Columns, partition: int | None) -> Iterator[Row]:

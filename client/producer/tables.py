@@ -18,11 +18,12 @@ class TableReader:
 
     def __init__(
         self,
-        send_path: SendPath,
         topic: str,
         table: ArrowStream,
         key: str | None,
         timestamp: str | None,
+        *,
+        serializes_keys: bool,
     ) -> None:
         """Start reading the table. Raises InvalidArgument."""
         frame = self._frame = Frame(table)
@@ -35,7 +36,7 @@ class TableReader:
                         hint=f"the columns are {some_of(names)}",
                     )
         self._slices = frame.slices(SLICE_ROWS, SLICE_BYTES)
-        self._send_path = send_path
+        self._serializes_keys = serializes_keys
         self._topic = topic
         self._key = None if key is None else str(key)  # Arrow would take a number for a position
         self._timestamp = None if timestamp is None else str(timestamp)
@@ -53,10 +54,9 @@ class TableReader:
 
     def _keys(self, part: Slice, name: str) -> Iterable[object]:
         # A key serializer gets what `send` would give it, so that both choose the same partition.
-        return part.cells(name) if self._send_path.has_key_serializer else part.key_bytes(name)
+        return part.cells(name) if self._serializes_keys else part.key_bytes(name)
 
-    def for_send(self, row: Row) -> Row:
-        """Keep `send` from serializing a row's JSON again."""
-        if self._send_path.has_value_serializer:
-            return (row[0], Serialized(row[1]), *row[2:])
-        return row
+
+def for_send(row: Row, send_path: SendPath) -> Row:
+    """Keep `send` from serializing a row's JSON again."""
+    return (row[0], Serialized(row[1]), *row[2:]) if send_path.has_value_serializer else row

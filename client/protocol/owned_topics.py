@@ -20,6 +20,7 @@ DEAD_LETTER_OWNER = "ringlog.dead_letter_owner"
 DEAD_LETTER_SUFFIX = ".dlq"
 CHUNKS_SUFFIX = "..chunks"
 DEAD_CHUNKS_SUFFIX = "..dead-chunks"
+JOBS_SUFFIX = ".ringlog-jobs"
 SCHEMAS_TOPIC = "_ringlog_schemas"
 """The schema registry's default topic, and the prefix by which brokers recognise its others."""
 
@@ -92,6 +93,15 @@ CHUNKS = Kind(
     is_copied_with_owner=True,
 )
 """Parts of large pub/sub messages. They outlive their owner, because dead letters refer to them."""
+JOBS = Kind(
+    "import jobs",
+    acls=Acls.OWN_OR_OWNER,  # a job reads its positions without a right to read the records
+    is_listed=False,
+    matches_patterns=False,
+    replicas=Replicas.OWNER,
+    is_deleted_with_owner=True,
+    is_copied_with_owner=True,
+)
 SCHEMAS = Kind("schemas", acls=Acls.OWN_WITH_LIMITED_WILDCARDS, replicas=Replicas.CLUSTER)
 
 
@@ -123,6 +133,8 @@ def apparent_owner(name: str, dead_letter_of: str = "", deleted_source: str = ""
         return Owner(SCHEDULED_COPY)
     if name.startswith(SCHEMAS_TOPIC):
         return Owner(SCHEMAS)
+    if name.endswith(JOBS_SUFFIX):
+        return Owner(JOBS, name.removesuffix(JOBS_SUFFIX))
     for suffix in (CHUNKS_SUFFIX, DEAD_CHUNKS_SUFFIX):
         if name.endswith(suffix):
             return Owner(CHUNKS, name.removesuffix(suffix))
@@ -156,6 +168,15 @@ def owner_of(topic: Topic) -> Owner:
     return apparent_owner(
         topic.name, config.get(DEAD_LETTER_OF, ""), config.get(DELETED_SOURCE, "")
     )
+
+
+def progress_of(name: str, config: Mapping[str, str]) -> str:
+    """If a topic's records say what has been written to another, return that one's name, else "".
+
+    A copy of such a topic must never be ahead of the other's copy.
+    """
+    owner = apparent_owner(name)
+    return owner.topic if owner.kind is JOBS else scheduled.target_of(name, config)
 
 
 def is_name_for_broker(name: str) -> bool:

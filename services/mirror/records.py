@@ -35,7 +35,7 @@ from ringlog.client.protocol.mirror import (
     SiteTopic,
     cut_into_frames,
 )
-from ringlog.client.protocol.scheduled import target_of
+from ringlog.client.protocol.owned_topics import progress_of
 from ringlog.services.mirror.comparison import (
     CONCURRENT_READS,
     DIVERGED,
@@ -154,7 +154,7 @@ class Copier:
         wanted: dict[tuple[int, int], list[_Pair]] = defaultdict(list)
         for one, copy, origin, starts, ends in routes:
             names = (one.name, one.topic_uuid, copy.name, copy.topic_uuid)
-            owner = source.topics.get(target_of(copy.name, one.config))
+            owner = source.topics.get(progress_of(copy.name, one.config))
             after = owner.partitions if owner and not ends else 0
             is_compacted = "compact" in one.config.get("cleanup.policy", "")
             for number in range(min(one.partitions, copy.partitions)):

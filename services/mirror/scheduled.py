@@ -2,6 +2,7 @@
 
 A companion's batch may say that a record has been delivered. If the standby had that batch but not
 the record, a failover would lose the record. This is rule 4 of `copying.consistency`.
+The positions of import jobs are treated in the same way.
 """
 
 import threading
@@ -10,7 +11,7 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol import messages as m
-from ringlog.client.protocol.scheduled import SUFFIX
+from ringlog.client.protocol.owned_topics import apparent_owner
 from ringlog.copying.consistency import Needs, is_met
 from ringlog.services.mirror.sites import SiteClient
 
@@ -38,7 +39,7 @@ def ready_companions(
 
 
 def _ends(site: SiteClient, companion: str, count: int) -> Needs:
-    name = companion.removesuffix(SUFFIX)
+    name = apparent_owner(companion).topic
     wanted = (m.ListOffsetsPartition(name, b"", number, m.LATEST) for number in range(count))
     requests = [  # a delivered record may be behind an unfinished transaction
         (AtLeader(name, one.partition), m.ListOffsetsRequest([one], uncommitted=True))

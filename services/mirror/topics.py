@@ -46,8 +46,8 @@ from ringlog.client.protocol.owned_topics import (
     Ownership,
     dead_letter_owner,
     owner_of,
+    progress_of,
 )
-from ringlog.client.protocol.scheduled import target_of
 from ringlog.services.mirror.records import Route
 from ringlog.services.mirror.sites import CHANGE_TIMEOUT_MS, SiteClient, Survey, log
 
@@ -100,7 +100,7 @@ def selected(source: Survey, pattern: str) -> Iterator[SiteTopic]:
             continue
         topics.append(topic)
         # A companion is never chosen alone, because its copy waits for that of its topic.
-        is_chosen = re.fullmatch(pattern, topic.name) and not target_of(topic.name, topic.config)
+        is_chosen = re.fullmatch(pattern, topic.name) and not progress_of(topic.name, topic.config)
         if lineage is not None or is_chosen or owner_of(topic).kind is SCHEMAS:
             names.add(topic.name)
     owned = Ownership(topics).followers(names, lambda kind: kind.is_copied_with_owner)

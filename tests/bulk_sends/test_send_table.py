@@ -13,6 +13,7 @@ import pytest
 from ringlog.client import AsyncBatchProducer, BatchProducer, InvalidArgument
 from ringlog.client.tracing import AsyncTracedProducer, TracedProducer
 from ringlog.testing import LocalCluster
+from tests.fixtures.clients import make_topic
 from tests.fixtures.paths import ROOT
 from tests.fixtures.waiting import until
 
@@ -160,11 +161,13 @@ def test_missing_pyarrow_is_explained():
     assert f"tables need pyarrow; run: {sys.executable} -m pip install" in done.stderr.decode()
 
 
-def test_guide_works_as_printed(stored, capsys):
+def test_guide_works_as_printed(broker, stored, capsys):
     guide = (ROOT / "docs/guides/ingest.md").read_text()
-    exec("\n".join(re.findall(r"```python\n(.*?)```", guide, re.DOTALL)), {})
+    make_topic(broker.address, "history")
+    exec("\n".join(re.findall(r"```py(?:thon)?\n(.*?)```", guide, re.DOTALL)), {})
     assert "stopped after 1000 records" in capsys.readouterr().out
     assert len(stored("readings")) == 4001
+    assert len(stored("history")) == 3000
 
 
 @pytest.mark.cluster

@@ -30,7 +30,7 @@ PACKAGE_ORDER = {
     "registry": ("placement", "zookeeper"),
     "client": (
         *("protocol", "runtime", "tables", "network", "fetch", "group"),
-        *("consumer", "producer", "admin", "aio"),
+        *("consumer", "producer", "admin", "jobs", "aio"),
     ),
     "broker": (
         *("config", "runtime", "security", "network", "peers", "replicas"),

@@ -209,6 +209,7 @@ _RESULTS: dict[str, tuple[type, ...]] = {
         client.BulkDelivery,
         delivery.RecordMetadata,
         client.Transaction,
+        client.ImportJob,
         metrics.ProducerMetrics,
         client.JsonSerializer,
     ),
@@ -370,7 +371,13 @@ def _result(cls: type) -> list[str]:
     """Render a result type's docstring, fields and methods."""
     node = _node(cls)
     # These have no public fields.
-    if cls in {delivery.Delivery, client.BulkDelivery, client.Transaction, client.JsonSerializer}:
+    if cls in {
+        delivery.Delivery,
+        client.BulkDelivery,
+        client.Transaction,
+        client.ImportJob,
+        client.JsonSerializer,
+    }:
         return _class(cls)
     lines = [" ".join((ast.get_docstring(node) or "").split()), ""]
     if not (fields := list(_fields(node))):

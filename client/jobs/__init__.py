@@ -1,0 +1,1 @@
+"""Imports that store each row once, for `ImportJob` and `ringlog produce --job`."""

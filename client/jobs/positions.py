@@ -1,0 +1,83 @@
+"""How far the import jobs of a topic have come. This is a stored format.
+
+The positions are in the compacted topic `TOPIC.ringlog-jobs`. A key is `JOB/PART`, and a value is a
+`Position` as JSON. They hold no offsets and no topic id, so they stay right in a restored copy.
+"""
+
+import zlib
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Literal
+
+import msgspec
+
+from ringlog.client.admin.sync import Admin
+from ringlog.client.consumer.sync import Consumer
+from ringlog.client.errors import InvalidArgument, RinglogError, UnknownTopic
+from ringlog.client.protocol.owned_topics import JOBS_SUFFIX
+from ringlog.storage.shell import shell_command
+
+_SETTINGS = {"cleanup.policy": "compact", "segment.bytes": 1 << 20}
+
+
+class Position(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of one part of a job, such as a file."""
+
+    version: Literal[1] = 1
+    rows: int = 0
+    """The number of rows at the start of the part that are stored or set aside."""
+    records: int = 0
+    """How many of those are stored."""
+    checksum: int = 0
+    """A CRC-32 by which a later run recognizes these rows."""
+    is_done: bool = False
+    """Whether the part had no more rows."""
+    stamp: str = ""
+    """For a finished file, its size and times. While they stay, it is not read again."""
+
+    def after(self, rows: Sequence[bytes]) -> "Position":
+        """Return the position after more rows. It does not depend on how they are grouped."""
+        checksum = zlib.crc32(b"\n".join([*rows, b""]), self.checksum)
+        return Position(rows=self.rows + len(rows), checksum=checksum)
+
+    def has_rows_of(self, other: "Position") -> bool:
+        """Return True if both positions follow the same rows."""
+        return self.rows == other.rows and (not self.rows or self.checksum == other.checksum)
+
+
+def key_of(job: str, part: str) -> bytes:
+    """Return the key of a position. A file's name need not be UTF-8."""
+    return f"{job}/{part}".encode(errors="surrogateescape")
+
+
+def prepare_topic(admin: Admin, topic: str) -> None:
+    """Create the topic for the positions of `topic`, or check that it keeps them."""
+    name = topic + JOBS_SUFFIX
+    try:
+        config = admin.describe_topic(name).config
+    except UnknownTopic:  # only the first run needs the right to create it
+        admin.create_topic(name, config=_SETTINGS, exist_ok=True)
+        return
+    if config["cleanup.policy"] != "compact":
+        alter = shell_command("ringlog topic alter", name, config="cleanup.policy=compact")
+        raise InvalidArgument(
+            f"the positions of jobs would expire in topic {name!r}", hint=f"run: {alter}"
+        )
+
+
+def read_positions(consumer: Consumer, topic: str) -> dict[str, dict[str, Position]]:
+    """Return the committed positions by job and part."""
+    latest = {record.key or b"": record.value for record in consumer.replay(topic + JOBS_SUFFIX)}
+    jobs = defaultdict[str, dict[str, Position]](dict)
+    for key, value in latest.items():
+        job, _, part = key.decode(errors="surrogateescape").partition("/")
+        if value is not None and part:
+            try:
+                jobs[job][part] = msgspec.json.decode(value, type=Position)
+            except msgspec.DecodeError as error:
+                raise RinglogError(
+                    f"cannot read the position {key!r} in {topic + JOBS_SUFFIX}: {error}",
+                    hint="upgrade ringlog if a later release wrote it; otherwise send a tombstone "
+                    "for that key",
+                ) from None
+    return dict(jobs)
