@@ -28,6 +28,7 @@ COMMANDS = {
     "topic": "topic",
     "cluster": "cluster",
     "produce": "records.produce",
+    "job": "records.job",
     "consume": "records.consume",
     "export": "records.export",
     "worker": "worker.command",

@@ -34,6 +34,7 @@ from ringlog.tools.bench.scenarios import (
     compaction,
     consume,
     encryption,
+    files,
     idle,
     ingest,
     latency,
@@ -433,6 +434,12 @@ def _handlers(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome
 def _sends(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
     """Compare send, asyncio, send_many and send_table, for bytes and JSON."""
     return of_comparisons(sends.measure(data_dir, logs=logs, **sizes))
+
+
+@scenario("files", _records(1_000_000), _logs, _runs)
+def _files(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
+    """Compare produce --job with a plain import, for JSON lines, CSV and Parquet."""
+    return of_comparisons(files.measure(data_dir, logs=logs, **sizes))
 
 
 @scenario("keys", _records(200_000), _logs, _runs)

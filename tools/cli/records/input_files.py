@@ -1,7 +1,6 @@
 """The inputs of `ringlog produce`: reading them in turn, their progress, and how to resume."""
 
 import dataclasses
-import errno
 import os
 import shlex
 import stat
@@ -9,6 +8,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -17,37 +17,95 @@ from click.core import ParameterSource
 
 from ringlog.client.errors import InvalidArgument, RinglogError, reworded
 from ringlog.tools.cli.output import bar, counted, escape_text, say
-from ringlog.tools.cli.records.input_formats import InputFormat, Rows
+from ringlog.tools.cli.records.blocks import Rows
+from ringlog.tools.cli.records.folders import InputFile, field_folders, files_in, named_file
+from ringlog.tools.cli.records.input_formats import InputFormat
+from ringlog.tools.cli.records.lines import listed
 
 STDIN = "-"
 PROGRESS_INTERVAL_S = 10
 
 
 class InputFiles:
-    """Files or standard input. Each has its own format and header row, and `--skip` spans all."""
+    """Files, folders or standard input. Each file has its own format, and `--skip` spans all."""
 
-    def __init__(self, paths: Sequence[str], options: InputFormat) -> None:
-        """Raises an error for a missing input, and for one of several whose start is unreadable."""
-        self.paths = paths or [STDIN]
+    def __init__(self, arguments: Sequence[str], options: InputFormat) -> None:
+        """Raises an error for a missing input, and for options that cannot apply to it."""
+        self._arguments = arguments or [STDIN]
         self._options = options
-        self._sizes = [_size_of(path) for path in self.paths]
         self._current = ""
-        if len(self.paths) > 1:
-            self._check_starts()
+        self._warned: set[str] = set()
+        self.folders = [one for one in arguments if one not in {STDIN, ""} and Path(one).is_dir()]
+        self.files: list[InputFile] = []
+        for one in self._arguments:
+            if one in self.folders:
+                self.files += files_in(Path(one), options.column_types, options.warn)
+            else:
+                self.files.append(named_file(one))
+        self.paths = [file.path for file in self.files]
+        self._sizes = [_size_of(path) for path in self.paths]
+        self._names_files = len(self.paths) > 1 or bool(self.folders)
+        self._warn_of_unused_fields()
+        fields = {name for file in self.files for name in file.fields}
+        unused = sorted(options.column_types.keys() - fields)
+        if unused and self.files and options.form != "csv":
+            raise InvalidArgument(
+                f"--column-type names {listed(unused)}, but applies only to CSV and to folders "
+                "such as year=2024",
+                hint="add --format csv, or correct the name",
+            )
 
-    def _check_starts(self) -> None:
+    def _warn_of_unused_fields(self) -> None:
+        names = dict.fromkeys(
+            part.partition("=")[0]
+            for one in self._arguments
+            if one != STDIN
+            for part in field_folders(Path(one) if one in self.folders else Path(one).parent)
+        )
+        if names:
+            self._options.warn(
+                f"the values of {listed(names)} in the path are not added to the records; to add "
+                "them, name the folder above those parts"
+            )
+
+    def check_for_job(self) -> None:
+        """Raise InvalidArgument unless a later run can recognize each input."""
+        if STDIN in self.paths or None in self._sizes:
+            raise InvalidArgument(
+                "--job needs files or a folder, since a pipe cannot be read again",
+                hint="save the input in a file",
+            )
+        seen: dict[str, InputFile] = {}
+        for file in self.files:
+            if (other := seen.setdefault(file.name, file)) is not file:
+                raise InvalidArgument(
+                    f"the job would know both {other.path} and {file.path} as {file.name!r}",
+                    hint="name one folder that holds both, or use a job for each",
+                )
+
+    def reader(self, file: InputFile, skip: int = 0, *, is_silent: bool = False) -> InputFormat:
+        """Return a copy of the options for reading one file."""
+        warn = ignore if is_silent else partial(self._warn, file.path)
+        return dataclasses.replace(
+            self._options, skip=skip, warn=warn, path=file.path, path_fields=file.fields
+        )
+
+    def check_starts(self, files: Sequence[InputFile]) -> None:
+        """Raise an error if the start of one of several files is unreadable."""
+        if len(files) < 2:
+            return
         layouts: dict[tuple[str, ...], str] = {}
-        for path, size in zip(self.paths, self._sizes, strict=True):
-            if path == STDIN or size is None:
+        for file in files:
+            if file.path == STDIN or _size_of(file.path) is None:
                 continue  # it can be read only once
-            reader = dataclasses.replace(self._options, skip=0, warn=_ignore)
+            reader = self.reader(file, is_silent=True)
             try:
-                with _opened(path) as stream:
-                    next(reader.rows(stream, _ignore).entries, None)
+                with _opened(file.path) as stream:
+                    next(reader.rows(stream, ignore).blocks, None)
             except RinglogError as error:
-                raise reworded(error, about=path) from None
+                raise reworded(error, about=file.path) from None
             if reader.csv_columns and not reader.csv_as_json:
-                layouts.setdefault(reader.csv_columns, path)
+                layouts.setdefault(reader.csv_columns, file.path)
         if len(layouts) > 1:
             first, second, *_ = layouts.values()
             raise InvalidArgument(
@@ -60,11 +118,11 @@ class InputFiles:
     def read(self, on_read: Callable[[int], object]) -> Iterator[tuple[str, Rows]]:
         """Yield each input's path and rows. Exhaust the rows before you take the next input."""
         skip = self._options.skip
-        for path in self.paths:
-            self._current = path if len(self.paths) > 1 else ""
-            reader = dataclasses.replace(self._options, skip=skip, warn=self._warn)
-            with _opened(path) as stream:
-                yield path, reader.rows(stream, on_read)
+        for file in self.files:
+            self._current = file.path if self._names_files else ""
+            reader = self.reader(file, skip)
+            with _opened(file.path) as stream:
+                yield file.path, reader.rows(stream, on_read)
             skip -= reader.skipped
         self._current = ""
         if skip:
@@ -74,8 +132,10 @@ class InputFiles:
                 hint="give the same input and options as in the run that you are resuming",
             )
 
-    def _warn(self, text: str) -> None:
-        self._options.warn(f"{self._current}: {text}" if self._current else text)
+    def _warn(self, path: str, text: str) -> None:
+        if not (self.folders and text in self._warned):  # a folder can have thousands of files
+            self._warned.add(text)
+            self._options.warn(f"{path}: {text}" if self._names_files else text)
 
     def located(self, error: RinglogError) -> RinglogError:
         """Add the name of the input that is being read to an error, if there are several."""
@@ -90,7 +150,7 @@ class InputFiles:
         is_watched = sys.stderr.isatty()
         is_typed = STDIN in self.paths and sys.stdin.isatty()
         if quiet or is_typed or (total is None and not is_watched):  # a pipe may never end
-            yield _ignore
+            yield ignore
         elif total is not None and is_watched:
             with bar("sending", total) as advance:
                 yield advance
@@ -99,7 +159,7 @@ class InputFiles:
 
     def resume_advice(self) -> Callable[[int], str]:
         """Return a function that says how to continue after a number of records."""
-        before, after = map(shlex.join, _command_around_skip(self.paths))
+        before, after = map(shlex.join, _command_around_skip(self._arguments))
         # `say` escapes control characters, which would change the command.
         is_repeatable = STDIN not in self.paths and None not in self._sizes
         is_printable = escape_text(before + after) == before + after
@@ -146,8 +206,8 @@ def _command_around_skip(paths: Sequence[str]) -> tuple[list[str], list[str]]:
     return ["ringlog", "produce", topic, *files, *words], []
 
 
-def _ignore(_value: object) -> None:
-    pass
+def ignore(_value: object) -> None:
+    """Do nothing with a warning or a report of progress."""
 
 
 @contextmanager
@@ -166,7 +226,4 @@ def _size_of(path: str) -> int | None:
             "standard input is closed", hint="use --file, or pipe records to the command"
         )
     status = os.fstat(sys.stdin.fileno()) if path == STDIN else Path(path).stat()
-    if stat.S_ISDIR(status.st_mode):
-        problem = f"Is a directory; name the files in it, as in {shlex.quote(path.rstrip('/'))}/*"
-        raise IsADirectoryError(errno.EISDIR, problem, path)
     return status.st_size if stat.S_ISREG(status.st_mode) else None

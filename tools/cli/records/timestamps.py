@@ -19,10 +19,35 @@ _YEAR_2500_MS = 16_725_225_600_000
 _FORMAT_HINT = (
     "give --timestamp-format, which is s, ms, us, ns or a pattern such as '%d.%m.%Y %H:%M'"
 )
+_SPREADSHEET_DAYS = range(25_569, 73_051)
+"""The years 1970 to 2099, in days since 1899-12-30."""
+_MONTH_NAMES = (
+    "JANUARY FEBRUARY MARCH APRIL MAY JUNE JULY AUGUST SEPTEMBER OCTOBER NOVEMBER DECEMBER"
+)
+_MONTHS = {
+    spelling: str(number)
+    for number, name in enumerate(_MONTH_NAMES.split(), 1)
+    for spelling in (name, name[:3], name[:4])
+}
+_WEEKDAY = r"(?:(?:MON|TUE|WED|THU|FRI|SAT|SUN)[A-Z]*,? )?"
+_YEAR = r"(?P<year>\d{4})"
+_MONTH = r"(?P<month>[A-Z]{3,9})\.?"
+_DAY = r"(?P<day>\d\d?)(?:ST|ND|RD|TH)?"
+_CLOCK = (
+    r"(?:(?:,? |T|:)(?P<hour>\d\d?)(?P<rest>:\d\d(?::\d\d(?:[.,]\d+)?)?)(?: ?(?P<half>AM|PM))?"
+    r"(?: ?(?P<zone>Z|UTC|GMT|[-+]\d\d(?::?\d\d)?))?)?"
+)
+_SPELLINGS = (
+    rf"{_YEAR}[-/.](?P<month>\d\d?|[A-Z]{{3,9}})[-/.]{_DAY}{_CLOCK}",
+    rf"{_WEEKDAY}{_DAY}\.?[-/ ]?{_MONTH},?[-/ ]?{_YEAR}{_CLOCK}",
+    rf"{_WEEKDAY}{_MONTH}[- ]{_DAY},?[- ]{_YEAR}{_CLOCK}",
+    rf"{_WEEKDAY}{_MONTH} {_DAY}{_CLOCK} {_YEAR}",
+)
+"""Each has one meaning for every date. 13/03/2024 has one too, but the row after it may not."""
 
 
 class TimeParser:
-    """Reads ISO 8601 and Unix milliseconds, or else the unit or `strptime` pattern in `form`."""
+    """Reads unambiguous dates and Unix milliseconds, or else the unit or pattern in `form`."""
 
     def __init__(
         self, form: str | None, zone: str | None, warn: Callable[[str, str], object]
@@ -47,6 +72,12 @@ class TimeParser:
         if self._pattern is None and _NUMBER.fullmatch(text):
             time_ms = int(Decimal(text) * _UNITS_MS[self._form or "ms"])
             if not (0 if self._form else MIN_TIMESTAMP_MS) <= time_ms < _YEAR_2500_MS:
+                if time_ms in _SPREADSHEET_DAYS:
+                    day = _EPOCH + timedelta(days=time_ms - _SPREADSHEET_DAYS.start)
+                    raise ValueError(
+                        f"that looks like a spreadsheet's day number for {day:%Y-%m-%d}; format "
+                        "the column as a date such as that one, and export it again"
+                    )
                 unit = self._form or "ms"
                 raise ValueError(f"that is not a likely Unix time in {unit}, so {_FORMAT_HINT}")
             return time_ms
@@ -65,7 +96,11 @@ class TimeParser:
         except ValueError:
             if self._pattern is not None:
                 raise ValueError(f"--timestamp-format is {self._pattern!r}") from None
-            raise ValueError(f"for a time that is not ISO 8601, {_FORMAT_HINT}") from None
+        if moment := _spelled(" ".join(text.upper().split())):
+            return moment
+        if re.match(r"\d\d?[-/.]\d\d?[-/.]\d\d", text):
+            raise ValueError(f"the day or the month could come first, so {_FORMAT_HINT}")
+        raise ValueError(f"for a time that is not ISO 8601, {_FORMAT_HINT}")
 
     def _with_zone(self, local: datetime) -> datetime:
         if self._zone is None:
@@ -75,6 +110,25 @@ class TimeParser:
         if moment.utcoffset() != moment.replace(fold=1).utcoffset():
             self._warn("fold", f"{local} is in a clock change, and gets the offset from before it")
         return moment
+
+
+def _spelled(text: str) -> datetime | None:
+    """Read a time in one of `_SPELLINGS`, with English names whatever the locale."""
+    found = next(filter(None, (re.fullmatch(one, text) for one in _SPELLINGS)), None)
+    if found is None:
+        return None
+    hour = int(found["hour"] or 0)
+    if found["half"]:
+        if not 1 <= hour <= 12:
+            return None
+        hour = hour % 12 + (12 if found["half"] == "PM" else 0)
+    month = _MONTHS.get(found["month"], found["month"])
+    zone = "Z" if found["zone"] in {"UTC", "GMT"} else found["zone"] or ""
+    day = f"{found['year']}-{month:0>2}-{found['day']:0>2}"
+    try:
+        return datetime.fromisoformat(f"{day}T{hour:02}{found['rest'] or ':00'}{zone}")
+    except ValueError:
+        return None
 
 
 def _check_pattern(pattern: str) -> None:

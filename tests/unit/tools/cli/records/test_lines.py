@@ -8,7 +8,12 @@ from typing import BinaryIO, cast
 import pytest
 
 from ringlog.client.errors import RecordTooLarge
-from ringlog.tools.cli.records.lines import chunks_of, records_of
+from ringlog.tools.cli.records.lines import chunks_of, lists_of
+
+
+def records_of(chunks, delimiter, max_record_bytes):
+    for _, records in lists_of(chunks, delimiter, max_record_bytes):
+        yield from records
 
 
 class InPieces(io.RawIOBase):

@@ -1,0 +1,169 @@
+"""Find the data files of a folder, and the fields in their paths, such as `country=NO/`.
+
+The rules are those of pyarrow's datasets with Hive partitioning. They are written out here, so that
+a folder of text files needs no extra.
+"""
+
+import os
+import re
+from collections.abc import Callable, Iterator, Mapping
+from itertools import takewhile
+from pathlib import Path
+from typing import NamedTuple
+from urllib.parse import unquote
+
+import msgspec
+
+from ringlog.client.errors import InvalidArgument
+from ringlog.tools.cli.records.cell_types import typed
+
+_NULL = "__HIVE_DEFAULT_PARTITION__"
+_TABLE_SUFFIXES = {".parquet", ".parq", ".pq", ".csv", ".tsv", ".json", ".jsonl", ".ndjson"}
+_TABLE_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
+
+
+class PathField(NamedTuple):
+    """The value that a folder's name gives to all rows below it."""
+
+    json: bytes
+    text: str
+    """What a key or a time is made of. It is empty for null."""
+
+
+class InputFile(NamedTuple):
+    """One input of `ringlog produce`."""
+
+    path: str
+    name: str
+    """What a job knows it by. It stays the same when the named folder is moved."""
+    fields: Mapping[str, PathField]
+
+
+def data_suffix(path: str) -> str:
+    """Return a file name's suffix, without that of its compression."""
+    return Path(re.sub(r"\.(gz|gzip|bz2|xz|zst|zstd)$", "", path.lower())).suffix
+
+
+def field_folders(folder: Path) -> list[str]:
+    """Return the `name=value` parts at the end of a folder's path."""
+    parts = Path(os.path.normpath(folder.absolute())).parts
+    return list(takewhile(lambda part: "=" in part, reversed(parts)))[::-1]
+
+
+def named_file(path: str) -> InputFile:
+    """Return a file that was named by itself, and so gets no fields."""
+    return InputFile(path, "/".join([*field_folders(Path(path).parent), Path(path).name]), {})
+
+
+def files_in(
+    folder: Path, types: Mapping[str, str], warn: Callable[[str], object]
+) -> list[InputFile]:
+    """Return a folder's data files in order. Raises InvalidArgument or OSError."""
+    paths = list(_walk(folder, ()))
+    _check_kinds(paths)
+    texts = [_texts_of(path.relative_to(folder)) for path in paths]
+    fields = {
+        name: _typed_values(name, {one.get(name) for one in texts}, types.get(name), warn)
+        for name in dict.fromkeys(name for one in texts for name in one)
+    }
+    above = field_folders(folder)
+    return [
+        InputFile(
+            path=str(path) if str(path) != "-" else "./-",
+            name="/".join([*above, *path.relative_to(folder).parts]),
+            fields={name: values[own.get(name)] for name, values in fields.items()},
+        )
+        for path, own in zip(paths, texts, strict=True)
+    ]
+
+
+def _walk(folder: Path, parents: tuple[Path, ...]) -> Iterator[Path]:
+    if (real := folder.resolve()) in parents:
+        raise InvalidArgument(f"{folder} is a link to a folder above it", hint="remove the link")
+    for path in sorted(folder.iterdir(), key=_order):
+        if path.name in _TABLE_LOGS:
+            raise InvalidArgument(
+                f"{folder} is a {_TABLE_LOGS[path.name]} table, whose files also hold deleted rows",
+                hint="read it with its own library, and pass the result to send_table",
+            )
+        if path.name.startswith((".", "_")):
+            continue
+        if path.is_dir():
+            yield from _walk(path, (*parents, real))
+        elif path.is_file():
+            yield path
+        else:
+            raise InvalidArgument(
+                f"{path} is a broken link, or not a regular file", hint="move it out of the folder"
+            )
+
+
+def _order(path: Path) -> tuple[list[str | int], str]:
+    """Sort numbers by value, so that `month=2` comes before `month=10`."""
+    pieces = re.split(r"([0-9]+)", path.name)
+    return [int(piece) if at % 2 else piece for at, piece in enumerate(pieces)], path.name
+
+
+def _check_kinds(paths: list[Path]) -> None:
+    """Refuse a README or a partial download among tables, whose lines would become records."""
+    others = [path for path in paths if data_suffix(path.name) not in _TABLE_SUFFIXES]
+    if len(others) < len(paths):
+        for path in others:
+            if path.stat().st_size:
+                raise InvalidArgument(
+                    f"{path} is not named like the data files beside it",
+                    hint="move it out of the folder, begin its name with _, or name the files",
+                )
+
+
+def _texts_of(path: Path) -> dict[str, str | None]:
+    texts = {}
+    for part in path.parent.parts:
+        if "=" in part:
+            try:
+                name, text = (unquote(one.encode(), errors="strict") for one in part.split("=", 1))
+            except UnicodeError:
+                raise InvalidArgument(f"the name {part!r} is not UTF-8", hint="rename it") from None
+            texts[name] = None if text == _NULL else text
+    return texts
+
+
+def _typed_values(
+    name: str, texts: set[str | None], kind: str | None, warn: Callable[[str], object]
+) -> dict[str | None, PathField]:
+    present = sorted(text for text in texts if text is not None)
+    if kind is None:
+        kind = "int" if all(map(_is_int32, present)) else "string"
+        if kind == "int" and (padded := [text for text in present if text != str(int(text))]):
+            warn(
+                f"the folder {name}={padded[0]} gives the number {int(padded[0])}; to keep the "
+                f"zeros, add --column-type {name}=string"
+            )
+    values: dict[str | None, PathField] = {None: PathField(b"null", "")}
+    for text in present:
+        try:
+            value = typed(text, kind)
+        except ValueError as error:
+            problem = f"the folder {name}={text} does not fit --column-type"
+            raise InvalidArgument(problem, hint=str(error)) from None
+        values[text] = PathField(
+            msgspec.json.encode(value), str(value) if type(value) is int else text
+        )
+    return values
+
+
+def _is_int32(text: str) -> bool:
+    return bool(re.fullmatch(r"-?[0-9]+", text)) and -(2**31) <= int(text) < 2**31
+
+
+def members(fields: Mapping[str, PathField]) -> bytes:
+    """Return fields as the inside of a JSON object."""
+    return b",".join(msgspec.json.encode(name) + b":" + one.json for name, one in fields.items())
+
+
+def with_members(row: bytes, added: bytes) -> bytes:
+    """Add the result of `members` to a JSON object."""
+    if not added:
+        return row
+    start = row.rstrip()[:-1].rstrip()
+    return b"%b%b%b}" % (start, b"" if start.endswith(b"{") else b",", added)
