@@ -34,7 +34,6 @@ from ringlog.tools.bench.scenarios import (
     compaction,
     consume,
     encryption,
-    files,
     idle,
     ingest,
     latency,
@@ -439,7 +438,7 @@ def _sends(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
 @scenario("files", _records(1_000_000), _logs, _runs)
 def _files(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
     """Compare produce --job with a plain import, for JSON lines, CSV and Parquet."""
-    return of_comparisons(files.measure(data_dir, logs=logs, **sizes))
+    return of_comparisons(sends.measure_files(data_dir, logs=logs, **sizes))
 
 
 @scenario("keys", _records(200_000), _logs, _runs)
