@@ -158,7 +158,8 @@ def test_the_documented_rights_are_enough(tmp_path, capfd):
         target.run("job", "delete", "t", "nightly", *options)
 
 
-def test_a_restored_job_sends_what_the_backup_lacks(tmp_path, capfd):
+@pytest.mark.parametrize("options", [("--topics", "t"), ("--offset-gap", 1_000_000)])
+def test_a_restored_job_sends_what_the_backup_lacks(tmp_path, capfd, options):
     site = Site(tmp_path, capfd)
     with site.source() as source, site.target() as restored:
         before = Target(source.address, capfd)
@@ -166,7 +167,7 @@ def test_a_restored_job_sends_what_the_backup_lacks(tmp_path, capfd):
         before.job(append("a.log", "1\n2\n"))
         site.now(source)
         before.job(append("a.log", "3\n"))
-        site.restore(restored, "--topics", "t")
+        site.restore(restored, *options)
         after = Target(restored.address, capfd)
         assert "sent 1 record" in after.job("a.log")
         assert sorted(after.values()) == [1, 2, 3]
