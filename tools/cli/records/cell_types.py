@@ -23,6 +23,8 @@ def _integer(text: str) -> int:
 
 def _number(text: str) -> msgspec.Raw:
     if not _NUMBER.fullmatch(text):
+        if re.fullmatch(r"nan|[-+]?inf(inity)?", text.lower()):  # strings, as in a table's floats
+            return msgspec.Raw(f'"{Decimal(text)}"')
         raise ValueError(
             "a float looks like -1234.5, without a comma or a unit, and a missing one is empty"
         )

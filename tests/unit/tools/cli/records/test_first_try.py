@@ -82,12 +82,12 @@ def test_the_error_names_the_cause(shell, content, options, cause):
 
 
 def test_chosen_columns_get_a_type(shell):
-    content = b'zip,n,x,ok,tags\n007,+7.0,.12345678901234567890,TRUE,"[1, 2]"\n008,,,,\n'
+    content = b'zip,n,x,ok,tags\n007,+7.0,.12345678901234567890,TRUE,"[1, 2]"\n008,,-inf,,\n'
     types = [f"--column-type={one}" for one in ("N=int", "x=float", "ok=bool", "tags=json")]
     shell.produce(content, *CSV, *types)
     assert [one.value for one in records(shell)] == [
         b'{"zip":"007","n":7,"x":0.12345678901234567890,"ok":true,"tags":[1,2]}',
-        b'{"zip":"008","n":null,"x":null,"ok":null,"tags":null}',
+        b'{"zip":"008","n":null,"x":"-Infinity","ok":null,"tags":null}',
     ]
 
 
