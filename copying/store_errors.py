@@ -103,7 +103,8 @@ class BucketError(OSError):
         self.hint = hint
 
 
-def _without_secrets(text: str) -> str:
+def without_secrets(text: str) -> str:
+    """Remove the tokens and keys that a server has repeated in an error."""
     for secret in filter(None, map(os.environ.get, _SECRET_VARIABLES)):
         text = re.sub(rf"(?<!\w){re.escape(secret)}(?!\w)", "...", text)
     return _SECRET_PARAMETER.sub(r"\1...", _ECHOED.sub("", text))
@@ -118,7 +119,7 @@ def as_os_error() -> Iterator[None]:
         yield
     except (BaseError, FileNotFoundError) as error:
         whole = " ".join(str(error).split())
-        text = _VARYING.sub("", _without_secrets(whole.partition(" Debug source")[0]))[:600]
+        text = _VARYING.sub("", without_secrets(whole.partition(" Debug source")[0]))[:600]
         for pattern, cause, hint in _CAUSES:
             if re.search(pattern, whole):
                 raise BucketError(f"{cause} ({text})", hint) from None

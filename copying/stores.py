@@ -54,23 +54,33 @@ class ObjectStore(Protocol):
         """Delete objects."""
 
 
-def open_store(text: str) -> ObjectStore:
-    """Return the store at a URL, without contacting it. Raises ConfigError."""
+def checked_url(text: str) -> StoreUrl:
+    """Parse a URL, and check that a bucket has keys. Raises ConfigError."""
     try:
         url = parse_store_url(text)
     except ValueError as error:
         raise ConfigError(f"the store's URL is invalid: {error}", hint=URL_HINT) from None
-    if not url.bucket:
-        return ObjectFolder(url.path)
-    if importlib.util.find_spec("obstore") is None:
-        raise ConfigError("an s3:// URL needs obstore", hint=f"run {install_command('s3')}")
-    # Without keys, obstore would ask the cloud's metadata service.
-    if "credentials" not in url.options and not all(map(os.environ.get, _KEY_VARIABLES)):
+    # Without keys, the client would ask the cloud's metadata service.
+    if (
+        url.bucket
+        and "credentials" not in url.options
+        and not all(map(os.environ.get, _KEY_VARIABLES))
+    ):
         raise ConfigError(
             f"there are no keys for bucket {url.bucket!r}",
             hint=f"set {' and '.join(_KEY_VARIABLES)}, or add the parameter credentials=instance "
             "to the URL to use the role of this machine or pod",
         )
+    return url
+
+
+def open_store(text: str) -> ObjectStore:
+    """Return the store at a URL, without contacting it. Raises ConfigError."""
+    url = checked_url(text)
+    if not url.bucket:
+        return ObjectFolder(url.path)
+    if importlib.util.find_spec("obstore") is None:
+        raise ConfigError("an s3:// URL needs obstore", hint=f"run {install_command('s3')}")
     try:
         return _Bucket(url)
     except (OSError, ValueError) as error:

@@ -435,10 +435,18 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         *,
         exact: bool = False,
         include_redriven: bool = False,
+        require_complete: bool = False,
     ) -> AsyncIterator[Record[V_co]]:
         """See `Consumer.replay`. Use the result in `async for`."""
         return self._replay(
-            self._plan_replay(topic, start, end, exact=exact, include_redriven=include_redriven)
+            self._plan_replay(
+                topic,
+                start,
+                end,
+                exact=exact,
+                include_redriven=include_redriven,
+                require_complete=require_complete,
+            )
         )
 
     def replay_arrow(
@@ -449,13 +457,21 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         *,
         fields: "bool | pyarrow.Schema" = False,
         include_redriven: bool = False,
+        require_complete: bool = False,
     ) -> "AsyncIterator[pyarrow.RecordBatch]":
         """See `Consumer.replay_arrow`. Use the result in `async for`.
 
         An empty range gives one empty batch, which has the schema. With `fields`, the values are
         parsed on another thread.
         """
-        replay = self._plan_replay(topic, start, end, exact=True, include_redriven=include_redriven)
+        replay = self._plan_replay(
+            topic,
+            start,
+            end,
+            exact=True,
+            include_redriven=include_redriven,
+            require_complete=require_complete,
+        )
         return self._replay_arrow(replay, table_for(replay.topic, fields, self._config))
 
     def _plan_replay(self, topic: str, start: Bound, end: Bound, **options: bool) -> Replay:

@@ -8,10 +8,13 @@ first record at or after its end, so the leader is asked for them (see `storage.
 import logging
 from collections.abc import Mapping
 from itertools import islice
+from typing import TYPE_CHECKING
 
-from ringlog.client.network.operations import SendRequests, Steps
+from ringlog.client.errors import OffsetOutOfRange, some_of
+from ringlog.client.network.operations import Operation, SendRequests, Steps
 from ringlog.client.network.requests import AtLeader
 from ringlog.client.protocol.messages import (
+    EARLIEST,
     ListOffsetsPartition,
     ListOffsetsRequest,
     ListOffsetsResponse,
@@ -20,6 +23,9 @@ from ringlog.client.protocol.messages import (
 from ringlog.client.record import Record
 from ringlog.storage.records.lazy import LazyRecords, time_bounds_of
 from ringlog.storage.types import TopicPartition
+
+if TYPE_CHECKING:
+    from ringlog.client.consumer.lookups import Lookups
 
 log = logging.getLogger("ringlog.client")
 
@@ -43,6 +49,7 @@ class RecordFilter:
         *,
         exact: bool,
         include_redriven: bool,
+        require_complete: bool = False,
         option: str = "exact=True",
     ) -> None:
         """`option` is how the user asks for an exact range."""
@@ -50,6 +57,7 @@ class RecordFilter:
         self.until_ms = _NO_LIMIT_MS if until_ms is None else until_ms
         self.include_redriven = include_redriven
         self._is_exact = exact
+        self._requires_all = require_complete
         self._checks_times = since_ms is not None or (exact and until_ms is not None)
         self._option = option
         self._has_warned = False
@@ -70,6 +78,28 @@ class RecordFilter:
     def select(self, records: list[Record]) -> list[Record]:
         """Return the records whose time is in the range."""
         return [one for one in records if self.since_ms <= one.timestamp < self.until_ms]
+
+    def check_start(self, lookups: "Lookups", partitions: list[TopicPartition]) -> Operation[None]:
+        """Warn or raise if the range begins before the first record of a shortened partition."""
+        if not (self._requires_all or (self._is_exact and self.since_ms >= 0)):
+            return
+        log_starts = yield from lookups.find_each(partitions, EARLIEST)
+        if not (shortened := [one for one in partitions if log_starts[one] > 0]):
+            return
+        firsts = yield from lookups.find_each(shortened, 0)
+        starts = yield from lookups.find_each(shortened, max(0, self.since_ms))
+        if cut := [
+            f"{one} before offset {log_starts[one]}"
+            for one in shortened
+            if starts[one] == firsts[one]
+        ]:
+            text = (
+                "the range may be incomplete: it starts before the oldest record that is left, "
+                f"and retention or delete_records has deleted {some_of(cut)}"
+            )
+            if self._requires_all:
+                raise OffsetOutOfRange(text, hint="start later, or restore the topic from a backup")
+            log.warning("%s", text)
 
     def find_ends(
         self, positions: Offsets, log_ends: Offsets, timeout_ms: int

@@ -21,11 +21,15 @@ def to_columns(rows: list[Row], fields: list[pa.Field], *, selects: bool) -> lis
     Raises:
         ValueError: A value does not fit. The message names its field.
     """
-    if not (selects or {one.name for one in fields}.issuperset(chain.from_iterable(rows))):
+    present = set(chain.from_iterable(rows))
+    if not (selects or present <= {one.name for one in fields}):
         raise ValueError("it has a field without a column")
     columns = []
     for field in fields:
         name = field.name
+        if name not in present:
+            columns.append(pa.nulls(len(rows), field.type))
+            continue
         try:
             columns.append(_to_array([row.get(name) for row in rows], field, selects=selects))
         except (ValueError, TypeError, ArithmeticError, pa.ArrowNotImplementedError) as error:

@@ -147,7 +147,9 @@ def _decimals(array: pa.Array) -> Converted:
 
 
 def _read_integers(values: list[Any], kind: pa.DataType) -> pa.Array:
-    check_kinds(values, int)  # pyarrow would cut 1.5 to 1
+    if float in check_kinds(values, int, float):
+        values = [int(one) if type(one) is float and one.is_integer() else one for one in values]
+        check_kinds(values, int)  # pyarrow would cut 1.5 to 1
     return pa.array(values, kind)
 
 

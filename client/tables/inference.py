@@ -13,7 +13,7 @@ from typing import Any
 import pyarrow as pa
 
 from ringlog.client.tables.column_types import JSON_TEXT, NOT_FINITE
-from ringlog.client.tables.rows import Row, check_width
+from ringlog.client.tables.rows import MAX_COLUMNS, Row, check_width
 
 log = logging.getLogger("ringlog.client")
 
@@ -54,6 +54,8 @@ class Shape:
     def __init__(self, depth: int = 0) -> None:
         self._depth = depth
         self._kinds: set[type] = set()
+        self._count = 0
+        """The number of values that are not null."""
         self._lowest = 0
         self._highest = 0
         self._time_types = list(_TIME_TYPES)
@@ -71,17 +73,18 @@ class Shape:
             same: list[Any] = (
                 values if len(kinds) == 1 else [one for one in values if type(one) is kind]
             )
+            self._count += len(same)
             if kind is int:
                 self._lowest = min(self._lowest, *same)
                 self._highest = max(self._highest, *same)
             elif kind is str:
                 self._has_text = self._has_text or not NOT_FINITE.issuperset(same)
-                self._time_types = [one for one in self._time_types if _are_times(same, one)]
+                self._time_types = [one for one in self._time_types if are_times(same, one)]
             elif kind in {dict, list, tuple} and self._depth == MAX_DEPTH:
                 self._is_too_large = True
             elif kind is dict and not self._is_too_large:
                 self._add_objects(same)
-            elif kind in {list, tuple}:
+            elif kind in {list, tuple} and not self._is_too_large:
                 self._items = self._items or Shape(self._depth + 1)
                 self._items.add(list(chain.from_iterable(same)))
 
@@ -95,11 +98,29 @@ class Shape:
             self._fields[name].add([row.get(name) for row in rows])
             width += self._fields[name].width() or 1
             if self._depth == 0:
-                check_width(width)
+                check_width(len(self._fields))
+                while width > MAX_COLUMNS:
+                    max(self._fields.values(), key=Shape.width).give_up()
+                    width = self.width()
             elif width > MAX_NESTED_COLUMNS:  # probably a map, whose names never end
-                self._is_too_large = True
-                self._fields = {}
+                self.give_up()
                 return
+
+    def give_up(self) -> None:
+        """Hold these values as JSON text, since they would need too many columns."""
+        self._is_too_large = True
+        self._fields = {}
+        self._items = None
+
+    def rounded_by_pandas(self) -> list[str]:
+        """Return the fields whose nulls would make pandas round their integers to floats."""
+        return [
+            name for name, one in self._fields.items() if one.is_large_and_optional(self._count)
+        ]
+
+    def is_large_and_optional(self, rows: int) -> bool:
+        """Return True for integers beyond a float's, which are in fewer than this many rows."""
+        return self._count < rows and max(-self._lowest, self._highest) > 2**53
 
     def width(self) -> int:
         """The number of columns below this field."""
@@ -145,7 +166,8 @@ class Shape:
         return None
 
 
-def _are_times(texts: list[str], kind: pa.DataType) -> bool:
+def are_times(texts: list[str], kind: pa.DataType) -> bool:
+    """Return True if a type of dates or times holds all of these texts exactly."""
     if not all(map(_TIME_TYPES[kind].fullmatch, texts)):
         return False
     try:

@@ -2,7 +2,8 @@
 
 import json
 import logging
-from collections.abc import Callable, Container
+import re
+from collections.abc import Callable, Container, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -18,10 +19,14 @@ Row = dict[str, Any]
 
 WHOLE_VALUE = "_value"
 """The column of values that are not objects, and so have no fields."""
+TOMBSTONE = "ringlog.tombstone"
+"""The column that marks the null values in a file with metadata."""
 MAX_COLUMNS = 2_000
 MAX_WARNINGS = 20
 _EXACT_LENGTH = 16
 """A float keeps 15 digits, so it holds any number of this length with a point and no exponent."""
+_ESCAPE = re.compile(rb"(?i)\\ud[89ab]..\\ud[c-f]..|(\\ud[89a-f][\da-f]{2})|\\.")
+"""An escape in JSON. The group is half of a surrogate pair, which UTF-8 cannot hold."""
 
 
 def _number(text: str) -> float | Decimal:
@@ -37,25 +42,34 @@ _decode = msgspec.json.Decoder(float_hook=_number).decode
 
 
 def parse_json(data: bytes) -> object:
-    """Parse JSON, which may have Python's NaN and Infinity. Raises ValueError."""
+    """Parse JSON, which may have NaN, Infinity and half a surrogate pair. Raises ValueError."""
     try:
         return _decode(data)
     except msgspec.DecodeError:
-        value = json.loads(data.decode("utf-8-sig"), parse_float=_number)
-        msgspec.json.encode(value)  # refuses half of a surrogate pair, which no file can hold
-        return value
+        return json.loads(data.decode("utf-8-sig"), parse_float=_number)
 
 
 class RowParser:
     """Parses the values of one replay, and deals with those that it cannot parse."""
 
     def __init__(
-        self, deserializer: Callable[[bytes], object] | None, *, skips: bool, hint: str
+        self,
+        deserializer: Callable[[bytes], object] | None,
+        *,
+        skips: bool,
+        hint: str,
+        fields: Sequence[str] = (),
+        keeps_surrogates: bool = False,
     ) -> None:
         """Without `deserializer`, values are JSON. `hint` says how to get past a bad value."""
         self._deserializer = deserializer
         self._skips = skips
         self._hint = hint
+        self._fields = fields
+        self._keeps_surrogates = keeps_surrogates
+        self._has_replaced = False
+        self.unseen = set(fields)
+        """Those of the selected fields that have been null in every row so far."""
         self.skipped = 0
 
     def parse(self, data: bytes | None) -> Row | Exception:
@@ -64,7 +78,7 @@ class RowParser:
             return {}
         try:
             if self._deserializer is None:
-                value = parse_json(data)
+                value = self._parse_json(data)
             else:
                 value = msgspec.to_builtins(
                     self._deserializer(data),
@@ -72,11 +86,30 @@ class RowParser:
                     str_keys=True,
                     enc_hook=dump_other,
                 )
+                if b"\\u" in data and not _is_unicode(value):
+                    value = self._parse_json(json.dumps(value, default=str).encode())
         except (RinglogError, ConnectionError):
             raise  # the schema registry has failed, which is no reason to skip a record
         except Exception as error:  # noqa: BLE001 a deserializer can raise anything
             return error
-        return value if isinstance(value, dict) else {WHOLE_VALUE: value}
+        row = value if isinstance(value, dict) else {WHOLE_VALUE: value}
+        if self._fields:
+            row = {name: _nested_field(row, name) for name in self._fields}
+            self.unseen = {name for name in self.unseen if row[name] is None}
+        return row
+
+    def _parse_json(self, data: bytes) -> object:
+        try:
+            return _decode(data)
+        except msgspec.DecodeError:
+            if self._keeps_surrogates:
+                return parse_json(data)
+        replaced = _ESCAPE.sub(lambda found: rb"\ufffd" if found[1] else found[0], data)
+        value = parse_json(replaced)
+        if replaced != data and not self._has_replaced:
+            self._has_replaced = True
+            log.warning("a value has half of a surrogate pair; each such half becomes U+FFFD")
+        return value
 
     def refuse(self, record: Record, cause: Exception, *, is_survey: bool = False) -> None:
         """Raise for a record that has no row, or count it as skipped unless it will come again."""
@@ -93,6 +126,23 @@ class RowParser:
                 log.warning("%s; the record is skipped%s", text, more)
 
 
+def _is_unicode(value: object) -> bool:
+    try:
+        msgspec.json.encode(value)
+    except UnicodeEncodeError:
+        return False
+    return True
+
+
+def _nested_field(row: Row, name: str) -> object:
+    if name in row:
+        return row[name]
+    found: object = row
+    for step in name.split("."):
+        found = found.get(step) if isinstance(found, dict) else None
+    return found
+
+
 def metadata_name(name: str, fields: Container[str]) -> str:
     """Return the column name for a record's offset, key or the like, beside these fields."""
     name = f"_{name}"
@@ -106,7 +156,7 @@ def check_width(columns: int) -> None:
     if columns > MAX_COLUMNS:
         raise InvalidArgument(
             f"the values have more than {MAX_COLUMNS:,} different fields",
-            hint="select some with a schema, read the raw values, or export to JSON Lines",
+            hint="select some by schema or --fields, read raw values, or export to JSON Lines",
         )
 
 

@@ -1,6 +1,7 @@
 """Rows as lines of JSON or CSV."""
 
 import base64
+import json
 import math
 import re
 from collections.abc import Iterable
@@ -23,19 +24,62 @@ _NEGATIVE_NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?")
 
 def to_json(value: object) -> bytes:
     """Encode a parsed value, with NaN and the infinities as Python's `json` writes them."""
-    data = _encode(value)
+    try:
+        data = _encode(value)
+    except (UnicodeEncodeError, RecursionError):
+        return _encode_by_parts(value)
     # msgspec writes those numbers as null.
-    return _encode(_with_literals(value)) if b"null" in data else data
+    return _encode_by_parts(value) if b"null" in data and not _is_finite(value) else data
 
 
-def _with_literals(value: object) -> object:
-    if isinstance(value, dict):
-        return {name: _with_literals(item) for name, item in value.items()}
-    if isinstance(value, list | tuple):
-        return [_with_literals(item) for item in value]
-    if isinstance(value, float) and not math.isfinite(value):
-        return msgspec.Raw(repr(value).replace("nan", "NaN").replace("inf", "Infinity"))
-    return value
+def _is_finite(value: object) -> bool:
+    left = [value]
+    for one in left:
+        if isinstance(one, float):
+            if not math.isfinite(one):
+                return False
+        elif isinstance(one, (dict, list, tuple)):
+            left += one.values() if isinstance(one, dict) else one
+    return True
+
+
+def _encode_by_parts(value: object) -> bytes:
+    """Encode any depth, any float, and half a surrogate pair, which stays an escape."""
+    parts = []
+    left = [value]
+    while left:
+        one = left.pop()
+        if isinstance(one, bytes):  # punctuation, since parsed values have no bytes
+            parts.append(one)
+        elif isinstance(one, dict):
+            members = [part for name, item in one.items() for part in (b",", name, b":", item)]
+            left += reversed([b"{", *members[1:], b"}"])
+        elif isinstance(one, list | tuple):
+            left += reversed([b"[", *[part for item in one for part in (b",", item)][1:], b"]"])
+        elif isinstance(one, str) or not _is_finite(one):
+            parts.append(json.dumps(one, ensure_ascii=False).encode(errors="backslashreplace"))
+        else:
+            parts.append(_encode(one))
+    return b"".join(parts)
+
+
+def leading_metadata(names: list[str]) -> list[str]:
+    """Return the first names of an exported row if they are those of its metadata."""
+    plain = [name.lstrip("_") for name in names[: len(METADATA_COLUMNS)]]
+    for absent in ("", "key", "key_base64"):
+        wanted = [name for name in METADATA_COLUMNS if name != absent]
+        if plain[: len(wanted)] == wanted:
+            return names[: len(wanted)]
+    return []
+
+
+def without_guard(text: str) -> str:
+    """Remove the `'` that `CsvLines` puts before a formula."""
+    return text[1:] if text.startswith("'") and _is_formula(text[1:]) else text
+
+
+def _is_formula(text: str) -> bool:
+    return bool(_FORMULA.match(text)) and not _NEGATIVE_NUMBER.fullmatch(text)
 
 
 def metadata_row(record: Record) -> Row:
@@ -86,8 +130,7 @@ class CsvLines:
             return ""
         if isinstance(value, str):
             text = value
-            is_formula = _FORMULA.match(text) and not _NEGATIVE_NUMBER.fullmatch(text)
-            if is_formula and self._guards_formulas:
+            if self._guards_formulas and _is_formula(text):
                 text = f"'{text}"
                 self.guarded += 1
         else:

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from ringlog.client import Consumer, DeadlineExceeded, Record, TopicPartition
+from ringlog.client.fetch.prefetch import stored_bytes
 from ringlog.client.network.quota import is_held_by_quota
 from ringlog.client.topic_info import PartitionInfo
 from ringlog.services.console.payloads import Payload, one_line, payload
@@ -109,7 +110,10 @@ def merged(
 def read_range(
     consumer: Consumer, where: TopicPartition, start: int, end: int, most: int = 1
 ) -> list[Record]:
-    """Return the first `most` records of one partition with start <= offset < end."""
+    """Return the first `most` records of one partition with start <= offset < end.
+
+    There are fewer if their decoded size exceeds `_MAX_CHUNK_BYTES`.
+    """
     consumer.assign([where])
     consumer.seek(where, start)
     records: list[Record] = []
@@ -120,8 +124,16 @@ def read_range(
         if time.monotonic() > until_s:
             why = consumer.health().why or "no records arrived"
             raise DeadlineExceeded(f"cannot read {where}: {why}", hint="try again")
-        records += consumer.poll(0.2, min(end - position, most - len(records)))
+        # The polls double in size, since only the records so far tell how large they decode.
+        wanted = min(end - position, most - len(records), len(records) + 1)
+        records += consumer.poll(0.2, wanted)
+        if _is_full(records):
+            break
     return [record for record in records if record.offset < end]
+
+
+def _is_full(records: list[Record]) -> bool:
+    return len(records) > 1 and sum(map(stored_bytes, records)) > _MAX_CHUNK_BYTES
 
 
 def _scan(
@@ -138,6 +150,10 @@ def _scan(
             # In a compacted log, `stride` estimates the number of offsets for each record.
             start = max(first, at - chunk * stride)
             records = read_range(consumer, where, start, at, chunk + 1)
+            if _is_full(records):
+                record_bytes = max(2 * record_bytes, _MAX_CHUNK_BYTES // (len(records) // 2))
+                stride = 1
+                continue
             if len(records) > chunk:
                 stride = max(1, stride // 4)
                 continue
@@ -146,5 +162,5 @@ def _scan(
         else:
             records = read_range(consumer, where, at, last, chunk)
             yield from records
-            at = records[-1].offset + 1 if len(records) == chunk else last
+            at = records[-1].offset + 1 if len(records) == chunk or _is_full(records) else last
         chunk *= 4

@@ -47,7 +47,7 @@ PACKAGE_ORDER = {
             "metrics",
         ),
     ),
-    "services": ("mirror", "imports", "schema_registry", "console"),
+    "services": ("mirror", "imports", "delta", "schema_registry", "console"),
     "tools": ("launch", "history", "simulator", "soak", "bench", "cli", "pages"),
 }
 """The packages of each layer, lowest first. A package may import only those before it."""

@@ -9,6 +9,8 @@ import importlib.util
 import json
 import logging
 import random
+import shutil
+import subprocess
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -20,6 +22,7 @@ from ringlog.tools.bench.comparison import Comparison, Side, compare
 from ringlog.tools.bench.scenarios.consume import rate_of
 from ringlog.tools.bench.scenarios.produce import TOPIC
 from ringlog.tools.bench.workdir import working_directory
+from ringlog.tools.launch.broker_process import PROGRAM
 
 PARTITIONS = 6
 RECORD_BYTES = 250
@@ -41,7 +44,7 @@ class Order:
 
 
 def measure(folder: Path | None, *, records: int, runs: int) -> dict[str, Comparison]:
-    """Return a comparison of reading "raw" values, and one of reading them "parsed"."""
+    """Return comparisons of reading "raw" values, of reading them "parsed", and of "exports"."""
     with (
         working_directory(folder, records * RECORD_BYTES) as workdir,
         running_broker(workdir) as address,
@@ -69,7 +72,28 @@ def measure(folder: Path | None, *, records: int, runs: int) -> dict[str, Compar
             raw.append(side("replay_arrow", _read_batches))
             parsed.append(side("replay_arrow, fields", partial(_read_batches, fields=True)))
         compared = partial(compare, runs=runs, records=records, value_bytes=value_bytes)
-        return {"raw": compared("raw values", raw), "parsed": compared("parsed JSON", parsed)}
+        found = {"raw": compared("raw values", raw), "parsed": compared("parsed JSON", parsed)}
+        if all(map(importlib.util.find_spec, ("pyarrow", "deltalake"))):
+            export = partial(_export, address, workdir / "exported", records)
+            forms = ("parquet", "delta")
+            sides = [
+                Side(f"export, {one}", partial(rate_of, partial(export, one))) for one in forms
+            ]
+            found["exports"] = compared("exports, as whole commands", sides)
+        else:
+            _log.warning("skipping the exports, which need the extra `delta`")
+        return found
+
+
+def _export(address: str, folder: Path, records: int, form: str) -> int:
+    """Export with the metadata, which a Delta table always has."""
+    folder.mkdir()
+    words = ["export", TOPIC, str(folder / "out"), "--format", form, "--metadata", "-b", address]
+    done = subprocess.run([*PROGRAM, *words], capture_output=True, text=True, check=False)
+    shutil.rmtree(folder)
+    if done.returncode or f"exported {records:,} " not in done.stderr:
+        raise RuntimeError(f"the export failed: {done.stderr}")
+    return records
 
 
 def _fill(address: str, records: int) -> int:

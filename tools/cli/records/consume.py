@@ -76,6 +76,7 @@ class _Range:
     until_end: bool
     exact: bool
     include_redriven: bool
+    require_complete: bool
 
     def check(self, topics: Sequence[str], group_id: str | None) -> None:
         """Raise InvalidArgument if the options contradict each other."""
@@ -96,6 +97,8 @@ class _Range:
                     hint="omit one of the two options; `ringlog group reset` moves a group",
                 )
         _reject_together(exact=self.exact, group=group_id)
+        if self.require_complete and self.since is None:
+            raise InvalidArgument("--require-complete needs --since", hint="add that option")
         _reject_together(include_redriven=self.include_redriven, group=group_id)
         if self.since is not None and self.until is not None and self.since > self.until:
             raise InvalidArgument("--since is later than --until", hint="swap the two times")
@@ -116,6 +119,7 @@ class _Range:
             self.until,
             exact=self.exact,
             include_redriven=self.include_redriven or not self.exact,
+            require_complete=self.require_complete,
             option="--exact",
         )
 
@@ -158,6 +162,11 @@ class _Range:
     is_flag=True,
     help="Select each record by its time, even if times are out of order, and leave out copies "
     "that were redriven for one group. Otherwise --since and --until are positions.",
+)
+@click.option(
+    "--require-complete",
+    is_flag=True,
+    help="With --since: fail if records of the range may have been deleted. --exact only warns.",
 )
 @click.option("--include-redriven", is_flag=True, help="With --exact, keep those copies.")
 @click.option(
@@ -307,6 +316,8 @@ def _assign_partitions(consumer: Consumer, topics: Sequence[str], span: _Range) 
             for number in span.partition:
                 consumer.seek(topics[0], number, span.offset)
     if span.since is not None:
+        check = span.filter.check_start(consumer._lookups, sorted(consumer.assignment))  # noqa: SLF001 as in `replay`
+        consumer._run(check)  # noqa: SLF001 as in `replay`
         consumer.seek_to_timestamp(span.since)
 
 

@@ -1,41 +1,81 @@
-"""`ringlog export`: write an exact replay of a topic to a Parquet, CSV or JSON Lines file."""
+"""`ringlog export`: write an exact replay of a topic to a file, or keep a Delta table of it."""
 
-import os
-import secrets
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any, NamedTuple
 
 import click
 
 from ringlog.client import Consumer
 from ringlog.client.consumer.replay import Replay
-from ringlog.client.errors import ClientError, InvalidArgument, RinglogError
+from ringlog.client.errors import InvalidArgument, some_of
 from ringlog.client.fetch.fetcher import Lost
+from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.runtime.log_throttle import LogThrottle
+from ringlog.client.runtime.units import DURATION
 from ringlog.client.tables.rows import RowParser, parse_json
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
     BOOTSTRAP_TIMEOUT_MS,
+    Amount,
+    FiniteRange,
     bootstrap_option,
     default_schema_registry_option,
+    open_admin,
     require_extra,
     time_ms,
 )
 from ringlog.tools.cli.output import say
+from ringlog.tools.cli.records.export_files import COMPRESSORS, STANDARD_OUTPUT, opened
+from ringlog.tools.cli.records.export_folder import folder_warning
 from ringlog.tools.cli.records.export_formats import WRITERS, Export, Layout
+from ringlog.tools.launch.signals import interruptible
 
 BUFFER_BYTES = 16 << 20
 TIMEOUT_MS = 30_000
 BAD_VALUE_HINT = (
-    "nothing was written; use --skip-bad to leave such records out, --schema-registry for Avro, "
+    "use --skip-bad to leave such records out, --schema-registry for Avro, "
     "or --raw for values that are not JSON"
 )
+_SUFFIXES = {".parquet": "parquet", ".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl"}
+_FOR_DELTA = ("follow", "partition_by", "accept", "group_prefix")
+_FOR_FILES = ("since", "until", "require_complete", "schema", "overwrite", "keep_formulas")
+
+
+class _Options(NamedTuple):
+    topic: str
+    place: str
+    form: str | None
+    since: int | None
+    until: int | None
+    require_complete: bool
+    fields: tuple[str, ...]
+    metadata: bool
+    raw: bool
+    schema: Path | None
+    skip_bad: bool
+    include_redriven: bool
+    keep_formulas: bool
+    overwrite: bool
+    follow: bool
+    interval: float
+    partition_by: str | None
+    accept: tuple[str, ...]
+    group_prefix: str | None
+    schema_registry: str | None
+    bootstrap_servers: str | None
 
 
 @click.command(name="export")
 @click.argument("topic")
-@click.argument("file", type=click.Path(dir_okay=False, readable=False, path_type=Path))
+@click.argument("place")
+@click.option(
+    "--format",
+    "form",
+    type=click.Choice([*WRITERS, "delta"]),
+    help="Default: by the file's suffix, and jsonl for standard output.",
+)
 @click.option(
     "--since",
     type=time_ms,
@@ -44,13 +84,24 @@ BAD_VALUE_HINT = (
 )
 @click.option("--until", type=time_ms, metavar="TIME", help="Only records before this time.")
 @click.option(
+    "--require-complete",
+    is_flag=True,
+    help="Fail, instead of warning, if records of the range may have been deleted.",
+)
+@click.option(
+    "--fields",
+    multiple=True,
+    metavar="NAME[,...]",
+    help="Write only these fields. `a.b` names a nested one. Repeatable.",
+)
+@click.option(
     "--metadata", is_flag=True, help="Add _partition, _offset, _timestamp, _key and _headers."
 )
 @click.option("--raw", is_flag=True, help="Write the metadata and each value as it is, unparsed.")
 @click.option(
     "--schema",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="For Parquet: write only the columns of this Parquet file, with their types.",
+    help="Write only the columns of this file of the same format, for Parquet with their types.",
 )
 @click.option("--skip-bad", is_flag=True, help="Leave out values that cannot be parsed.")
 @click.option(
@@ -61,68 +112,181 @@ BAD_VALUE_HINT = (
     is_flag=True,
     help="For CSV: put no ' before text that a spreadsheet would run as a formula.",
 )
-@click.option("--overwrite", is_flag=True, help="Replace FILE if it exists.")
+@click.option("--overwrite", is_flag=True, help="Replace the file if it exists.")
+@click.option("--follow", is_flag=True, help="For Delta: keep appending until interrupted.")
+@click.option(
+    "--interval",
+    type=Amount(DURATION, "s", FiniteRange(min=0.1)),
+    default="30s",
+    show_default=True,
+    help="With --follow: the time between two commits.",
+)
+@click.option(
+    "--partition-by",
+    type=click.Choice(["day"]),
+    help="For a new Delta table: a folder for each day of the records' times, in UTC.",
+)
+@click.option(
+    "--accept",
+    multiple=True,
+    type=click.Choice(["expired", "recreated", "restored"]),
+    help="For Delta: go on after what has stopped the export. Repeatable.",
+)
+@click.option(
+    "--group-prefix",
+    metavar="TEXT",
+    help="For Delta: the start of the id of the group that shows the lag. Default: the topic.",
+)
 @default_schema_registry_option
 @bootstrap_option
-def command(
-    *,
-    topic: str,
-    file: Path,
-    since: int | None,
-    until: int | None,
-    skip_bad: bool,
-    include_redriven: bool,
-    overwrite: bool,
-    schema_registry: str | None,
-    bootstrap_servers: str | None,
-    **options: Any,  # noqa: ANN401  the fields of `Layout`
-) -> int:
-    """Write the records of TOPIC to a .parquet, .csv or .jsonl FILE.
+def command(**given: Any) -> int:  # noqa: ANN401  the fields of `_Options`
+    """Write the records of TOPIC to a file, or append the new ones to a Delta table.
 
-    Each field of the JSON or Avro values becomes a column. A time range is exact, however the
-    records' times are ordered. The file appears only when it is complete. Parquet needs the extra
-    `arrow`.
+    PLACE is a .parquet, .csv or .jsonl file, one of the last two with .gz, .bz2, .xz or .zst, or -
+    for standard output. With --format delta, it is a folder or an s3:// URL. Each field of the
+    JSON or Avro values becomes a column. A time range is exact, however the records' times are
+    ordered. A file appears only when it is complete. Parquet needs the extra `arrow`, and Delta
+    the extra `delta`.
 
     Example: ringlog export orders orders.csv --since 2026-01-01 --until 2026-02-01
     """
-    layout = Layout(**options)
-    _check_format(file, layout)
-    if since is not None and until is not None and since > until:
-        raise InvalidArgument("--since is later than --until", hint="swap the two times")
-    replay = Replay(
-        topic, since, until, timeout_ms=TIMEOUT_MS, exact=True, include_redriven=include_redriven
+    options = _Options(**given)
+    form = _format_of(options)
+    _check_options(options, form)
+    registry = None if options.raw else options.schema_registry
+    parser = RowParser(
+        _with_schemas(registry) if registry else None,
+        skips=options.skip_bad,
+        hint=BAD_VALUE_HINT,
+        fields=[name.strip() for text in options.fields for name in text.split(",")],
+        keeps_surrogates=form == "jsonl",
     )
-    deserializer = _with_schemas(schema_registry) if schema_registry and not layout.raw else None
-    parser = RowParser(deserializer, skips=skip_bad, hint=BAD_VALUE_HINT)
     lost: set[Lost] = set()
-    with (
-        _complete_file(file, overwrite=overwrite) as out,
-        Consumer(
-            bootstrap_servers=bootstrap_servers,
-            client_id="ringlog-export",
-            bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
-            buffer_memory=BUFFER_BYTES,
-            on_lost=lost.add,
-        ) as consumer,
-    ):
-        count = WRITERS[file.suffix.lower()](Export(consumer, replay, parser, layout), out)
-    for partition, start, end in sorted(lost):
-        say(f"warning: {partition}: offsets {start} to {end} (exclusive) were lost to damage")
+
+    def on_lost(one: Lost) -> None:
+        if one not in lost:
+            lost.add(one)
+            partition, start, end = one
+            say(f"warning: {partition}: offsets {start} to {end} (exclusive) were lost to damage")
+
+    with Consumer(
+        bootstrap_servers=options.bootstrap_servers,
+        client_id="ringlog-export",
+        bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
+        buffer_memory=BUFFER_BYTES,
+        on_lost=on_lost,
+    ) as consumer:
+        if form == "delta":
+            count = _to_table(options, consumer, parser)
+        else:
+            count = _to_file(options, form, consumer, parser)
+    if count and parser.unseen:
+        say(f"warning: no record has a value in {some_of(sorted(parser.unseen))}; check --fields")
     skipped = f", and skipped {parser.skipped:,} that cannot be parsed" if parser.skipped else ""
-    say(f"exported {count:,} record{'' if count == 1 else 's'} to {file}{skipped}")
+    say(f"exported {count:,} record{'' if count == 1 else 's'} to {options.place}{skipped}")
     return Exit.DAMAGED if lost else Exit.DONE
 
 
-def _check_format(file: Path, layout: Layout) -> None:
-    suffix = file.suffix.lower()
-    if suffix not in WRITERS:
-        raise InvalidArgument(
-            f"cannot tell the format of {file}", hint=f"end its name in {', '.join(WRITERS)}"
+def _to_file(options: _Options, form: str, consumer: Consumer, parser: RowParser) -> int:
+    replay = Replay(
+        options.topic,
+        options.since,
+        options.until,
+        timeout_ms=TIMEOUT_MS,
+        exact=True,
+        include_redriven=options.include_redriven,
+        require_complete=options.require_complete,
+    )
+    layout = Layout(options.metadata, options.raw, options.schema, options.keep_formulas)
+    with opened(options.place, overwrite=options.overwrite) as out:
+        count = WRITERS[form](Export(consumer, replay, parser, layout), out)
+    is_file = options.place != STANDARD_OUTPUT
+    if is_file and (warning := folder_warning(Path(options.place), form, options.topic)):
+        say(f"warning: {warning}")
+    return count
+
+
+def _to_table(options: _Options, consumer: Consumer, parser: RowParser) -> int:
+    from ringlog.services.delta import exporter
+
+    chosen = exporter.Options(
+        is_raw=options.raw,
+        by_day=options.partition_by == "day",
+        include_redriven=options.include_redriven,
+        accepted=options.accept,
+        group_prefix=options.group_prefix,
+    )
+    throttle = LogThrottle(every_ms=600_000)
+
+    def say_rarely(text: str, key: str = "") -> None:
+        if throttle.count(key or text, monotonic_ms()):
+            say(text)
+
+    with open_admin(options.bootstrap_servers) as admin:
+        job = exporter.Exporter(
+            options.topic,
+            options.place,
+            chosen,
+            admin=admin,
+            consumer=consumer,
+            parser=parser,
+            warn=lambda text: say_rarely(f"warning: {text}"),
         )
-    if layout.schema and (layout.raw or suffix != ".parquet"):
-        raise InvalidArgument("--schema applies only to Parquet without --raw", hint="omit it")
-    if suffix == ".parquet":
+        job.on_commit = lambda: say_rarely(
+            f"committed {job.exported:,} rows; group {job.group_id} shows the lag", "progress"
+        )
+        if options.follow:
+            with suppress(KeyboardInterrupt), interruptible():
+                job.follow(options.interval)
+        else:
+            job.catch_up()
+    return job.exported
+
+
+def _format_of(options: _Options) -> str:
+    if options.form == "delta":
+        return "delta"
+    path = Path(options.place.lower())
+    is_compressed = path.suffix in COMPRESSORS
+    form = options.form or _SUFFIXES.get(Path(path.stem).suffix if is_compressed else path.suffix)
+    if options.place == STANDARD_OUTPUT:
+        return form or "jsonl"
+    if form is None:
+        raise InvalidArgument(
+            f"cannot tell the format of {options.place}",
+            hint=f"end its name in {', '.join(_SUFFIXES)}, or give --format",
+        )
+    if form == "parquet" and is_compressed:
+        raise InvalidArgument("Parquet is already compressed", hint=f"leave out {path.suffix}")
+    if "://" in options.place or Path(options.place).is_dir():
+        raise InvalidArgument("a folder or a URL needs --format delta", hint="or name a local file")
+    return form
+
+
+def _check_options(options: _Options, form: str) -> None:
+    for name in _FOR_FILES if form == "delta" else _FOR_DELTA:
+        if getattr(options, name):
+            where = "files" if form == "delta" else "--format delta"
+            raise InvalidArgument(
+                f"--{name.replace('_', '-')} applies only to {where}", hint="omit it"
+            )
+    if options.since is not None and options.until is not None and options.since > options.until:
+        raise InvalidArgument("--since is later than --until", hint="swap the two times")
+    if options.fields and (options.raw or options.schema):
+        raise InvalidArgument("--fields cannot be combined with --raw or --schema", hint="omit one")
+    if options.schema:
+        is_csv = form == "csv" and ".csv" in options.schema.name.lower()
+        if options.raw or not (is_csv or form == "parquet"):
+            raise InvalidArgument(
+                "--schema applies only to Parquet, or to CSV with a .csv file, and not with --raw",
+                hint="omit it, or use --fields",
+            )
+    if form == "parquet":
         require_extra("Parquet", "arrow", "pyarrow")
+    elif form == "delta":
+        if options.place == STANDARD_OUTPUT:
+            raise InvalidArgument("a Delta table is a folder", hint="name one, or an s3:// URL")
+        require_extra("a Delta table", "delta", "pyarrow", "deltalake")
 
 
 def _with_schemas(url: str) -> Callable[[bytes], object]:
@@ -130,53 +294,3 @@ def _with_schemas(url: str) -> Callable[[bytes], object]:
 
     reader = wire.Reader(SchemaRegistry(url))
     return lambda data: parse_json(data) if wire.schema_id(data) is None else reader.read(data)
-
-
-@contextmanager
-def _complete_file(path: Path, *, overwrite: bool) -> Iterator[BinaryIO]:
-    """Yield a hidden file that becomes `path` if the block succeeds, and is deleted otherwise."""
-    exists = RinglogError(f"{path} exists", hint="choose another name, or add --overwrite")
-    if os.path.lexists(path) and not overwrite:
-        raise exists
-    if path.exists() and not path.is_file():
-        raise InvalidArgument(f"{path} is not a regular file", hint="choose another name")
-    target = path.resolve()
-    partial = target.with_name(f".ringlog-export-{secrets.token_hex(4)}.partial")
-    try:
-        with partial.open("xb") as out:
-            if target.exists():
-                partial.chmod(target.stat().st_mode & 0o777)  # a private file stays private
-            yield out
-            out.flush()
-            os.fsync(out.fileno())
-        if overwrite:
-            partial.replace(target)
-        elif not _add_name(partial, target):
-            raise exists
-    except OSError as error:
-        if isinstance(error, RinglogError):
-            raise
-        raise ClientError(
-            f"cannot write {path}: {error.strerror or error}",
-            hint="check that its folder exists, is writable and has space",
-        ) from error
-    finally:
-        with suppress(OSError):
-            partial.unlink()
-    with suppress(OSError):  # not every system can open or flush a folder
-        folder = os.open(target.parent, os.O_RDONLY)
-        try:
-            os.fsync(folder)
-        finally:
-            os.close(folder)
-
-
-def _add_name(partial: Path, target: Path) -> bool:
-    """Publish the file, unless another program has taken its name during the export."""
-    try:
-        target.hardlink_to(partial)
-    except OSError:
-        if os.path.lexists(target):
-            return False
-        partial.rename(target)  # the file system has no hard links
-    return True

@@ -1,0 +1,194 @@
+"""Appends what is new in a topic to a Delta table, once or again and again.
+
+The table alone says what has been exported, so there is nothing to recover after a kill. The
+consumer group is only a copy of its offsets, which shows the lag and is never read.
+"""
+
+import time
+from collections.abc import Callable, Collection
+from contextlib import closing, suppress
+from typing import NamedTuple
+
+import pyarrow as pa
+
+from ringlog.client import Admin, Consumer, TopicPartition
+from ringlog.client.consumer.replay import Replay
+from ringlog.client.consumer.tables.batches import FieldTable
+from ringlog.client.errors import (
+    InvalidArgument,
+    OffsetOutOfRange,
+    RinglogError,
+)
+from ringlog.client.tables.rows import RowParser
+from ringlog.client.topic_info import TopicInfo
+from ringlog.services.delta.columns import width_of
+from ringlog.services.delta.positions import next_offsets, position_of
+from ringlog.services.delta.rows import DAY, MISFITS, RAW_VALUE, RowMaker, first_schema
+from ringlog.services.delta.table import Overtaken, Table, TableFailed
+
+COMMIT_BYTES = 32 << 20
+COMMIT_BATCHES = 256
+COMMIT_CELLS = 8_000_000
+"""Limits on what is held for one commit. Sparse rows take far more memory than their records."""
+TIMEOUT_MS = 30_000
+
+
+class Options(NamedTuple):
+    """What the user has chosen."""
+
+    is_raw: bool
+    by_day: bool
+    include_redriven: bool
+    accepted: Collection[str]
+    group_prefix: str | None
+
+
+class Exporter:
+    """One topic and one table. Its methods block."""
+
+    def __init__(
+        self,
+        topic: str,
+        place: str,
+        options: Options,
+        *,
+        admin: Admin,
+        consumer: Consumer,
+        parser: RowParser,
+        warn: Callable[[str], None],
+    ) -> None:
+        """Open or create the table. Raises InvalidArgument if it does not suit the options."""
+        admin.describe_topic(topic)  # a mistyped topic must leave no table
+        self.exported = 0
+        """The number of rows that this process is known to have committed."""
+        self.on_commit: Callable[[], None] = lambda: None
+        self._topic = topic
+        self._options = options
+        self._accepted = options.accepted
+        self._admin = admin
+        self._consumer = consumer
+        self._warn = warn
+        wanted = first_schema(is_raw=options.is_raw, has_day=options.by_day)
+        self._table = Table(place, wanted, [DAY] if options.by_day else [])
+        _check_columns(place, self._table.schema, wanted)
+        self._source = FieldTable(topic, parser, None)
+        self._rows = RowMaker(self._source, self._table.fits_floats, warn)
+        self.group_id = f"{(options.group_prefix or topic)[:230]}.export-{self._table.id[:8]}"
+        self._shown: dict[int, int] = {}
+
+    def catch_up(self, *, waits_for_transactions: bool = True) -> None:
+        """Return once the table has all that the topic has now. Raises ExportStopped."""
+        ends: dict[int, int] = {}
+        while True:
+            # After a rival's commit or a deletion, the next round finds out where things stand.
+            with suppress(Overtaken, OffsetOutOfRange):
+                self._round(ends, waits_for_transactions=waits_for_transactions)
+                break
+            time.sleep(0.1)
+        self._accepted = ()  # the user has accepted what had happened, not what may happen later
+        with suppress(Overtaken):
+            self._table.compact()
+
+    def follow(self, interval_s: float) -> None:
+        """Catch up at this interval until interrupted, and outlast outages."""
+        while True:
+            due_s = time.monotonic() + interval_s
+            try:
+                self.catch_up(waits_for_transactions=False)
+            except RinglogError as error:
+                if not (error.retriable or isinstance(error, TableFailed)):
+                    raise
+                self._warn(f"{error.cause}; trying again")
+            time.sleep(max(0, due_s - time.monotonic()))
+
+    def _round(self, goal: dict[int, int], *, waits_for_transactions: bool) -> None:
+        """Export up to `goal`, which the first round fills, so that rivals cannot move it."""
+        consumer = self._consumer
+        self._table.refresh()  # before the ends, or a rival's offsets could be beyond them
+        topic = self._admin.describe_topic(self._topic)
+        partitions = [TopicPartition(self._topic, row.partition) for row in topic.partitions]
+        starts = consumer.beginning_offsets(partitions)
+        stable = consumer.end_offsets(partitions)
+        ends = consumer.end_offsets(partitions, past_transactions=True)
+        logs = {
+            one.partition: range(starts[one], max(stable[one], ends[one])) for one in partitions
+        }
+        offsets = next_offsets(topic, logs, self._table.stored, self._accepted, self._warn)
+        for one in partitions:
+            end = logs[one.partition].stop if waits_for_transactions else stable[one]
+            goal[one.partition] = min(end, goal.get(one.partition, end))
+        self._show_lag(offsets)
+        if any(offset < goal[number] for number, offset in offsets.items()):
+            self._export(topic, offsets, {number: goal[number] for number in offsets})
+        else:
+            self._commit(topic, [], offsets)
+
+    def _export(self, topic: TopicInfo, offsets: dict[int, int], ends: dict[int, int]) -> None:
+        replay = Replay(
+            self._topic,
+            dict(offsets),
+            ends,
+            timeout_ms=TIMEOUT_MS,
+            exact=True,
+            include_redriven=self._options.include_redriven,
+        )
+        held: list[pa.RecordBatch] = []
+        columns = width_of(pa.struct(self._table.schema))
+        with closing(self._consumer._replay_batches(replay, self._source)) as batches:  # noqa: SLF001 as `replay_arrow` does
+            for batch in batches:
+                held.append(batch)
+                is_full = (
+                    len(held) >= COMMIT_BATCHES or sum(map(len, held)) * columns > COMMIT_CELLS
+                )
+                if is_full or sum(one.nbytes for one in held) >= COMMIT_BYTES:
+                    offsets |= _offsets_after(held)
+                    self._commit(topic, held, offsets)
+                    held = []
+                    columns = width_of(pa.struct(self._table.schema))
+        offsets |= _offsets_after(held)
+        # The last offsets may hold no records, as after a transaction.
+        for (_, number), end in replay.ends.items():
+            offsets[number] = max(end, offsets.get(number, 0))
+        self._commit(topic, held, offsets)
+
+    def _commit(
+        self, topic: TopicInfo, batches: list[pa.RecordBatch], offsets: dict[int, int]
+    ) -> None:
+        position = position_of(topic, offsets)
+        if all(self._table.stored(name) == number for name, number in position.items()):
+            return
+        rows = self._rows.rows(batches, self._table.schema)
+        if position_of(self._admin.describe_topic(self._topic), offsets) != position:
+            raise Overtaken  # these records may be of a topic that has taken the name since
+        self._table.append(rows, position)
+        self.exported += len(rows)
+        self._show_lag(offsets)
+        self.on_commit()
+
+    def _show_lag(self, offsets: dict[int, int]) -> None:
+        if offsets != self._shown:
+            try:
+                self._admin.reset_group(self.group_id, self._topic, offsets, create=True)
+            except RinglogError as error:
+                self._warn(f"group {self.group_id!r} does not show this export's lag: {error}")
+                if error.retriable:
+                    return
+            self._shown = dict(offsets)
+
+
+def _offsets_after(batches: list[pa.RecordBatch]) -> dict[int, int]:
+    last: dict[int, int] = {}
+    for batch in batches:
+        last.update(zip(batch["partition"].to_pylist(), batch["offset"].to_pylist(), strict=True))
+    return {number: offset + 1 for number, offset in last.items()}
+
+
+def _check_columns(place: str, found: pa.Schema, wanted: pa.Schema) -> None:
+    reasons = {
+        DAY: "was made without --partition-by",
+        MISFITS: "was made with --raw",
+        RAW_VALUE: "was made without --raw",
+    }
+    if missing := [name for name in wanted.names if name not in found.names]:
+        reason = reasons.get(missing[0], "was not made by ringlog export")
+        raise InvalidArgument(f"the table at {place} {reason}", hint="export to a new place")

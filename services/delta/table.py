@@ -1,0 +1,222 @@
+"""A Delta table in a folder or on S3, to which rows are appended together with a position.
+
+Each commit must directly follow the version whose position was read. deltalake is told not to
+retry on a later one, so of two exporters only one can append the same records.
+"""
+
+import os
+import secrets
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from functools import partial
+from itertools import chain
+from pathlib import Path
+
+import pyarrow as pa
+import pyarrow.compute as pc
+from deltalake import CommitProperties, DeltaTable, Transaction, WriterProperties, write_deltalake
+from deltalake.exceptions import CommitFailedError, DeltaError, TableNotFoundError
+
+from ringlog.client.errors import ClientError, InvalidArgument
+from ringlog.copying.store_errors import without_secrets
+from ringlog.copying.stores import checked_url
+from ringlog.services.delta.columns import is_widened
+
+FILE_BYTES = 8 << 20
+"""The size up to which small files are merged. Each merge leaves about that much to vacuum."""
+SMALL_FILES = 50
+_COMMIT = "ringlog:commit"
+"""A transaction with a new random number in each commit, which tells whose the last one was."""
+_WRITING = WriterProperties(compression="ZSTD", compression_level=1)
+
+
+class Overtaken(Exception):
+    """Another writer has committed. The table has to be read again."""
+
+
+class TableFailed(ClientError):
+    """The table cannot be read or written. A commit may have succeeded all the same."""
+
+
+class Table:
+    """Methods block, and raise TableFailed."""
+
+    def __init__(self, place: str, schema: pa.Schema, partition_by: list[str]) -> None:
+        """Open the table, or create it with this schema."""
+        self._place = place
+        self._token: int | None = None
+        self._position: dict[str, int | None] = {}
+        """The transactions that have been looked up since the commit with `_token`."""
+        uri, options = _location(place)
+        with self._failing():
+            try:
+                self._table = DeltaTable(uri, storage_options=options)
+            except TableNotFoundError:
+                self._table = _create(uri, options, schema, partition_by)
+            metadata = self._table.metadata()
+        self.id = str(metadata.id)
+        self.partition_by = metadata.partition_columns
+
+    @property
+    def schema(self) -> pa.Schema:
+        """The columns as of the last refresh or commit."""
+        return pa.schema(self._table.schema().to_arrow())
+
+    def refresh(self) -> None:
+        """Move to the table's newest version."""
+        with self._failing():
+            self._table.update_incremental()
+            if (token := self._table.transaction_version(_COMMIT)) != self._token:
+                self._token = token
+                self._position = {}
+
+    def stored(self, name: str) -> int | None:
+        """Return the number of an application transaction."""
+        if name not in self._position:
+            with self._failing():
+                self._position[name] = self._table.transaction_version(name)
+        return self._position[name]
+
+    def append(self, rows: pa.Table, position: Mapping[str, int]) -> None:
+        """Commit rows and their position. If a column is widened, all rows are written again.
+
+        Raises:
+            Overtaken: The next rows must be chosen after a `refresh`.
+        """
+        token = secrets.randbits(62)
+        changed = {name: one for name, one in position.items() if self._position.get(name) != one}
+        transactions = [Transaction(*one) for one in {**changed, _COMMIT: token}.items()]
+        commit = CommitProperties(max_commit_retries=0, app_transactions=transactions)
+        write = partial(write_deltalake, writer_properties=_WRITING, commit_properties=commit)
+        with self._failing():
+            if is_widened(pa.struct(self.schema), pa.struct(rows.schema)):
+                stored = (_with_schema(batch, rows.schema) for batch in self._batches())
+                both = pa.RecordBatchReader.from_batches(
+                    rows.schema, chain(stored, rows.to_batches())
+                )
+                write(self._table, both, mode="overwrite", schema_mode="overwrite")
+            else:
+                write(self._table, rows, mode="append", schema_mode="merge")
+            # deltalake may have moved on past this commit, to one with a rival's position.
+            if self._table.transaction_version(_COMMIT) != token:
+                raise Overtaken
+        self._token = token
+        self._position |= position
+
+    def fits_floats(self, path: tuple[str, ...]) -> bool:
+        """Return True if floats hold every integer that the table has in a nested field."""
+        with self._failing():
+            for batch in self._batches() if _has_field(self.schema, path) else ():
+                array = batch.to_struct_array()
+                for name in path:
+                    array = pc.struct_field(array, [name])
+                    while hasattr(array.type, "value_type"):
+                        array = pc.list_flatten(array)
+                if any(abs(one or 0) > 2**53 for one in pc.min_max(array).as_py().values()):
+                    return False
+        return True
+
+    def compact(self) -> None:
+        """Merge small files if there are many, and delete files that were replaced a week ago."""
+        with self._failing():
+            files = pa.table(self._table.get_add_actions()).select(["path", "size_bytes"])
+            small = files.filter(pc.field("size_bytes") < FILE_BYTES // 2)["path"].to_pylist()
+            by_folder = Counter(path.rpartition("/")[0] for path in small)
+            if len(small) - len(by_folder) >= SMALL_FILES:
+                self._table.optimize.compact(
+                    target_size=FILE_BYTES,
+                    max_concurrent_tasks=1,
+                    writer_properties=_WRITING,
+                    commit_properties=CommitProperties(max_commit_retries=0),
+                )
+                self._table.vacuum(dry_run=False)
+
+    def _batches(self) -> Iterator[pa.RecordBatch]:
+        reader = pa.RecordBatchReader.from_stream(self._table.scan())
+
+        def read() -> Iterator[pa.RecordBatch]:
+            # A write asks for its batches on a thread of deltalake's, where a scan cannot wait.
+            with ThreadPoolExecutor(1) as pool:
+                while (batch := pool.submit(lambda: next(reader, None)).result()) is not None:
+                    yield batch
+
+        return read()
+
+    @contextmanager
+    def _failing(self) -> Iterator[None]:
+        try:
+            yield
+        except (DeltaError, OSError, pa.ArrowInvalid) as error:
+            if isinstance(error, CommitFailedError) and self._has_newer_version():
+                raise Overtaken from None
+            cause = without_secrets(" ".join(str(error).split()))[:600]
+            raise TableFailed(
+                f"cannot use the table at {self._place}: {cause}",
+                hint="check the place, its rights and its free space, and run this again",
+            ) from None
+
+    def _has_newer_version(self) -> bool:
+        with suppress(DeltaError, OSError):
+            before = self._table.version()
+            self._table.update_incremental()
+            return self._table.version() > before
+        return False
+
+
+def _location(place: str) -> tuple[str, dict[str, str]]:
+    """Return deltalake's URI and storage options for a folder, or for a URL as the backup's."""
+    if "://" not in place:
+        return str(Path(place).absolute()), {}
+    url = checked_url(place)
+    if not url.bucket:
+        return url.path, {}
+    options = {"allow_http": "true", "conditional_put": "etag"}
+    # Without a region, deltalake would ask the cloud's metadata service for one.
+    default = os.environ.get("AWS_REGION") or os.environ.get("AWS_DEFAULT_REGION") or "us-east-1"
+    options["aws_region"] = url.options.get("region", default)
+    if "endpoint" in url.options:
+        options["aws_endpoint_url"] = url.options["endpoint"]
+    return f"s3://{url.bucket}/{url.path}", options
+
+
+def _create(
+    uri: str, options: dict[str, str], schema: pa.Schema, partition_by: list[str]
+) -> DeltaTable:
+    folder = Path(uri)
+    if folder.is_dir() and any(folder.iterdir()) and not (folder / "_delta_log").exists():
+        raise InvalidArgument(f"{uri} has other files", hint="choose a new or empty folder")
+    try:
+        return DeltaTable.create(
+            uri,
+            schema,
+            partition_by=partition_by,
+            storage_options=options,
+            commit_properties=CommitProperties(max_commit_retries=0),
+        )
+    except DeltaError as error:
+        if not DeltaTable.is_deltatable(uri, options):
+            raise OSError(str(error)) from None
+    return DeltaTable(uri, storage_options=options)  # another exporter was faster
+
+
+def _has_field(schema: pa.Schema, path: tuple[str, ...]) -> bool:
+    kind = pa.struct(schema)
+    for name in path:
+        while pa.types.is_list(kind):
+            kind = kind.value_type
+        if kind.get_field_index(name) < 0:
+            return False
+        kind = kind.field(name).type
+    return True
+
+
+def _with_schema(batch: pa.RecordBatch, schema: pa.Schema) -> pa.RecordBatch:
+    """Cast a batch, which fails rather than rounds. New fields are null."""
+    names = set(batch.schema.names)
+    columns = [
+        batch[one.name].cast(one.type) if one.name in names else pa.nulls(len(batch), one.type)
+        for one in schema
+    ]
+    return pa.RecordBatch.from_arrays(columns, schema=schema)

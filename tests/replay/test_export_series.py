@@ -1,0 +1,108 @@
+"""Exports that are repeated, incomplete or read back, and the events that used to stop them."""
+
+import json
+import random
+
+import pytest
+from pyarrow import parquet
+
+from ringlog.client import BatchProducer, OffsetOutOfRange
+
+TIME_MS = 1_700_000_000_000
+TEXTS = ["", "007", "=A1", 'a,"b"\r\nc', "é🙂", "null", "[not JSON"]
+
+
+def random_value(rng):
+    """Return an event. Its fields are always present, since a table makes missing ones null."""
+    event = {
+        "id": rng.choice([None, rng.getrandbits(62)]),
+        "text": rng.choice(TEXTS),
+        "mixed": rng.choice([1, "1", True, 0.1, [], {}]),
+        "inner": {"list": [rng.random()] * rng.randrange(3), "empty": {}},
+        "_key": rng.choice(TEXTS),
+    }
+    return json.dumps(rng.choice([event] * 4 + [[1, "a"], "text"])).encode()
+
+
+@pytest.mark.parametrize("layout", ["--raw", "--metadata", "--skip-bad"])
+@pytest.mark.parametrize("name", ["a.parquet", "a.csv.gz", "a.jsonl.zst"])
+def test_produce_reads_back_what_export_writes(site, name, layout):
+    rng = random.Random(name + layout)
+    any_bytes = [None, b"\xff\x00", *map(str.encode, TEXTS)]
+    others = {"--raw": any_bytes, "--metadata": [None], "--skip-bad": []}[layout]
+    for topic in ("t", "copy"):
+        site.admin.create_topic(topic)
+    with BatchProducer(site.address, raise_on_failure=True) as producer:
+        for _ in range(200):
+            headers = [(rng.choice("hé"), rng.choice(any_bytes)) for _ in range(rng.randrange(3))]
+            value = rng.choice([random_value(rng)] * 5 + others)
+            time_ms = TIME_MS + rng.randrange(2_000)
+            producer.send("t", value, rng.choice(any_bytes), headers, timestamp_ms=time_ms)
+    path = site.export(name, layout)
+    site.run("produce", "copy", path, "--format", "export")
+    reader = site.consumer(value_deserializer=None if layout == "--raw" else "json")
+    for old, new in zip(reader.replay("t"), reader.replay("copy"), strict=True):
+        assert new.value == old.value
+        if others:
+            assert (new.key, new.timestamp, new.headers) == (old.key, old.timestamp, old.headers)
+    site.run("produce", "copy", path)
+    assert ("--format export" in site.err) == bool(others)
+
+
+def test_a_flipped_bit_in_parquet_is_noticed(site):
+    site.send([value := random.Random(0).randbytes(10_000)])
+    path = site.export("a.parquet", "--raw")
+    path.write_bytes(path.read_bytes().replace(value[5_000:5_010], bytes(10)))
+    site.run("produce", "t", path, "--format", "export", code=2)
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "csv"])
+def test_files_in_one_folder_fit_together_or_the_difference_is_named(site, suffix):
+    site.send([{"amount": 20}], key="k")
+    first = site.export(f"1.{suffix}", "--metadata")
+    site.send([{"amount": 2.0, "tip": 1}], key="k")
+    second = site.export(f"2.{suffix}", "--schema", first)
+    assert "warning" not in site.err
+    site.export(f"3.{suffix}", "--metadata")
+    assert all(word in site.err for word in ("'tip'", "--schema", "--format delta"))
+    if suffix == "parquet":
+        assert "'amount' is double here and int64 there" in site.err
+        assert parquet.read_table(second)["_key"].to_pylist() == [b"k", b"k"]
+
+
+def test_a_column_that_was_always_null_takes_a_type_later(site):
+    site.send([{"note": None}])
+    first = site.export("1.parquet")
+    site.send([{"note": "late"}])
+    second = site.export("2.parquet", "--schema", first)
+    assert parquet.read_table(second)["note"].to_pylist() == [None, "late"]
+
+
+def test_a_range_that_may_lack_its_start_says_so(site):
+    site.send(range(4), range(TIME_MS, TIME_MS + 4))
+    site.admin.delete_records("t", 0, 2)
+    for words in (["export", "t", "-"], ["consume", "t", "--exact", "--until-end"]):
+        assert site.run(*words, "--since", TIME_MS + 3, "--require-complete").count("\n") == 1
+        assert site.run(*words, "--since", TIME_MS).count("\n") == 2
+        assert "may be incomplete" in site.err
+        assert not site.run(*words, "--since", TIME_MS, "--require-complete", code=3)
+    with pytest.raises(OffsetOutOfRange, match="t-0 before offset 2"):
+        site.consumer().replay_arrow("t", TIME_MS, require_complete=True).read_all()
+
+
+def test_wide_deep_and_cut_values_do_not_stop_an_export(site):
+    events = [{f"kind {kind}": dict.fromkeys(map(str, range(200)), 1)} for kind in range(11)]
+    deep = b'{"deep":' + b"[" * 600 + b"NaN" + b"]" * 600 + b"}"
+    site.send([*events, deep, rb'{"text":"\\ud83d \ud83d\ude42 \ud83d"}'])
+    assert site.export("a.jsonl").read_bytes().splitlines()[-2] == deep
+    assert site.run("export", "t", "-").endswith('🙂 \\ud83d"}\n')
+    assert parquet.read_table(site.export("a.parquet"))["text"][-1].as_py() == "\\ud83d 🙂 \ufffd"
+    assert "U+FFFD" in site.err
+    out = site.run("export", "t", "-", "--format=csv", "--fields", "kind 0.7,absent")
+    assert out.splitlines()[:3] == ['"kind 0.7","absent"', "1,", ","]
+    assert "no record has a value in absent" in site.err
+
+
+def test_pandas_keeps_large_optional_ids(site):
+    site.send([{"other": 1}, {"id": 2**60 + 1}])
+    assert int(site.consumer().replay_arrow("t", fields=True).read_pandas()["id"][1]) == 2**60 + 1

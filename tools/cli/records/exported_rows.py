@@ -1,0 +1,127 @@
+"""`produce --format export`: turn the rows that `ringlog export` wrote back into records."""
+
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from datetime import datetime
+from typing import Any
+
+import msgspec
+
+from ringlog.client.tables.rows import TOMBSTONE, WHOLE_VALUE, Row, parse_json
+from ringlog.client.tables.text import (
+    leading_metadata,
+    to_json,
+    without_guard,
+)
+from ringlog.tools.cli.json_records import Content
+from ringlog.tools.cli.records.blocks import Block
+from ringlog.tools.cli.records.lines import MAX_RECORD_BYTES, line_error
+
+READ_BACK_WARNING = (
+    "the input is an export with metadata, whose columns become fields of the values; to restore "
+    "the keys, times, headers and tombstones, use --format export"
+)
+EXPORT_START = re.compile(rb'\{?"_?partition"(:\d+)?,"_?offset"(:\d+)?,"_?timestamp"')
+_CELL = re.compile(r'(?:"((?:[^"]++|"")*+)"|([^",]*+))(,|\Z)')
+_HINT = "--format export takes only unchanged files of ringlog export"
+
+
+def exported_record(form: str, number: int, data: bytes, names: Any) -> Content:  # noqa: ANN401 a row's detail
+    """Return the record for a row of "parquet" as JSON, of "jsonl", or of "csv" with its names."""
+    try:
+        row = dict(zip(names, _cells(data), strict=True)) if form == "csv" else parse_json(data)
+        if not isinstance(row, dict):
+            raise TypeError("it is not an object")
+        return _record(row, form)
+    except (ValueError, TypeError, LookupError, RecursionError, msgspec.MsgspecError) as error:
+        unit = "row" if form == "parquet" else "line"
+        raise line_error(
+            number, f"is not as ringlog export writes it: {error}", _HINT, unit
+        ) from None
+
+
+def _record(row: Row, form: str) -> Content:
+    names = leading_metadata(list(row))
+    is_raw = names[:1] == ["partition"] and row.keys() - names <= {"value", "value_base64"}
+    if not (is_raw or (names and all(name.startswith("_") for name in names))):
+        return None, _value(row, form), (), None
+    own = {name.lstrip("_"): row.pop(name) for name in names}
+    headers = parse_json(own["headers"].encode()) if form == "csv" else own["headers"]
+    pairs = [
+        (one["name"], _bytes(one, "value", form)) for one in msgspec.convert(headers, list[Row])
+    ]
+    if is_raw:
+        value = _bytes(row, "value", form)
+    else:
+        value = None if row.pop(TOMBSTONE, False) else _value(row, form)
+    time = own["timestamp"] and round(datetime.fromisoformat(own["timestamp"]).timestamp() * 1000)
+    return _bytes(own, "key", form), value, tuple(pairs), time
+
+
+def _bytes(row: Row, name: str, form: str) -> bytes | None:
+    if (encoded := row.get(name if form == "parquet" else f"{name}_base64")) is not None:
+        return msgspec.convert(encoded, bytes)
+    return None if row[name] is None else msgspec.convert(row[name], str).encode()
+
+
+def _value(row: Row, form: str) -> bytes:
+    if form == "csv":
+        row = {name: _nested(cell) for name, cell in row.items()}
+    filled = [name for name, cell in row.items() if cell is not None or form == "jsonl"]
+    if filled == [WHOLE_VALUE]:
+        return to_json(row[WHOLE_VALUE])
+    if WHOLE_VALUE not in filled:
+        row.pop(WHOLE_VALUE, None)
+    return to_json(row)
+
+
+def _nested(cell: object) -> object:
+    """Parse a cell that is exactly what an export writes for an array or an object."""
+    if isinstance(cell, str) and cell.startswith(("[", "{")):
+        with suppress(ValueError):
+            if to_json(value := parse_json(cell.encode())) == cell.encode():
+                return value
+    return cell
+
+
+def _cells(line: bytes) -> Iterator[object]:
+    text, position = line.decode(), 0
+    while found := _CELL.match(text, position):
+        quoted, plain, comma = found.groups()
+        if quoted is not None:
+            yield without_guard(quoted.replace('""', '"'))
+        else:
+            yield parse_json(plain.encode()) if plain else None
+        if not comma:
+            return
+        position = found.end()
+    raise ValueError("a quote is misplaced")
+
+
+def csv_blocks(lists: Iterable[tuple[range, list[bytes]]]) -> Iterator[Block]:
+    """Join lines to rows, and yield those below the header. Their detail is the header's names."""
+    names: list[object] = []
+    row = bytearray()
+    quotes = 0
+    first = 0
+    for numbers, lines in lists:
+        rows: dict[int, bytes] = {}
+        for number, line in zip(numbers, lines, strict=True):
+            first = first if row else number
+            row += line + b"\n"
+            quotes += line.count(b'"')
+            if len(row) > MAX_RECORD_BYTES:
+                raise line_error(first, "is too long, or has an unclosed quote", _HINT)
+            if quotes % 2 == 0:
+                rows[first] = bytes(row[:-1].removesuffix(b"\r"))
+                row.clear()
+        if rows and not names:
+            try:
+                names = list(map(str, _cells(rows.pop(1))))
+            except ValueError as error:
+                raise line_error(1, f"is no header of an export: {error}", _HINT) from None
+        if rows:
+            yield Block(list(rows), list(rows.values()), [names] * len(rows))
+    if row:
+        raise line_error(first, "has an unclosed quote", _HINT)
