@@ -39,7 +39,8 @@ class BadRecords(Exception):
     """Raise this in a handler of `run_batches` or `ringlog worker --batch` to name bad records.
 
     That saves splitting the batch. Each named record fails as if a handler of `run` had raised its
-    reason. The others count as not processed, and are passed to the handler again.
+    reason, with `pause_on_outage=True`. A text means bad data. The others count as not processed,
+    and are passed to the handler again.
     """
 
     def __init__(self, reasons: Mapping[int, str | Exception]) -> None:

@@ -25,7 +25,7 @@ from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.state.membership import Member
 from ringlog.broker.groups.state.settings import altered
 from ringlog.client.errors import GroupNotEmpty, InvalidRequest, StaleTopic, UnknownPartition
-from ringlog.client.group.failure_pause import PAUSE_HINT
+from ringlog.client.group.failures.policy import PAUSE_HINT
 from ringlog.client.group_info import NO_END_HINT, for_group
 from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,

@@ -170,6 +170,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         dead_letter_topic: str | None = GROUP_DEFAULT,
         replace_group_settings: bool = False,
         ack_policy: AckPolicy = "manual",
+        pause_on_outage: bool = False,
         pause_after_failures: int | None = None,
         pause_counts_retries: bool = True,
         pause_on: Sequence[type[BaseException]] | None = None,

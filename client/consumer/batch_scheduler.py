@@ -47,7 +47,7 @@ class BatchHandler:
     def ack(self, _first: Record) -> bool:
         """Ack the batch."""
         with self._group.changed:
-            self._batches.on_success()
+            self._batches.on_success(monotonic_ms())
             is_urgent = self._group.core.in_flight.is_urgent
         if is_urgent:
             self._group.wake()
@@ -61,7 +61,8 @@ class BatchHandler:
         """Fail the batch. The reason decides what becomes of the records at fault."""
         with self._group.changed:
             self._batches.on_failure(reason, monotonic_ms())
-            has_news = self._batches.blamed or self._group.core.pause.why
+            core = self._group.core
+            has_news = core.in_flight.is_urgent or core.pause.why
         if has_news:
             self._group.wake()
         return True
@@ -77,7 +78,6 @@ class _BatchScheduler(HandlerScheduler):
         self._batches = batches
         self._awaited_ms: int | None = None
         """The due time that the polling thread knows of."""
-        self.min_prefetched = batches.max_records
         self.prefetch_size = max(batches.max_records, PREFETCH_RECORDS)
         group.core.backlog.poll_size = batches.max_records
 
@@ -89,8 +89,8 @@ class _BatchScheduler(HandlerScheduler):
             job = self._prefetched.begin_batch(self._batches.records, now_ms)
         else:
             self._idle += not self.is_over
-        is_low = len(self._prefetched) < self.min_prefetched
-        if job is None or is_low or self._core.member.hanging is not None:
+        is_low = len(self._prefetched) < self._batches.max_records
+        if job is None or is_low or self._core.pause.why or self._core.member.hanging is not None:
             self.changed.notify_all()
         return job
 
@@ -106,7 +106,23 @@ class _BatchScheduler(HandlerScheduler):
 
     def needs_attention(self) -> bool:
         is_changed = self._batches.due_ms(monotonic_ms()) != self._awaited_ms
-        return self.is_over or is_changed or (self._idle > 0 and self._is_due())
+        has_work = bool(self._batches.stale) or (self._idle > 0 and self._is_due())
+        return self.is_over or is_changed or has_work
+
+    def wanted_records(self) -> int:
+        return max(super().wanted_records(), self._batches.max_records)
+
+    @property
+    def has_stale_records(self) -> bool:
+        return bool(self._batches.stale)
+
+    def refresh(self, decode: Callable[[list[Record]], list[Record] | None]) -> None:
+        with self.changed:
+            stale = self._batches.stale
+            stored = list(filter(None, map(self._core.in_flight.stored_record, stale)))
+        fresh = decode(stored) if len(stored) == len(stale) else None
+        with self.changed:
+            self._batches.refresh(fresh)
 
     def wake_one(self) -> None:
         if self.is_over or self._is_due():

@@ -586,6 +586,7 @@ class Group:
         with ShutdownWaits(self.driver.wait_until) as waits:
             with self._agent.changed:
                 core.stop()
+                core.failures.settle(monotonic_ms())
                 if self._prefetched.running and not self._client.is_io_thread:
                     # Give the handlers of `run` half of the timeout to finish and acknowledge.
                     half_ms = (monotonic_ms() + until_ms) // 2

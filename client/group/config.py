@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.group.failure_pause import MAX_PAUSE_MS
+from ringlog.client.group.failures.policy import MAX_PAUSE_MS
 from ringlog.client.protocol.groups import GroupSettings, check_limits
 from ringlog.client.runtime.config import check_integer, check_number, check_text
 
@@ -44,29 +44,32 @@ class GroupConfig:
     Do not use `after` with threads or tasks that poll concurrently, because each would ack the
     records of another.
     """
-    pause_after_failures: int | None = None
-    """Pause after this many nacks in a row, which suggest an outage rather than bad records.
+    pause_on_outage: bool = False
+    """Whether a failure is judged by its exception, so that an outage costs no dead letters.
 
-    A paused consumer delivers one record at a time, with backoff, and failures use up no attempts.
-    The first ack ends the pause. A nack with `delay_ms` does not count. None never pauses.
+    A record whose dependency is unreachable gets its attempts over minutes, and the consumer pauses
+    when several records fail and none succeeds. `run_batches` always does this. See
+    [Failures](../guides/failures.md).
+    """
+    pause_after_failures: int | None = None
+    """How many failures in a row start a pause. The default is 3 where exceptions are judged.
+
+    If this is the only pause setting, every nack without `delay_ms` counts, whatever its reason.
     """
     pause_counts_retries: bool = True
-    """Whether each failure of the same record counts towards `pause_after_failures`.
+    """Whether each failure of the same record counts, if `pause_after_failures` is set alone.
 
     With False, a single failing record starts a pause only when three things hold. It is at its
     last retry. No other record has succeeded since it first failed. And its exception does not
-    point to bad data, as ValueError, TypeError, LookupError, AttributeError, ArithmeticError and
-    AssertionError do.
+    point to bad data.
     """
     pause_on: Sequence[type[BaseException]] | None = None
-    """With a list of exception classes, even an empty one, the exception decides about a pause.
+    """The exception classes that always mean an outage. Any list implies `pause_on_outage`.
 
-    These classes pause at once, and errors that point to bad data never do. Connection errors and
-    timeouts pause only while no other record succeeds. Other errors pause when they hit
-    `pause_after_failures` different records in a row, so that setting is needed too.
+    `ConnectionError` and `TimeoutError` also stand for the errors of the usual libraries.
     """
     max_pause_ms: int = MAX_PAUSE_MS
-    """The longest pause. After it, failures count again and no pause starts until the next ack."""
+    """The longest pause, and the longest time for which a record waits for its dependency."""
     lease_linger_ms: int = 0
     """In `shared` mode, the wait after a lease of several records that has emptied the topic.
 
@@ -94,7 +97,7 @@ class GroupConfig:
             self._check_pause_on(self.pause_on)
         check_number("max_pause_ms", self.max_pause_ms, 1, 2**31 - 1)
         check_number("lease_linger_ms", self.lease_linger_ms, 0, 1_000)
-        for name in ("pause_counts_retries", "replace_group_settings"):
+        for name in ("pause_on_outage", "pause_counts_retries", "replace_group_settings"):
             if not isinstance(flag := getattr(self, name), bool):
                 raise InvalidArgument(f"invalid {name} {flag!r}", hint="pass True or False")
         if self.ack_policy not in ACK_POLICIES:
@@ -110,8 +113,13 @@ class GroupConfig:
             raise InvalidArgument(
                 f"invalid pause_on {classes!r}", hint="pass a list of exception classes"
             )
-        if self.pause_after_failures is None:
-            raise InvalidArgument("pause_on needs pause_after_failures", hint="set it to 3, say")
+
+    @property
+    def outage_classes(self) -> tuple[type[BaseException], ...] | None:
+        """The classes in `pause_on`, or None if the failures of single records are not judged."""
+        if self.pause_on is None:
+            return () if self.pause_on_outage else None
+        return tuple(self.pause_on)
 
 
 def group_settings(named: Mapping[str, object]) -> GroupSettings:

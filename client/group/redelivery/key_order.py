@@ -5,7 +5,8 @@ waiting for its retry. The other records wait for it, whether they have also fai
 been delivered.
 
 No record is delivered while an older record with the same key has failed and is unfinished. A
-queued record is released exactly once, when it becomes the head. Guarded by the consumer's lock.
+queued record is released exactly once, when it becomes the head. Only a batch handler gets a
+key's due retries together with their head. Guarded by the consumer's lock.
 """
 
 from bisect import bisect_left
@@ -74,6 +75,10 @@ class KeyQueues:
     def followers(self) -> Iterator[Redelivery]:
         """Iterate over the queued records that are not at the head of their queue."""
         return (one for queue in self._queues.values() for one in queue[1:])
+
+    def behind(self, head: int) -> list[Redelivery]:
+        """Return the records that wait for the head at this offset, in order."""
+        return self._queues.get(self._key_at.get(head), [])[1:]
 
     def note_keys(self, records: Iterable[Record]) -> None:
         """Remember the keys of delivered records, in case they fail."""

@@ -74,6 +74,12 @@ class RangeReader:
             self.pending = deque(every)
             self.stamp += 1
 
+    def sort(self) -> None:
+        """Put the pending ranges in offset order, even if that needs another fetch."""
+        if not self.has_key_lookups:
+            self.pending = deque(sorted(self.pending))
+            self.stamp += 1
+
     def add_first(self, one: Redelivery, *, may_merge: bool = False) -> None:
         """Queue a range that was taken back, ahead of the pending ones or joined to the first."""
         first = self.pending[0] if may_merge and self.pending else None

@@ -12,6 +12,7 @@ import click
 from ringlog.broker.config.endpoint import Endpoint, parse_endpoint
 from ringlog.client.consumer.batch_scheduler import MAX_BATCH_RECORDS, MAX_BATCH_WAIT_MS
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.group.failures.policy import DEFAULT_BACKOFF_MAX_MS
 from ringlog.client.runtime.units import DURATION
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
@@ -31,12 +32,10 @@ from ringlog.tools.cli.worker.subprocesses import kill_children
 from ringlog.tools.cli.worker.supervisor import supervise
 from ringlog.tools.cli.worker.values import value_settings
 
-PAUSE_AFTER_FAILURES = 3
 BATCH_WAIT_S = 0.1
 MAX_PORT = 65_535
-DEFAULT_BACKOFF_MAX_MS = 30_000
 GROUP_DURATIONS = ("max_processing", "retry_backoff", "retry_backoff_max")
-GROUP_OPTIONS = ("mode", "max_attempts", *GROUP_DURATIONS)
+GROUP_OPTIONS = ("mode", "max_attempts", "retry_order", *GROUP_DURATIONS)
 """The options that are stored with the group."""
 
 
@@ -90,6 +89,12 @@ GROUP_OPTIONS = ("mode", "max_attempts", *GROUP_DURATIONS)
     "--retry-backoff-max",
     type=Amount(DURATION, "s", FiniteRange(0, 86_400)),
     help="The longest backoff, in seconds. A new group has 30, or --retry-backoff if that is more.",
+)
+@click.option(
+    "--retry-order",
+    type=click.Choice(["continue", "key", "block"]),
+    help="What waits for a failed record's retry: nothing, its key or its partition. A new group "
+    "has continue.",
 )
 @click.option(
     "--pause-on",
@@ -198,6 +203,7 @@ def _worker(options: dict[str, Any]) -> Worker:
         "group_id": options["group"],
         "group_mode": options["mode"],
         "max_attempts": options["max_attempts"],
+        "retry_order": options["retry_order"],
         "replace_group_settings": True,
         "standby_servers": options["standby_servers"],
         **value_settings(function, options["value_format"], options["schema_registry"]),
@@ -215,7 +221,7 @@ def _worker(options: dict[str, Any]) -> Worker:
         )
     if options["max_pause"]:
         settings |= {
-            "pause_after_failures": PAUSE_AFTER_FAILURES,
+            "pause_on_outage": True,
             "pause_on": [load_exception(name) for name in options["pause_on"]],
         }
     batch_wait_s = BATCH_WAIT_S if options["batch_wait"] is None else options["batch_wait"]
