@@ -176,17 +176,24 @@ def _consumer_span(
     ) as span:
         try:
             yield span
-        except Exception as error:
+        except GeneratorExit:
+            raise  # a generator with this span in it was closed, which is no failure
+        except BaseException as error:
             span.set_attribute("error.type", type(error).__name__)
+            span.set_status(trace.StatusCode.ERROR)  # OpenTelemetry omits it for a cancellation
             raise
 
 
 def _links(records: Sequence[Record]) -> list[trace.Link]:
     links = []
+    has_one_topic = len({record.topic for record in records}) == 1
     for record in records:
         sent = trace.get_current_span(propagate.extract(_carrier(record), context.Context()))
         if (sender := sent.get_span_context()).is_valid:
-            links.append(trace.Link(sender, _position(record.partition, record.offset)))
+            attributes = _position(record.partition, record.offset)
+            if not has_one_topic:  # the span itself cannot name the topic
+                attributes["messaging.destination.name"] = record.topic
+            links.append(trace.Link(sender, attributes))
     return links
 
 

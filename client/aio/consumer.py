@@ -37,6 +37,7 @@ from typing import TYPE_CHECKING, Generic, Self, TypeVar, cast
 from ringlog.client.aio import operations as loop_waits
 from ringlog.client.aio import shutdown as at_loop_end
 from ringlog.client.aio.io_loop import AsyncClient
+from ringlog.client.aio.iterators import Repeating, Shielded
 from ringlog.client.aio.waiting import YIELD_INTERVAL_S, cancel_task, clock_s
 from ringlog.client.aio.worker_tasks import AsyncWorkers
 from ringlog.client.consumer.config import (
@@ -371,58 +372,68 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
     def __aiter__(self) -> AsyncIterator[Record[V_co]]:
         """Iterate over records until the consumer is closed.
 
-        The iterator raises the same errors as `poll`. An error or a cancellation ends the
-        iteration, and a new iteration continues with the next record.
+        The iterator raises the same errors as `poll`. After an error or a cancelled `anext`, it
+        continues with the next record.
         """
         return self._iterate() if self._config.group is None else self._iterate_in_group()
 
-    async def _iterate(self) -> AsyncIterator[Record[V_co]]:
+    def _iterate(self) -> AsyncIterator[Record[V_co]]:
         pop, next_yield_s = self._prefetched.pop, clock_s() + YIELD_INTERVAL_S
-        while not self._closed:
-            if clock_s() >= next_yield_s:
-                next_yield_s = await self._client.yield_to_loop()
-                continue
-            if not FORK_MARK[0]:
-                forks.notice()
-            try:
-                record = pop()
-            except IndexError:
-                pass  # wait outside this block, so errors are not chained to IndexError
-            else:
-                yield record
-                continue
-            if not await self._fill():
-                return
 
-    async def _iterate_in_group(self) -> AsyncIterator[Record[V_co]]:
+        async def next_record() -> Record[V_co]:
+            nonlocal next_yield_s
+            while not self._closed:
+                if clock_s() >= next_yield_s:
+                    next_yield_s = await self._client.yield_to_loop()
+                    continue
+                if not FORK_MARK[0]:
+                    forks.notice()
+                try:
+                    return pop()
+                except IndexError:
+                    pass  # wait outside this block, so errors are not chained to IndexError
+                if not await self._fill():
+                    break
+            raise StopAsyncIteration
+
+        return Repeating(next_record)
+
+    def _iterate_in_group(self) -> AsyncIterator[Record[V_co]]:
         group = self._group
         assert group is not None, "the consumer is in a group"
         pop, held, core = self._prefetched.pop, self._in_flight, group.core
-        acks, loop = group.acks_after, _current_task_loop()
-        self._begin_loop(group, loop)
+        loop: Iteration[asyncio.Task[object]] | None = None
         next_yield_s = clock_s() + YIELD_INTERVAL_S
-        while not self._closed:
-            if clock_s() >= next_yield_s:
-                next_yield_s = await self._client.yield_to_loop()
-                continue
-            if core.has_events:
-                await self._run(self._poller.report())
-            if not FORK_MARK[0]:
-                forks.notice()
-            try:
-                record = pop()
-            except IndexError:
-                pass  # wait outside this block, so errors are not chained to IndexError
-            else:
-                held.current = loop.last_record = record
-                yield record
-                if acks:
-                    self.ack(record)
-                    if group.last_batch:
-                        self._ack_last_batch(group)
-                continue
-            if not await self._fill():
-                return
+
+        async def next_record() -> Record[V_co]:
+            nonlocal loop, next_yield_s
+            if loop is None:
+                loop = _current_task_loop()
+                self._begin_loop(group, loop)
+            elif group.acks_after and loop.last_record is not None:
+                self.ack(loop.last_record)
+                loop.last_record = None
+                if group.last_batch:
+                    self._ack_last_batch(group)
+            while not self._closed:
+                if clock_s() >= next_yield_s:
+                    next_yield_s = await self._client.yield_to_loop()
+                    continue
+                if core.has_events:
+                    await self._run(self._poller.report())
+                if not FORK_MARK[0]:
+                    forks.notice()
+                try:
+                    held.current = loop.last_record = record = pop()
+                except IndexError:
+                    pass  # wait outside this block, so errors are not chained to IndexError
+                else:
+                    return record
+                if not await self._fill():
+                    break
+            raise StopAsyncIteration
+
+        return Repeating(next_record)
 
     async def _fill(self) -> bool:
         await self._client.yield_to_loop()
@@ -438,17 +449,24 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         include_redriven: bool = False,
         require_complete: bool = False,
     ) -> AsyncIterator[Record[V_co]]:
-        """See `Consumer.replay`. Use the result in `async for`."""
-        return self._replay(
-            self._plan_replay(
-                topic,
-                start,
-                end,
-                exact=exact,
-                include_redriven=include_redriven,
-                require_complete=require_complete,
-            )
+        """See `Consumer.replay`. Use the result in `async for`.
+
+        A cancelled `anext` loses no record. After an error, every later `anext` raises it again.
+        """
+        replay = self._plan_replay(
+            topic,
+            start,
+            end,
+            exact=exact,
+            include_redriven=include_redriven,
+            require_complete=require_complete,
         )
+        return Shielded(self._replay(replay), self._yield_to_readers)
+
+    async def _yield_to_readers(self) -> None:
+        """Yield to the event loop, for long enough that each replay can finish connecting."""
+        for reader in list(self._replaying) or [self]:
+            await reader._client.yield_to_loop()  # noqa: SLF001 same class
 
     def replay_arrow(
         self,
@@ -473,7 +491,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
             include_redriven=include_redriven,
             require_complete=require_complete,
         )
-        return self._replay_arrow(replay, table_for(replay.topic, fields, self._config))
+        return Shielded(self._replay_arrow(replay, table_for(replay.topic, fields, self._config)))
 
     def _plan_replay(self, topic: str, start: Bound, end: Bound, **options: bool) -> Replay:
         self._check_open()
@@ -482,7 +500,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
 
     async def _replay_arrow(
         self, replay: Replay, table: "Table"
-    ) -> "AsyncIterator[pyarrow.RecordBatch]":
+    ) -> "AsyncGenerator[list[pyarrow.RecordBatch], None]":
         if table.needs_survey:
             async with aclosing(self._replay_batches(replay, table)) as batches:
                 async for raw in batches:
@@ -491,9 +509,9 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         async with aclosing(self._replay_batches(replay, table)) as batches:
             async for raw in batches:
                 empty = None
-                yield await asyncio.to_thread(table.convert, raw) if table.has_fields else raw
+                yield [await asyncio.to_thread(table.convert, raw) if table.has_fields else raw]
         if empty is not None:
-            yield empty
+            yield [empty]
 
     async def _replay_batches(
         self, replay: Replay, table: "Table"
@@ -507,19 +525,15 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
                         yield batch
                     await client.yield_to_loop()
 
-    async def _replay(self, replay: Replay) -> AsyncIterator[Record[V_co]]:
+    async def _replay(self, replay: Replay) -> AsyncGenerator[list[Record[V_co]], None]:
         async with self._reader() as reader:
             run, client = reader._run, reader._client  # noqa: SLF001 same class
             with self._track_replay(reader):
                 await run(replay.begin(reader))
-                next_yield_s = clock_s() + YIELD_INTERVAL_S
                 while (records := await run(replay.next_records(reader))) is not None:
                     if not records:  # a filter may drop records for a long time
-                        next_yield_s = await client.yield_to_loop()
-                    for record in records:
-                        if clock_s() >= next_yield_s:
-                            next_yield_s = await client.yield_to_loop()
-                        yield record
+                        await client.yield_to_loop()
+                    yield records
 
     def _reader(self) -> "AsyncConsumer":
         """Return a new consumer with the same connection settings and no assignment."""

@@ -5,13 +5,13 @@ producers and consumers. With other backends, each has threads of its own.
 """
 
 import asyncio
-import contextlib
 import functools
 import threading
 from collections.abc import AsyncIterator, Callable, Mapping
 from concurrent.futures import Executor, Future
 from typing import Any, Generic, Self, TypeVar
 
+from ringlog.client.aio.iterators import Repeating
 from ringlog.client.aio.waiting import WaiterSet
 from ringlog.pubsub.backend import ConsumerType, Position
 from ringlog.pubsub.errors import Closed
@@ -162,10 +162,14 @@ class AsyncConsumer(_Threaded, Generic[T]):
         except Exception as error:  # noqa: BLE001 `receive` raises it
             return error
 
-    async def __aiter__(self) -> AsyncIterator[Message[T]]:
-        with contextlib.suppress(Closed):
-            while True:
-                yield await self.receive()
+    def __aiter__(self) -> AsyncIterator[Message[T]]:
+        return Repeating(self._next_message)
+
+    async def _next_message(self) -> Message[T]:
+        try:
+            return await self.receive()
+        except Closed:
+            raise StopAsyncIteration from None
 
     async def acknowledge(self, message: Message[T]) -> None:
         """Mark a message as processed."""

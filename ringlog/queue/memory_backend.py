@@ -1,9 +1,10 @@
 """`MemoryBackend`, a complete `StorageBackend` to use alone or as a base class."""
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncGenerator, AsyncIterator
 from typing import Any
 
+from ringlog.client.aio.iterators import Shielded
 from ringlog.queue.reader import wait_limit
 from ringlog.queue.store import Row
 
@@ -40,7 +41,7 @@ class MemoryBackend:
         """Return up to `limit` records, starting at `offset`."""
         return self.buffer[offset : offset + limit]
 
-    async def get_stream(
+    def get_stream(
         self,
         limit: int,
         offset: int,
@@ -48,11 +49,16 @@ class MemoryBackend:
         timeout: float | None = None,
     ) -> AsyncIterator[list[Row]]:
         """Yield up to `limit` records in lists. With `wait`, stop after `timeout` idle seconds."""
-        end, wait_s = offset + limit, wait_limit(timeout, wait=wait)
+        return Shielded(self._stream(limit, offset, wait_limit(timeout, wait=wait)))
+
+    async def _stream(
+        self, limit: int, offset: int, wait_s: float
+    ) -> AsyncGenerator[list[list[Row]], None]:
+        end = offset + limit
         while offset < end:
             if records := self.buffer[offset : min(end, offset + _STREAM_RECORDS)]:
                 offset += len(records)
-                yield records
+                yield [records]
                 continue
             try:
                 async with asyncio.timeout(wait_s):

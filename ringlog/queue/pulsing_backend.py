@@ -3,10 +3,11 @@
 import asyncio
 import hashlib
 import re
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from pathlib import PurePath
 from typing import Any
 
+from ringlog.client.aio.iterators import Shielded
 from ringlog.client.runtime.credentials import CredentialsSource
 from ringlog.queue.backends import DEFAULT_BUCKETS, DEFAULT_STORAGE_PATH, KEEP_RECORDS
 from ringlog.queue.connection import Connection
@@ -100,7 +101,7 @@ class PulsingBackend:
         """Return up to `limit` records, starting at `offset`."""
         return await self._read(limit, offset, 0)
 
-    async def get_stream(
+    def get_stream(
         self,
         limit: int,
         offset: int,
@@ -108,13 +109,18 @@ class PulsingBackend:
         timeout: float | None = None,
     ) -> AsyncIterator[list[Row]]:
         """Yield the available records. With `wait`, first wait up to `timeout` for one."""
-        now, wait_s = asyncio.get_running_loop().time, wait_limit(timeout, wait=wait)
+        return Shielded(self._stream(limit, offset, wait_limit(timeout, wait=wait)))
+
+    async def _stream(
+        self, limit: int, offset: int, wait_s: float
+    ) -> AsyncGenerator[list[list[Row]], None]:
+        now = asyncio.get_running_loop().time
         deadline = now() + wait_s
         rows = await self._read(limit, offset, 0)
         while limit > 0 and not rows and (wait_s := deadline - now()) > 0:
             rows = await self._read(limit, offset, min(wait_s, _MAX_WAIT_S))
-        for start in range(0, len(rows), 100):  # Pulsing sends each list as one message
-            yield rows[start : start + 100]
+        # Pulsing sends each list as one message.
+        yield [rows[start : start + 100] for start in range(0, len(rows), 100)]
 
     async def _read(self, limit: int, offset: int, wait_s: float) -> list[Row]:
         if limit <= 0:
