@@ -1,0 +1,1 @@
+"""What a consumer does after a handler fails."""
