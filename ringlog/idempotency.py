@@ -22,6 +22,7 @@ from typing import Any, Protocol, Self, TypeVar, overload
 
 import msgspec
 
+from ringlog.client.consumer.batch_scheduler import IDEMPOTENT_KEY
 from ringlog.client.errors import InvalidArgument, RinglogError
 from ringlog.client.record import Record, first_appearance
 from ringlog.client.runtime.config import check_callback_result, check_function, check_number
@@ -264,6 +265,8 @@ def idempotent(
     is not recorded, and the caller gets that exception or False. A `nack` of the message counts as
     returning False. So does a `reject`, except that the handler's writes are committed.
 
+    `run_batches` refuses such a handler, unless `key` gives an id to a whole list.
+
     Args:
         store: A `MemoryStore` or a `SQLiteStore`.
         name: Separates this handler's ids from those of other handlers in the same store. The
@@ -305,7 +308,9 @@ def idempotent(
             return [msgspec.json.encode([scope, one]).decode() for one in (found, *earlier)]
 
         wrap = _wrap_async if inspect.iscoroutinefunction(function) else _wrap
-        return functools.wraps(handler)(wrap(store, handler, ids_of))
+        wrapper = functools.wraps(handler)(wrap(store, handler, ids_of))
+        setattr(wrapper, IDEMPOTENT_KEY, key)
+        return wrapper
 
     return decorate
 

@@ -31,6 +31,7 @@ PUBLIC_SINCE_0_5_0 = (
     "tests/unit/tools/cli/records/test_files.py",
 )
 MOVED = {
+    "ringlog.client.group.failure_causes": "ringlog.client.group.failures.causes",
     "ringlog.tools.console": "ringlog.services.console",
     "ringlog.tools.mirror": "ringlog.services.mirror",
     "ringlog.tools.schema_registry": "ringlog.services.schema_registry",

@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, get_args, get_origin, get_type_hints
 
 from ringlog.client import BadRecords, Record, RejectRecord
+from ringlog.client.consumer.batch_scheduler import check_batch_handler
 from ringlog.client.errors import DeserializationFailed, InvalidArgument
 from ringlog.client.group.batches import is_unchanged
 from ringlog.client.runtime.current_records import current_records
@@ -82,6 +83,7 @@ class Function(NamedTuple):
 
     def for_batches(self) -> "Function":
         """Return the function with the annotation of its list's items, or raise InvalidArgument."""
+        check_batch_handler(self.call)
         container = get_origin(self.annotation) or self.annotation
         if container not in (Any, list, Sequence, Iterable):
             raise InvalidArgument(
