@@ -141,7 +141,7 @@ def test_success_as_an_outage_begins_costs_no_dead_letter(broker):
 
     def handle(record):
         calls.append(record.value)
-        if record.value != b"finishing" and calls.count(b"first") <= 4:
+        if record.value != b"finishing" and len(calls) <= 9:
             raise ConnectionError
 
     settings = PAUSING | {"max_attempts": 3, "retry_backoff_ms": 100, "retry_backoff_max_ms": 100}
