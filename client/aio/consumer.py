@@ -49,6 +49,7 @@ from ringlog.client.consumer.config import (
     configure,
 )
 from ringlog.client.consumer.core import CLOSE_TIMEOUT_S, ConsumerCore
+from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.iterations import Iteration
 from ringlog.client.consumer.replay import Bound, Replay
 from ringlog.client.consumer.tables import table_for
@@ -78,6 +79,7 @@ if TYPE_CHECKING:
     from ringlog.client.consumer.tables.batches import Table
 
 T = TypeVar("T")
+_TaskLoop = Iteration[asyncio.Task[object]]
 
 
 Method = TypeVar("Method", bound=Callable[..., Awaitable[None]])
@@ -402,19 +404,13 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         group = self._group
         assert group is not None, "the consumer is in a group"
         pop, held, core = self._prefetched.pop, self._in_flight, group.core
-        loop: Iteration[asyncio.Task[object]] | None = None
+        loop: _TaskLoop | None = None
         next_yield_s = clock_s() + YIELD_INTERVAL_S
 
         async def next_record() -> Record[V_co]:
             nonlocal loop, next_yield_s
-            if loop is None:
-                loop = _current_task_loop()
-                self._begin_loop(group, loop)
-            elif group.acks_after and loop.last_record is not None:
-                self.ack(loop.last_record)
-                loop.last_record = None
-                if group.last_batch:
-                    self._ack_last_batch(group)
+            if loop is None or group.acks_after:
+                loop = self._continue_loop(group, loop)
             while not self._closed:
                 if clock_s() >= next_yield_s:
                     next_yield_s = await self._client.yield_to_loop()
@@ -434,6 +430,18 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
             raise StopAsyncIteration
 
         return Repeating(next_record)
+
+    def _continue_loop(self, group: Group, loop: _TaskLoop | None) -> _TaskLoop:
+        """Begin a loop at its first `anext`. At a later one, ack its last record."""
+        if loop is None:
+            loop = _current_task_loop()
+            self._begin_loop(group, loop)
+        elif loop.last_record is not None:
+            self.ack(loop.last_record)
+            loop.last_record = None
+            if group.last_batch:
+                self._ack_last_batch(group)
+        return loop
 
     async def _fill(self) -> bool:
         await self._client.yield_to_loop()
@@ -465,7 +473,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
 
     async def _yield_to_readers(self) -> None:
         """Yield to the event loop, for long enough that each replay can finish connecting."""
-        for reader in list(self._replaying) or [self]:
+        for reader in (self, *self._replaying):
             await reader._client.yield_to_loop()  # noqa: SLF001 same class
 
     def replay_arrow(
@@ -696,7 +704,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
                 self._notify_closed()
 
 
-def _current_task_loop() -> "Iteration[asyncio.Task[object]]":
+def _current_task_loop() -> _TaskLoop:
     task = asyncio.current_task()
     assert task is not None, "a coroutine always runs in a task"
     return Iteration(task, lambda task: not task.done())

@@ -70,7 +70,12 @@ async def keep_running(world, form, rng=None, order="continue"):
             await asyncio.gather(running, return_exceptions=True)
 
 
-def check(seed, form, order):
+@pytest.mark.parametrize("order", ["continue", "key", "block"])
+@pytest.mark.parametrize("form", ["async run", "async batches"])
+@pytest.mark.parametrize(
+    "seed", [6, *(pytest.param(one, marks=pytest.mark.long) for one in range(6))]
+)
+def test_keys_stay_in_order(seed, form, order):
     rng = random.Random(seed)
     bad = sorted(rng.sample(range(COUNT), 8))
     poison = bad[2]
@@ -84,7 +89,12 @@ def check(seed, form, order):
         return ValueError() if number in bad else None
 
     scenario = Scenario(
-        COUNT, error, keys=6, success_s=0.2 if "batches" in form else 0.02, partitions=3, sent_at_s=lambda number: number * FAULTS_S / COUNT
+        COUNT,
+        error,
+        keys=6,
+        success_s=0.2 if "batches" in form else 0.02,
+        partitions=3,
+        sent_at_s=lambda number: number * FAULTS_S / COUNT,
     )
     with virtual_loop(scenario.partitions, seed) as loop:
         world = World(loop, scenario)
@@ -92,13 +102,6 @@ def check(seed, form, order):
         loop.run_until_complete(finish(world, members))
     assert world.out_of_order == []
     assert (world.dead, world.changed_inputs) == (bad, 0)
-
-
-@pytest.mark.parametrize("order", ["continue", "key", "block"])
-@pytest.mark.parametrize("form", ["async run", "async batches"])
-@pytest.mark.parametrize("seed", range(2))
-def test_keys_stay_in_order(seed, form, order):
-    check(seed, form, order)
 
 
 @pytest.mark.parametrize("form", ["async run", "async batches"])

@@ -47,7 +47,7 @@ class Row(NamedTuple):
     scenario: Scenario
     calls: tuple[int, int]
     """The most calls of the handler."""
-    seconds: tuple[float, float]
+    seconds: float
     """The most time until every record is stored or dead-lettered."""
     dead: Sequence[int] = ()
     tries: int | None = None
@@ -55,6 +55,7 @@ class Row(NamedTuple):
     stored_within_s: float | None = None
     at_least_s: float = 0
     keeps_order: bool = True
+    """False if the retries of single records may pass each other."""
     may_pause: tuple[bool, bool] = (True, True)
 
 
@@ -71,16 +72,16 @@ TABLE = {
         dead=[333],
         tries=4,
         may_pause=NEVER,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(603, 23),
+        seconds=5,
     ),
     "bad rows in a row": Row(
         Scenario(40, always(range(20, 26), http(422)), keys=3),
         dead=range(20, 26),
         tries=4,
         may_pause=NEVER,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(58, 37),
+        seconds=6,
     ),
     "bad jobs before good ones": Row(
         Scenario(10, always(range(6), ValueError)),
@@ -88,38 +89,38 @@ TABLE = {
         tries=4,
         stored_within_s=1,
         may_pause=NEVER,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(28, 33),
+        seconds=6,
     ),
     "a few jobs with their own error": Row(
         Scenario(200, always(JOBS, Declined)),
         dead=JOBS,
         tries=4,
         may_pause=NEVER,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(215, 80),
+        seconds=5,
     ),
     "a lone job with its own error": Row(
         Scenario(1, always([0], Declined), settings={"max_attempts": 2}),
         dead=[0],
         tries=2,
         may_pause=NEVER,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(2, 2),
+        seconds=2,
     ),
     "own errors at the head of the only key": Row(
         Scenario(20, always(range(4), Declined), keys=1),
         dead=range(4),
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(45, 35),
+        seconds=15,
     ),
     "rejected records": Row(
         Scenario(20, always(range(5), RejectRecord), names_records=True),
         dead=range(5),
         tries=1,
         may_pause=NEVER,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(20, 2),
+        seconds=1,
     ),
     # One record's dependency
     "dead webhooks": Row(
@@ -129,8 +130,8 @@ TABLE = {
         stored_within_s=1,
         at_least_s=280,
         may_pause=NEVER,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(92, 5),
+        seconds=295,
     ),
     "dead webhooks, found by splitting": Row(
         Scenario(80, always(HOOKS, refused), keys=20, settings={"max_pause_ms": 20_000}),
@@ -139,39 +140,33 @@ TABLE = {
         stored_within_s=3,
         at_least_s=19,
         may_pause=(False, True),
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(92, 65),
+        seconds=22,
     ),
     "a timeout with one attempt": Row(
         Scenario(20, always([5], TimeoutError), settings={"max_attempts": 1}, names_records=True),
         dead=[5],
         tries=1,
         may_pause=NEVER,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(20, 2),
+        seconds=1,
     ),
     "an outage with one attempt": Row(
         Scenario(5, down(60), settings={"max_attempts": 1}, names_records=True),
         dead=range(5),
         tries=1,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(5, 1),
+        seconds=3,
     ),
     # Outages
-    "a database restart": Row(
-        Scenario(30, down(15), keys=10), calls=(9999, 9999), seconds=(999, 999)
-    ),
-    "a restart with one key": Row(
-        Scenario(30, down(5), keys=1), calls=(9999, 9999), seconds=(999, 999)
-    ),
+    "a database restart": Row(Scenario(30, down(15), keys=10), calls=(38, 9), seconds=27),
+    "a restart with one key": Row(Scenario(30, down(5), keys=1), calls=(36, 6), seconds=9),
     "a restart under a trickle": Row(
         Scenario(12, down(4, since_s=0.9), keys=2, sent_at_s=lambda number: number / 2),
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(17, 9),
+        seconds=7,
     ),
-    "a restart on a quiet topic": Row(
-        Scenario(1, down(15)), calls=(9999, 9999), seconds=(999, 999)
-    ),
+    "a restart on a quiet topic": Row(Scenario(1, down(15)), calls=(7, 7), seconds=22),
     "a restart with several handlers": Row(
         Scenario(
             48,
@@ -182,32 +177,30 @@ TABLE = {
             success_s=0.1,
             sent_at_s=lambda number: number / 24,
         ),
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(54, 9),
+        seconds=11,
     ),
     "a restart with key order": Row(
         Scenario(30, down(5), keys=5, settings={"retry_order": "key"}),
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(36, 6),
+        seconds=9,
     ),
     "a restart with block order": Row(
         Scenario(30, down(5), keys=5, settings={"retry_order": "block"}),
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(31, 6),
+        seconds=9,
     ),
     "a restart, only counting failures": Row(
         Scenario(30, down(5), keys=10, settings=ONLY_COUNTING),
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(36, 6),
+        seconds=9,
     ),
-    "a busy server": Row(
-        Scenario(30, down(5, http(503)), keys=3), calls=(9999, 9999), seconds=(999, 999)
-    ),
+    "a busy server": Row(Scenario(30, down(5, http(503)), keys=3), calls=(36, 6), seconds=9),
     "an outage of no known kind": Row(
-        Scenario(30, down(5, Declined), keys=3), calls=(9999, 9999), seconds=(999, 999)
+        Scenario(30, down(5, Declined), keys=3), calls=(39, 22), seconds=9
     ),
     "an outage reported for each record": Row(
-        Scenario(30, down(5), keys=10, names_records=True), calls=(9999, 9999), seconds=(999, 999)
+        Scenario(30, down(5), keys=10, names_records=True), calls=(36, 6), seconds=9
     ),
     "a named outage with one attempt": Row(
         Scenario(
@@ -217,13 +210,13 @@ TABLE = {
             names_records=True,
             settings={"pause_on": [ConnectionError], "max_attempts": 1},
         ),
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(34, 6),
+        seconds=9,
     ),
     "an outage among ignored events": Row(
         Scenario(25, down(15, refused, only=ORDERS), sent_at_s=lambda number: number // 5 * 3),
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(34, 55),
+        seconds=56,
     ),
     "a named outage among ignored events": Row(
         Scenario(
@@ -232,8 +225,8 @@ TABLE = {
             sent_at_s=lambda number: number // 5 * 3,
             settings={"pause_on": [ConnectionError], "max_attempts": 2},
         ),
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(55, 65),
+        seconds=25,
     ),
     "an outage long after an expired pause": Row(
         Scenario(
@@ -243,34 +236,34 @@ TABLE = {
             settings={"retry_backoff_ms": 100, "max_pause_ms": 12_000},
         ),
         dead=[0],
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(31, 22),
+        seconds=44,
     ),
     "an outage that never ends": Row(
         Scenario(5, down(900), settings={"max_pause_ms": 5_000}),
         dead=range(5),
         at_least_s=5,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(26, 28),
+        seconds=12,
     ),
     "a deserializer's outage": Row(
-        Scenario(30, down(5), keys=3, in_deserializer=True), calls=(9999, 9999), seconds=(999, 999)
+        Scenario(30, down(5), keys=3, in_deserializer=True), calls=(30, 4), seconds=9
     ),
     "a deserializer's dead link": Row(
         Scenario(30, always([7], refused), in_deserializer=True, settings={"retry_backoff_ms": 10}),
         dead=[7],
         stored_within_s=1,
         may_pause=NEVER,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(29, 1),
+        seconds=7,
     ),
     # RetryLater
     "postponed": Row(
         Scenario(12, down(1, RetryLater), keys=10, settings={"retry_backoff_ms": 5_000}),
         keeps_order=False,
         may_pause=NEVER,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(24, 2),
+        seconds=7,
     ),
     "postponed with key order": Row(
         Scenario(
@@ -281,8 +274,8 @@ TABLE = {
             settings={"retry_order": "key"},
         ),
         may_pause=NEVER,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(14, 2),
+        seconds=6,
     ),
     "postponed with block order": Row(
         Scenario(
@@ -293,8 +286,8 @@ TABLE = {
             settings={"retry_order": "block"},
         ),
         may_pause=NEVER,
-        calls=(9999, 9999),
-        seconds=(999, 999),
+        calls=(13, 2),
+        seconds=6,
     ),
 }
 
@@ -308,13 +301,11 @@ def test_scenario(name, form, mode, caplog):
     with virtual_loop(row.scenario.partitions) as loop:
         loop.delays_ms = (5,)
         world = World(loop, row.scenario).run(form, mode)
-    with open("/tmp/pol/table", "a") as f:
-        print(name, form, mode, world.calls, round(world.ended_s, 1), sep="|", file=f)
     assert world.dead == list(row.dead)
     assert sorted(world.stored + world.dead) == list(range(row.scenario.count))
     assert world.changed_inputs == 0
     assert world.calls <= row.calls[is_batch]
-    assert row.at_least_s <= world.ended_s <= row.seconds[is_batch]
+    assert row.at_least_s <= world.ended_s <= row.seconds
     assert world.stored_s <= (row.stored_within_s or world.ended_s)
     assert row.may_pause[is_batch] or "has paused" not in caplog.text
     if row.tries and (row.scenario.names_records or not is_batch):

@@ -175,3 +175,23 @@ def test_a_typed_function_stays_in_the_trace_after_a_redrive(broker, spans):
             assert admin.redrive("orders", "billing", match=lambda one: one.reason == "13").redriven
     (send,) = spans("send orders")
     assert [one.parent.span_id for one in spans("process orders")] == [send.context.span_id] * 2
+
+
+def test_a_cancelled_handler_has_an_error_type(spans):
+    @traced
+    async def hang(_record):
+        await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError):
+        asyncio.run(asyncio.wait_for(hang(Record("orders")), 0.01))
+    (span,) = spans("process orders")
+    assert span.attributes["error.type"] == "CancelledError"
+    assert not span.status.is_ok
+
+
+def test_the_links_of_a_batch_name_its_several_topics(spans):
+    headers = (("traceparent", b"00-" + b"1" * 32 + b"-" + b"2" * 16 + b"-01"),)
+    traced(len)([Record(topic, headers=headers) for topic in ("orders", "refunds")])
+    (span,) = spans("process")
+    topics = [link.attributes["messaging.destination.name"] for link in span.links]
+    assert topics == ["orders", "refunds"]

@@ -72,6 +72,16 @@ async def test_iteration_ends_when_the_consumer_is_closed(topic):
 
 
 @in_event_loop
+async def test_iteration_survives_a_timeout(topic):
+    async with get_async_pubsub(pubsub_backend="memory") as pubsub:
+        messages = aiter(await pubsub.create_consumer(topic, "workers", Job))
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(messages), 0.01)
+        await (await pubsub.create_producer(topic, Job)).send(Job(1))
+        assert (await anext(messages)).value() == Job(1)
+
+
+@in_event_loop
 async def test_publisher_buffers_and_drains_in_order(memory, topic):
     consumer = memory.create_consumer(topic, "workers", Job)
     publisher = Publisher(memory, topic, Job, max_size=2, drain_timeout=WAIT_TIMEOUT_S)

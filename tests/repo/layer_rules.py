@@ -202,6 +202,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "timed waits, yielding to the loop, and threads for blocking calls",
     ),
     "client/aio/consumer.py": ("asyncio", "public API that awaits with a timeout"),
+    "client/aio/iterators.py": ("asyncio", "shields a generator from cancellation"),
     "client/aio/worker_tasks.py": ("asyncio", "the tasks of `AsyncConsumer.run`"),
     "client/producer/sync.py": ("*", "public API that blocks with a timeout"),
     "client/consumer/sync.py": ("*", "public API that blocks with a timeout"),
