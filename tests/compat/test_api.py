@@ -18,6 +18,11 @@ RAISED_LIMITS = {
     "BrokerConfig: default of max_connections changed from 1000 to 10000",
     "max_connections: default changed from 1000 to 10000",
 }
+# These were async generators. Calling one still returns an async iterator, without `await`.
+ITERATORS = {
+    f"{name}: kind changed from async def to def"
+    for name in ("AsyncConsumer.__aiter__", "MemoryBackend.get_stream", "PulsingBackend.get_stream")
+}
 
 
 @pytest.mark.parametrize(
@@ -30,7 +35,9 @@ def test_release_keeps_its_names_and_defaults(release, section):
         current = snapshot.SECTIONS[section]()
     else:
         current = snapshot.describe_module(section, {name.partition(".")[0] for name in old})
-    problems = [one for one in breaking_changes(old, current) if one not in RAISED_LIMITS]
+    problems = [
+        one for one in breaking_changes(old, current) if one not in RAISED_LIMITS | ITERATORS
+    ]
     assert not problems, "\n".join(problems)
 
 

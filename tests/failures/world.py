@@ -65,7 +65,7 @@ def worker_settings(given):
     others = {}
     for name, value in given.items():
         flag = "--" + name.removesuffix("_ms").removeprefix("group_").replace("_", "-")
-        if name == "pause_on":
+        if name == "pause_on" and value:
             flags += (f"{flag}={one.__module__}:{one.__name__}" for one in value)
         elif name.startswith("pause_"):
             others[name] = value
