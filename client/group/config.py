@@ -48,8 +48,7 @@ class GroupConfig:
     """Whether a failure is judged by its exception, so that an outage costs no dead letters.
 
     A record whose dependency is unreachable gets its attempts over minutes, and the consumer pauses
-    when several records fail and none succeeds. `run_batches` always does this. See
-    [Failures](../guides/failures.md).
+    when several records fail and none succeeds. `run_batches` always does this.
     """
     pause_after_failures: int | None = None
     """How many failures in a row start a pause. The default is 3 where exceptions are judged.
