@@ -473,7 +473,8 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
 
     async def _yield_to_readers(self) -> None:
         """Yield to the event loop, for long enough that each replay can finish connecting."""
-        for reader in (self, *self._replaying):
+        await self._client.yield_to_loop()
+        for reader in list(self._replaying):
             await reader._client.yield_to_loop()  # noqa: SLF001 same class
 
     def replay_arrow(
