@@ -5,6 +5,7 @@ from collections.abc import Iterator
 import click
 import msgspec
 
+from ringlog.client.errors import BrokerError, RequestTimedOut
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_SUFFIX
 from ringlog.client.topic_info import PartitionInfo, TopicInfo
 from ringlog.storage.shell import shell_command
@@ -57,13 +58,19 @@ def create(
     """
     settings = parse_settings(pairs)
     with open_admin(bootstrap_servers) as admin:
-        made = admin.create_topic(
-            name, partitions, replication_factor, settings, exist_ok=if_not_exists
-        )
-    if if_not_exists:
-        say(f"{name} exists with {_partitions(made.partitions, made.replication_factor)}")
-    else:
-        say(f"created {name} with {_partitions(partitions, made.replication_factor)}")
+        try:
+            made = admin.create_topic(
+                name, partitions, replication_factor, settings, exist_ok=False
+            )
+            outcome = f"created {name}"
+        except BrokerError as error:
+            if not if_not_exists or isinstance(error, RequestTimedOut):
+                raise
+            # This raises again unless the topic exists.
+            made = admin.create_topic(name, partitions, replication_factor, settings, exist_ok=True)
+            outcome = f"{name} exists"
+            partitions = made.partitions
+    say(f"{outcome} with {_partitions(partitions, made.replication_factor)}")
     for text in made.warnings:
         say(f"warning: {text}")
     if name.endswith(DEAD_LETTER_SUFFIX):

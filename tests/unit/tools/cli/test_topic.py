@@ -213,5 +213,5 @@ def test_create_if_not_exists_leaves_an_existing_topic_unchanged(broker, monkeyp
     create = ["topic", "create", "t", "-b", broker.address]
     assert main([*create, "--if-not-exists", "--partitions", "2"]) == Exit.DONE
     assert main([*create, "--if-not-exists", "--partitions", "5"]) == Exit.DONE
-    assert capsys.readouterr().err == "t exists with 2 partitions\n" * 2
+    assert capsys.readouterr().err == "created t with 2 partitions\nt exists with 2 partitions\n"
     assert main(create) == Exit.REFUSED
