@@ -73,6 +73,7 @@ def build_config(
     toml_name: str = "the configuration file",
     environment: Mapping[str, str],
     flags: Mapping[str, object],
+    default_data_dir: str | None = None,
     warn: Callable[[str], object] = _log.warning,
 ) -> BrokerConfig:
     """Merge all sources into one validated configuration.
@@ -82,18 +83,27 @@ def build_config(
         toml_name: The file's path, for error messages.
         environment: The process environment. Only `RINGLOG_*` variables are used.
         flags: Command-line values by setting name. None means that the flag was not given.
-        warn: Called with a message for each unknown `RINGLOG_*` variable.
+        default_data_dir: The `data_dir` to use if no source has one.
+        warn: Called for each unknown `RINGLOG_*` variable, and for an overridden `data_dir`.
 
     Raises:
         ConfigError: A name is unknown, a value is invalid, or two settings conflict.
     """
     values: dict[str, object] = {}
     values.update(_from_toml(toml, toml_name))
+    in_file = values.get("data_dir")
     values.update(_from_environment(environment, warn))
     given = {name: value for name, value in flags.items() if value is not None}
     for name in given:
         check_setting_name(name, f"flag --{name.replace('_', '-')}")
     values.update(given)
+    if in_file is not None and str(in_file).rstrip("/") != str(values["data_dir"]).rstrip("/"):
+        source = "--data-dir" if "data_dir" in given else f"{PREFIX}DATA_DIR"
+        warn(
+            f"{source} overrides data_dir in {toml_name}: using {values['data_dir']}, not {in_file}"
+        )
+    if default_data_dir is not None:
+        values.setdefault("data_dir", default_data_dir)
     for field in dataclasses.fields(BrokerConfig):
         if isinstance(value := values.get(field.name), str):
             choices = {choice.lower(): choice for choice in field.metadata["choices"]}

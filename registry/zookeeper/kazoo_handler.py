@@ -157,6 +157,9 @@ class Handler(SequentialThreadingHandler):
                 connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 if self._settings.tls_ca:
                     context = _tls_context(self._settings)
+                    # A busy or freshly started JVM is slow here, although its kernel has accepted.
+                    handshake_s = self._settings.session_timeout_ms / 3000
+                    connection.settimeout(max(timeout_s, handshake_s))
                     connection = context.wrap_socket(connection, server_hostname=host)
             except BaseException:
                 connection.close()

@@ -67,6 +67,7 @@ class Ensemble:
         places = {
             "/var/lib/zookeeper": own,
             "/etc/zookeeper": self.folder,
+            "OnAllIPs=true": "OnAllIPs=false",  # a test listens only on loopback
             "=2281": f"={port}\nsecureClientPortAddress={HOST}",
         }
         (own / "zoo.cfg").write_text(replaced((DEPLOY / "zoo.cfg").read_text(), members | places))
@@ -178,7 +179,10 @@ def test_password_is_changed_while_records_flow(ensemble, cluster, tmp_path):
     settings = {**ensemble.broker_settings(), "zookeeper": cluster.broker(1).place.zookeeper}
     lines = ["broker_id = 4", *(f'{name} = "{value}"' for name, value in settings.items())]
     (tmp_path / "broker.toml").write_text("\n".join(lines))
-    change = commands_with("zookeeper-password").replace("/etc/ringlog", str(tmp_path))
+    change = replaced(
+        commands_with("zookeeper-password"),
+        {"runuser -u ringlog -- ": "", "/etc/ringlog": tmp_path},
+    )
     servers = ("-b", cluster.bootstrap_servers)
     with producing(cluster) as deliveries:
         done = ringlog(*shlex.split(change)[1:])

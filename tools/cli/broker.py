@@ -13,6 +13,7 @@ from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.broker.config.instances import for_instance
 from ringlog.broker.config.sources import build_config
 from ringlog.broker.server import run
+from ringlog.storage.state.data_directory import IDENTITY_NAME
 from ringlog.tools.cli.output import say
 from ringlog.tools.launch.repeated_options import LastOne, LastServers
 
@@ -153,24 +154,55 @@ Add a standalone broker to a cluster, keeping its topics:
     "--log-format", metavar="text|json", help="With json, log one object per line. Default: text."
 )
 @click.option(
+    "--default-data-dir",
+    metavar="DIR",
+    help="The data directory if data_dir is not set anywhere else. Meant for service units.",
+)
+@click.option(
     "--ready-file", metavar="FILE", help="Write HOST:PORT to this file when the broker is ready."
 )
 def command(
-    config_file: Path | None, *, instance: int | None, insecure: bool, adopt: bool, **flags: object
+    config_file: Path | None,
+    *,
+    instance: int | None,
+    default_data_dir: str | None,
+    insecure: bool,
+    adopt: bool,
+    **flags: object,
 ) -> int:
     """Merge the config file, environment and flags, and run the broker until it stops."""
     # Pass None for a flag that was not given, so that it does not override the environment.
     flags = {**flags, "insecure": insecure or None, "adopt": adopt or None}
-    return run(for_instance(load_config(config_file, flags), instance))
+    shared = load_config(config_file, flags, default_data_dir)
+    config = for_instance(shared, instance)
+    if default_data_dir is not None:
+        _refuse_data_in(Path(default_data_dir, str(instance or "")), config)
+        if instance == 1 and not Path(config.data_dir, IDENTITY_NAME).exists():
+            _refuse_data_in(Path(shared.data_dir), config)  # the host had a single broker
+    return run(config)
 
 
-def load_config(config_file: Path | None, flags: dict[str, object]) -> BrokerConfig:
+def _refuse_data_in(other: Path, config: BrokerConfig) -> None:
+    """Raise ConfigError if a changed unit or setting would leave a broker's data behind."""
+    chosen = Path(config.data_dir)
+    if (other / IDENTITY_NAME).exists() and not (chosen.exists() and chosen.samefile(other)):
+        raise ConfigError(
+            f"this broker's data directory would be {chosen}, but {other} holds a broker's data",
+            hint=f"correct data_dir, move that data to {chosen}, or rename {other} if it is "
+            "obsolete; docs/operations/operations.md has the steps",
+        )
+
+
+def load_config(
+    config_file: Path | None, flags: dict[str, object], default_data_dir: str | None = None
+) -> BrokerConfig:
     """Return the settings from a config file, the environment and flags."""
     config = build_config(
         toml=_read_config_file(config_file) if config_file else "",
         toml_name=str(config_file),
         environment=os.environ,
         flags=flags,
+        default_data_dir=default_data_dir,
         warn=_warn,
     )
     return _with_home_expanded(config)

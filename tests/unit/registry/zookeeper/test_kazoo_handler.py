@@ -3,8 +3,10 @@
 import errno
 import os
 import socket
+import ssl
 import subprocess
 import sys
+import threading
 from unittest import mock
 
 import pytest
@@ -12,6 +14,7 @@ import pytest
 from ringlog.registry.errors import RegistryUnreachable
 from ringlog.registry.zookeeper.kazoo_handler import Handler, ZooKeeperSettings
 from ringlog.registry.zookeeper.registry import fetch_cluster_id
+from tests.fixtures.certificates import make_certificate
 
 NOWHERE = ZooKeeperSettings("127.0.0.1:1")
 
@@ -48,3 +51,21 @@ def test_startup_retries_for_descriptors_until_stopped_and_leaks_none(
     with pytest.raises(RegistryUnreachable, match="Too many open files"):
         fetch_cluster_id(NOWHERE, propose="id", stopping=lambda: pair.call_count == 3)
     assert close.call_count >= pair.call_count == 3
+
+
+def test_the_time_for_a_tls_handshake_grows_with_the_session_timeout(tmp_path):
+    certificate, key = make_certificate(tmp_path)
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(certificate, key)
+    context.num_tickets = 0
+    handler = Handler(ZooKeeperSettings("", session_timeout_ms=90_000, tls_ca=certificate))
+    with context.wrap_socket(socket.create_server(("127.0.0.1", 0)), server_side=True) as server:
+
+        def answer():
+            server.accept()[0].close()
+
+        late = threading.Timer(0.6, answer)
+        late.start()
+        with handler.create_connection(server.getsockname(), timeout=0.3) as connection:
+            assert connection.version().startswith("TLS")
+        late.join()
