@@ -59,6 +59,14 @@ groups:
           summary: "Broker {{ $labels.instance }} has no space for records"
           description: "Free disk space, or lower retention.ms or retention.bytes."
 
+      - alert: RinglogDiskStalled
+        expr: ringlog_disk_stalled == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of broker {{ $labels.instance }} hangs or is very slow"
+          description: "Check its volume and dmesg. Run: ringlog cluster status"
+
       - alert: RinglogDiskFillingUp
         expr: predict_linear(ringlog_disk_free_bytes[1h], 4 * 3600) < ringlog_disk_reserve_bytes
         for: 30m

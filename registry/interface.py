@@ -5,7 +5,8 @@
 - `view` and `membership` never block, are thread-safe and return immutable values. A request
   handler should call each of them once, so that it works on a consistent snapshot.
 - Methods that make changes block, so call them on a worker thread. A change becomes visible in
-  `view` only after it is durable, and before the method returns.
+  `view` only after it is durable, and before the method returns. See `set_passive` for a broker
+  that cannot save its own copy.
 - A rejected change has no effect. Only `ChangeUnknown` leaves the outcome open.
 - Subscribers are called on an arbitrary thread after either value changes. Several changes may
   result in a single call.
@@ -69,6 +70,16 @@ class Registry(Protocol):
 
     def view(self) -> RegistryState:
         """Return the registry state as of the last durable change."""
+
+    def stored_view(self) -> RegistryState:
+        """Return the state that this broker has on its disk. It can lag after `set_passive`."""
+
+    def set_passive(self, *, is_passive: bool) -> None:
+        """Choose whether this broker only follows the registry. Never blocks.
+
+        A passive broker resigns as the controller and stands in no election. Its `view` advances
+        without waiting for its disk, so that it can still tell clients where to go.
+        """
 
     def membership(self) -> Membership:
         """Return the live brokers, the controller and the connection status."""

@@ -74,6 +74,13 @@ class StandaloneRegistry(TopicChanges):
         """Return the registry state as of the last durable change."""
         return self._state
 
+    def stored_view(self) -> RegistryState:
+        """Return the same as `view`."""
+        return self.view()
+
+    def set_passive(self, *, is_passive: bool) -> None:
+        """Do nothing, because no other broker could be the controller."""
+
     def membership(self) -> Membership:
         """Return a membership in which this broker is the only broker and the controller."""
         return Membership(

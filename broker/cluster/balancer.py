@@ -59,8 +59,7 @@ class Balancer:
             if is_active:
                 self._tick()
         elif is_active:
-            members = self._registry.membership()
-            for broker in members.brokers:
+            for broker in self._routing.in_service():
                 self._since_ms.pop((broker.broker_id, False), None)
 
     def stop(self) -> None:
@@ -126,7 +125,10 @@ class Balancer:
         view, members = self._registry.view(), self._registry.membership()
         now_ms, registered = self._runtime.monotonic_ms(), {b.broker_id for b in members.brokers}
         holders = view.replica_holders()
-        states = {(one, self._routing.is_alive(one, members)) for one in holders | registered}
+        states = {
+            (one, self._routing.is_alive(one, members) and one not in self._routing.withdrawn)
+            for one in holders | registered
+        }
         since = self._since_ms = {state: self._since_ms.get(state, now_ms) for state in states}
         gone_ms, up_ms = (
             {broker: now_ms - ms for (broker, is_up), ms in since.items() if is_up is wanted}
@@ -136,7 +138,15 @@ class Balancer:
         mode, after_ms = self.mode(self.record), self._context.config.heal_after_ms
         plan = self._reassigner.plan
         return Situation(
-            mode, after_ms, self.record, view, members.brokers, known, gone_ms, up_ms, plan
+            mode,
+            after_ms,
+            self.record,
+            view,
+            self._routing.in_service(),
+            known,
+            gone_ms,
+            up_ms,
+            plan,
         )
 
     def _decide(self, situation: Situation) -> Decision:
@@ -147,7 +157,7 @@ class Balancer:
         epoch, runtime = self._epoch, self._runtime
         interval_ms = min(INTERVAL_MS, self._context.config.heal_after_ms // 4)
         self._timer = runtime.call_at(runtime.monotonic_ms() + interval_ms, self._tick)
-        inputs = (self._registry.view().version, self._registry.membership().brokers, self.record)
+        inputs = (self._registry.view().version, self._routing.in_service(), self.record)
         if self._is_deciding or self._is_changing or inputs == self._settled:
             return
         situation = self._situation()

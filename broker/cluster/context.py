@@ -51,6 +51,8 @@ class Context:
     internal_client: InternalClient
     """The client that group coordinators use to send ordinary requests to brokers."""
     silence: Silence = lambda _sender: None
+    disk_wait_ms: Callable[[], int] = lambda: 0
+    """Returns how long the data directory's disk currently takes to answer. Never blocks."""
     keys: KeyRing | None = None
     certificate_expiry: dict[str, int] = dataclasses.field(default_factory=dict)
     """The Unix time in ms at which each TLS certificate expires, by the name of its setting."""

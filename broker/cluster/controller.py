@@ -115,6 +115,8 @@ class Controller:
         self._gossip = gossip
         self._broker_id = broker_id
         self._retry = retry
+        self.is_withdrawn: Callable[[int], bool] = lambda _broker_id: False
+        """Returns True if a broker counts as down because of a stalled disk. Set by `Cluster`."""
         self._view = RegistryState()
         self._members = registry.membership()
         self._tasks: dict[bytes, _Task] = {}
@@ -279,11 +281,11 @@ class Controller:
         rows = self._gossip.states_of(topic.topic_uuid).get(WHOLE_TOPIC, {})
         holders = {broker for row in topic.partitions for broker in row.holders}
         left = [broker for broker in sorted(holders) if not _is_gone(rows.get(broker))]
-        for broker in left:
-            row = rows.get(broker)
-            if row is not None and row.error is not None:
-                self._fail_deletes(task, row.error)
-        if any(self._is_alive(broker) for broker in left):
+        # A broker too full to delete keeps trying, and is listed as pending like a dead one.
+        errors = {one: error for one in left if one in rows and (error := rows[one].error)}
+        if own_error := errors.pop(self._broker_id, None):
+            self._fail_deletes(task, own_error)
+        if any(self._is_alive(broker) and broker not in errors for broker in left):
             return
 
         def forget() -> TopicInfo:
@@ -359,6 +361,8 @@ class Controller:
         return None
 
     def _is_alive(self, broker: int) -> bool:
+        if self.is_withdrawn(broker):
+            return False
         registered = any(row.broker_id == broker for row in self._members.brokers)
         return broker == self._broker_id or registered or self._gossip.is_connected(broker)
 

@@ -4,7 +4,8 @@ A standalone broker is a cluster of one.
 
 - Registry changes are applied on the reactor thread, and a burst of them is applied once.
 - A change is applied to local replicas first, then gossiped, then passed to the controller. Other
-  brokers therefore never see this broker report a version that it has not applied.
+  brokers therefore never see this broker report a version that it has not applied. The exception is
+  a broker whose disk is stalled or full: its replicas wait until the change is saved.
 - Connections outlive ZooKeeper sessions. A broker stays a peer while it is registered or has
   assigned replicas, so an expired session does not interrupt gossip.
 """
@@ -64,6 +65,8 @@ class Cluster:
         self.controller = Controller(
             context.runtime, context.registry, self.gossip, context.broker_id, self._lifecycle.retry
         )
+        self.controller.is_withdrawn = self.is_withdrawn
+        self.move_space.is_withdrawn = self.is_withdrawn
         self.reassigner = Reassigner(
             context.runtime,
             context.registry,
@@ -117,6 +120,10 @@ class Cluster:
         """The brokers that are registered, or once were and still have replicas, by id."""
         return self._known
 
+    def is_withdrawn(self, broker_id: int) -> bool:
+        """Return True if a broker has given up its roles because its disk is stalled."""
+        return broker_id in self.routing.withdrawn
+
     def _changed(self) -> None:
         """Schedule `_follow` after a registry change. May be called from any thread."""
         if not self._following:
@@ -138,7 +145,9 @@ class Cluster:
         self.gossip.set_peers(known_brokers)
         self.routing.known_brokers = self._known
         self.relay.follow()
-        self._lifecycle.follow(view)
+        # Files must never be ahead of the state from which this broker would restart.
+        stored = self._registry.stored_view()
+        self._lifecycle.follow(stored if stored.version < view.version else view)
         self.gossip.set_registry_version(view.version)
         self.controller.follow(view, members)
         self.reassigner.follow(view, members)
@@ -148,6 +157,7 @@ class Cluster:
     def _on_gossip(self) -> None:
         """Advance the controller and reassignments after gossiped state has changed."""
         if not self._stopped:
+            self.routing.withdrawn = self.space.withdrawn()
             self.relay.follow()
             self.controller.poll()
             self.reassigner.poll()

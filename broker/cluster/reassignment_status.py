@@ -118,6 +118,8 @@ class MoveMonitor:
         row = topic.partitions[number]
         assert row.moving is not None, "the partition is being moved"
         if leader.error is not None:
+            if self._gossip.is_changing_leader((topic.topic_uuid, number), row.replicas):
+                return None
             offline = [one for one in row.holders if not self._routing.is_alive(one, members)]
             hint = _start_or_recover(topic, row, offline) if offline else leader.error.hint
             return Obstacle(leader.error.cause, hint)
@@ -200,6 +202,8 @@ class MoveChecker:
         self._gossip = gossip
         self._space = space
         self.is_up = is_up
+        self.is_withdrawn: Callable[[int], bool] = lambda _broker_id: False
+        """Returns True if a broker has a stalled disk and takes no roles. Set by `Cluster`."""
 
     def obstacle(self, move: Move, view: RegistryState) -> str:
         """Return why a move cannot make progress, apart from disk space, or an empty string."""
@@ -210,8 +214,16 @@ class MoveChecker:
         needed = [one for one in move.after if move.shrinks or one not in move.before]
         if down := [one for one in needed if not self.is_up(one)]:
             return f"the target of {where}, {_brokers(down)}, is down; start it, or cancel the plan"
+        if stalled := list(filter(self.is_withdrawn, needed)):
+            return (
+                f"the target of {where}, {_brokers(stalled)}, has a full or stalled disk; "
+                "repair it, or cancel the plan"
+            )
         rows = list(self._gossip.states_of(move.topic_uuid).get(move.partition, {}).items())
-        if any(row.state is ReplicaStatus.LEADING and self.is_up(one) for one, row in rows):
+        is_led = any(row.state is ReplicaStatus.LEADING and self.is_up(one) for one, row in rows)
+        if is_led or self._gossip.is_changing_leader(
+            (move.topic_uuid, move.partition), move.before
+        ):
             return self._unfit_replica(move, dict(rows)) if move.shrinks else ""
         row = topic.partitions[move.partition]
         offline = [one for one in row.replicas if not self.is_up(one)]

@@ -93,6 +93,8 @@ class Routing:
         self._broker_id = broker_id
         self.is_full: Callable[[int], bool] = lambda _: False
         """Returns True if the given broker reports a full disk. Set by `Cluster`."""
+        self.withdrawn: frozenset[int] = frozenset()
+        """The brokers that gave up their roles because of their disk. Set by `Cluster`."""
         self.known_brokers: Mapping[int, BrokerInfo] = {}
         """The brokers that are registered, or once were and still have replicas. Set by `Cluster`.
         """
@@ -105,6 +107,11 @@ class Routing:
     def brokers(self) -> list[BrokerInfo]:
         """Return the brokers that clients may use: those that are registered or connected."""
         return self._reachable(self._registry.membership())
+
+    def in_service(self) -> tuple[BrokerInfo, ...]:
+        """Return the registered brokers that have not withdrawn. Safe on any thread."""
+        brokers = self._registry.membership().brokers
+        return tuple(one for one in brokers if one.broker_id not in self.withdrawn)
 
     def registrations(self) -> dict[int, BrokerInfo]:
         """Return the latest registration of each broker, by id, even if the broker is down."""

@@ -531,6 +531,12 @@ class BrokerConfig:
     disk_check_interval_ms: int = setting(
         1000, "Interval between checks of the free disk space.", limits=(10, 600_000)
     )
+    disk_timeout_ms: int = setting(
+        10_000,
+        "A disk is reported as stalled when it has not answered for this long, or has needed "
+        "over a fifth of it for every write. Brokers with faster disks then take over.",
+        limits=(3000, 86_400_000),
+    )
     retention_check_interval_ms: int = setting(
         60_000,
         "Interval between checks for segments that retention can delete.",

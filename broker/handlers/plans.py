@@ -188,12 +188,12 @@ class PlanHandlers:
     def _takers(self, request: MakePlanRequest) -> list[BrokerInfo]:
         """Return the registered brokers that are not drained, or that the request names."""
         named, record = {request.broker_id, request.by_broker_id}, self._balancer.record
-        brokers = self._registry.membership().brokers
+        brokers = self._cluster.routing.in_service()
         return [one for one in brokers if one.broker_id in named or not record.is_drained(one)]
 
     def _enough_takers(self, request: MakePlanRequest, factor: int) -> list[BrokerInfo]:
         """Return at least `factor` brokers, with the drained ones only if necessary, or raise."""
-        brokers = self._registry.membership().brokers
+        brokers = self._cluster.routing.in_service()
         replication_factor.check(factor, len(brokers))
         takers = self._takers(request)
         return takers if len(takers) >= factor else list(brokers)
@@ -206,7 +206,7 @@ class PlanHandlers:
     def _replication_plan(self, request: MakePlanRequest, plan_id: str, now_ms: int) -> Plan:
         """Compute a plan that may add or remove replicas, with the checks for a new topic."""
         config, factor = self._context.config, request.replication_factor
-        view, brokers = self._registry.view(), self._registry.membership().brokers
+        view, brokers = self._registry.view(), self._cluster.routing.in_service()
         if not config.zookeeper:
             raise NeedsCluster(
                 "a standalone broker keeps only one replica of each partition",

@@ -21,7 +21,7 @@ import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import NamedTuple, cast
+from typing import Any, NamedTuple, cast
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.handlers.produce import ProduceHandler
@@ -43,7 +43,13 @@ from ringlog.broker.runtime.workers import WorkersClosed
 from ringlog.broker.security.authorizer import Authorizer
 from ringlog.broker.security.permissions import TOPIC, WRITE
 from ringlog.broker.security.rights import Need
-from ringlog.client.errors import BrokerStopping, InvalidRequest, QuotaExceeded
+from ringlog.client.errors import (
+    BrokerError,
+    BrokerStopping,
+    InvalidRequest,
+    LeaderNotAvailable,
+    QuotaExceeded,
+)
 from ringlog.client.protocol.messages import ACKS_ALL, ProduceRequest, ProduceResult
 from ringlog.registry.model import RegistryState
 from ringlog.storage.records.batch import TRANSACTIONAL_FLAG
@@ -85,6 +91,8 @@ class ProduceAdmission:
         self._workers = FairQueue(context.runtime, threads=1)
         self._queues: dict[bytes, deque[ProduceCall]] = {}
         """The requests of each connection whose first request waits."""
+        self._disk_waits: dict[ProduceCall, Pending[Any]] = {}
+        """The requests that wait for a worker or for room. A stalled disk holds up both."""
         self._view: RegistryState | None = None
         self._throttles: dict[str, Throttle | None] = {}
         """Each user's throttle under the quotas of `_view`."""
@@ -238,7 +246,8 @@ class ProduceAdmission:
         results: Pending[list[CheckResult]] = Pending()
         owner = cast("Reply", _JobOwner(call.sender))
         self._workers.run(owner, lambda: partial(check_some, frames), results.complete)
-        call.checked += await results
+        await self._unless_redirected(call, results)
+        call.checked += results.result()
 
     async def _wait_for_room(self, call: ProduceCall) -> None:
         runtime = self._runtime
@@ -249,7 +258,32 @@ class ProduceAdmission:
                 return
             pause: Pending[None] = Pending()
             runtime.call_at(runtime.monotonic_ms() + FLUSH_POLL_MS, partial(pause.complete, None))
-            await pause
+            await self._unless_redirected(call, pause)
+
+    async def _unless_redirected(self, call: ProduceCall, wait: Pending[Any]) -> None:
+        self._disk_waits[call] = wait
+        try:
+            await wait
+        finally:
+            del self._disk_waits[call]
+
+    def redirect_waiting(self, find_led: Callable[[str, bytes, int], object]) -> None:
+        """Fail the requests that wait for the disk although a partition has another leader now.
+
+        `find_led` raises BrokerError for such a partition.
+        """
+        # Failing a request makes the next one of its connection wait.
+        seen: set[ProduceCall] = set()
+        while calls := [call for call in self._disk_waits if call not in seen]:
+            seen.update(calls)
+            for call in calls:
+                try:
+                    for batch in call.batches:
+                        find_led(batch.topic, batch.topic_uuid, batch.partition)
+                except BrokerError as error:
+                    cause = f"this broker's disk is stalled, and {error.cause}"
+                    moved = LeaderNotAvailable(cause, hint="refresh the topic's metadata")
+                    self._disk_waits[call].complete(None, moved)
 
     async def _confirm(self, call: ProduceCall) -> None:
         await self._gate.confirm(call, self._queues[call.sender])

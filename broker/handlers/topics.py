@@ -227,9 +227,9 @@ class TopicHandlers:
         return factor
 
     def _brokers(self) -> tuple[Sequence[BrokerInfo], dict[int, BrokerInfo]]:
-        """Return the registered brokers, and by id those that are down and expected to return."""
+        """Return the brokers in service, and by id those that are down and expected to return."""
         registry, known = self._context.registry, self._routing.known_brokers
-        up = registry.membership().brokers
+        up = self._routing.in_service()
         # A broker without replicas may be gone for good, so it must not make a lone broker wait.
         ids = registry.view().holders().union(known if len(up) > 1 else ())
         ids -= {broker.broker_id for broker in up}
@@ -249,6 +249,11 @@ class TopicHandlers:
         up, down = self._brokers()
         if chosen is not None:
             return place_on(chosen, count, factor, up, down.values())
+        # A full broker may fail to create its replicas. If possible, treat it as one that is down.
+        full = {one.broker_id: one for one in up if self._routing.is_full(one.broker_id)}
+        if len(up) - len(full) > factor // 2:
+            up = [one for one in up if one.broker_id not in full]
+            down = full | down
         wanted = [one for one in up if not self._balancer.record.is_drained(one)]
         up = wanted if len(wanted) >= factor else up
         brokers = [*up, *stand_ins(down.values())[: max(0, factor - len(up))]]

@@ -13,6 +13,7 @@ from ringlog.broker.cluster.site import SiteGuard
 from ringlog.broker.config.tls import expiry_warning
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.health import group_health
+from ringlog.broker.health.disk_watch import DiskWatch
 from ringlog.broker.health.progress import LeaderProgress
 from ringlog.broker.health.reports import ProblemReports
 from ringlog.broker.health.wording import some_partitions
@@ -66,6 +67,7 @@ class HealthMonitor:
         cluster: Cluster,
         partitions: PartitionManager,
         *,
+        disk: DiskWatch,
         site: SiteGuard,
         schedules: ScheduleService,
         coordinators: Callable[[], Mapping[int, CoordinatorContext]],
@@ -75,6 +77,7 @@ class HealthMonitor:
         self._runtime = context.runtime
         self._cluster = cluster
         self._partitions = partitions
+        self._disk = disk
         self._site = site
         self._schedules = schedules
         self._coordinators = coordinators
@@ -113,6 +116,7 @@ class HealthMonitor:
         self._passes += 1
         self._previous_since_ms = self._since_ms
         self._since_ms = {}
+        yield from self._disk.check()
         yield from self._replication()
         yield from self._groups()
         yield from self._links()

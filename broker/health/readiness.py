@@ -44,6 +44,8 @@ class Readiness:
 
     def obstacle(self) -> str:
         """Return why the broker is not ready, or ""."""
+        if self._context.broker_id in self._routing.withdrawn:
+            return "withdrawn because of a full or stalled disk"
         members = self._context.registry.membership()
         # Without ZooKeeper, only the links show which brokers are alive, once they have come up.
         is_known = members.connected or self._runtime.monotonic_ms() > self._started_ms + CONNECT_MS

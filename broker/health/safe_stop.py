@@ -151,6 +151,8 @@ class SafeStop:
             broker_id = connected.get(voter)
             if broker_id is None or self._cluster.space.is_full(broker_id):
                 continue
+            if self._cluster.is_withdrawn(broker_id):
+                continue
             # In an idle partition, Raft does not notice that a follower's replica has failed.
             follows = broker_id in states and states[broker_id].state is ReplicaStatus.FOLLOWING
             if voter == group.me or (follows and group.has_stored(voter, target)):

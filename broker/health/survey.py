@@ -2,7 +2,8 @@
 
 A partition is listed in `troubles` if:
 
-- It has no leader, or no connection leads to its leader, which may have died.
+- It has no leader, or no connection leads to its leader, which may have died. The moment
+  without a leader during a handover does not count.
 - It rejects records because a broker needed for a majority has a full disk.
 - It belongs to `__groups`, and its leader could not replay it or lacks the disk space to commit to
   it. Its consumer groups are then blocked.
@@ -239,8 +240,10 @@ class Survey:
 
     def _trouble(self, topic: TopicInfo, number: int, leader: Leader) -> str:
         """Return the reason why a partition may not accept records, or "" if there is none."""
+        replicas = topic.partitions[number].replicas
         if leader.error is not None:
-            return leader.error.cause
+            is_handover = self._gossip.is_changing_leader((topic.topic_uuid, number), replicas)
+            return "" if is_handover else leader.error.cause
         if leader.broker_id not in self._reached:
             me = self._context.broker_id
             return f"led by broker {leader.broker_id}, to which broker {me} has no connection"
@@ -252,7 +255,6 @@ class Survey:
             )
         routing, space = self._routing, self._cluster.space
         is_full = space.is_full_for_groups if topic.is_internal else space.is_full
-        replicas = topic.partitions[number].replicas
         if not any(map(is_full, replicas)) or _is_in_memory(topic):
             return ""
         voters = [

@@ -137,6 +137,8 @@ METRICS = {
     "disk_free_bytes": Definition("Free space on the data directory's file system."),
     "disk_reserve_bytes": Definition("Free space below which records are rejected."),
     "disk_full": Definition("1 while the disk counts as full."),
+    "disk_wait_seconds": Definition("How long the disk currently takes to answer a write."),
+    "disk_stalled": Definition("1 from a stall of the disk until the broker is in service again."),
     "disk_full_rejections_total": Definition("Batches that were rejected for lack of space."),
     "disk_full_retries_total": Definition("Writes that failed on a full disk and were retried."),
     "unflushed_bytes": Definition("Bytes that are appended in memory but not yet stored."),

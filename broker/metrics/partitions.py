@@ -108,6 +108,8 @@ def _broker(context: Context, core: BrokerCore) -> Iterator[Sample | None]:
         "disk_free_bytes": space.free_bytes,
         "disk_reserve_bytes": space.reserve_bytes,
         "disk_full": space.is_full,
+        "disk_wait_seconds": context.disk_wait_ms() / 1000,
+        "disk_stalled": core.disk.rules.is_stalled or core.disk.rules.is_withdrawn,
         "disk_full_rejections_total": counts.disk_full_refusals,
         "disk_full_retries_total": counts.disk_full_retries,
         "unflushed_bytes": counts.unstored_bytes_now,

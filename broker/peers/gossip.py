@@ -51,6 +51,7 @@ from ringlog.broker.peers.replica_states import (
     ReplicaState,
     ReplicaStateSet,
     ReplicaStateTable,
+    ReplicaStatus,
     announced,
 )
 from ringlog.broker.peers.sequencing import FlushResult, Inbox, Outbox
@@ -256,6 +257,9 @@ SILENT_INTERVALS = 3
 CONNECT_MS = 5_000
 """The time that a link gets to come up, after either of its brokers has started."""
 
+HANDOVER_MS = 5_000
+"""The time that a partition gets to elect a leader, after the last one has stepped down."""
+
 RAFT_FIRST_BYTE = b"\x92"
 """First byte of Raft traffic: a MessagePack array of two items, where gossip has three."""
 
@@ -359,6 +363,8 @@ class Gossip:
         self._on_change = on_change
         self._on_topics_requested = on_topics_requested
         self._table = ReplicaStateTable()
+        self._table.on_step_down = self._note_step_down
+        self._stepped_down_ms: dict[Key, int] = {}
         self._own = ReplicaStateSet()
         self._table.replace(me.broker_id, self._own)
         self._peers: dict[int, _Peer] = {}
@@ -512,6 +518,26 @@ class Gossip:
     def leader_of(self, topic_uuid: bytes, partition: int) -> Leader | None:
         """Return the leader with the highest announced epoch, even if disconnected, or None."""
         return self._table.leader_of(topic_uuid, partition)
+
+    def is_changing_leader(self, key: Key, replicas: Collection[int]) -> bool:
+        """Return True if a lack of a leader is, so far, no more than an ordinary handover.
+
+        That needs a working majority of the brokers `replicas`, and a leader that has just stepped
+        down. A local replica can learn of the election before that leader has announced it.
+        """
+        working = {
+            broker_id: row.state
+            for broker_id, row in self.states_of(key[0]).get(key[1], {}).items()
+            if row.error is None and not row.is_being_filled and self.is_connected(broker_id)
+        }
+        if 2 * len(working.keys() & replicas) <= len(replicas):
+            return False
+        since_ms = self._monotonic_ms() - HANDOVER_MS
+        is_recent = self._stepped_down_ms.get(key, since_ms) > since_ms
+        return is_recent or ReplicaStatus.LEADING in working.values()
+
+    def _note_step_down(self, key: Key) -> None:
+        self._stepped_down_ms[key] = self._monotonic_ms()
 
     def version_seen(self, broker_id: int) -> int:
         """Return the registry version that a broker last announced, or -1 if it is unknown."""
@@ -740,6 +766,8 @@ class Gossip:
 
     def _tick(self) -> None:
         """Send digests, and request a round from each broker that is out of sync or silent."""
+        since_ms = self._monotonic_ms() - HANDOVER_MS
+        self._stepped_down_ms = {k: ms for k, ms in self._stepped_down_ms.items() if ms > since_ms}
         for peer in self._peers.values():
             peer.outbox.digest_due = True
             silent_ms = self._silent_ms(peer)

@@ -9,7 +9,7 @@ can be updated in constant time.
 
 import enum
 import hashlib
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Annotated, NamedTuple
 
 import msgspec
@@ -194,6 +194,8 @@ class ReplicaStateTable:
         self._sets: dict[int, ReplicaStateSet] = {}
         self._topics: dict[bytes, dict[int, dict[int, ReplicaState]]] = {}
         self._reconfiguring: dict[Key, set[int]] = {}
+        self.on_step_down: Callable[[Key], None] = lambda _key: None
+        """Called when a leader becomes a follower."""
         self.version = 0
         """A counter that increases whenever any state changes."""
 
@@ -267,7 +269,11 @@ class ReplicaStateTable:
     def _index(self, broker_id: int, state: ReplicaState) -> None:
         self.version += 1
         partitions = self._topics.setdefault(state.topic_uuid, {})
-        partitions.setdefault(state.partition, {})[broker_id] = state
+        states = partitions.setdefault(state.partition, {})
+        has_led = broker_id in states and states[broker_id].state is ReplicaStatus.LEADING
+        if has_led and state.state is ReplicaStatus.FOLLOWING:
+            self.on_step_down(state.key)
+        states[broker_id] = state
         if state.news is not None:
             self._reconfiguring.setdefault(state.key, set()).add(broker_id)
         else:

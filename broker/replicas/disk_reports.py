@@ -1,4 +1,4 @@
-"""Gossip this broker's free disk space, and look up that of other brokers.
+"""Gossip this broker's free disk space and disk speed, and look up those of other brokers.
 
 Space is reported per broker, because all of a broker's replicas run out of it together. A report is
 an ordinary replica state under a reserved topic UUID, so gossip spreads and resynchronizes it like
@@ -9,6 +9,8 @@ any other. It stays valid until the broker replaces it or gossip forgets the bro
 - Otherwise it carries the free space above the reserve, rounded down to between 80% and 100% of the
   true value. Small changes therefore do not cause new reports.
 - A second report carries an error while there is no space even for consumer group logs.
+- A third exists only while the disk is slow or the broker is withdrawn (`health.stall_rules`). Its
+  epoch holds the longest recent wait. It has no error, so brokers up to 0.5.0 ignore it.
 """
 
 from collections.abc import Collection, Mapping
@@ -28,6 +30,8 @@ NO_TOPIC: Final = bytes(16)
 """Topic UUID of the disk reports. Real topic UUIDs are random, so none is all zeros."""
 GROUP_LOGS: Final = 0
 """Partition number of the report about space for consumer group logs."""
+SPEED: Final = 2**31 - 1
+"""Partition number of the report about speed. The numbers in between carry problems."""
 
 
 def no_space_on(brokers: Collection[int]) -> str:
@@ -57,6 +61,24 @@ class DiskReports:
                 ReplicaState(NO_TOPIC, GROUP_LOGS, state, error=error.info() if error else None)
             )
         return is_full
+
+    def publish_speed(self, worst_wait_ms: int, *, is_withdrawn: bool) -> None:
+        """Gossip how slow this broker's disk is, and whether the broker has given up its roles."""
+        if worst_wait_ms or is_withdrawn:
+            state = ReplicaStatus.DOWN if is_withdrawn else ReplicaStatus.READY
+            self._gossip.set_state(ReplicaState(NO_TOPIC, SPEED, state, worst_wait_ms))
+        else:
+            self._gossip.remove_state(NO_TOPIC, SPEED)
+
+    def worst_wait_ms(self, broker_id: int) -> int:
+        """Return a broker's longest recent wait for its disk, or 0 if it reports none."""
+        row = self._gossip.states_of(NO_TOPIC).get(SPEED, {}).get(broker_id)
+        return 0 if row is None else row.leader_epoch
+
+    def withdrawn(self) -> frozenset[int]:
+        """Return the brokers that gave up their roles because of a stalled or totally full disk."""
+        rows = self._gossip.states_of(NO_TOPIC).get(SPEED, {})
+        return frozenset(key for key, row in rows.items() if row.state is ReplicaStatus.DOWN)
 
     def is_full_for_groups(self, broker_id: int) -> bool:
         """Return True if the broker reports that it has no space for consumer group logs."""

@@ -7,12 +7,14 @@ A leader acts in these situations:
 - The preferred leader is a reachable, caught-up voter with disk space: it transfers leadership
   there.
 - This broker's disk is full: it transfers leadership to a caught-up replica with disk space.
+- This broker has withdrawn because its disk is stalled: it does the same if the other replicas have
+  a majority, and steps down if the transfer fails.
 - This broker is shutting down: it transfers leadership to any suitable replica, for at most
   `SHUTDOWN_TIMEOUT_MS`. Only in this case may a full broker be chosen, as a last resort.
 
 A leader changes the membership only once it knows its commit position, one step at a time. Each
 partition with pending work has its own jittered timer. All partitions are scanned only at shutdown,
-and at each disk check while the disk is full.
+and at each disk check while the disk is full or stalled.
 
 Based on Kafka's preferred leader election and controlled shutdown, and on section 3.10 of the Raft
 thesis.
@@ -31,6 +33,7 @@ from ringlog.broker.replicas.slots import ReplicaSlot
 from ringlog.broker.runtime.interface import Runtime, Timer
 from ringlog.client.errors import BrokerError
 from ringlog.registry.model import is_internal_name
+from ringlog.replication.quorum import is_majority
 
 RECONNECT_CHECK_MS = 500
 MOVE_CHECK_MS = 100
@@ -55,6 +58,8 @@ INDEX_HEADROOM = 1.25
 """The free space that the next leader of scheduled records needs, as a multiple of their index."""
 
 SHED_PAUSE_MS = 200
+STEP_DOWN_MS = 2_000
+"""How long a withdrawn broker tries to transfer a partition before it steps down."""
 SHUTDOWN_LINGER_MS = 250
 """How long a stopping broker stays up after its last leadership transfer, to redirect clients to
 the new leaders. A client that finds the connection closed has to wait before it asks another
@@ -83,7 +88,10 @@ class LeadershipManager:
         self._broker_id = broker_id
         self._interval_ms = interval_ms
         self._reconfigurator = Reconfigurator(
-            links, self._transfer_before_removal, shell.monotonic_ms
+            links,
+            self._transfer_before_removal,
+            shell.monotonic_ms,
+            lambda one: self.is_withdrawn(one),  # noqa: PLW0108  set later
         )
         self._slots: dict[Partition, ReplicaSlot] = {}
         self._timers: dict[Partition, Timer] = {}
@@ -93,7 +101,11 @@ class LeadershipManager:
         self._removal_due_ms: dict[Partition, int] = {}
         self._returning: list[Partition] = []
         self._shed_timer: Timer | None = None
+        self._fit: frozenset[int] = frozenset()
+        self._leaving_since_ms: dict[Partition, int] = {}
         self._stopped = False
+        self.is_withdrawn: Callable[[int], bool] = lambda _broker_id: False
+        """Returns True if the given broker has a stalled disk. Set by `broker.core`."""
         self.is_full: Callable[[int], bool] = lambda _broker_id: False
         """Returns True if the given broker has no space for records. Set by `broker.core`."""
         self.is_full_for_groups: Callable[[int], bool] = lambda _broker_id: False
@@ -224,7 +236,42 @@ class LeadershipManager:
             self._removal_due_ms[partition] = now_ms + TRANSFER_RETRY_MS
             _try_transfer(partition, directory)
 
-    # -- full disk
+    # -- full or stalled disk
+
+    def withdraw(self, fit: frozenset[int]) -> None:
+        """Give up each partition that has a majority on the brokers `fit`. Call this repeatedly."""
+        self._fit = fit
+        if fit:
+            self.shed_leaderships()
+        else:
+            self._leaving_since_ms.clear()
+
+    def _leave_partitions(self) -> int:
+        """Hand over some partitions of a withdrawn broker, and return how many it should leave."""
+        now_ms = self._runtime.monotonic_ms()
+        led = [one for one in self._slots if one.is_leader and self._has_fit_majority(one)]
+        self._leaving_since_ms = {
+            one: self._leaving_since_ms.get(one, now_ms) for one in led[:MAX_TRANSFERS_AT_ONCE]
+        }
+        for partition, since_ms in self._leaving_since_ms.items():
+            group = partition.group
+            if now_ms - since_ms >= STEP_DOWN_MS:
+                # A successor needs the whole log, and its end may have to be read from this disk.
+                # An election needs only the committed entries, which any majority has.
+                group.step_down()
+            elif not group.is_transferring:
+                unfit = [one for one in group.configuration.voters if not self._is_fit(one)]
+                if (successor := group.successor(unfit)) is not None:
+                    _try_transfer(partition, successor)
+        return len(led)
+
+    def _has_fit_majority(self, partition: Partition) -> bool:
+        group = partition.group
+        voters = group.configuration.voters
+        return is_majority([v for v in voters if self._is_fit(v) and group.may_vote(v)], voters)
+
+    def _is_fit(self, directory: str) -> bool:
+        return self._links.broker_of(directory) in self._fit
 
     def shed_leaderships(self) -> None:
         """Transfer leaderships to brokers with disk space, a few at a time.
@@ -233,6 +280,13 @@ class LeadershipManager:
         """
         if self._stopped or self._shed_timer is not None:
             return
+        count = self._leave_partitions() if self._fit else self._transfer_to_space()
+        if count > MAX_TRANSFERS_AT_ONCE:
+            due_ms = self._runtime.monotonic_ms() + SHED_PAUSE_MS
+            self._shed_timer = self._runtime.call_at(due_ms, self._continue_shedding)
+
+    def _transfer_to_space(self) -> int:
+        """Transfer some partitions of a full broker, and return how many could be transferred."""
         led = [
             (partition, successor)
             for partition, slot in self._slots.items()
@@ -241,13 +295,11 @@ class LeadershipManager:
         ]
         for partition, successor in led[:MAX_TRANSFERS_AT_ONCE]:
             _try_transfer(partition, successor)
-        if len(led) > MAX_TRANSFERS_AT_ONCE:
-            due_ms = self._runtime.monotonic_ms() + SHED_PAUSE_MS
-            self._shed_timer = self._runtime.call_at(due_ms, self._continue_shedding)
+        return len(led)
 
     def _continue_shedding(self) -> None:
         self._shed_timer = None
-        if self.is_full(self._broker_id):
+        if self._fit or self.is_full(self._broker_id):
             self.shed_leaderships()
 
     def _successor_with_space(self, slot: ReplicaSlot, partition: Partition) -> str | None:
@@ -269,7 +321,7 @@ class LeadershipManager:
         The leader of scheduled records copies them into an index. If that filled the next disk
         too, the leadership would circle for good, and no leader would get as far as a delivery.
         """
-        if self.is_full(broker_id):
+        if self.is_full(broker_id) or self.is_withdrawn(broker_id):
             return False
         available_bytes = self.available_bytes(broker_id)
         if available_bytes is None or not partition.settings.scheduled_for:
@@ -335,14 +387,14 @@ class LeadershipManager:
 
     def _transfer_for_shutdown(self, partition: Partition) -> None:
         group = partition.group
-        full = [voter for voter in group.configuration.voters if self._is_directory_full(voter)]
-        successor = group.successor(full)
+        avoided = [voter for voter in group.configuration.voters if self._has_bad_disk(voter)]
+        successor = group.successor(avoided)
         if not group.is_transferring and successor is not None:
             _try_transfer(partition, successor)
 
-    def _is_directory_full(self, directory: str) -> bool:
+    def _has_bad_disk(self, directory: str) -> bool:
         broker_id = self._links.broker_of(directory)
-        return broker_id is not None and self.is_full(broker_id)
+        return broker_id is not None and (self.is_full(broker_id) or self.is_withdrawn(broker_id))
 
 
 def _needs_transfer(partition: Partition) -> bool:

@@ -337,6 +337,10 @@ class RaftGroup:
             due_ms = self._runtime.monotonic_ms() + HANDOVER_WAIT_MS
             self._handover = (self._runtime.call_at(due_ms, self._end_handover), [])
 
+    def step_down(self) -> None:
+        """Stop leading without naming a successor. Raises ChangeRefused on a follower."""
+        self._perform(self._raft.step_down)
+
     def await_successor(self, callback: Callable[[], None]) -> bool:
         """Call `callback` later, once a transfer has made the next leader known or takes too long.
 

@@ -49,10 +49,12 @@ class Reconfigurator:
         links: RaftTransport,
         transfer: Callable[[Partition, str], None],
         monotonic_ms: Callable[[], int],
+        is_withdrawn: Callable[[int], bool],
     ) -> None:
         """`transfer` starts a partition's leadership transfer to the given directory UUID."""
         self._links = links
         self._transfer = transfer
+        self._is_withdrawn = is_withdrawn
         self._monotonic_ms = monotonic_ms
         self._limited = LimitedLog(_log)
 
@@ -100,12 +102,15 @@ class Reconfigurator:
         return slot.membership_report is not None or brokers != targets
 
     def _is_skipped(self, slot: ReplicaSlot, partition: Partition, broker_id: int) -> bool:
-        """Return True for an assigned broker that has no vote and is unreachable."""
+        """Return True for an assigned broker that has no vote, and is unreachable or withdrawn."""
         assignment, group = slot.assignment, partition.group
         return (
             bool(_assigned_directory(assignment, broker_id))
             and not self._is_voter(assignment, broker_id, group.configuration.voters)
-            and not group.is_up(self._directory(assignment, broker_id))
+            and (
+                self._is_withdrawn(broker_id)
+                or not group.is_up(self._directory(assignment, broker_id))
+            )
         )
 
     def _apply_step(

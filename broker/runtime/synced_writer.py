@@ -5,6 +5,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
+from ringlog.broker.runtime.disk_probe import DiskWait
 from ringlog.broker.runtime.workers import Post
 from ringlog.storage.fs.interface import SyncedFile
 
@@ -15,6 +16,7 @@ class SyncedWriter:
     """Runs durable writes in order. Call its methods on the reactor thread."""
 
     def __init__(self, post: Post) -> None:
+        self.wait = DiskWait()
         self._post = post
         # None tells the thread to exit.
         self._writes: queue.SimpleQueue[tuple[SyncedFile, bytes, int, OnWritten] | None]
@@ -37,9 +39,11 @@ class SyncedWriter:
     def _serve(self) -> None:
         while (write := self._writes.get()) is not None:
             file, data, position, on_done = write
+            self.wait.restart()
             try:
                 file.write(data, position)
             except Exception as error:  # noqa: BLE001  the callback handles it
                 self._post(partial(on_done, error))
             else:
                 self._post(partial(on_done, None))
+            self.wait.end()

@@ -32,6 +32,7 @@ KINDS: Final = {
     "too_few_replicas": AT_RISK,
     "moves_blocked": AT_RISK,
     "disk_full": AT_RISK,
+    "disk_stalled": AT_RISK,
     "damage": AT_RISK,
     "backup": AT_RISK,
     "mirror": AT_RISK,

@@ -1,6 +1,6 @@
 """The broker's copy of the registry in `cluster.json`, for running without ZooKeeper.
 
-A state is saved here before the rest of the broker sees it, so a broker never goes back to an older
+A state is saved here before the broker applies it to replicas, so they never go back to an older
 state after a restart. The file records its cluster id and is rejected in any other cluster. After a
 write fails for any reason but a full disk, no more writes are attempted, because the file's
 contents are unknown.

@@ -117,6 +117,11 @@ class Member:
         self._listing: BrokerListing | None = None
         self._fence: int | None = None
 
+    @property
+    def is_controller(self) -> bool:
+        """Whether this process held the `controller` znode when that was last read."""
+        return self._fence is not None
+
     def fence(self) -> int:
         """Return the epoch znode version with which this controller fences its writes.
 
@@ -319,7 +324,7 @@ class Member:
             _log.debug("lost the controller election: %s", error)  # the next read finds the winner
 
     def resign(self) -> None:
-        """Delete this broker's `controller` znode, whose epoch is outdated. May raise LinkLost."""
+        """Delete this broker's `controller` znode, if it has one. May raise LinkLost."""
         self._delete_own(znodes.CONTROLLER)
         self._set_controller(NO_BROKER, NO_BROKER, None)
         self.on_controller_signal(monotonic_ms())

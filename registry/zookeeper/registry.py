@@ -163,6 +163,16 @@ class ZooKeeperRegistry(TopicChanges):
         """Return the registry state as of the last change that this broker has seen."""
         return self._thread.watcher.state
 
+    def stored_view(self) -> RegistryState:
+        """Return the state in `cluster.json`."""
+        return self._thread.writer.stored.state
+
+    def set_passive(self, *, is_passive: bool) -> None:
+        """Choose whether this broker only follows the registry. Never blocks."""
+        if is_passive != self._thread.writer.is_passive:
+            self._thread.writer.set_passive(is_passive=is_passive)
+            self._thread.signals.put(Signal.CONTROLLER)
+
     def membership(self) -> Membership:
         """Return the live brokers, the controller and the ZooKeeper connection status."""
         return self._thread.membership

@@ -32,6 +32,7 @@ from ringlog.registry.interface import NO_BROKER, Membership
 from ringlog.registry.model import BrokerInfo
 from ringlog.registry.zookeeper import objections
 from ringlog.registry.zookeeper.bootstrap import check_acls, raise_feature_level
+from ringlog.registry.zookeeper.cache_writer import CacheWriter
 from ringlog.registry.zookeeper.connection import (
     LinkLost,
     Rejected,
@@ -107,8 +108,9 @@ class RegistryThread:
             me, session_timeout_ms=settings.session_timeout_ms, has_bound=has_bound
         )
         self.member = Member(self.link, me, registration, cached.brokers, rng)
+        self.writer = CacheWriter(cache, cached, lambda: self.signals.put(Signal.WAKE))
         self.watcher = TopicWatcher(
-            self.link, cache, cached, broker_id=me.broker_id, directory=directory
+            self.link, self.writer, cached, broker_id=me.broker_id, directory=directory
         )
         self.membership = Membership(
             cached.brokers, connected=False, trouble="not connected to ZooKeeper yet"
@@ -126,6 +128,7 @@ class RegistryThread:
         self._notice_due = False
         self._probe = LossProbe(settings, lambda: self.signals.put(Signal.WAKE))
         self._published = cached.state
+        self._published_stored = cached.state
         self._jobs: queue.SimpleQueue[Job] = queue.SimpleQueue()
         self._waiting: list[Job] = []
         self._must_resync = True
@@ -145,6 +148,7 @@ class RegistryThread:
 
     def start(self) -> None:
         """Start the thread, which connects to ZooKeeper."""
+        self.writer.start()
         self._thread.start()
 
     def close(self) -> None:
@@ -152,6 +156,7 @@ class RegistryThread:
         self._closing.set()
         self.signals.put(Signal.WAKE)
         self._thread.join()
+        self.writer.close()
 
     def submit(self, attempt: Callable[[Job], object], *, while_lost: bool = False) -> object:
         """Run `attempt` on the registry thread, and return its result or raise its error.
@@ -217,6 +222,7 @@ class RegistryThread:
             self._plan_renewal()
         if self.link.is_connected and now_ms >= self._retry_ms:
             self._try_to_work(now_ms)
+        self.failure = self.failure or self.writer.failure
         self._end_overdue()
         self._publish()
 
@@ -416,6 +422,8 @@ class RegistryThread:
         if now_ms >= member.read_brokers_ms:
             member.read_brokers()
             self._save_brokers()
+        if self.writer.is_passive:
+            member.campaign_ms = NEVER  # `set_passive` has the controller read again
         if now_ms >= member.campaign_ms:
             member.campaign()
         if monotonic_ms() >= member.read_controller_ms:
@@ -429,6 +437,9 @@ class RegistryThread:
         if self.member.read_controller():
             _log.info("this broker is now the controller, epoch %d", self.member.controller_epoch)
             self.watcher.pull(thorough=True)  # catch up on the previous controller's changes
+        if self.writer.is_passive and self.member.is_controller:
+            _log.warning("resigning as the controller, because the disk is stalled or full")
+            self.member.resign()
 
     def _read_notice(self) -> None:
         self._notice_due = False
@@ -541,8 +552,10 @@ class RegistryThread:
         if (now.connected, now.trouble) != (before.connected, before.trouble):
             now = msgspec.structs.replace(now, since_ms=_wall_ms())
         state = self.watcher.state
-        if now == before and state is self._published:
+        stored = self.writer.stored.state
+        if now == before and state is self._published and stored is self._published_stored:
             return
+        self._published_stored = stored
         self.membership, self._published = now, state
         for subscriber in list(self.subscribers):
             subscriber()

@@ -4,8 +4,8 @@ This module handles `topics` (the journal), `topics/*`, `deleted/*` and `access`
 the registry thread.
 
 - A read is a consistent snapshot, because it is repeated if the journal changes during it.
-- A new state is saved to `cluster.json` before it becomes visible. It is not adopted if
-  `registry.zookeeper.resync` finds that the registry has lost data, or if another broker objects.
+- A new state is saved to `cluster.json` before it becomes visible, unless the broker is passive. It
+  is not adopted if `resync` finds that the registry has lost data, or if another broker objects.
 - Each change is one transaction that checks the controller epoch (if a controller makes it),
   updates the journal by compare-and-set, and writes the topic znodes. Changes are therefore
   serialized, and a deposed controller cannot make any.
@@ -22,8 +22,9 @@ from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.model import BrokerInfo, RegistryState
 from ringlog.registry.zookeeper import resync, znodes
 from ringlog.registry.zookeeper.bootstrap import read_identity
+from ringlog.registry.zookeeper.cache_writer import CacheWriter
 from ringlog.registry.zookeeper.connection import LinkLost, Node, Signal, ZooKeeperLink
-from ringlog.registry.zookeeper.local_cache import CachedRegistry, RegistryCache
+from ringlog.registry.zookeeper.local_cache import CachedRegistry
 from ringlog.registry.zookeeper.objections import SECOND_CLUSTER_HINT, newest_objection
 from ringlog.registry.zookeeper.resync import Comparison, Known, SyncStatus
 from ringlog.registry.zookeeper.znodes import BadZnode, Check, Journal, Op, SetData
@@ -44,7 +45,7 @@ class TopicWatcher:
     def __init__(
         self,
         link: ZooKeeperLink,
-        cache: RegistryCache,
+        cache: CacheWriter,
         cached: CachedRegistry,
         *,
         broker_id: int,
@@ -64,7 +65,7 @@ class TopicWatcher:
 
     @property
     def state(self) -> RegistryState:
-        """The current topic state, as saved in `cluster.json`."""
+        """The current topic state."""
         return self.cached.state
 
     @property

@@ -314,6 +314,14 @@ def fill_a_disk(_):
     cluster.bench(3).core._space.reserve_bytes = 0
 
 
+@scenario("disk_stalled")
+def stall_a_disk(_):
+    yield (cluster := Replicated())
+    cluster.bench(3).disk_wait_ms = 10_000
+    yield
+    cluster.bench(3).disk_wait_ms = 0
+
+
 @scenario("damage")
 def damage_a_batch_on_every_replica(_):
     yield (cluster := Brokers())

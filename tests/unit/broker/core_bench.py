@@ -79,6 +79,8 @@ class FakeReply:
 class Bench:
     """A broker core on `disk` and its `Runtime`. Each restart creates a new `Bench`."""
 
+    disk_wait_ms = 0
+
     def __init__(
         self,
         disk: SimulatedDisk | None = None,
@@ -129,6 +131,7 @@ class Bench:
             started_ms=NOW_MS,
             rng=random.Random(life * 1000 + broker_id),
             boot_id=f"boot-{broker_id}-{life}",
+            disk_wait_ms=lambda: self.disk_wait_ms,
             links=links or NoPeers(),
             internal_client=courier or NullInternalClient(self),
         )

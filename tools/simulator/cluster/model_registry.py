@@ -51,8 +51,10 @@ class SharedRegistry:
 
     def elect(self, broker_id: int | None = None) -> None:
         """Make `broker_id` the controller. By default, fill a vacancy with the lowest live id."""
-        if broker_id is not None or (self.controller_id == NO_BROKER and self.brokers):
-            self.controller_id = min(self.brokers) if broker_id is None else broker_id
+        passive = {key for key, client in self.clients.items() if client.is_passive}
+        candidates = self.brokers.keys() - passive
+        if broker_id is not None or (self.controller_id == NO_BROKER and candidates):
+            self.controller_id = min(candidates) if broker_id is None else broker_id
             self.controller_epoch += 1
 
 
@@ -66,6 +68,10 @@ class ModelRegistry(TopicChanges):
         self._members = Membership(())
         self._subscribers: list[Callable[[], None]] = []
         self.is_disconnected = False
+        self.is_passive = False
+        self.can_save: Callable[[], bool] = lambda: True
+        """Whether a passive broker's disk would take its copy of the registry now."""
+        self._stored = shared.state
         self.fatal_error: Exception | None = None
         self.faults: list[str] = []
         """The faults for the next changes, in order: `away` fails before the change is made,
@@ -91,12 +97,36 @@ class ModelRegistry(TopicChanges):
                 shared.controller_epoch,
                 feature_level=shared.feature_level,
             )
+        self._save_and_notify()
+
+    def _save_and_notify(self) -> None:
+        if not self.is_passive or self.can_save():
+            self._stored = self._view
         for subscriber in self._subscribers:
             subscriber()
 
     def view(self) -> RegistryState:
         """Return the topic metadata as this broker last saw it."""
         return self._view
+
+    def stored_view(self) -> RegistryState:
+        """Return the state that this broker would have on its disk."""
+        return self._stored
+
+    def set_passive(self, *, is_passive: bool) -> None:
+        """Resign as the controller and stand in no election, or stand again."""
+        shared = self._shared
+        if self._stored is not self._view:
+            self._save_and_notify()  # the broker calls this each second, as often as a real retry
+        if self.is_disconnected or is_passive == self.is_passive:
+            return
+        self.is_passive = is_passive
+        before = shared.controller_id
+        if is_passive and before == self._broker_id:
+            shared.controller_id = NO_BROKER
+        shared.elect()
+        if shared.controller_id != before:
+            self._publish()
 
     def membership(self) -> Membership:
         """Return the live brokers and the controller as this broker last saw them."""
