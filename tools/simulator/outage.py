@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING
 from ringlog.client.cluster_info import ClusterStatus
 from ringlog.client.protocol.health import WARNING
 from ringlog.tools.history.checker import STORED
-from ringlog.tools.simulator.cluster.workload import Producer
 from ringlog.tools.simulator.violation import Violation
 
 if TYPE_CHECKING:
@@ -19,7 +18,6 @@ if TYPE_CHECKING:
 STUCK_US = 30_000_000
 DURATION_US = 40_000_000
 CHECK_US = 1_000_000
-SEND_MS = 700
 GROUP = "the group"
 
 
@@ -38,17 +36,7 @@ class Outage:
         world.checker.counts[f"outage {kind}"] += 1
         world.events.record_output(kind.encode(), f"outage: {kind}")
         self._inject(kind)
-        producer = Producer(
-            world.client("outage"),
-            world.history,
-            self._rng,
-            world.partitions,
-            acks=-1,
-            send_ms=SEND_MS,
-            value_bytes=0,
-            is_compacted=world.options.is_compacted,
-        )
-        world.producers.append(producer)
+        world.start_light_load()
         for _ in range(DURATION_US // CHECK_US):
             check_us = world.events.now_us + CHECK_US
             while world.events.now_us < check_us and world.events.step():
@@ -61,7 +49,7 @@ class Outage:
         world = self._world
         if kind == "hung-disks":
             for broker in world.brokers.values():
-                broker.speed.hangs_until_us = world.events.now_us + DURATION_US
+                broker.speed.hang(world.events.now_us)
             return
         names = [broker.name for broker in world.brokers.values()]
         one, *others = self._rng.sample(names, len(names))

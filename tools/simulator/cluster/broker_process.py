@@ -43,6 +43,7 @@ EXIT_DELAY_US = 3_000
 
 CAPACITY_BYTES = 64 << 20
 RESERVE_BYTES = 1 << 20
+REGISTRY_COPY_BYTES = 4_096
 SWEEP_US = 5_000
 
 
@@ -214,6 +215,7 @@ class BrokerProcess(Process):
         )
         runtime = self._runtime = VirtualRuntime(self, self.speed, self._fatal)
         self.registry = self._registry_service.join(self, me)
+        self.registry.can_save = self._can_save
         marks = DurableMarks.open(directory)
         runtime.attach(marks)
         links = SimulatedPeerLinks(self._peers, self)
@@ -246,6 +248,7 @@ class BrokerProcess(Process):
             rng=rng,
             boot_id=me.boot_id,
             links=links,
+            disk_wait_ms=self._disk_wait_ms,
             internal_client=internal_client,
         )
         core = self.core = BrokerCore(context)
@@ -256,8 +259,13 @@ class BrokerProcess(Process):
         self._dispatcher = Dispatcher(
             handlers, sessions, now_ms=runtime.now_ms, monotonic_ms=runtime.monotonic_ms
         )
-        assert type(core) is BrokerCore
         core.start(self._started)
+
+    def _disk_wait_ms(self) -> int:
+        return self.speed.wait_ms(self.events.now_us)
+
+    def _can_save(self) -> bool:
+        return self.disk.free_bytes() >= REGISTRY_COPY_BYTES and not self.speed.is_hung
 
     def _started(self, error: Exception | None) -> None:
         if error is not None:

@@ -83,6 +83,7 @@ class FaultInjector:
         self._ended = True
         for broker in self._world.brokers.values():
             broker.speed.slowness = 1
+            broker.speed.repair()
             broker.disk.capacity_bytes = CAPACITY_BYTES
             broker.disk.heal()
 

@@ -45,6 +45,10 @@ OUTAGES: Final = ("link", "one-way-link", "one-way-broker", "all-links", "hung-d
 OUTAGE_SEEDS: Final = range(10, 2**63, 11)
 """The seeds that also hold one of the `OUTAGES` for a long time, if they have several brokers."""
 
+BAD_DISKS: Final = ("one-hung-disk", "one-slow-disk", "one-full-disk")
+BAD_DISK_SEEDS: Final = range(6, 2**63, 11)
+"""The seeds whose outage is one of the `BAD_DISKS`, during which all work must finish."""
+
 DAMAGE: Final = frozenset({"flip", "wipe"})
 
 SETTINGS: Final = {
@@ -131,7 +135,7 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
         troubles=troubles,
         group=draw_group(seed),
         journal_bytes=0 if seed in NO_JOURNAL_SEEDS else 2 * MIN_JOURNAL_BYTES,
-        outage=OUTAGES[seed % len(OUTAGES)] if seed in OUTAGE_SEEDS and brokers > 1 else "",
+        outage=_outage(seed) if brokers > 1 else "",
     )
     if options.acks == 1 and random.Random(f"acks {seed}").random() < 0.4:  # noqa: S311  must be repeatable
         options = msgspec.structs.replace(options, acks=0)
@@ -147,6 +151,12 @@ def draw_options(seed: int, without: Collection[str] = ()) -> Options:
         options = _compacted(options, random.Random(f"compaction {seed}"))  # noqa: S311  must be repeatable
     left = {kind: ms for kind, ms in options.troubles.items() if kind not in without}
     return msgspec.structs.replace(options, troubles=left)
+
+
+def _outage(seed: int) -> str:
+    if seed in BAD_DISK_SEEDS:
+        return BAD_DISKS[seed % len(BAD_DISKS)]
+    return OUTAGES[seed % len(OUTAGES)] if seed in OUTAGE_SEEDS else ""
 
 
 def _topic(rng: random.Random, number: int, brokers: int) -> Topic:

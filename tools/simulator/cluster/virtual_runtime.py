@@ -23,6 +23,7 @@ from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.simulator.cluster.events import Kind
 from ringlog.tools.simulator.cluster.process import Process
+from ringlog.tools.simulator.scheduler import Action
 
 T = TypeVar("T")
 
@@ -36,20 +37,61 @@ LONGEST_SYNC_US = 2_000_000
 class DiskSpeed:
     """The latency model of one broker's disk. Faults may change `slowness` at any time."""
 
-    __slots__ = ("_random", "hangs_until_us", "marks_us", "slowness", "sync_us")
+    __slots__ = (
+        "_hung_since_us",
+        "_random",
+        "_waiting",
+        "extra_us",
+        "marks_us",
+        "slowness",
+        "sync_us",
+    )
 
     def __init__(self, rng: random.Random, sync_us: int, marks_us: int) -> None:
         self._random = rng
         self.sync_us = sync_us
         self.marks_us = marks_us
         self.slowness = 1
-        self.hangs_until_us = 0
-        """No flush round completes before this time."""
+        self.extra_us = 0
+        """Added to every flush and worker job."""
+        self._hung_since_us: int | None = None
+        self._waiting: list[Callable[[], None]] = []
+
+    @property
+    def is_hung(self) -> bool:
+        """Whether `hang` is in effect."""
+        return self._hung_since_us is not None
+
+    def hang(self, now_us: int) -> None:
+        """Begin no flush or worker job until `repair`. Real workers soon all wait for the disk."""
+        self._hung_since_us = now_us
+
+    def repair(self) -> None:
+        """End a hang and `extra_us`."""
+        self.extra_us = 0
+        self._hung_since_us = None
+        while self._waiting:
+            self._waiting.pop(0)()
+
+    def when_answering(self, action: Callable[[], None]) -> None:
+        """Call `action` now, or when the hang ends."""
+        if self._hung_since_us is None:
+            action()
+        else:
+            self._waiting.append(action)
+
+    def wait_ms(self, now_us: int) -> int:
+        """Return what the broker's disk probe would measure."""
+        if self._hung_since_us is not None:
+            return (now_us - self._hung_since_us) // 1000
+        return (self.extra_us + self.sync_us * self.slowness) // 1000
 
     def flush_us(self) -> int:
         """Draw the duration of a flush."""
         mean_us = self.sync_us * self.slowness
-        return min(LONGEST_SYNC_US, 20 + int(self._random.expovariate(1.0) * mean_us))
+        return self.extra_us + min(
+            LONGEST_SYNC_US, 20 + int(self._random.expovariate(1.0) * mean_us)
+        )
 
     def write_us(self) -> int:
         """Draw the duration of a write."""
@@ -162,16 +204,19 @@ class VirtualRuntime:
         def written(_none: None, error: Exception | None) -> None:
             self._posts.append(partial(on_done, error))
 
-        hang_us = self._speed.hangs_until_us - self._process.events.now_us
         call = (partial(file.write, data, position), written)
-        self._process.later(max(self._speed.flush_us(), hang_us), Kind.DISK, run_worker_job, call)
+        self._after_disk(self._speed.flush_us(), run_worker_job, call)
 
     def run(
         self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
     ) -> None:
         """Run `fn` after a disk delay, as a worker would, and pass its outcome to `on_done`."""
         delay_us = self._speed.flush_us()
-        self._process.later(delay_us, Kind.DISK, run_worker_job, (fn, on_done))
+        self._after_disk(delay_us, run_worker_job, (fn, on_done))
+
+    def _after_disk(self, delay_us: int, action: Action, argument: object) -> None:
+        later = partial(self._process.later, delay_us, Kind.DISK, action, argument)
+        self._speed.when_answering(later)
 
     # -- the flusher -------------------------------------------------------------------------
 
@@ -204,8 +249,7 @@ class VirtualRuntime:
                 self._fail(error)
         needs_sync = any(e.sync for place, e in enumerate(jobs) if place not in refused)
         delay_us = self._speed.flush_us() if needs_sync else 1
-        delay_us = max(delay_us, self._speed.hangs_until_us - self._process.events.now_us)
-        self._process.later(delay_us, Kind.DISK, partial(self._sync, jobs), refused)
+        self._after_disk(delay_us, partial(self._sync, jobs), refused)
 
     def _sync(self, jobs: list[_Job], refused: dict[int, Exception]) -> None:
         if self._flush_failure is None:

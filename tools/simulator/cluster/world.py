@@ -12,6 +12,7 @@ can report:
 - BP3, CP: A broker or a client raised an unexpected exception.
 - GR10: A quiescent group changed its members or its assignment.
 - STATUS: Work was stuck for 30 s, and the status of a broker named no problem.
+- PROGRESS: Work did not finish while one broker's disk was hung, very slow or full.
 - FILES: The verifier found damage that no fault had injected.
 - HISTORY: The results that clients received contradict the final logs.
 """
@@ -35,7 +36,8 @@ from ringlog.storage.integrity.verify import verify_data_directory
 from ringlog.storage.state.partition_identity import DELETED_SUFFIX
 from ringlog.storage.state.raft_log import EntryKind
 from ringlog.storage.types import Buffer, TopicPartition
-from ringlog.tools.history.checker import NO_LIMIT, Final, History
+from ringlog.tools.history.checker import NO_LIMIT, STORED, Final, History
+from ringlog.tools.simulator.bad_disk import BadDisk
 from ringlog.tools.simulator.clock import Clock
 from ringlog.tools.simulator.cluster.admin_workload import Administrator
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
@@ -57,7 +59,7 @@ from ringlog.tools.simulator.cluster.liveness import (
     replicas_of,
 )
 from ringlog.tools.simulator.cluster.network import Network
-from ringlog.tools.simulator.cluster.options import Options, draw_options
+from ringlog.tools.simulator.cluster.options import BAD_DISKS, Options, draw_options
 from ringlog.tools.simulator.cluster.peer_network import PeerNetwork
 from ringlog.tools.simulator.cluster.process import Process
 from ringlog.tools.simulator.cluster.registry_service import RegistryService
@@ -87,6 +89,8 @@ STABLE_US = 5_000_000
 
 CHECK_INTERVAL_US = 200_000
 MIN_DOWN_US = 20_000
+LIGHT_SEND_MS = 700
+WATCHED_WRITES = 20
 
 
 class ClusterWorld:
@@ -385,8 +389,41 @@ class ClusterWorld:
         for broker in self.brokers.values():
             self.restart(broker)
 
+    def start_light_load(self) -> None:
+        """Start the load that runs during an outage."""
+        producer = Producer(
+            self.client("outage"),
+            self.history,
+            self.stream("outage load"),
+            self.partitions,
+            acks=-1,
+            send_ms=LIGHT_SEND_MS,
+            value_bytes=0,
+            is_compacted=self.options.is_compacted,
+        )
+        self.producers.append(producer)
+
+    def watch_light_load(self) -> Callable[[], Iterator[str]]:
+        """Let that load do some more work, and return a function that yields what is left of it."""
+        first = len(self.history.writes)
+
+        def unfinished() -> Iterator[str]:
+            writes = list(self.history.writes.values())[first:]
+            if len(writes) < WATCHED_WRITES:
+                yield "the producer is still sending"
+                return
+            self.producers[-1].is_stopped = True
+            yield from (
+                f"a write to {w.partition} is {w.state}" for w in writes if w.state != STORED
+            )
+            if self.group_workload is not None:
+                yield from self.group_workload.pending_work()
+
+        return unfinished
+
     def _outage(self) -> None:
-        Outage(self).run(self.options.outage)
+        outage = BadDisk(self) if self.options.outage in BAD_DISKS else Outage(self)
+        outage.run(self.options.outage)
         self._end_faults()
         self._until(lambda: is_quiescent(self), RECOVERY_TIMEOUT_US, lambda: describe_pending(self))
 

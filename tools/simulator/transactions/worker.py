@@ -68,8 +68,12 @@ async def finished_inputs(client: ClientProcess) -> dict[int, RangeSet]:
 class Worker:
     """Turns each input into records of several partitions, one of them compacted."""
 
-    def __init__(self, world: "TransactionWorld", client: ClientProcess, name: str) -> None:
+    def __init__(
+        self, world: "TransactionWorld", client: ClientProcess, name: str, pause_ms: int = 0
+    ) -> None:
+        self._pause_ms = pause_ms
         self.is_running = True
+        self.is_stopped = False
         self._world, self._client, self._name = world, client, name
         self._history = world.transactions
         self._rng: random.Random = world.stream(f"worker {client.name}")
@@ -81,8 +85,8 @@ class Worker:
         client.call(Task(self._run()).resume)
 
     async def _run(self) -> None:
-        while not self._world.faults_ended:
-            await self._sleep(self._rng.choice((1, 10, 100)))
+        while not self.is_stopped:
+            await self._sleep(self._pause_ms + self._rng.choice((1, 10, 100)))
             try:
                 if self._producer is None:
                     await self._initialize()

@@ -20,11 +20,11 @@ from ringlog.client.protocol.messages import ACKS_ALL, ProducePartition, Produce
 from ringlog.storage.records.codec import encode_batch
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.history.checker import History
-from ringlog.tools.history.transactions import TransactionHistory
+from ringlog.tools.history.transactions import COMMITTED, TransactionHistory
 from ringlog.tools.simulator.cluster.liveness import describe_pending, is_quiescent, replicas_of
-from ringlog.tools.simulator.cluster.options import DAMAGE, Options, Topic, draw_options
+from ringlog.tools.simulator.cluster.options import BAD_DISKS, DAMAGE, Options, Topic, draw_options
 from ringlog.tools.simulator.cluster.workload import EndOffsetPoller, Reader
-from ringlog.tools.simulator.cluster.world import RECOVERY_TIMEOUT_US, ClusterWorld
+from ringlog.tools.simulator.cluster.world import LIGHT_SEND_MS, RECOVERY_TIMEOUT_US, ClusterWorld
 from ringlog.tools.simulator.transactions.worker import (
     INPUT,
     INPUT_RECORDS,
@@ -35,6 +35,8 @@ from ringlog.tools.simulator.transactions.worker import (
     send,
 )
 from ringlog.tools.simulator.violation import Violation
+
+WATCHED_COMMITS = 5
 
 _COMPACTED = {
     "cleanup.policy": "compact",
@@ -95,7 +97,29 @@ class TransactionWorld(ClusterWorld):
         )
         self.readers = [Reader(self.client("r1"), self.history, self.stream("r1"), self._written)]
 
+    def start_light_load(self) -> None:
+        """Start the worker that runs during an outage."""
+        self._workers.append(Worker(self, self.client("outage"), "outage", LIGHT_SEND_MS))
+
+    def watch_light_load(self) -> Callable[[], Iterator[str]]:
+        """Let that worker commit some more, and return a function that yields what is left."""
+        first = len(self.transactions.transactions)
+
+        def unfinished() -> Iterator[str]:
+            begun = self.transactions.transactions[first:]
+            if sum(one.outcome == COMMITTED for one in begun) < WATCHED_COMMITS:
+                yield f"too few of {len(begun)} transactions have committed"
+                return
+            self._workers[-1].is_stopped = True
+            for place in self._written:
+                if self.readers[0].position(place) < self._committed_end(place) % (1 << 62):
+                    yield f"the reader has not reached the end of {place}"
+
+        return unfinished
+
     def _end_faults(self) -> None:
+        for worker in self._workers:
+            worker.is_stopped = True
         super()._end_faults()
         self._until(
             lambda: not any(self._unfinished()),
@@ -186,4 +210,7 @@ def _options(seed: int, without: Collection[str]) -> Options:
         kind: 3 * ms for kind, ms in options.troubles.items() if factor == 3 or kind not in DAMAGE
     }
     troubles |= {} if "compact" in without else {"compact": 700}
-    return replace(options, topics=topics, troubles=troubles, group=None, acks=ACKS_ALL, outage="")
+    outage = options.outage if options.outage in BAD_DISKS else ""
+    return replace(
+        options, topics=topics, troubles=troubles, group=None, acks=ACKS_ALL, outage=outage
+    )
