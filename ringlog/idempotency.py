@@ -42,9 +42,20 @@ CREATE TABLE IF NOT EXISTS ringlog_processed_v1 (
 ) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS ringlog_processed_v1_expiry ON ringlog_processed_v1 (expires_ms);
 """
+# Each call removes only its own and the two oldest ids, so a moment with a wrong date costs few.
+_EXPIRE = """
+DELETE FROM ringlog_processed_v1 WHERE expires_ms <= :now AND id IN (
+    SELECT :id UNION ALL
+    SELECT * FROM (SELECT id FROM ringlog_processed_v1 ORDER BY expires_ms LIMIT 2)
+)
+"""
 
 _turns: ContextVar[tuple[Future[None], ...]] = ContextVar("turns", default=())
 """The turns of the idempotent handlers that are running in this context."""
+
+
+def _monotonic_ms() -> int:
+    return time.monotonic_ns() // 1_000_000
 
 
 def _wall_ms() -> int:
@@ -115,9 +126,9 @@ class MemoryStore(Store):
     """
 
     def __init__(
-        self, *, ttl_ms: int = DEFAULT_TTL_MS, clock_ms: Callable[[], int] = _wall_ms
+        self, *, ttl_ms: int = DEFAULT_TTL_MS, clock_ms: Callable[[], int] = _monotonic_ms
     ) -> None:
-        """Remember each id for `ttl_ms`. `clock_ms` returns the Unix time in milliseconds."""
+        """Remember each id for `ttl_ms`. `clock_ms` returns the time in milliseconds."""
         super().__init__(ttl_ms, clock_ms)
         self._expires_ms: OrderedDict[str, int] = OrderedDict()
 
@@ -207,7 +218,7 @@ class SQLiteStore(Store):
         """See `Store.begin`."""
         execute = self.connection.execute
         execute("BEGIN IMMEDIATE")
-        execute("DELETE FROM ringlog_processed_v1 WHERE expires_ms <= ?", (self._clock_ms(),))
+        execute(_EXPIRE, {"id": message_id, "now": self._clock_ms()})
         self.connection.set_authorizer(_deny_transaction_control)
         found = execute("SELECT 1 FROM ringlog_processed_v1 WHERE id = ?", (message_id,))
         return not found.fetchall()

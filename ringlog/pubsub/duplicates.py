@@ -16,6 +16,12 @@ CREATE TABLE IF NOT EXISTS acked (
 ) WITHOUT ROWID;
 CREATE INDEX IF NOT EXISTS acked_by_time ON acked (acked_at);
 """
+# Each ack removes only the oldest ids, so a moment with a wrong date costs few.
+_EXPIRE = """
+DELETE FROM acked WHERE acked_at <= min(
+    ?, (SELECT max(acked_at) FROM (SELECT acked_at FROM acked ORDER BY acked_at LIMIT 2))
+)
+"""
 
 
 class DuplicateFilter:
@@ -51,10 +57,10 @@ class DuplicateFilter:
             return bool(rows.fetchall())
 
     def add(self, topic: str, subscription: str, message_id: str) -> None:
-        """Record an id durably, and remove expired ones."""
+        """Record an id durably, and remove some expired ones."""
         now = time.time()
         with self._lock, self.open() as database:
-            database.execute("DELETE FROM acked WHERE acked_at <= ?", (now - RETENTION_S,))
+            database.execute(_EXPIRE, (now - RETENTION_S,))
             row = (topic, subscription, message_id, now)
             database.execute("INSERT OR REPLACE INTO acked VALUES (?, ?, ?, ?)", row)
 

@@ -1,10 +1,15 @@
 """A broker's wall clock jumps forward or backward by an hour or by ten years."""
 
+from contextlib import closing
+from types import SimpleNamespace
+
 import pytest
 
 from ringlog.client.errors import InvalidTimestamp
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
+from ringlog.idempotency import SQLiteStore, idempotent
+from ringlog.pubsub import duplicates
 from ringlog.storage.types import ProducerId
 from tests.faults.brokers import VALUES, Brokers
 from tests.unit.broker import core_bench
@@ -130,3 +135,23 @@ def test_record_far_ahead_of_the_broker_clock_is_rejected() -> None:
     bench.wall_ms -= 10 * YEAR_MS
     with pytest.raises(InvalidTimestamp, match="ahead of the broker's clock"):
         bench.produce(batch(b"today"))
+
+
+def test_a_moment_with_a_wrong_date_leaves_the_recent_ids_of_duplicate_filters(
+    tmp_path, monkeypatch
+):
+    now_ms = NOW_MS
+    monkeypatch.setattr(duplicates, "time", SimpleNamespace(time=lambda: now_ms / 1000))
+    with (
+        SQLiteStore(tmp_path / "ids", clock_ms=lambda: now_ms) as store,
+        closing(duplicates.DuplicateFilter(tmp_path, "test")) as acked,
+    ):
+        calls = []
+        handle = idempotent(store, key=str)(calls.append)
+        for number, error_ms in ((1, 0), (2, 0), (3, 0), (4, YEAR_MS)):
+            now_ms = NOW_MS + number + error_ms
+            handle(number)
+            acked.add("t", "s", str(number))
+        now_ms = NOW_MS + 5
+        handle(3)
+        assert (calls, acked.contains("t", "s", "3")) == ([1, 2, 3, 4], True)
