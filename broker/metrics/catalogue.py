@@ -93,7 +93,7 @@ METRICS = {
     ),
     "dead_letters_total": Definition("Records that were dead-lettered.", _GROUP_TOPIC),
     "dead_letters_pending": Definition(
-        "Dead letters that are neither redriven nor purged.", _GROUP_TOPIC
+        "Dead letters that are not redriven, discarded or purged.", _GROUP_TOPIC
     ),
     "group_series_omitted": Definition("Group series that were left out to limit the response."),
     # Cluster

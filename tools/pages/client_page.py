@@ -61,7 +61,7 @@ The default is the environment variable `RINGLOG_BOOTSTRAP_SERVERS` if it is set
 
 - **`send` returns before the record is stored.** `Delivery.result` waits for the acknowledgement
   and raises an error if the delivery failed. Waiting for each result before the next `send`
-  prevents batching, so send all records first, then call `flush`, and then check the results.
+  prevents batching, and keeping all results takes memory, so send, and then call `flush`.
   With `raise_on_failure=True`, `flush`, `close` and `with` raise if any delivery failed.
 - **A consumer without a group starts at the end of the log**, because its `auto_offset_reset`
   defaults to `"latest"`. Pass `"earliest"` to start at the oldest record. It reads all partitions

@@ -24,7 +24,7 @@ def settings_page() -> str:
         "in a path is the home directory. The file can be at most 1 MiB.",
         "",
         "The settings from `peer_listen` to `digest_interval_ms` have no effect unless `zookeeper`",
-        "is set, and `adopt` is rejected without it.",
+        "is set, except for `arbiter_*`. `adopt` is rejected without it.",
         "",
         "| setting | default | limits | meaning |",
         "|---|---|---|---|",
