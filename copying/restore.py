@@ -33,6 +33,7 @@ from ringlog.copying.packs import Pack
 from ringlog.copying.schemas import check_schemas
 from ringlog.copying.selection import Chosen, Selection, sources_in
 from ringlog.copying.target import TIMEOUT_MS, Batch, Chunk, ImportRefused, Key, Target, Topic
+from ringlog.registry.access import Rule
 from ringlog.storage.log.committed_view import committed_view
 from ringlog.storage.log.read import ReadResult
 from ringlog.storage.records.batch import (
@@ -176,8 +177,8 @@ class Restore:
     def run(self, on_progress: Callable[[int, int], None]) -> None:
         """After `check`, restore and open the topics to producers. Raises ImportRefused."""
         self._open(self._items)
-        if self._is_whole:  # first, so that the denials apply as soon as there are records
-            self._add_users()
+        if self._is_whole:
+            self._add_denials()
         self._write(self._items, on_progress)
         self._warn_of_size_limits()
         for item in self._items:
@@ -185,6 +186,8 @@ class Restore:
         items = {one.saved.topic_uuid: one for one in self._items}
         rows = [_past_offset_gap(row, items.get(row.topic_uuid)) for row in self._rows]
         refused = self._target.write_groups(rows)
+        if self._is_whole:  # only now, or a waiting consumer would start without its progress
+            self._add_users()
         if running := [name for name, why in refused.items() if isinstance(why, GroupNotEmpty)]:
             # Once a producer has written, no later run could give these groups their progress.
             raise _consumers_run(running, "the topics stay closed to producers")
@@ -474,23 +477,42 @@ class Restore:
             ends[key] = max(offset, extent.end)
         return {key: Chunk(batches[key], end) for key, end in ends.items() if batches[key]}
 
+    def _add_denials(self) -> None:
+        """Give the users that the target has already their denials, before there are records."""
+        access = self._selection.checkpoint.access
+        denials = [rule for rule in access.rules if rule.effect == "deny"]
+        if denials:
+            present = access.users.keys() & {one.name for one in self._target.admin.list_users()}
+            same = set(filter(self._add_user, present))
+            self._add_rules([rule for rule in denials if rule.user in same])
+
     def _add_users(self) -> None:
         """Add the users with their ACLs. One that differs on the target is left as it is."""
-        access, added = self._selection.checkpoint.access, set()
-        for name, user in access.users.items():
-            scram = [a.ScramVerifier(*astuple(one)) for one in user.scram]
-            body = a.AlterUserRequest(name, create=True, timeout_ms=TIMEOUT_MS, quota=user.quota)
-            body.public_keys, body.scram = list(user.public_keys), scram
-            try:
-                self._target.call(AT_CONTROLLER, body).expect(m.Done)
-                added.add(name)
-            except UserExists:
-                self.problems.append(
-                    f"user {name!r} differs on the target, and keeps its keys and ACLs there"
-                )
+        access = self._selection.checkpoint.access
+        added = set(filter(self._add_user, access.users))
+        self.problems += [
+            f"user {name!r} differs on the target, and keeps its keys and ACLs there"
+            for name in access.users
+            if name not in added
+        ]
         # The denials come first, so that no user ever has more rights than it had.
         rules = sorted(access.rules, key=lambda rule: rule.effect == "allow")
-        acls = [a.Acl(*map(str, astuple(rule))) for rule in rules if rule.user in added]
+        self._add_rules([rule for rule in rules if rule.user in added])
+
+    def _add_user(self, name: str) -> bool:
+        """Return False if the target has another user of this name."""
+        user = self._selection.checkpoint.access.users[name]
+        scram = [a.ScramVerifier(*astuple(one)) for one in user.scram]
+        body = a.AlterUserRequest(name, create=True, timeout_ms=TIMEOUT_MS, quota=user.quota)
+        body.public_keys, body.scram = list(user.public_keys), scram
+        try:
+            self._target.call(AT_CONTROLLER, body).expect(m.Done)
+        except UserExists:
+            return False
+        return True
+
+    def _add_rules(self, rules: Sequence[Rule]) -> None:
+        acls = [a.Acl(*map(str, astuple(rule))) for rule in rules]
         for part in chunk_slices(acls) if acls else ():
             change = a.AlterAclsRequest(acls[part], [], TIMEOUT_MS)
             self._target.call(AT_CONTROLLER, change).expect(m.Done)

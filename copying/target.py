@@ -23,6 +23,7 @@ from ringlog.client.errors import (
     GroupNotEmpty,
     InvalidConfig,
     InvalidGroup,
+    NotAuthorized,
     RinglogError,
     UnknownTopic,
     UnsupportedVersion,
@@ -163,23 +164,27 @@ class Target:
             )
         warnings = []
         for topic in sorted(changed, key=lambda one: one.dead_letters_of is not None):
-            if topic.dead_letters_of and not self._create_owned(topic, *topic.dead_letters_of):
+            if topic.dead_letters_of and (why := self._create_owned(topic, *topic.dead_letters_of)):
                 warnings.append(
                     f"{topic.name!r} becomes an ordinary topic, which every user with a rule for "
-                    "that name can read: it exists already, or the brokers are older than 0.6.0"
+                    f"that name can read: {why}"
                 )
             self._open(topic)
         return warnings
 
-    def _create_owned(self, topic: Topic, source: str, group_id: str) -> bool:
-        """Create a dead-letter topic if it is missing. Return False if it lacks its owner."""
+    def _create_owned(self, topic: Topic, source: str, group_id: str) -> str:
+        """Create a dead-letter topic if it is missing. Return why it lacks its owner, or ""."""
         with suppress(UnknownTopic):
-            return owner_of(self.admin.describe_topic(topic.name)).group_id == group_id
+            owner = owner_of(self.admin.describe_topic(topic.name))
+            return "" if owner.group_id == group_id else "it exists already"
         request = g.PrepareGroupRequest(
             group_id, [], topic.name, TIMEOUT_MS, copy_of=source, copy_partitions=topic.partitions
         )
-        response = self.call(AT_CONTROLLER, request).expect(g.PrepareGroupResponse)
-        return bool(response.dead_letter_topics)
+        try:
+            response = self.call(AT_CONTROLLER, request).expect(g.PrepareGroupResponse)
+        except NotAuthorized as error:  # an import needs only `describe` on the groups
+            return f"{error}; then delete the topic, and copy it again"
+        return "" if response.dead_letter_topics else "the brokers are older than 0.6.0"
 
     def _open(self, topic: Topic) -> None:
         name, wanted = topic.name, {**topic.config, mi.IMPORT_SOURCE: topic.origin}

@@ -15,6 +15,7 @@ from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.copying.formats import TopicBackup
+from ringlog.copying.restore import Restore
 from ringlog.registry.access import Operation, Resource, new_rule
 from ringlog.services.mirror.sites import SiteClient
 from tests.backup.conftest import site  # noqa: F401 a fixture
@@ -83,6 +84,18 @@ def readers(broker, users, names, suffix=""):
     return found
 
 
+def import_topics(site, source, target, pattern):
+    login = site.folder / "login"
+    login.write_text(
+        "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n"
+        f"sasl.username=importer\nsasl.password={PASSWORD}\n"
+    )
+    where = ("--source", source.kafka, "--source-config", login, "--target", target.address)
+    code, text = site.run("import", "kafka", *where, "--topics", pattern)
+    assert code == 0, text
+    return " ".join(text.split())
+
+
 @pytest.mark.parametrize(
     ("way", "names"),
     [*itertools.product(["restore", "import"], [NAMES, DEAD_LETTERS]), ("mirror", DEAD_LETTERS)],
@@ -96,14 +109,7 @@ def test_a_copy_keeps_every_users_rights(source, target, site, way, names):
             text = site.restore(target, *([] if names is NAMES else ["--topics", pattern]))
             assert "will be able" not in text
     elif way == "import":
-        login = site.folder / "login"
-        login.write_text(
-            "security.protocol=SASL_PLAINTEXT\nsasl.mechanism=SCRAM-SHA-256\n"
-            f"sasl.username=importer\nsasl.password={PASSWORD}\n"
-        )
-        where = ("--source", source.kafka, "--source-config", login, "--target", target.address)
-        code, text = site.run("import", "kafka", *where, "--topics", pattern)
-        assert code == 0, text
+        import_topics(site, source, target, pattern)
     else:
         key = Credentials.load(source.admin_key)
         here, there = (
@@ -120,6 +126,41 @@ def test_a_new_name_is_announced_for_exactly_the_users_that_it_lets_in(source, t
     gained = readers(target, source.users, NAMES, ".old") - readers(source, source.users, NAMES)
     assert gained
     assert set(re.findall(r"user '(\w+)' will be able", text)) == {user for user, _ in gained}
+
+
+def test_an_import_that_may_not_read_the_group_warns(source, site, monkeypatch):
+    with SecuredBroker(site.folder / "target") as target, target.admin() as admin:
+        key = target.add_user("mover", topic="*", group="import", cluster=True)
+        admin.allow("mover", "describe", group="*")
+        monkeypatch.setenv("RINGLOG_CREDENTIALS", str(key))
+        text = import_topics(site, source, target, "kept.*")
+        assert "'kept.g.dlq' becomes an ordinary topic" in text
+        assert "--group g --operations read" in text
+        assert admin.describe_topic("kept.g.dlq").partitions[0].log_end == 1
+
+
+def test_a_restore_denies_before_the_records_and_allows_after_them(site, monkeypatch):
+    with site.source(SecuredBroker) as old, old.admin() as admin:
+        admin.create_topic("wages")
+        old.add_user("billing", topic="*")
+        key = old.add_user("monitor", topic="*")
+        admin.deny("monitor", "read", topic="wages")
+        monkeypatch.setenv("RINGLOG_CREDENTIALS", str(old.admin_key))
+        site.now(old)
+    with (
+        SecuredBroker(site.folder / "new", broker_key=str(old.broker_key)) as new,
+        new.admin(old.admin_key) as admin,
+    ):
+        admin.add_user("monitor", Credentials.load(key).public_key)
+        early, write = [], Restore._write
+
+        def observed(*arguments):
+            early.extend((one.user, one.effect) for one in admin.list_acls())
+            write(*arguments)
+
+        monkeypatch.setattr(Restore, "_write", observed)
+        site.restore(new)
+        assert (early, len(admin.list_acls())) == ([("monitor", "deny")], 3)
 
 
 RULES = st.lists(
