@@ -36,6 +36,8 @@ from ringlog.client.protocol.owned_topics import owner_of
 from ringlog.storage.types import Buffer
 
 STEP_TIMEOUT_MS = 10_000
+QUOTA_WAIT_MS = 1_000
+"""Short, so that the client hears of the quota before its own timeout. It then asks again."""
 MAX_GENERATION = 4_096
 
 
@@ -110,9 +112,12 @@ class _Redrive:
         batch = await encoded
         if throttle := self._context.quotas.throttle(self._reply.user, "in"):
             turn: Pending[Turn] = Pending()
-            throttle.acquire(self._reply.sender, len(batch), turn.complete, STEP_TIMEOUT_MS)
+            throttle.acquire(self._reply.sender, len(batch), turn.complete, QUOTA_WAIT_MS)
             if not (await turn).passed:
-                raise QuotaExceeded(f"user {self._reply.user} is over the quota for writing")
+                raise QuotaExceeded(
+                    f"user {self._reply.user} is sending faster than the quota of "
+                    f"{throttle.rate()} bytes per second"
+                )
         row = m.ProducePartition(request.topic, b"", request.partition)
         body = m.ProduceRequest(m.ACKS_ALL, STEP_TIMEOUT_MS, [row])
         response = await self._call(AtLeader(request.topic, request.partition), body, [batch])

@@ -7,7 +7,7 @@ import msgspec
 from ringlog.broker.runtime.audit import AuditLog
 from ringlog.broker.runtime.interface import Reply
 from ringlog.broker.runtime.observed_reply import ObservedReply
-from ringlog.client.errors import BrokerError, NotController, NotLeader, RinglogError
+from ringlog.client.errors import BrokerError, NotController, NotLeader, QuotaExceeded, RinglogError
 from ringlog.client.network.requests import API_OF
 from ringlog.client.protocol.access import AlterUserRequest
 from ringlog.client.protocol.backup import BackupRequest
@@ -37,8 +37,8 @@ def recorder(audit: AuditLog, user: str, request: Message) -> Record:
         details = {"group_id": request.group_id, "purpose": request.purpose, "offsets": offsets}
 
     def record(error: RinglogError | None) -> None:
-        # After a redirect, the broker that executes the request records it.
-        if not isinstance(error, NotController | NotLeader):
+        # The client repeats such a request, and the broker that executes it records it.
+        if not isinstance(error, NotController | NotLeader | QuotaExceeded):
             outcome = None if error is None else f"{error.code}: {error.cause}"
             is_polled = isinstance(request, BackupRequest) and error is None
             if not (is_polled and audit.is_repeat(user, repr(request))):

@@ -71,6 +71,8 @@ def _wildcard_covers_schemas(rules: RuleSet, operation: Operation, name: str) ->
         return True  # this user can grant itself any right
     if operation in {Operation.DELETE, Operation.ALTER}:
         return False  # a short retention deletes the schemas too
+    if operation is Operation.REDRIVE:
+        return False  # the registry would apply the copy of an old change
     if any(
         rule.pattern.startswith(SCHEMAS_TOPIC) and rule.applies(operation, Resource.TOPIC, name)
         for rule in rules.rules

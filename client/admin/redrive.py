@@ -34,6 +34,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from ringlog.client.admin.dead_letter_topic import (
     DeadLetterTopic,
     FetchedRecords,
@@ -44,7 +46,7 @@ from ringlog.client.admin.dead_letter_topic import (
     fetch_records,
     try_list_offset_bounds,
 )
-from ringlog.client.admin.redrive_member import PartitionCheckpoint, RedriveMember
+from ringlog.client.admin.redrive_member import SESSION_MS, PartitionCheckpoint, RedriveMember
 from ringlog.client.admin.repeated_letters import (
     CORRECTS,
     RepeatedLetters,
@@ -90,6 +92,7 @@ BLOCK = 64
 BATCH_BYTES = 256 * 1024
 BATCHES_PER_SECOND = 4
 """Minimum number of batches per second in a rate-limited run, to spread the records evenly."""
+QUOTA_PAUSE_MS = 100
 FALLBACKS = (
     *((True, "lz4"), (False, None), (False, "lz4"), (False, "gzip")),
     *((False, "zstd"), (False, "snappy")),  # last, because release 0.1.0 cannot read them
@@ -231,6 +234,7 @@ class Redrive:
         self._latest: dict[bytes | None, tuple[tuple[int, int], ...]] | None = None
         """The (offset, timestamp) of each key's latest record and one-group copies, once read."""
         self._due_ms = clock()
+        self._has_named_quota = False
         self._repeated = RepeatedLetters()
         self._covered: set[int] = set()
         """The later dead letters of the records that were chosen in the current partition."""
@@ -533,28 +537,31 @@ class Redrive:
     def _generation(self, letters: list[DeadLetter]) -> str:
         return "" if self._member is None else self._member.generations[letters[0].record.partition]
 
-    def _keep_alive(self) -> Steps[None]:
+    def _keep_alive(self, until_ms: int = 0) -> Steps[None]:
         if self._member is not None:
-            yield from self._member.wait(0)
+            yield from self._member.wait(until_ms)
 
     def _produce(self, number: int, letters: list[DeadLetter], batch: bytes) -> Steps[Response]:
         """Send a batch, for as long as only the user's quota refuses it."""
         dlq = self._dlq
-        body = ProduceRequest(
-            ACKS_ALL, self._timeout_ms, [ProducePartition(dlq.topic, b"", number)]
-        )
+        timeout_ms = min(self._timeout_ms, SESSION_MS)  # a quota holds it for half of this
+        body = ProduceRequest(ACKS_ALL, timeout_ms, [ProducePartition(dlq.topic, b"", number)])
         request: RequestSpec = (AtLeader(dlq.topic, number), body, (batch,))
         if self._options.is_by_broker:
             offsets = [self._repeated.offset_of_content(one) for one in letters]
             generation = self._generation(letters)
             asked = RedriveRequest(dlq.topic, number, dlq.name, dlq.topic_uuid, offsets, generation)
             request = (AtLeader(dlq.topic, number), asked)
+        is_lost = False
         while True:
             (response,) = yield SendRequests([request], self._timeout_ms)
-            if response.lost or not isinstance(response.error, QuotaExceeded):
-                return response
-            log.warning("the redrive waits: %s", response.error.cause)
-            yield from self._keep_alive()
+            is_lost |= response.lost
+            if not isinstance(response.error, QuotaExceeded):
+                return replace(response, lost=is_lost)
+            if not self._has_named_quota:
+                self._has_named_quota = True
+                log.warning("the redrive waits: %s", response.error.cause)
+            yield from self._keep_alive(self._clock() + QUOTA_PAUSE_MS)
 
 
 def encode_copies(

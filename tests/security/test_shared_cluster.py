@@ -6,7 +6,7 @@ import re
 
 import pytest
 
-from ringlog.client import BatchProducer, Consumer, LimitExceeded, NotAuthorized, Quota
+from ringlog.client import Admin, BatchProducer, Consumer, LimitExceeded, NotAuthorized, Quota
 from ringlog.client.errors import ErrorCode
 from ringlog.client.protocol.group_admin import RedriveRequest
 from tests.backup.conftest import site  # noqa: F401 a fixture
@@ -176,6 +176,30 @@ def test_readers_outwait_a_quota_and_name_it(broker, admin, monkeypatch, caplog)
         with contextlib.closing(reader.replay("orders")) as records:
             assert next(records).offset == 0
     assert caplog.text.count("quota of 123,456 bytes per second") == 1
+
+
+@pytest.mark.parametrize("right", ["write", "redrive"])
+def test_a_redrive_outwaits_a_quota_for_writing(broker, admin, caplog, right):
+    key = broker.add_user("billing", f"read,{right}", topic="orders")
+    admin.allow("billing", "read", group="billing")
+    for _ in range(2):
+        produce(broker, "orders", b"x" * 200_000)
+    work_off(broker, key, bool)
+    admin.alter_user("billing", quota=Quota(bytes_in_per_second=25_000))
+    with Admin(broker.address, credentials=key, request_timeout_ms=5_000) as own:
+        assert own.redrive("orders", "billing", only_this_group=True).redriven == 2
+    assert admin.describe_topic("orders").partitions[0].log_end == 4
+    assert caplog.text.count("quota of 25000 bytes per second") == 1
+
+
+def test_a_wildcard_does_not_allow_a_redrive_to_the_schemas(broker, admin):
+    """The registry reads without a group, so it would apply an old change once more."""
+    key = broker.add_user("billing", "read,redrive", topic="*")
+    admin.allow("billing", "read", group="billing")
+    admin.create_topic("_ringlog_schemas")
+    dead_letter(broker, key, "_ringlog_schemas", "billing")
+    with broker.admin(key) as own, pytest.raises(NotAuthorized):
+        own.redrive("_ringlog_schemas", "billing", only_this_group=True)
 
 
 @pytest.mark.parametrize("group_id", [None, "billing"])
