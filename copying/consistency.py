@@ -1,14 +1,14 @@
 """What makes a copy of a cluster consistent. The mirror and the backup both follow these rules.
 
-*Progress* says that work is finished: a group's offsets, or a companion's note that a scheduled
-record was delivered. A copy that had the progress but not its results would lose them for good.
-So a copier reads progress first and the ends of the logs afterwards, and publishes the progress
-only once it has copied these ends:
+*Progress* says that work is finished: a group's offsets, an import job's position, or a companion's
+note that a scheduled record was delivered. A copy that had the progress but not its results would
+lose them for good. So a copier reads progress first and the ends of the logs afterwards, and
+publishes the progress only once it has copied these ends:
 
 1. A group needs its dead-letter topics, because a dead-lettered record counts as finished.
 2. A group that reads a dead-letter topic needs the source topic, to which a redrive writes.
 3. A group that is used in transactions needs every partition that they may have written to.
-4. A companion needs the topic that it delivers to.
+4. A companion needs the topic that it delivers to, and the positions of jobs need their topic.
 
 An end that could not be read is never reached. Finally, a group's progress is cut off at the end of
 the copied log, because new records will reuse the offsets beyond it.
@@ -24,7 +24,14 @@ from msgspec.structs import replace
 
 from ringlog.client.group.offset_ranges import pairs
 from ringlog.client.protocol.mirror import GroupProgress
-from ringlog.client.protocol.owned_topics import DEAD_LETTERS, SCHEDULED, Ownership, Topic, owner_of
+from ringlog.client.protocol.owned_topics import (
+    DEAD_LETTERS,
+    JOBS,
+    SCHEDULED,
+    Ownership,
+    Topic,
+    owner_of,
+)
 
 Key = tuple[str, int]
 """A topic name and a partition number."""
@@ -59,7 +66,7 @@ class Requirements:
                 self._dead_letters[owner.group_id].add(topic.name)
                 # The letters of a deleted topic return to a new one with its name.
                 self._redriven_to[topic.name] = owning.name if owning else owner.topic
-            elif owner.kind is SCHEDULED and owning is not None:
+            elif owner.kind in {SCHEDULED, JOBS} and owning is not None:
                 self._delivered_to[topic.name] = owning.name
 
     def of_group(self, group_id: str, read: Iterable[str], *, is_transactional: bool) -> Needs:

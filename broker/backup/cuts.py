@@ -11,12 +11,12 @@ from typing import NamedTuple
 from ringlog.broker.backup.source import Bounds, Groups, Source
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.groups import GROUPS_TOPIC
-from ringlog.client.protocol.owned_topics import CHUNKS, SCHEDULED, SCHEMAS, owner_of
+from ringlog.client.protocol.owned_topics import CHUNKS, JOBS, SCHEDULED, SCHEMAS, owner_of
 from ringlog.client.protocol.transactions import MAX_PAUSE_MS
 from ringlog.registry.model import RegistryState, TopicInfo, TopicState
 
 _FIRST, _MIDDLE, _LAST = range(3)
-_STAGES = {SCHEDULED: _FIRST, CHUNKS: _LAST, SCHEMAS: _LAST}
+_STAGES = {SCHEDULED: _FIRST, JOBS: _FIRST, CHUNKS: _LAST, SCHEMAS: _LAST}
 """A topic's ends are read before those of the topics that its records refer to."""
 
 
@@ -28,6 +28,18 @@ class Cut(NamedTuple):
     bounds: dict[str, dict[int, Bounds]]
     """The offsets of the topics that could be read."""
     problems: list[str]
+
+    def may_lack_commit_for(self, name: str) -> bool:
+        """Return True for positions of jobs whose records may not be committed in this cut.
+
+        Without a pause, a commit marker can have reached the positions but not yet the records,
+        which the checkpoint would then count as aborted.
+        """
+        owner = owner_of(self.topics[name])
+        if owner.kind is not JOBS or not self.problems:
+            return False
+        partitions = self.bounds.get(owner.topic, {}).values()
+        return any(one.end < one.high_watermark for one in partitions)
 
 
 def take_cut(source: Source, view: Callable[[], RegistryState], token: int) -> Cut:

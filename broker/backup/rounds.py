@@ -192,7 +192,8 @@ class Round:
             if is_too_new or (turn.is_past_cut and may_tear):
                 self._retry(f"topic {name!r} was compacted while it was being copied")
             is_stored = turn.has_stable_part and turn.ticket <= stored
-            if is_stored and is_met(needs, copied) and not is_too_new:
+            has_results = is_met(needs, copied) and not cut.may_lack_commit_for(name)
+            if is_stored and has_results and not is_too_new:
                 saved[name] = self._advanced(saved[name], turn)
             else:
                 saved[name] = replace(saved[name], building=turn.upload.copy_up_to(stored))

@@ -15,6 +15,7 @@ from tests.backup import workloads
 from tests.backup.test_restore import work
 from tests.backup.workloads import between_reads, committed, next_checkpoint, unreadable, values
 from tests.fixtures.clients import fill, make_topic
+from tests.fixtures.waiting import until
 
 TOPICS = [
     TopicBackup("in", b"i", 0, {}),
@@ -58,7 +59,7 @@ def test_progress_is_cut_off_at_the_end_of_the_copy(end, kept):
     assert (row.offset, row.settled) == kept
 
 
-@pytest.mark.parametrize("kind", workloads.WORKLOADS)
+@pytest.mark.parametrize("kind", [*workloads.WORKLOADS, workloads.Imports])
 def test_work_during_a_round_and_an_unreadable_result(site, kind):
     with site.source() as source:
         load = kind(source.address)
@@ -73,6 +74,56 @@ def test_work_during_a_round_and_an_unreadable_result(site, kind):
     for status in statuses:
         with site.restored(status) as target:
             load.check(target.address, not status.problems)
+
+
+def test_a_cut_without_a_pause_reads_positions_before_their_records(site, monkeypatch):
+    survey = Source.survey
+
+    def one_by_one(source, topics):
+        found = {}
+        for topic in sorted(topics, key=lambda one: one.name):
+            (found[topic.name],) = survey(source, [topic])
+            if topic.name == "sales" and pending:
+                pending.pop()()
+        return [found[topic.name] for topic in topics]
+
+    pending = []
+    monkeypatch.setattr(Source, "survey", one_by_one)
+    with site.source() as source:
+        make_topic(source.address, "other")
+        load = workloads.Imports(source.address)
+        load.work(source.address)
+        site.now(source)
+        with unreadable("other", "ends"):
+            pending.append(lambda: load.work(source.address))
+            status = next_checkpoint(source.address)
+    with site.restored(status) as target:
+        load.check(target.address, False)
+
+
+def test_positions_wait_for_the_commit_marker_of_their_records(site, monkeypatch):
+    survey = Source.survey
+
+    def before_the_marker(source, topics):
+        found = list(survey(source, topics))
+        for topic, bounds in zip(topics, found, strict=True):
+            if topic.name == "sales":
+                end = bounds[0].high_watermark
+                bounds[0] = bounds[0]._replace(end=end - 2, high_watermark=end - 1)
+        return found
+
+    with site.source() as source:
+        make_topic(source.address, "other")
+        load = workloads.Imports(source.address)
+        load.work(source.address)
+        site.now(source)
+        load.work(source.address)
+        until(lambda: len(values(source.address, "sales")) == workloads.INPUTS + 2)
+        monkeypatch.setattr(Source, "survey", before_the_marker)
+        with unreadable("other", "ends"):
+            status = next_checkpoint(source.address)
+    with site.restored(status) as target:
+        load.check(target.address, False)
 
 
 def test_a_companion_that_is_compacted_past_the_cut_is_not_ahead_of_its_topic(site):

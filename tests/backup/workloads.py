@@ -10,7 +10,7 @@ from contextlib import ExitStack, closing, contextmanager
 from unittest.mock import patch
 
 from ringlog.broker.backup.source import Source
-from ringlog.client import Admin, BatchProducer
+from ringlog.client import Admin, BatchProducer, ImportJob
 from ringlog.client.errors import RinglogError, UnknownGroup
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
@@ -137,6 +137,29 @@ class Deliveries:
     def check(self, address, _is_complete):
         known = self._live_keys(address) | set(values(address, "mail"))
         assert known >= {b"%d" % number for number in range(INPUTS)}
+
+
+class Imports:
+    """A job stores parts of one record each."""
+
+    result = "sales"
+
+    def __init__(self, address):
+        self._count = 0
+        make_topic(address, "sales", INPUTS)
+
+    def work(self, address):
+        with ImportJob("sales", "days", address) as job:
+            job.send_many(str(self._count), [b"day %d" % self._count])
+        self._count += 1
+
+    def check(self, address, is_complete):
+        days = [b"day %d" % number for number in range(self._count)]
+        with ImportJob("sales", "days", address) as job:
+            done = [day for number, day in enumerate(days) if job.is_done(str(number))]
+        found = values(address, "sales")[INPUTS:]
+        assert done
+        assert (found if is_complete else found[: len(done)]) == done
 
 
 WORKLOADS = [Transfers, Rejects, Redrives, Deliveries]
