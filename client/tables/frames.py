@@ -1,7 +1,8 @@
 """Open a table of pandas, Polars, DuckDB or pyarrow, without what their exports to Arrow change.
 
 Columns of Python objects bypass that export: Polars would give their addresses, and pandas would
-force one type on all cells, so that each dict gets the keys of every other.
+force one type on all cells, so that each dict gets the keys of every other. The exception is a
+pandas column that fits one Arrow type exactly, such as one of decimals.
 """
 # ruff: noqa: ANN401  the libraries are optional, and are never imported here
 
@@ -10,8 +11,10 @@ import logging
 import math
 import re
 import sys
-from collections.abc import Iterator, Sized
-from contextlib import contextmanager
+from collections.abc import Iterator, Sized, ValuesView
+from contextlib import contextmanager, suppress
+from datetime import date, datetime, timedelta
+from decimal import Decimal
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -112,16 +115,26 @@ class Frame:
 
 
 class _CellWriter(JsonWriter):
-    """Writes an infinity as a column of floats does."""
+    """Writes infinities, dict views and field names in bytes as Arrow's columns give them."""
+
+    def __init__(self) -> None:
+        super().__init__(nan_as_null=True)
+        del self._attributes[bytes]  # so that a dict with such keys reaches `_to_key`
 
     def _to_plain(self, value: Any, path: str = "$") -> Any:
         if isinstance(value, float) and math.isinf(value):
             return json.dumps(value)
-        return super()._to_plain(value, path)
+        return super()._to_plain(list(value) if isinstance(value, ValuesView) else value, path)
+
+    def _to_key(self, key: object, path: str) -> str | int:
+        if isinstance(key, bytes):
+            with suppress(UnicodeDecodeError):
+                return key.decode()
+        return super()._to_key(key, path)
 
 
 def _json_texts(name: str, cells: list[Any]) -> pa.Array:
-    write = _CellWriter(nan_as_null=True).write
+    write = _CellWriter().write
     try:
         return pa.array(map(write, cells), pa.large_string())
     except (TypeError, ValueError, RecursionError) as error:
@@ -145,10 +158,33 @@ def _split_pandas(pandas: Any, frame: Any) -> tuple[Any, dict[int, list[Any]]]:
     objects = {}
     for position, (_, column) in enumerate(frame.items()):
         if column.dtype.name == "object" and pandas.api.types.infer_dtype(column) != "string":
+            if _fits_arrow(pandas, column):
+                continue
             cells = zip(column.tolist(), column.isna().tolist(), strict=True)
             objects[position] = [None if is_missing else cell for cell, is_missing in cells]
             rest.isetitem(position, value=False)
     return rest, objects
+
+
+def _fits_arrow(pandas: Any, column: Any) -> bool:
+    """Return True for a column of objects that one Arrow type holds exactly.
+
+    JSON would spell some otherwise than 0.5.0 did, which would move such keys to other partitions.
+    """
+    cells = column.dropna().tolist()
+    kinds = set(map(type, cells))
+    if not (
+        kinds in ({Decimal}, {Decimal, int}, {bytes}, {date}, {timedelta})
+        or kinds in ({pandas.DateOffset}, {pa.MonthDayNano})
+        or (kinds == {datetime} and all(cell.tzinfo for cell in cells))
+        or all(issubclass(kind, pa.Scalar) for kind in kinds)
+    ):
+        return False
+    try:
+        pa.array(column)
+    except (pa.ArrowException, TypeError, ValueError, OverflowError, NotImplementedError):
+        return False
+    return True
 
 
 def _split_polars(polars: Any, frame: Any) -> tuple[Any, dict[int, list[Any]]]:

@@ -165,6 +165,39 @@ def test_objects_as_keys_and_times():
     assert part.timestamps_ms("at") == [NOON.timestamp() * 1000] * 3 + [None]
 
 
+@pytest.mark.parametrize(
+    ("objects", "texts"),
+    [
+        ([Decimal("1.5"), Decimal("1.50"), 2, None], ["1.50", "1.50", "2.00", None]),
+        ([Decimal("0E-8")], ["0.00000000"]),
+        ([Decimal(100).normalize()], ["100"]),
+        ([timedelta(days=1)], ["PT86400S"]),
+        ([NOON, datetime.fromisoformat("2024-07-01T14:00+02:00")], [LOCAL + "Z"] * 2),
+        ([pd.DateOffset(months=1)], ["P1M0DT0S"]),
+        ([pa.MonthDayNano([1, 2, 0])], ["P1M2DT0S"]),
+        ([pa.scalar("a")], ["a"]),
+    ],
+)
+def test_pandas_objects_keep_the_keys_and_values_of_0_5_0(objects, texts):
+    (part,) = Frame(pd.DataFrame({"odd": objects}, dtype=object)).slices(10, 1000)
+    assert cells([part.batch]) == texts
+    assert part.key_bytes("odd") == [text and text.encode() for text in texts]
+
+
+@pytest.mark.parametrize(
+    ("objects", "values"),
+    [
+        ([Decimal("Infinity"), Decimal(1)], ["Infinity", "1"]),
+        ([Decimal("9" * 80)], ["9" * 80]),
+        ([NOON, NOON.replace(tzinfo=None)], [LOCAL + "Z", LOCAL]),
+        ([pd.Timedelta(1)], ["PT0.000000001S"]),
+        ([{b"name": b"\xff"}, {"a": {1: 2}.values()}], [{"name": "/w=="}, {"a": [2]}]),
+    ],
+)
+def test_objects_that_fit_no_arrow_type_are_written_one_by_one(objects, values):
+    assert cells(direct(pd.DataFrame({"odd": objects}, dtype=object))) == values
+
+
 def test_a_bad_object_in_the_last_row_is_refused_at_once():
     with pytest.raises(InvalidArgument, match="column 'odd'"):
         Frame(pd.DataFrame({"odd": [1] * 20_000 + [print]}))
