@@ -35,6 +35,8 @@ def test_no_selecting_option_keeps_only_its_last_value():
         for option in command.params
         if SELECTING.intersection(option.opts) or ",..." in (option.metavar or "")
         if type(option) is click.Option and not option.multiple
+        # A benchmark's --topics is a count, and selects nothing.
+        if not (name.startswith("bench ") and isinstance(option.type, click.IntRange))
     ]
 
 
