@@ -1,7 +1,7 @@
 """Decides whether one user's rules grant a right on a name. The console uses it too."""
 
 from ringlog.broker.security.rule_set import NameTest, RuleSet
-from ringlog.client.protocol.owned_topics import SCHEMAS_TOPIC, Acls, apparent_owner
+from ringlog.client.protocol.owned_topics import CHUNKS, SCHEMAS_TOPIC, Acls, apparent_owner
 from ringlog.registry.access import Operation, Resource
 
 
@@ -29,10 +29,11 @@ def is_granted(rules: RuleSet, operation: Operation, resource: Resource, name: s
 def denied_name(rules: RuleSet, operation: Operation, resource: Resource, name: str) -> str | None:
     """Return the name, or that of its owner, if a rule denies the operation on it."""
     names = [name]
-    # A consumer that must not write to a topic still stores the chunks of its dead letters.
-    if resource is Resource.TOPIC and operation not in {Operation.CREATE, Operation.WRITE}:
+    if resource is Resource.TOPIC:
         owner = apparent_owner(name)
-        if owner.kind.acls is Acls.OWN_OR_OWNER:
+        # A consumer that must not write to a topic still stores the chunks of its dead letters.
+        is_exempt = owner.kind is CHUNKS and operation in {Operation.CREATE, Operation.WRITE}
+        if owner.kind.acls is Acls.OWN_OR_OWNER and not is_exempt:
             names.append(owner.topic)
     return next(filter(rules.matcher("deny", operation, resource), names), None)
 

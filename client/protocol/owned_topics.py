@@ -143,7 +143,12 @@ def apparent_owner(name: str, dead_letter_of: str = "", deleted_source: str = ""
 
 def is_plain_name(name: str) -> bool:
     """Return True only for names that give a topic neither an owner nor rules of its own."""
-    return name[:1] != "_" and ".." not in name and scheduled.SUFFIX not in name
+    return (
+        name[:1] != "_"
+        and ".." not in name
+        and scheduled.SUFFIX not in name
+        and JOBS_SUFFIX not in name
+    )
 
 
 class Topic(Protocol):

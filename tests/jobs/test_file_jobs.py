@@ -58,6 +58,24 @@ def test_a_rewritten_file_is_refused_until_it_is_forgotten(target, new):
     assert target.values() == [1, 2, *map(int, new.split()[1:])]
 
 
+@pytest.mark.parametrize("is_rotated", [False, True])
+def test_a_renamed_file_is_not_sent_again(target, is_rotated):
+    target.job(Path(append("in/app.log", "1\n")).parent)
+    Path("in/app.log").rename("in/app-1.log")
+    if is_rotated:
+        append("in/app-1.log", "2\n")
+        append("in/app.log", "3\n")
+    assert "app-1.log was renamed" in target.job("in", code=2)
+    assert target.values() == [1]
+
+
+def test_a_new_file_may_repeat_the_rows_of_a_deleted_one(target):
+    target.job(Path(append("in/a.log", "1\n")).parent)
+    Path("in/a.log").rename("in/b.log").write_text("1\n2\n")  # as when an inode is reused
+    target.job("in")
+    assert target.values() == [1, 1, 2]
+
+
 def test_a_bad_row_can_be_corrected(target):
     options = (append("a.jsonl", '{"id": 1}\n{}\n{"id": 3}\n'), "--key-field", "id")
     assert "a.jsonl: line 2" in target.job(*options, code=2)
@@ -156,6 +174,21 @@ def test_the_documented_rights_are_enough(tmp_path, capfd):
         for _ in range(2):
             assert "sent 1 record" in target.job(append("a.log", "1\n"), *options)
         target.run("job", "delete", "t", "nightly", *options)
+
+
+def test_a_denial_on_a_topic_protects_its_positions(tmp_path, capfd):
+    with SecuredBroker(tmp_path / "broker") as broker, broker.admin() as admin:
+        admin.create_topic("t")
+        options = ("--credentials", broker.add_user("other", "all", topic="*"))
+        admin.deny("other", "create,write", topic="t")
+        positions = Target(broker.address, capfd, "t.ringlog-jobs")
+        positions.run("topic", "create", positions.topic, *options, code=3)
+        admin.create_topic(positions.topic)
+        assert "write" in positions.produce(append("a.log", "1\n"), *options, code=3)
+        assert admin.describe_topic(positions.topic).partitions[0].log_end == 0
+        assert positions.topic in positions.run("topic", "list", *options)
+        admin.deny("other", "describe", topic="t")
+        assert positions.topic not in positions.run("topic", "list", *options)
 
 
 @pytest.mark.parametrize("options", [("--topics", "t"), ("--offset-gap", 1_000_000)])

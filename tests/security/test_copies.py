@@ -12,6 +12,7 @@ from ringlog.broker.security.rights import AccessRules, Need, Rights
 from ringlog.broker.security.rule_set import RuleSet
 from ringlog.client import Credentials
 from ringlog.client.protocol import messages as m
+from ringlog.client.protocol import owned_topics, scheduled
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.copying.formats import TopicBackup
@@ -184,6 +185,7 @@ def test_the_indexes_agree_with_the_rules(rules, operation):
         "ac",
         "b",
         "a..chunks",
+        "a.ringlog-jobs",
         "a.ringlog-scheduled",
         "_ringlog_schemas",
         "__groups",
@@ -198,3 +200,11 @@ def test_the_indexes_agree_with_the_rules(rules, operation):
         assert rights.topic_filter("u", operation)(name) == (rights.missing("u", need) is None)
         effects = {rule.effect for rule in rules if rule.applies(*need)}
         assert RuleSet(rules).allows(*need) == (effects == {"allow"})
+
+
+def test_no_name_of_an_owned_topic_is_plain():
+    suffixes = [value for name, value in vars(owned_topics).items() if name.endswith("_SUFFIX")]
+    starts = ["a", owned_topics.SCHEMAS_TOPIC]
+    for parts in itertools.product(starts, ["", scheduled.SUFFIX, *suffixes], ["", ".old"]):
+        if owned_topics.is_plain_name(name := "".join(parts)):
+            assert owned_topics.apparent_owner(name).kind is owned_topics.ORDINARY, name

@@ -59,6 +59,7 @@ class FileJob:
             else:
                 pending[part] = file
         self.inputs.check_starts(list(pending.values()))
+        self._refuse_renamed(pending)
         try:
             for part, file in pending.items():
                 for step in self._steps(part, file, on_read):
@@ -90,6 +91,32 @@ class FileJob:
             absent.discard(part)
             parts[part] = file
         return parts
+
+    def _refuse_renamed(self, pending: dict[str, InputFile]) -> None:
+        """Raise if a file that seems new is a finished one under another name.
+
+        A new file can get a deleted one's inode, and begin with the same rows. So the file must
+        also be unmodified, or have been replaced under its old name, as in a rotation of logs.
+        """
+        positions = self.writer.positions
+        by_inode = defaultdict(list)
+        for name, one in positions.items():
+            if one.rows and one.stamp:
+                by_inode[one.stamp.rpartition(":")[2]].append(name)
+        for part, file in pending.items():
+            if part in positions:
+                continue
+            status = Path(file.path).stat()
+            for old in by_inode[str(status.st_ino)]:
+                stored = positions[old]
+                is_unmodified = stored.stamp.startswith(f"{status.st_size}:{status.st_mtime_ns}:")
+                if (is_unmodified or old in pending) and self._has_rows(file, stored):
+                    raise InvalidArgument(
+                        f"{file.path} was renamed or linked: job {self.writer.name!r} has sent "
+                        f"{counted(stored.rows, 'row')} of it as {old!r}",
+                        hint="give it only its old name, or leave it out if it has no new rows; to "
+                        f"send all of it again, run: {self.writer.delete_command(part=old)}",
+                    )
 
     def _has_rows(self, file: InputFile, stored: Position) -> bool:
         with Path(file.path).open("rb") as stream:
