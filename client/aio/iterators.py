@@ -1,45 +1,68 @@
 """Async iterators that survive a cancelled `anext`, as in `asyncio.wait_for(anext(records), 1)`.
 
 A cancellation finishes an async generator for good, and its next `anext` looks like a normal end.
-So no public method returns one.
+So no public method returns one. These classes have its methods, on which programs rely.
 """
 
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import suppress
-from typing import Generic, NoReturn, Self, TypeVar
+from operator import attrgetter
+from typing import Any, NoReturn, TypeVar
 
 from ringlog.client.aio.waiting import YIELD_INTERVAL_S, clock_s
 
 T = TypeVar("T")
 
 
-class Repeating(Generic[T]):
+class _GeneratorMethods(AsyncGenerator[T, None]):
+    """Derives `asend` and `athrow` from a subclass's `__anext__` and `aclose`."""
+
+    async def asend(self, _value: None, /) -> T:
+        """Return the next item."""
+        return await anext(self)
+
+    async def athrow(self, *error: Any) -> T:  # noqa: ANN401 the forms that a generator accepts
+        """End the iteration, and raise the error."""
+        await self.aclose()
+        thrower: AsyncGenerator[T, None] = _unstarted()  # it builds the error from the arguments
+        return await thrower.athrow(*error)
+
+
+async def _unstarted() -> AsyncGenerator[Any, None]:
+    yield
+
+
+class _StoredMethod(property):
+    """A property whose value is a function. Like a method, it can be called through the class."""
+
+    def __call__(self, instance: object) -> object:
+        return self.__get__(instance)()
+
+
+class Repeating(_GeneratorMethods[T]):
     """Calls a function for each item, until it raises StopAsyncIteration.
 
     The function must lose nothing when it is cancelled.
     """
 
-    # As a slot, the function is called directly. A method would add a call to every record.
-    __slots__ = ("__anext__", "__weakref__")
+    # An ordinary method would add a call to every record.
+    __anext__: Any = _StoredMethod(attrgetter("_next_item"))
 
     def __init__(self, next_item: Callable[[], Awaitable[T]]) -> None:
-        self.__anext__ = next_item
-
-    def __aiter__(self) -> Self:
-        return self
+        self._next_item = next_item
 
     async def aclose(self) -> None:
         """End the iteration."""
-        self.__anext__ = _stop
+        self._next_item = _stop
 
 
 async def _stop() -> NoReturn:
     raise StopAsyncIteration
 
 
-class Shielded(AsyncIterator[T]):
+class Shielded(_GeneratorMethods[T]):
     """Yields the items of a generator's lists. The generator runs in a task of its own.
 
     If `anext` is cancelled, that task goes on, and the next `anext` waits for it again. If the
