@@ -25,7 +25,15 @@ IDEMPOTENT_KEY = "_ringlog_idempotent_key"
 
 def check_batch_handler(handler: object) -> None:
     """Raise InvalidArgument for an `idempotent` handler, which would fail on every list."""
-    if getattr(handler, IDEMPOTENT_KEY, False) is None:
+    if getattr(handler, IDEMPOTENT_KEY, False) is not None:
+        return
+    if hasattr(getattr(handler, "__wrapped__", None), IDEMPOTENT_KEY):
+        # The outer decorator may take the list apart.
+        log.warning(
+            "the batch handler wraps an @idempotent function, and must pass it one record at a "
+            "time; otherwise every record will fail"
+        )
+    else:
         raise InvalidArgument(
             "an @idempotent handler takes one message, so it cannot handle batches",
             hint="decorate a function for one record and call it for each record of the batch, or "
