@@ -167,6 +167,9 @@ TABLE = {
         seconds=7,
     ),
     "a restart on a quiet topic": Row(Scenario(1, down(15)), calls=(7, 7), seconds=22),
+    "a restart between rare records of one key": Row(
+        Scenario(3, down(6.2), keys=1, sent_at_s=(0, 4, 6).__getitem__), calls=(8, 7), seconds=10
+    ),
     "a restart with several handlers": Row(
         Scenario(
             48,
