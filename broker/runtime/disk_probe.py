@@ -8,7 +8,9 @@ import threading
 import time
 from collections.abc import Callable
 
-INTERVAL_S = 0.5
+PROBES_PER_TIMEOUT = 20
+STANDALONE_PROBES_PER_TIMEOUT = 2
+"""No failover waits for a standalone broker's probe, and it often idles on a laptop."""
 
 _clock_s = time.monotonic  # noqa: TID251  this module times real I/O
 
@@ -36,7 +38,10 @@ class DiskWait:
 class DiskProbe:
     """Repeats one small durable write, from its creation until `close`."""
 
-    def __init__(self, write: Callable[[], None]) -> None:
+    def __init__(self, write: Callable[[], None], timeout_ms: int, *, is_standalone: bool) -> None:
+        probes = STANDALONE_PROBES_PER_TIMEOUT if is_standalone else PROBES_PER_TIMEOUT
+        self._interval_s = timeout_ms / probes / 1000
+        self._slow_ms = timeout_ms / PROBES_PER_TIMEOUT
         self._write = write
         self._wait = DiskWait()
         self._last_ms = 0
@@ -55,7 +60,7 @@ class DiskProbe:
 
     def _run(self) -> None:
         # A slow write is repeated at once, so that one hiccup does not pass for a lasting one.
-        while not self._closing.wait(max(0.0, INTERVAL_S - self._last_ms / 1000)):
+        while not self._closing.wait(0 if self._last_ms >= self._slow_ms else self._interval_s):
             self._wait.restart()
             self._write()
             self._last_ms = self._wait.elapsed_ms()

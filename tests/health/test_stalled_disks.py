@@ -1,11 +1,13 @@
 """A broker with a stalled disk gives up its roles, but only to brokers that can do better."""
 
 import sys
+import time
 from itertools import groupby
 
 import pytest
 
 from ringlog.broker.health.stall_rules import StallRules
+from ringlog.broker.runtime.disk_probe import DiskProbe
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import LeaderNotAvailable
 from ringlog.storage.records.codec import encode_batch
@@ -51,6 +53,17 @@ def test_a_paused_process_does_not_blame_its_disk():
     rules.observe(2_000, 1_000)
     rules.observe(62_000, 61_000)
     assert not rules.is_stalled
+
+
+@pytest.mark.parametrize(("timeout_ms", "is_standalone"), [(14_000, False), (1_400, True)])
+def test_a_longer_timeout_or_a_standalone_broker_probes_less_often(timeout_ms, is_standalone):
+    times_s = [time.monotonic()]
+    probe = DiskProbe(
+        lambda: times_s.append(time.monotonic()), timeout_ms, is_standalone=is_standalone
+    )
+    until(lambda: times_s[1:])
+    probe.close()
+    assert times_s[1] - times_s[0] > 0.69
 
 
 def pass_seconds(cluster, seconds):
