@@ -18,7 +18,7 @@ from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol import access as a
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
-from ringlog.client.protocol.ancestors import SAVED_OFFSETS, Ancestor, ancestors_of
+from ringlog.client.protocol.ancestors import Ancestor, ancestors_of
 from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.mirror import IMPORT_SOURCE, GroupProgress, lineage_of
 from ringlog.client.protocol.owned_topics import DEAD_LETTERS, ORDINARY, SCHEMAS, owner_of
@@ -276,8 +276,9 @@ class Restore:
         # A later checkpoint does not continue a tail: it may have the transactions left out here.
         version = saved.tail.span.name if saved.tail else copy.generation
         origin = f"{ORIGIN}{saved.topic_uuid.hex()} {version}"
-        # Dead letters and the other owned topics are counted by their offsets.
-        gap = choice.offset_gap if kind is ORDINARY and SAVED_OFFSETS not in saved.name else 0
+        # Dead letters and the other owned topics are counted by their offsets, and a queue's named
+        # reader looks for its position at the last offset of its topic.
+        gap = choice.offset_gap if kind is ORDINARY and source is None else 0
         with suppress(NotAuthorized):  # `check` reports this if the topic is needed
             found = self._target.origin_of(saved.name + choice.suffix)
             if found.removesuffix(_WITH_GAPS).removesuffix(_gap_mark(saved, gap)) == origin:
@@ -288,7 +289,7 @@ class Restore:
             partitions=partitions,
             config=config,
             replication_factor=factor or None,
-            ancestors=(*ancestors_of(saved.config), _as_ancestor(saved)),
+            ancestors=(*ancestors_of(saved.config), replace(_as_ancestor(saved), gap=gap)),
         )
         if kind is DEAD_LETTERS and not choice.suffix:
             owner = owner_of(saved)

@@ -25,6 +25,8 @@ class Ancestor(msgspec.Struct, frozen=True, omit_defaults=True):
     promotions: tuple[Promotion, ...] = ()
     ends: tuple[int, ...] = ()
     """The offset up to which each partition was copied."""
+    gap: int = 0
+    """The number of offsets that a restore left unused after each of `ends`."""
 
     def end_of(self, partition: int) -> int:
         """Return a partition's end offset, or 0 if it was not copied."""
@@ -40,6 +42,15 @@ def ancestors_of(config: Mapping[str, str]) -> tuple[Ancestor, ...]:
         return msgspec.json.decode(text, type=tuple[Ancestor, ...])
     except (msgspec.DecodeError, RecursionError) as error:
         raise ValueError(str(error)) from None
+
+
+def unused_offsets(ancestors: Sequence[Ancestor], partition: int) -> list[range]:
+    """Return the gaps that restores have left in a partition, in ascending order."""
+    return [
+        range(one.ends[partition], one.ends[partition] + one.gap)
+        for one in ancestors
+        if one.gap and partition < len(one.ends)
+    ]
 
 
 def ancestors_setting(ancestors: Sequence[Ancestor]) -> str:

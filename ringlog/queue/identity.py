@@ -7,7 +7,7 @@ A restored or imported topic lists its ancestors, with the offsets up to which t
 
 from itertools import dropwhile
 
-from ringlog.client.protocol.ancestors import ancestors_of
+from ringlog.client.protocol.ancestors import ancestors_of, unused_offsets
 from ringlog.client.topic_info import TopicInfo
 
 
@@ -28,6 +28,19 @@ class QueueIdentity:
     def is_ancestor(self, stored_id: object) -> bool:
         """Return whether this queue was restored or imported from the one with that id."""
         return any(stored_id in one.ids for one in self._ancestors)
+
+    def count_below(self, bucket: int, offset: int) -> int:
+        """Return the number of records that were put before an offset."""
+        gaps = unused_offsets(self._ancestors, bucket)
+        return offset - sum(len(range(gap.start, min(gap.stop, offset))) for gap in gaps)
+
+    def offset_after(self, bucket: int, count: int) -> int:
+        """Return the offset of the record that follows the first `count` records."""
+        offset = count
+        for gap in unused_offsets(self._ancestors, bucket):
+            if offset >= gap.start:
+                offset += len(gap)
+        return offset
 
     def surviving(self, bucket: int, offset: int, stored_id: object, epoch: int | None) -> int:
         """Return `offset`, or where a later promotion or restore cut the bucket short."""

@@ -68,7 +68,7 @@ class LanceStore(LogStore):
         offsets = await asyncio.to_thread(self.dataset.offsets)
         stats = await super().bucket_stats()
         for bucket, figures in stats.items():
-            figures["persisted_count"] = offsets.get(bucket, 0)
+            figures["persisted_count"] = self.identity.count_below(bucket, offsets.get(bucket, 0))
             figures["buffer_size"] = figures["total_count"] - figures["persisted_count"]
         return stats
 

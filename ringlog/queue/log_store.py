@@ -1,6 +1,7 @@
 """The `persisting` and `memory` backends: each record is a MessagePack map in a partition."""
 
 from collections.abc import Iterable, Mapping, Sequence
+from functools import cached_property
 from typing import Any
 
 import msgspec
@@ -15,6 +16,7 @@ from ringlog.client import (
 )
 from ringlog.client.consumer.transaction_wait import TransactionWait
 from ringlog.client.topic_info import TopicInfo
+from ringlog.queue.identity import QueueIdentity
 from ringlog.queue.store import Entry, Row, Store
 
 _BATCH_OVERHEAD_BYTES = 128
@@ -38,6 +40,11 @@ class LogStore(Store):
     """A queue whose records are in its topic."""
 
     _built_in_name = "persisting"
+
+    @cached_property
+    def identity(self) -> QueueIdentity:
+        """Converts between offsets and counts, which differ after a restore with an offset gap."""
+        return QueueIdentity(self.topic)
 
     async def append(self, buckets: Sequence[int], rows: Sequence[Row]) -> None:
         """Encode all rows before sending any, so that a bad row stores nothing."""
@@ -93,7 +100,7 @@ class LogStore(Store):
         for row in (await self.describe()).partitions:
             if row.error is not None:
                 raise row.error
-            total = row.high_watermark + row.held_back
+            total = self.identity.count_below(row.partition, row.high_watermark + row.held_back)
             persisted = 0 if self.backend == "memory" else total
             stats[row.partition] = {
                 "bucket_id": row.partition,

@@ -80,8 +80,9 @@ class PulsingBackend:
                     await connection.close()
                     raise
                 row = topic.partitions[self.bucket_id]
-                self._count = max(0, row.high_watermark + row.held_back)
+                end = max(0, row.high_watermark + row.held_back)
                 self._store = LogStore(connection, topic, "ringlog")
+                self._count = self._store.identity.count_below(self.bucket_id, end)
                 for backend, loop in list(_connected.items()):
                     if loop.is_closed():
                         _connected.pop(backend, None)
@@ -126,6 +127,8 @@ class PulsingBackend:
         if limit <= 0:
             return []
         store = await self._open()
+        # Pulsing adds the number of records to its offset, so inside a gap it would repeat them.
+        offset = store.identity.offset_after(self.bucket_id, offset)
         cursor = self._idle_cursors.pop() if self._idle_cursors else store.cursor()
         try:
             entries = await cursor.read({self.bucket_id: offset}, limit, wait_s)

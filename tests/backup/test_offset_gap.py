@@ -1,10 +1,20 @@
 """`restore --offset-gap` keeps offsets that were stored elsewhere from pointing at new records."""
 
+import asyncio
+
+import confluent_kafka as ck
 import pytest
 
 from ringlog.client import Admin, Consumer
+from ringlog.queue import PulsingBackend
 from tests.backup.conftest import contents
 from tests.fixtures.clients import fill, make_topic
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.kafka import share
+from tests.kafka.clients import consumer_of
+from tests.kafka.wire import KafkaBroker
+from tests.mirror.test_queue import put_and_read
+from tests.queue.queues import rows
 
 GAP = 100_000_000
 
@@ -54,3 +64,63 @@ def test_a_later_checkpoint_is_not_lost_in_the_gap(site):
         site.restore(target, code=3)
         site.restore(target, "--offset-gap", 3, code=3)
         assert contents(target) == before
+
+
+@pytest.fixture
+def restored(site):
+    """A broker whose topic `t` has two records, the gap, and one more record."""
+    with site.source() as source:
+        make_topic(source.address, "t", 2)
+        site.now(source)
+    with site.target(kind=KafkaBroker) as target:
+        site.restore(target, "--offset-gap", GAP)
+        fill(target.address, "t", 1)
+        yield target
+
+
+def test_a_kafka_consumer_resumes_inside_the_gap(restored):
+    with consumer_of(restored.kafka, **{"group.id": "g"}) as consumer:
+        consumer.assign([ck.TopicPartition("t", 0, 50)])
+        assert consumer.poll(WAIT_TIMEOUT_S).offset() == GAP + 2
+
+
+def test_a_kafka_share_consumer_crosses_the_gap_in_a_few_requests(restored):
+    with restored.wire() as wire:
+        share.configure(wire)
+        member = share.ShareMember(wire)
+        assert until(member.fetch) == [(0, 1), (1, 1)]
+        assert [one for _ in range(3) for one in member.fetch()] == [(GAP + 2, 1)]
+        assert share.lag(wire) == 3
+
+
+def test_only_the_offsets_of_named_readers_get_no_gap(site):
+    with site.source() as source, site.target() as target:
+        put_and_read(source, rows(3), "reader")
+        make_topic(source.address, "carbon.offsets.sold", 1)
+        site.now(source)
+        site.restore(target, "--offset-gap", GAP)
+        assert put_and_read(target, [], "reader") == []
+        assert put_and_read(target, rows(2, 3), "reader") == [3, 4]
+        assert contents(target, "carbon.offsets.sold")[1] == [(0, GAP + 1)]
+
+
+def test_pulsing_gets_each_record_once_by_counting_across_two_gaps(site):
+    async def put_and_count(broker, records):
+        backend = PulsingBackend(0, "", bootstrap_servers=broker.address, topic="q")
+        try:
+            await backend.put_batch(records)
+            found = [row["id"] for count in range(8) for row in await backend.get(1, count)]
+            return found, backend.total_count(), (await backend.stats())["total_count"]
+        finally:
+            await backend.close()
+
+    with site.source() as source, site.target() as target, Admin(source.address) as admin:
+        asyncio.run(put_and_count(source, rows(2)))
+        site.now(source)
+        admin.delete_topic("q")
+        site.restore(source, "--topics", "q", "--offset-gap", GAP)
+        assert asyncio.run(put_and_count(source, rows(2, 2))) == ([0, 1, 2, 3], 4, 4)
+        site.now(source)
+        site.restore(target)
+        site.restore(target, "--offset-gap", GAP)
+        assert asyncio.run(put_and_count(target, rows(2, 4))) == ([0, 1, 2, 3, 4, 5], 6, 6)

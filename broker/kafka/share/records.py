@@ -151,8 +151,11 @@ class LeaseReader:
     def undelivered(self) -> SettlePartition:
         """Return the row that finishes the offsets without records, and returns the unread ones."""
         returned = [unprocessed(one.start, one.end) for one in self.unread]
+        # Leases are limited in size, so a restore's gap would take thousands of them. Lost offsets
+        # are still leased, because the group counts them.
+        empty = (self.gap.start, self.gap.stop) if self.gap and not self._is_gap_lost else None
         return SettlePartition(
-            *self._key, merged(self._finished), returned, 0, lost=tuple(self._lost)
+            *self._key, merged(self._finished), returned, 0, lost=tuple(self._lost), empty=empty
         )
 
     async def _fetch(self, room_bytes: int) -> Buffer:
