@@ -7,6 +7,8 @@ import pytest
 
 from ringlog.broker.backup import uploader
 from ringlog.client import Admin, BatchProducer
+from ringlog.copying.archive import StoreFailed
+from ringlog.copying.selection import find_archive
 from ringlog.tools.bench.bucket import KEYS, Bucket
 from tests.backup.conftest import contents, flip
 from tests.fixtures import gaps
@@ -63,6 +65,14 @@ def test_an_unreadable_pack_can_be_skipped(site, break_off):
     with site.target() as target:
         assert "although others can" in site.restore(target, code=6)
         assert "t-1 lacks the offsets 0 to 1" in site.restore(target, "--skip-damaged", code=6)
+
+
+def test_no_object_is_damaged_while_none_can_be_read(site, break_off):
+    archive = find_archive(site.url, None)
+    key = archive.checkpoint_key(max(archive.ascending()))
+    break_off(lambda _path: True, 0)
+    with pytest.raises(StoreFailed):
+        archive.check(key)
 
 
 def test_an_outage_leaves_no_gap(site, break_off):
