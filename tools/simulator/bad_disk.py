@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 from ringlog.broker.runtime.coroutines import Task
 from ringlog.client.cluster_info import ClusterStatus
+from ringlog.client.errors import InvalidPartitions, UnknownTopic
 from ringlog.client.network.requests import AT_CONTROLLER, AtLeader, Route
 from ringlog.client.protocol import messages as m
 from ringlog.storage.records.codec import encode_batch
@@ -28,6 +29,10 @@ CHECK_US = 500_000
 TIMEOUT_MS = 5_000
 OLD_TOPIC = "before-the-fault"
 NEW_TOPIC = "during-the-fault"
+_ALREADY_DONE: dict[type, type] = {
+    m.AddPartitionsRequest: InvalidPartitions,
+    m.DeleteTopicRequest: UnknownTopic,
+}
 
 
 class BadDisk:
@@ -133,6 +138,8 @@ class BadDisk:
     async def _call(self, route: Route, body: m.Message, *frames: Buffer) -> None:
         self._waits_for = repr(body)
         answer = await send(self._client, route, body, frames)
-        if answer.error is not None:
+        # As for `Admin`, an attempt without an answer may have made the change already.
+        is_repeat = answer.lost and isinstance(answer.error, _ALREADY_DONE.get(type(body), ()))
+        if answer.error is not None and not is_repeat:
             raise Violation("PROGRESS", f"{self._victim.name}'s disk: {body}: {answer.error!r}")
         self._waits_for = ""
