@@ -26,7 +26,8 @@ class TableReader:
         serializes_keys: bool,
     ) -> None:
         """Start reading the table. Raises InvalidArgument."""
-        frame = self._frame = Frame(table)
+        self._key = None if key is None else str(key)  # Arrow would take a number for a position
+        frame = self._frame = Frame(table, self._key)
         names = frame.names
         with frame.released_if_refused():
             for argument, name in (("key", key), ("timestamp", timestamp)):
@@ -38,7 +39,6 @@ class TableReader:
         self._slices = frame.slices(SLICE_ROWS, SLICE_BYTES)
         self._serializes_keys = serializes_keys
         self._topic = topic
-        self._key = None if key is None else str(key)  # Arrow would take a number for a position
         self._timestamp = None if timestamp is None else str(timestamp)
 
     def next_rows(self) -> Iterator[Row] | None:

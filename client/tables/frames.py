@@ -13,8 +13,6 @@ import re
 import sys
 from collections.abc import Iterator, Sized, ValuesView
 from contextlib import contextmanager, suppress
-from datetime import date, datetime, timedelta
-from decimal import Decimal
 from typing import Any, NamedTuple
 
 import pyarrow as pa
@@ -24,6 +22,7 @@ from ringlog.client.runtime.json_writer import JsonWriter
 from ringlog.client.tables import arrow_rows
 from ringlog.client.tables.column_types import JSON_TEXT, as_list, check_extensions, refused_column
 from ringlog.client.tables.pandas_index import PandasIndex
+from ringlog.client.tables.pandas_objects import composite_keys, fits_arrow
 from ringlog.client.tables.slices import slices
 
 log = logging.getLogger("ringlog.client")
@@ -39,13 +38,19 @@ class Slice(NamedTuple):
     batch: pa.RecordBatch
     objects: dict[str, list[Any]]
     """The cells of the columns of Python objects, which `batch` holds as JSON text."""
+    keys: dict[str, pa.Array]
+    """The key column, if it is one of `objects` whose keys come from Arrow all the same."""
 
     def cells(self, name: str) -> list[Any]:
         """Return a column as Python objects."""
+        if name in self.keys:
+            return as_list(self.keys[name])
         return self.objects[name] if name in self.objects else as_list(self.batch[name])
 
     def key_bytes(self, name: str) -> list[bytes | None]:
         """Return a column as keys."""
+        if name in self.keys:
+            return arrow_rows.key_bytes(self.keys[name])
         if name not in self.objects:
             return arrow_rows.key_bytes(self.batch[name])
         return [
@@ -71,7 +76,7 @@ class Slice(NamedTuple):
 class Frame:
     """One table, which is read once."""
 
-    def __init__(self, table: Any) -> None:
+    def __init__(self, table: Any, key: str | None = None) -> None:
         """Raises InvalidArgument, which names the column if one is at fault."""
         rest, objects = _without_objects(table)
         self._reader = _stream(rest)
@@ -81,6 +86,11 @@ class Frame:
             check_extensions(schema, log.warning)
         self._objects = {schema.field(at).name: cells for at, cells in objects.items()}
         self._texts = {name: _json_texts(name, cells) for name, cells in self._objects.items()}
+        self._keys: dict[str, pa.Array] = {}
+        for position in objects:
+            name = schema.field(position).name
+            if name == key and (keys := _composite_keys(table, position)) is not None:
+                self._keys[name] = keys
         # A pyarrow table keeps pandas's metadata even when it is sorted, but has no `index`.
         has_index = hasattr(type(table), "index") and isinstance(table, Sized)
         self._index = PandasIndex(schema, len(table) if has_index else None)
@@ -103,7 +113,8 @@ class Frame:
             for part in slices(self._with_texts(batch, start), max_rows, target_bytes):
                 end = start + len(part)
                 objects = {name: cells[start:end] for name, cells in self._objects.items()}
-                yield Slice(self._index.apply(part, start), objects)
+                keys = {name: array[start:end] for name, array in self._keys.items()}
+                yield Slice(self._index.apply(part, start), objects, keys)
                 start = end
 
     def _with_texts(self, batch: pa.RecordBatch, start: int) -> pa.RecordBatch:
@@ -158,7 +169,7 @@ def _split_pandas(pandas: Any, frame: Any) -> tuple[Any, dict[int, list[Any]]]:
     objects = {}
     for position, (_, column) in enumerate(frame.items()):
         if column.dtype.name == "object" and pandas.api.types.infer_dtype(column) != "string":
-            if _fits_arrow(pandas, column):
+            if fits_arrow(column):
                 continue
             cells = zip(column.tolist(), column.isna().tolist(), strict=True)
             objects[position] = [None if is_missing else cell for cell, is_missing in cells]
@@ -166,25 +177,10 @@ def _split_pandas(pandas: Any, frame: Any) -> tuple[Any, dict[int, list[Any]]]:
     return rest, objects
 
 
-def _fits_arrow(pandas: Any, column: Any) -> bool:
-    """Return True for a column of objects that one Arrow type holds exactly.
-
-    JSON would spell some otherwise than 0.5.0 did, which would move such keys to other partitions.
-    """
-    cells = column.dropna().tolist()
-    kinds = set(map(type, cells))
-    if not (
-        kinds in ({Decimal}, {Decimal, int}, {bytes}, {date}, {timedelta})
-        or kinds in ({pandas.DateOffset}, {pa.MonthDayNano})
-        or (kinds == {datetime} and all(cell.tzinfo for cell in cells))
-        or all(issubclass(kind, pa.Scalar) for kind in kinds)
-    ):
-        return False
-    try:
-        pa.array(column)
-    except (pa.ArrowException, TypeError, ValueError, OverflowError, NotImplementedError):
-        return False
-    return True
+def _composite_keys(table: Any, position: int) -> "pa.Array | None":
+    pandas = sys.modules.get("pandas")
+    is_pandas = pandas is not None and isinstance(table, pandas.DataFrame)
+    return composite_keys(table.iloc[:, position]) if is_pandas else None
 
 
 def _split_polars(polars: Any, frame: Any) -> tuple[Any, dict[int, list[Any]]]:

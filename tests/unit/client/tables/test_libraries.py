@@ -7,6 +7,7 @@ from decimal import Decimal
 from uuid import UUID
 
 import duckdb
+import numpy as np
 import pandas as pd
 import polars as pl
 import pyarrow as pa
@@ -14,6 +15,7 @@ import pyarrow.parquet as pq
 import pytest
 
 from ringlog.client import InvalidArgument
+from ringlog.client.producer.tables import TableReader
 from ringlog.client.tables.arrow_rows import json_rows
 from ringlog.client.tables.frames import Frame
 from ringlog.client.tables.parquet import ParquetSource
@@ -176,6 +178,9 @@ def test_objects_as_keys_and_times():
         ([pd.DateOffset(months=1)], ["P1M0DT0S"]),
         ([pa.MonthDayNano([1, 2, 0])], ["P1M2DT0S"]),
         ([pa.scalar("a")], ["a"]),
+        ([np.datetime64(LOCAL + ".5")], [LOCAL + ".500"]),
+        ([pd.Timedelta(days=1)], ["PT86400S"]),
+        ([pd.Timestamp(NOON), pd.Timestamp("2024-07-01T14:00+02:00")], [LOCAL + "Z"] * 2),
     ],
 )
 def test_pandas_objects_keep_the_keys_and_values_of_0_5_0(objects, texts):
@@ -196,6 +201,47 @@ def test_pandas_objects_keep_the_keys_and_values_of_0_5_0(objects, texts):
 )
 def test_objects_that_fit_no_arrow_type_are_written_one_by_one(objects, values):
     assert cells(direct(pd.DataFrame({"odd": objects}, dtype=object))) == values
+
+
+def keys_and_values(objects, *, serializes_keys=False):
+    frame = pd.DataFrame({"odd": pd.Series(objects, dtype=object)})
+    reader = TableReader("topic", frame, "odd", None, serializes_keys=serializes_keys)
+    return [(row[2], row[1]) for rows in iter(reader.next_rows, None) for row in rows]
+
+
+@pytest.mark.parametrize(
+    ("objects", "texts"),
+    [
+        ([{"a": 1, "b": "x"}, {"b": "x", "a": 1}], [b'{"a":1,"b":"x"}'] * 2),
+        ([[Decimal("1.5")], [Decimal("1.50")]], [b'["1.50"]'] * 2),
+        ([{"a": (timedelta(days=1), None)}], [b'{"a":["PT86400S",null]}']),
+    ],
+)
+def test_nested_objects_keep_the_keys_and_values_of_0_5_0(objects, texts):
+    assert keys_and_values(objects) == [(text, b'{"odd":%s}' % text) for text in texts]
+
+
+def test_cells_of_different_shapes_stay_exact_and_keep_the_keys_of_0_5_0():
+    objects = [{"a": 1}, {"b": (1, 2.5)}, None]
+    records = [
+        (b'{"a":1,"b":null}', b'{"odd":{"a":1}}'),
+        (b'{"a":null,"b":[1.0,2.5]}', b'{"odd":{"b":[1,2.5]}}'),
+        (None, b'{"odd":null}'),
+    ]
+    assert keys_and_values(objects * 6000) == records * 6000  # more than one slice
+    assert keys_and_values(objects, serializes_keys=True)[0][0] == {"a": 1, "b": None}
+
+
+def test_keys_without_a_common_type_are_written_one_by_one():
+    assert keys_and_values([("eu", 7)]) == [(b'["eu",7]', b'{"odd":["eu",7]}')]
+
+
+def test_a_cell_that_contains_itself_is_refused():
+    cell = []
+    cell.append(cell)
+    frame = pd.DataFrame({"odd": [{"a": cell}]})
+    with pytest.raises(InvalidArgument, match="column 'odd'"):
+        Frame(frame, "odd")
 
 
 def test_a_bad_object_in_the_last_row_is_refused_at_once():
