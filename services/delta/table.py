@@ -4,7 +4,9 @@ Each commit must directly follow the version whose position was read. deltalake 
 retry on a later one, so of two exporters only one can append the same records.
 """
 
+import json
 import os
+import re
 import secrets
 from collections import Counter
 from collections.abc import Iterator, Mapping
@@ -13,6 +15,7 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
 from pathlib import Path
+from urllib.parse import unquote
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -20,7 +23,7 @@ from deltalake import CommitProperties, DeltaTable, Transaction, WriterPropertie
 from deltalake.exceptions import CommitFailedError, DeltaError, TableNotFoundError
 
 from ringlog.client.errors import ClientError, InvalidArgument
-from ringlog.copying.store_errors import without_secrets
+from ringlog.copying.store_errors import CA_VARIABLE, without_secrets
 from ringlog.copying.stores import checked_url
 from ringlog.services.delta.columns import is_widened
 
@@ -30,6 +33,8 @@ SMALL_FILES = 50
 _COMMIT = "ringlog:commit"
 """A transaction with a new random number in each commit, which tells whose the last one was."""
 _WRITING = WriterProperties(compression="ZSTD", compression_level=1)
+_COLORED_ARROW = re.compile(r" ?\x1b\[\d+m↳\x1b\[0m")
+"""What deltalake puts between an error and its cause."""
 
 
 class Overtaken(Exception):
@@ -56,6 +61,9 @@ class Table:
             except TableNotFoundError:
                 self._table = _create(uri, options, schema, partition_by)
             metadata = self._table.metadata()
+        self._folder = None if "://" in uri else Path(uri)
+        self._unflushed = self._table.version()
+        """The first version to flush. The last exporter may have been killed before its flush."""
         self.id = str(metadata.id)
         self.partition_by = metadata.partition_columns
 
@@ -99,6 +107,7 @@ class Table:
                 write(self._table, both, mode="overwrite", schema_mode="overwrite")
             else:
                 write(self._table, rows, mode="append", schema_mode="merge")
+            self._flush()
             # deltalake may have moved on past this commit, to one with a rival's position.
             if self._table.transaction_version(_COMMIT) != token:
                 raise Overtaken
@@ -131,7 +140,22 @@ class Table:
                     writer_properties=_WRITING,
                     commit_properties=CommitProperties(max_commit_retries=0),
                 )
+                self._flush()
                 self._table.vacuum(dry_run=False)
+            self._flush()
+
+    def _flush(self) -> None:
+        """Make the new versions in a folder survive a power cut, which deltalake does not do."""
+        while self._folder and self._unflushed <= self._table.version():
+            for path in _paths_of_version(self._folder, self._unflushed):
+                # Most versions have no checkpoint, and not every system can open a folder.
+                with suppress(FileNotFoundError, PermissionError):
+                    descriptor = os.open(path, os.O_RDONLY)
+                    try:
+                        os.fsync(descriptor)
+                    finally:
+                        os.close(descriptor)
+            self._unflushed += 1
 
     def _batches(self) -> Iterator[pa.RecordBatch]:
         reader = pa.RecordBatchReader.from_stream(self._table.scan())
@@ -151,7 +175,8 @@ class Table:
         except (DeltaError, OSError, pa.ArrowInvalid) as error:
             if isinstance(error, CommitFailedError) and self._has_newer_version():
                 raise Overtaken from None
-            cause = without_secrets(" ".join(str(error).split()))[:600]
+            text = _COLORED_ARROW.sub(":", " ".join(str(error).split()))
+            cause = without_secrets(text)[:600]
             raise TableFailed(
                 f"cannot use the table at {self._place}: {cause}",
                 hint="check the place, its rights and its free space, and run this again",
@@ -163,6 +188,20 @@ class Table:
             self._table.update_incremental()
             return self._table.version() > before
         return False
+
+
+def _paths_of_version(folder: Path, version: int) -> list[Path]:
+    """Return the files and folders that a commit may have written, with the data before the log."""
+    log = folder / "_delta_log"
+    commit = log / f"{version:020}.json"
+    try:
+        actions = [json.loads(line) for line in commit.read_bytes().splitlines() if line]
+    except FileNotFoundError:
+        return []  # it is so old that a checkpoint has replaced it
+    data = [folder / unquote(one["add"]["path"]) for one in actions if "add" in one]
+    folders = {folder.parent, folder, *(path.parent for path in data)}
+    checkpoint = [commit.with_suffix(".checkpoint.parquet"), log / "_last_checkpoint"]
+    return [*data, *folders, commit, *checkpoint, log]
 
 
 def _location(place: str) -> tuple[str, dict[str, str]]:
@@ -178,6 +217,9 @@ def _location(place: str) -> tuple[str, dict[str, str]]:
     options["aws_region"] = url.options.get("region", default)
     if "endpoint" in url.options:
         options["aws_endpoint_url"] = url.options["endpoint"]
+        options["aws_endpoint_url_s3"] = url.options["endpoint"]  # or the environment's would win
+    if authorities := os.environ.get(CA_VARIABLE):
+        options["certificate_path"] = authorities
     return f"s3://{url.bucket}/{url.path}", options
 
 

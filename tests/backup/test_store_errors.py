@@ -8,12 +8,14 @@ from contextlib import contextmanager
 from datetime import timedelta
 from http.server import BaseHTTPRequestHandler, HTTPServer
 
+import pyarrow as pa
 import pytest
 from obstore.exceptions import GenericError
 
 from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.copying.store_errors import as_os_error
 from ringlog.copying.stores import open_store
+from ringlog.services.delta.table import Table, TableFailed
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.fixtures.seaweedfs import KEYS
 
@@ -54,7 +56,9 @@ def listing(site, endpoint):
     return site.run("backup", "list", "--from", f"s3://bucket?endpoint={endpoint}")
 
 
-def test_certificates(site, tmp_path, monkeypatch):
+@pytest.fixture
+def tls(tmp_path):
+    """A server's context, whose certificate is signed by the authority in `ca.pem`."""
     new = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
     signed = f"-CA ca.pem -CAkey ca.key -addext subjectAltName=IP:{HOST}"
     for words in (
@@ -64,6 +68,18 @@ def test_certificates(site, tmp_path, monkeypatch):
         subprocess.run(f"{new} {words}".split(), cwd=tmp_path, check=True, capture_output=True)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(tmp_path / "crt", tmp_path / "key")
+    return tls
+
+
+def test_a_delta_table_uses_the_authority_and_the_urls_endpoint(tls, tmp_path, monkeypatch):
+    with answering(403, "intended", tls) as port, answering(403, "other") as other:
+        monkeypatch.setenv("AWS_CA_BUNDLE", str(tmp_path / "ca.pem"))
+        monkeypatch.setenv("AWS_ENDPOINT_URL_S3", f"http://{HOST}:{other}")
+        with pytest.raises(TableFailed, match="403 Forbidden: intended"):
+            Table(f"s3://bucket/table?endpoint=https://{HOST}:{port}", pa.schema([]), [])
+
+
+def test_certificates(site, tls, tmp_path, monkeypatch):
     (tmp_path / "torn.pem").write_text("-----BEGIN CERTIFICATE-----\nAAAA")
     with answering(200, "<ListBucketResult></ListBucketResult>", tls) as port:
         endpoint = f"https://{HOST}:{port}"

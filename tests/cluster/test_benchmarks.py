@@ -60,6 +60,7 @@ def test_every_way_to_replay_is_measured(tmp_path: Path) -> None:
     found = reads.measure(tmp_path, records=SIZES["records"], runs=SIZES["runs"])
     assert names_of(found["raw"]) == ["replay", "replay_arrow"]
     assert names_of(found["parsed"])[:2] == ['replay, "json"', "replay, json.loads"]
+    assert names_of(found["exports"]) == ["export, parquet", "export, delta"]
 
 
 def test_every_record_shape_is_produced_and_consumed(tmp_path: Path) -> None:

@@ -1,6 +1,7 @@
 """`ringlog export --format delta`: each record lands once, with its values unchanged."""
 
 import json
+import os
 import random
 import subprocess
 import time
@@ -128,6 +129,16 @@ def test_a_long_run_commits_as_it_goes_and_merges_its_files(site, monkeypatch):
     assert numbers(site, code=1) == [1, 1.5]
     assert numbers(site, "--skip-bad") == numbers(site) == [1, 1.5, 2, 3]
     assert len(DeltaTable(site.folder / "table").file_uris()) == 1
+
+
+def test_every_file_of_a_table_in_a_folder_is_flushed(site, monkeypatch):
+    flushed = set()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: flushed.add(os.fstat(descriptor).st_ino))
+    monkeypatch.setattr("ringlog.services.delta.table.SMALL_FILES", 1)
+    for number in (1, 2, 2.5):  # an append, a merge and a rewrite
+        send(site, [number])
+        export(site, "--partition-by", "day")
+        assert not [path for path in site.folder.rglob("*") if path.stat().st_ino not in flushed]
 
 
 def test_expired_records_and_a_new_topic_stop_it(site):
