@@ -17,6 +17,7 @@ import msgspec
 
 from ringlog._extras import install_command
 from ringlog.client.errors import InvalidArgument
+from ringlog.client.runtime.arguments import is_too_early
 
 try:
     import pyarrow as pa
@@ -41,6 +42,7 @@ LISTS = (
 )
 
 _BINARY = (pa.binary(), pa.large_binary(), pa.binary_view())
+_YEAR_10000_MS = 253_402_300_800_000
 _FRACTION_DIGITS = {"s": 0, "ms": 3, "us": 6, "ns": 9}
 _NOT_FINITE = {"nan": "NaN", "inf": "Infinity", "-inf": "-Infinity"}
 _DURATION = re.compile(r"(-?)P(?=.)(?:(\d+)D)?(?:T(?:(\d+)H)?(?:(\d+)M)?(?:(\d+(?:\.\d+)?)S)?)?")
@@ -244,6 +246,17 @@ def _read_moments(texts: list[Any], kind: pa.DataType) -> pa.Array:
     return array.cast(kind)
 
 
+def _read_timestamps(values: list[Any], kind: pa.DataType) -> pa.Array:
+    if kind.unit != "ms" or int not in check_kinds(values, str, int):
+        return _read_moments(values, kind)
+    numbers = [one if type(one) is int else None for one in values]
+    for number in filter(None, numbers):
+        if is_too_early(abs(number)) or abs(number) >= _YEAR_10000_MS:
+            raise ValueError(f"{number} does not look like milliseconds since 1970")
+    texts = [None if type(one) is int else one for one in values]
+    return pc.coalesce(pa.array(numbers, kind), _read_moments(texts, kind))
+
+
 def _read_times(texts: list[Any], kind: pa.DataType) -> pa.Array:
     # pyarrow parses a time of day only as part of a timestamp.
     moments = _parsed("1970-01-01T{}".format, texts)
@@ -308,7 +321,7 @@ _TYPES = (
     ColumnType(pa.types.is_boolean, _unchanged, pa.array),
     ColumnType(pa.types.is_null, _unchanged, pa.array),
     ColumnType(pa.types.is_decimal, _decimals, _read_decimals),
-    ColumnType(pa.types.is_timestamp, _timestamps, _read_moments),
+    ColumnType(pa.types.is_timestamp, _timestamps, _read_timestamps),
     ColumnType(pa.types.is_date, _iso_texts, _read_moments),
     ColumnType(pa.types.is_time, _iso_texts, _read_times),
     ColumnType(pa.types.is_duration, _durations, _read_durations),

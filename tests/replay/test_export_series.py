@@ -3,6 +3,7 @@
 import json
 import random
 
+import pyarrow as pa
 import pytest
 from pyarrow import parquet
 
@@ -68,6 +69,27 @@ def test_files_in_one_folder_fit_together_or_the_difference_is_named(site, suffi
     if suffix == "parquet":
         assert "'amount' is double here and int64 there" in site.err
         assert parquet.read_table(second)["_key"].to_pylist() == [b"k", b"k"]
+
+
+@pytest.mark.parametrize("suffix", ["parquet", "csv"])
+def test_a_schema_that_cannot_mark_tombstones_causes_a_warning(site, suffix):
+    site.send([{"amount": 20}], key="k")
+    first = site.export(f"1.{suffix}", "--metadata")
+    site.send([None], key="k")
+    site.export(f"2.{suffix}", "--schema", first)
+    assert "the range has tombstones" in site.err
+    site.export(f"4.{suffix}", "--schema", site.export(f"3.{suffix}", "--metadata"))
+    assert "the range has tombstones" not in site.err
+
+
+def test_a_time_column_takes_milliseconds_and_no_other_unit(site):
+    times = [TIME_MS, "2023-11-14T22:13:20Z", None, TIME_MS // 1000, TIME_MS * 1000]
+    site.send({"at": one} for one in times)
+    schema = site.folder / "schema.parquet"
+    parquet.write_table(pa.schema({"at": pa.timestamp("ms", "UTC")}).empty_table(), schema)
+    table = parquet.read_table(site.export("a.parquet", "--schema", schema, "--skip-bad"))
+    assert table["at"].cast(pa.int64()).to_pylist() == [TIME_MS, TIME_MS, None]
+    assert "does not look like milliseconds" in site.err
 
 
 def test_a_column_that_was_always_null_takes_a_type_later(site):
