@@ -50,6 +50,24 @@ def test_produce_reads_back_what_export_writes(site, name, layout):
     assert ("--format export" in site.err) == bool(others)
 
 
+def test_an_edited_export_is_refused_rather_than_misread(site):
+    site.send([{"n": 1}], key="k")
+    row = json.loads(site.export("a.jsonl", "--metadata").read_text())
+    header, line = site.export("a.csv", "--metadata").read_text().splitlines()
+    quoted = line.replace("0,0,", '"0","0",').replace(",,", ',"",')
+    edits = {
+        json.dumps(row, sort_keys=True): "reordered",
+        f"{header}\n{quoted}": "offset is not a number",
+        f"{header}\n,,,,,,": "offset is not a number",
+        f"{header}\n0,0": "this row has 2",
+        f'"title",,,,,,\n{header}\n{line}': "no header of an export",
+    }
+    for text, cause in edits.items():
+        (site.folder / "edited").write_text(text + "\n")
+        site.run("produce", "t", site.folder / "edited", "--format", "export", code=2)
+        assert cause in site.err
+
+
 def test_a_flipped_bit_in_parquet_is_noticed(site):
     site.send([value := random.Random(0).randbytes(10_000)])
     path = site.export("a.parquet", "--raw")

@@ -24,13 +24,14 @@ READ_BACK_WARNING = (
 )
 EXPORT_START = re.compile(rb'\{?"_?partition"(:\d+)?,"_?offset"(:\d+)?,"_?timestamp"')
 _CELL = re.compile(r'(?:"((?:[^"]++|"")*+)"|([^",]*+))(,|\Z)')
+_METADATA = frozenset({"_partition", "_offset", "_timestamp", "_key", "_headers"})
 _HINT = "--format export takes only unchanged files of ringlog export"
 
 
 def exported_record(form: str, number: int, data: bytes, names: Any) -> Content:  # noqa: ANN401 a row's detail
     """Return the record for a row of "parquet" as JSON, of "jsonl", or of "csv" with its names."""
     try:
-        row = dict(zip(names, _cells(data), strict=True)) if form == "csv" else parse_json(data)
+        row = _csv_row(names, data) if form == "csv" else parse_json(data)
         if not isinstance(row, dict):
             raise TypeError("it is not an object")
         return _record(row, form)
@@ -41,13 +42,24 @@ def exported_record(form: str, number: int, data: bytes, names: Any) -> Content:
         ) from None
 
 
+def _csv_row(names: list[str], line: bytes) -> Row:
+    cells = list(_cells(line))
+    if len(cells) != len(names):
+        raise ValueError(f"the header has {len(names)} cells, and this row has {len(cells)}")
+    return dict(zip(names, cells, strict=True))
+
+
 def _record(row: Row, form: str) -> Content:
     names = leading_metadata(list(row))
     is_raw = names[:1] == ["partition"] and row.keys() - names <= {"value", "value_base64"}
     if not (is_raw or (names and all(name.startswith("_") for name in names))):
+        if row.keys() >= _METADATA:
+            raise ValueError("its metadata columns have been reordered or removed")
         return None, _value(row, form), (), None
     own = {name.lstrip("_"): row.pop(name) for name in names}
-    headers = parse_json(own["headers"].encode()) if form == "csv" else own["headers"]
+    if not isinstance(own["offset"], int):  # if every cell is quoted, null looks like empty text
+        raise TypeError("its offset is not a number")
+    headers = parse_json(str(own["headers"]).encode()) if form == "csv" else own["headers"]
     pairs = [
         (one["name"], _bytes(one, "value", form)) for one in msgspec.convert(headers, list[Row])
     ]
@@ -101,7 +113,7 @@ def _cells(line: bytes) -> Iterator[object]:
 
 def csv_blocks(lists: Iterable[tuple[range, list[bytes]]]) -> Iterator[Block]:
     """Join lines to rows, and yield those below the header. Their detail is the header's names."""
-    names: list[object] = []
+    names: list[str] = []
     row = bytearray()
     quotes = 0
     first = 0
@@ -118,8 +130,8 @@ def csv_blocks(lists: Iterable[tuple[range, list[bytes]]]) -> Iterator[Block]:
                 row.clear()
         if rows and not names:
             try:
-                names = list(map(str, _cells(rows.pop(1))))
-            except ValueError as error:
+                names = msgspec.convert(list(_cells(rows.pop(1))), list[str])
+            except (ValueError, msgspec.ValidationError) as error:
                 raise line_error(1, f"is no header of an export: {error}", _HINT) from None
         if rows:
             yield Block(list(rows), list(rows.values()), [names] * len(rows))
