@@ -19,11 +19,18 @@ from ringlog.client.errors import (
     OffsetOutOfRange,
     RinglogError,
 )
-from ringlog.client.tables.rows import RowParser
+from ringlog.client.tables.rows import MAX_COLUMNS, RowParser
 from ringlog.client.topic_info import TopicInfo
 from ringlog.services.delta.columns import width_of
 from ringlog.services.delta.positions import next_offsets, position_of
-from ringlog.services.delta.rows import DAY, MISFITS, RAW_VALUE, RowMaker, first_schema
+from ringlog.services.delta.rows import (
+    DAY,
+    MISFITS,
+    RAW_VALUE,
+    RowMaker,
+    awaits_fields,
+    first_schema,
+)
 from ringlog.services.delta.table import Overtaken, Table, TableFailed
 
 COMMIT_BYTES = 32 << 20
@@ -133,7 +140,9 @@ class Exporter:
             include_redriven=self._options.include_redriven,
         )
         held: list[pa.RecordBatch] = []
-        columns = width_of(pa.struct(self._table.schema))
+        # Only the first commit shows how many columns the values need.
+        schema = self._table.schema
+        columns = MAX_COLUMNS if awaits_fields(schema) else width_of(pa.struct(schema))
         with closing(self._consumer._replay_batches(replay, self._source)) as batches:  # noqa: SLF001 as `replay_arrow` does
             for batch in batches:
                 held.append(batch)

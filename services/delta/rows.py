@@ -35,6 +35,11 @@ def first_schema(*, is_raw: bool, has_day: bool) -> pa.Schema:
     return pa.schema({name: kind for name, kind in _OWN.items() if name not in left_out})
 
 
+def awaits_fields(schema: pa.Schema) -> bool:
+    """Return True for a table of parsed values that has no column for a field yet."""
+    return MISFITS in schema.names and all(name in _OWN for name in schema.names)
+
+
 class RowMaker:
     """Converts the batches of one export."""
 

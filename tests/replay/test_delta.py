@@ -131,6 +131,14 @@ def test_a_long_run_commits_as_it_goes_and_merges_its_files(site, monkeypatch):
     assert len(DeltaTable(site.folder / "table").file_uris()) == 1
 
 
+def test_the_first_commit_of_sparse_rows_is_limited_too(site, monkeypatch):
+    monkeypatch.setattr("ringlog.client.consumer.tables.batches.PARSED_ROWS", 10)
+    monkeypatch.setattr(exporter, "COMMIT_CELLS", 1_000)
+    site.send({f"{n % 10} {field}": 1 for field in range(10)} for n in range(30))
+    assert len(export(site)) == 30
+    assert len(DeltaTable(site.folder / "table").file_uris()) > 1
+
+
 def test_every_file_of_a_table_in_a_folder_is_flushed(site, monkeypatch):
     flushed = set()
     monkeypatch.setattr(os, "fsync", lambda descriptor: flushed.add(os.fstat(descriptor).st_ino))
