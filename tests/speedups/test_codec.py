@@ -99,7 +99,13 @@ raise SystemExit(pytest.main())
 
 @seeds()
 @pytest.mark.parametrize(
-    ("fuzzer", "rounds"), [("comparison", 30_000), ("test_columns", 3_000), ("json_values", 5_000)]
+    ("fuzzer", "rounds"),
+    [
+        ("comparison", 30_000),
+        ("test_columns", 3_000),
+        ("json_values", 5_000),
+        ("test_small_batches", 1_500),
+    ],
 )
 def test_extension_passes_fuzzing_under_address_sanitizer(tmp_path, fuzzer, rounds, seed):
     run_under_sanitizer(tmp_path, "-m", f"tests.speedups.{fuzzer}", str(rounds), str(seed))

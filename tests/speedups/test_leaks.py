@@ -15,6 +15,7 @@ from tests.speedups.test_ack import consumer_with_block, fast_ack
 from tests.speedups.test_append import NOW_MS, make_send_path, send
 from tests.speedups.test_columns import columns_of
 from tests.speedups.test_method import Producer, accept
+from tests.speedups.test_small_batches import changed, join, single
 
 VALUE, NAME = bytes(20), "näme" * 3
 # From Python 3.12, None and True are immortal, and their reference counts mean nothing.
@@ -71,6 +72,12 @@ def join_rows(_rng):
         speedups.join_rows(((VALUE, None, None, b"1\n2\n"),), count)
 
 
+def join_batches(_rng):
+    batches = single(0), single(1, compression="lz4"), changed(single(2), attributes=3)
+    for _ in range(ROUNDS):
+        assert join(*batches).header.record_count == 2
+
+
 def ack(_rng):
     for _ in range(ROUNDS):
         consumer, _block = consumer_with_block()
@@ -86,7 +93,8 @@ def call_method(_rng):
 
 
 @pytest.mark.parametrize(
-    "work", [decode, encode, append, append_rows, join_rows, is_plain, ack, call_method]
+    "work",
+    [decode, encode, append, append_rows, join_rows, join_batches, is_plain, ack, call_method],
 )
 def test_no_objects_or_references_are_left(work):
     def counts():

@@ -15,7 +15,7 @@ from ringlog._extras import install_command, install_packages_command
 from ringlog.client.runtime.units import DURATION, SIZE
 from ringlog.tools.bench import machine, plot
 from ringlog.tools.bench.cluster_processes import BROKERS
-from ringlog.tools.bench.jobs import handlers, listing
+from ringlog.tools.bench.jobs import backlogs, handlers, listing
 from ringlog.tools.bench.machine import with_load_average
 from ringlog.tools.bench.outcome import Outcome, Table, of_comparisons, of_grids, spreads
 from ringlog.tools.bench.peers import brokers as peer_brokers
@@ -312,6 +312,12 @@ def _dead_letters(data_dir: Path | None, **sizes: int) -> Outcome:
 def _reads(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure replay as records and as Arrow batches, with raw values and with parsed JSON."""
     return of_comparisons(reads.measure(data_dir, **sizes))
+
+
+@scenario("backlogs", _records(100_000), _runs)
+def _backlogs(data_dir: Path | None, **sizes: int) -> Outcome:
+    """Measure a group and a replay on large batches, small batches and a compacted topic."""
+    return of_comparisons(backlogs.measure(data_dir, **sizes))
 
 
 @scenario("replay", _records(1_000_000), _batch_records, *_RATES)

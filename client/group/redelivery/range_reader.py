@@ -145,6 +145,17 @@ class RangeReader:
         """The number of records in the pending ranges."""
         return sum(one.end - one.start for one in self.pending)
 
+    def uniform_end(self, offset: int) -> int:
+        """Return the start of the first pending range, or its end if `offset` has reached it."""
+        if (
+            not self.pending
+            or self.pending[0].attempt == KEY_LOOKUP
+            or self._in_flight.is_isolating
+        ):
+            return offset
+        first = self.pending[0]
+        return first.start if offset < first.start else first.end
+
     def choose(self, records: list[Record]) -> tuple[int, list[Record]]:
         """Return how many of the fetched `records` are consumed, and which to deliver."""
         # Stop at a range before the fetch position or far ahead of it. `step` moves the fetcher.
@@ -174,12 +185,22 @@ class RangeReader:
         self.close_gate()
         return 0, []
 
-    def mark_delivered(self, records: list[Record], undecodable: list[tuple[Record, str]]) -> None:
+    def mark_delivered(
+        self,
+        records: list[Record],
+        undecodable: list[tuple[Record, str]],
+        *,
+        spans_gaps: bool = False,
+    ) -> None:
         """Mark `records` as in flight. Those in `undecodable` failed to deserialize."""
         attempt = self.pending[0].attempt
         self._advance(records[-1].offset + 1)
         self._in_flight.add_records(
-            self._deliveries, records, attempt=attempt, from_range_reader=True
+            self._deliveries,
+            records,
+            attempt=attempt,
+            from_range_reader=True,
+            spans_gaps=spans_gaps,
         )
         for record, why in undecodable:
             self._in_flight.discard_undecodable(record, why)

@@ -260,6 +260,7 @@ _TABLES: dict[str, Callable[[Result], Iterator[Table]]] = {
     "sends": _relative("Speed relative to `send`", json="JSON", bytes="Bytes"),
     "handlers": _relative("Speed relative to `run`", handlers="Bytes"),
     "reads": _relative("Speed relative to `replay`", parsed="JSON", raw="Bytes"),
+    "backlogs": _relative("Speed relative to large batches", group="A group", replay="Replay"),
     "delivery": lambda found: iter([_own_grid(found["cpu"])]),
     "values": _values,
     "idle": _idle,

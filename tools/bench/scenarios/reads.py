@@ -43,6 +43,19 @@ class Order:
     note: str | None
 
 
+def random_order(rng: random.Random, number: int) -> Order:
+    """Return an order of one of 2,000 customers."""
+    return Order(
+        number=number,
+        customer=f"customer-{rng.randrange(2_000)}",
+        country=rng.choice(["BR", "DE", "IN", "US"]),
+        amount=rng.randrange(100_000) / 100,
+        is_paid=rng.choice([True, False]),
+        items=[f"item-{rng.randrange(500)}" for _ in range(rng.randint(1, 4))],
+        note=rng.choice([None, "leave it at the door"]),
+    )
+
+
 def measure(folder: Path | None, *, records: int, runs: int) -> dict[str, Comparison]:
     """Return comparisons of reading "raw" values, of reading them "parsed", and of "exports"."""
     with (
@@ -103,15 +116,7 @@ def _fill(address: str, records: int) -> int:
     with Admin(address) as admin, BatchProducer(address, raise_on_failure=True) as producer:
         admin.create_topic(TOPIC, PARTITIONS)
         for number in range(records):
-            order = Order(
-                number=number,
-                customer=f"customer-{rng.randrange(2_000)}",
-                country=rng.choice(["BR", "DE", "IN", "US"]),
-                amount=rng.randrange(100_000) / 100,
-                is_paid=rng.choice([True, False]),
-                items=[f"item-{rng.randrange(500)}" for _ in range(rng.randint(1, 4))],
-                note=rng.choice([None, "leave it at the door"]),
-            )
+            order = random_order(rng, number)
             value = json.dumps(vars(order))
             total_bytes += len(value)
             producer.send(TOPIC, value, order.customer, {"trace_id": rng.randbytes(8).hex()})

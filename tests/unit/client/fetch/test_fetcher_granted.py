@@ -36,7 +36,7 @@ class OpenGate:
     def choose(self, records: list[Record]) -> tuple[int, list[Record]]:
         return len(records), records
 
-    def mark_delivered(self, records: list[Record], failed: list[tuple[Record, str]]) -> None:
+    def mark_delivered(self, records: list[Record], failed: list[tuple[Record, str]], **_) -> None:
         pass
 
     def checkpoint(self) -> Callable[[], None]:

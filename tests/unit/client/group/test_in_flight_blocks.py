@@ -30,7 +30,7 @@ def handed(*blocks: Block) -> PartitionDeliveries:
 
 def test_acks_are_collected_once_and_finished_blocks_are_dropped() -> None:
     one = handed(block(0, [ACKED, OPEN, ACKED]), block(3, [ACKED, FAILED]))
-    assert one.unsettled() == [1, 2, 0, 1, 2, 3, 3, 4]
+    assert one.unsettled() == [0, 3, 3, 4]
     assert one.collect()
     assert one.acked == [0, 1, 2, 4]
     assert [each.base for each in one.blocks] == [0]
