@@ -23,9 +23,9 @@ def fill(address, rng):
     return {offset: key for key, offset in latest.items()}, len(keys)
 
 
-def member(address, mode="ordered", **settings):
+def member(address, **settings):
     consumer = Consumer(bootstrap_servers=address, group_id="g", **RETRIES, **settings)
-    consumer.subscribe(["t"], mode=mode)
+    consumer.subscribe(["t"])
     return consumer
 
 
@@ -35,7 +35,7 @@ def check_progress(admin, unfinished):
 
 
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.parametrize("settings", [{}, {"mode": "shared"}, {"retry_order": "key"}], ids=str)
+@pytest.mark.parametrize("settings", [{}, {"group_mode": "shared"}, {"retry_order": "key"}], ids=str)
 def test_the_group_passes_every_gap_and_no_unfinished_record(broker, seed, settings):
     rng = random.Random(seed)
     kept, end = fill(broker.address, rng)
@@ -57,7 +57,7 @@ def test_the_group_passes_every_gap_and_no_unfinished_record(broker, seed, setti
             with member(broker.address, **settings) as consumer:
                 while not (records := work(consumer)):
                     pass
-                if "mode" not in settings:
+                if "group_mode" not in settings:
                     consumer.seek("t", 0, rng.randint(0, records[0].offset))
                 work(consumer)
                 consumer.poll(0.1, max_records=10)  # and leave these in flight
@@ -82,7 +82,7 @@ def test_a_split_batch_is_decoded_again_from_its_own_records(broker, mode):
         handled.extend((record.offset, record.key, record.value) for record in records)
 
     text = {"key_deserializer": bytes.decode, "value_deserializer": bytes.decode}
-    with member(broker.address, mode=mode, **text) as consumer:
+    with member(broker.address, group_mode=mode, **text) as consumer:
         consumer.run_batches(handle, until_end=True)
     assert sorted(handled) == [(offset, key, f"[{key}]") for offset, key in sorted(kept.items())]
     gaps.finished(broker.address, end=end)
@@ -93,6 +93,6 @@ def test_several_handlers_get_each_record_once_and_gaps_are_not_counted(broker):
     handled = []
     with member(broker.address, key_deserializer=bytes.decode) as consumer:
         consumer.run(handled.append, concurrency=4, until_end=True)
-        assert consumer.metrics()["records_acked"] == len(kept)
+        assert consumer.metrics().records_acked == len(kept)
     assert sorted((record.offset, record.key) for record in handled) == sorted(kept.items())
     gaps.finished(broker.address, end=end)

@@ -222,3 +222,23 @@ def test_unused_closed_segments_unload_their_index() -> None:
     assert log.offset_for_timestamp(1, end=end) == (0, 1)
     assert log.offset_for_timestamp(2, end=end) is None
     assert loaded() <= KEPT_INDEXES + 1
+
+
+@pytest.mark.parametrize(
+    ("bad", "at", "damage"),
+    [pytest.param(2, 70, b"\xff", id="crc"), pytest.param(4, 15, b"\x01", id="the old epoch")],
+)
+def test_a_run_of_small_batches_ends_before_a_damaged_one(bad, at, damage):
+    harness = Harness(SimulatedDisk(), LogConfig(retention_ms=-1))
+    harness.start()
+    for offset in range(8):
+        if offset == 4:
+            harness.append_own()
+        harness.append(1, None, 1, 10)
+    harness.flush()
+    assert offsets(harness.log, 0, 10_000) == range(8)
+    size = len(harness.model.entries[1].data)
+    harness.disk.damage(f"{NAME}/{segment_name(Offset(0))}", bad * size + at, damage)
+    assert offsets(harness.log, 0, 10_000) == range(bad)
+    with pytest.raises(DamagedLog):
+        offsets(harness.log, bad, 10_000)
