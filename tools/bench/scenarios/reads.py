@@ -8,6 +8,7 @@ import dataclasses
 import importlib.util
 import json
 import logging
+import os
 import random
 import shutil
 import subprocess
@@ -90,12 +91,21 @@ def measure(folder: Path | None, *, records: int, runs: int) -> dict[str, Compar
             export = partial(_export, address, workdir / "exported", records)
             forms = ("parquet", "delta")
             sides = [
-                Side(f"export, {one}", partial(rate_of, partial(export, one))) for one in forms
+                Side(
+                    f"export, {one}", partial(rate_of, partial(export, one)), cpu_s=_commands_cpu_s
+                )
+                for one in forms
             ]
             found["exports"] = compared("exports, as whole commands", sides)
         else:
             _log.warning("skipping the exports, which need the extra `delta`")
         return found
+
+
+def _commands_cpu_s() -> float:
+    """Return the CPU seconds of the commands that have ended, which the default leaves out."""
+    times = os.times()
+    return times.children_user + times.children_system
 
 
 def _export(address: str, folder: Path, records: int, form: str) -> int:
