@@ -14,6 +14,7 @@ EXPECTED = {
     "envelope.py": "bookings: [('anna', 1250)]\n",
     "group_worker.py": "shipped the piano on attempt 2\ndead letters: 1\n",
     "ingest.py": "stored 20000 records",
+    "pipeline.py": "rows in the database: 199\nrows after the redrive: 200\n",
     "replay.py": "minutes:\n  offset 3: 20 minutes ago\n  offset 4: 10 minutes ago\n",
     "test_worker.py": "1 passed",
 }
@@ -39,3 +40,10 @@ def test_example_succeeds_and_prints_its_result(name, broker, tmp_path):
     assert done.returncode == 0, done.stdout + done.stderr
     assert done.stdout.strip()
     assert EXPECTED.get(name, "") in done.stdout
+    if name == "pipeline.py":
+        assert done.stdout.endswith("rows in the Delta table: 200\n")
+
+
+def test_the_index_lists_every_example():
+    index = (ROOT / "examples/README.md").read_text()
+    assert [one for one in ROOT.glob("examples/*.py") if f"({one.name})" not in index] == []
