@@ -1,0 +1,77 @@
+"""MkDocs hooks that make a site of pages which are written to be read in the repository."""
+
+import os
+import re
+from pathlib import Path
+
+from mkdocs.config.defaults import MkDocsConfig
+from mkdocs.structure.files import File, Files
+from mkdocs.structure.pages import Page
+
+DOCS = Path(__file__).resolve().parents[1]
+ROOT = DOCS.parent
+API = ("client", "pubsub", "queue", "schemas", "envelope", "idempotency", "testing")
+API += ("testing.plugin",)
+CODE_OR_LINK = re.compile(r"^ *```.*?^ *```|(?<=\]\()([^)#:\s]+)(?=[)#])", re.MULTILINE | re.DOTALL)
+SEARCH_BOOSTS = {"guides": 2, "internals": 0.3, "repository": 0.1}
+
+
+def on_config(config: MkDocsConfig) -> None:
+    """Build the navigation from the sections of the manual's index."""
+    config.nav = []
+    listed = set()
+    for section in f"Start\n{(DOCS / 'README.md').read_text()}".split("\n## "):
+        title, _, text = section.partition("\n")
+        text = text.partition("\n### ")[0]
+        pages = dict.fromkeys(re.findall(r"\]\((\w[\w/-]*\.md)\)", text))
+        config.nav.append({title: [page for page in pages if page not in listed]})
+        listed.update(pages)
+    config.nav.insert(0, "README.md")
+    config.nav.insert(-1, {"Python API": [f"api/{name}.md" for name in API]})
+
+
+def on_files(files: Files, config: MkDocsConfig) -> None:
+    """Add the API pages, and a page for each linked folder or file outside the manual."""
+    pending = [(file, DOCS / file.src_uri) for file in files.documentation_pages()]
+
+    def relink(match: re.Match[str]) -> str:
+        if match[1] is None:
+            return match[0]
+        target = ((source if source.is_dir() else source.parent) / match[1]).resolve()
+        if not target.exists():
+            return match[0]  # MkDocs reports it
+        uri = _uri(target)
+        if files.get_file_from_path(uri) is None:
+            added = File.generated(config, uri, content=_markdown(target))
+            files.append(added)
+            pending.append((added, target))
+        return os.path.relpath(uri, Path(file.src_uri).parent)
+
+    while pending:
+        file, source = pending.pop()
+        file.content_string = CODE_OR_LINK.sub(relink, file.content_string)
+    for name in API:
+        text = f"# ringlog.{name}\n\n::: ringlog.{name}\n"
+        files.append(File.generated(config, f"api/{name}.md", content=text))
+
+
+def on_page_markdown(_markdown: str, page: Page, **_: object) -> None:
+    """Rank the guides first in search results."""
+    page.meta["search"] = {"boost": SEARCH_BOOSTS.get(page.file.src_uri.partition("/")[0], 1)}
+
+
+def _uri(path: Path) -> str:
+    if path.is_file() and path.is_relative_to(DOCS):
+        return str(path.relative_to(DOCS))
+    # The suffix keeps a folder's page apart from that of its README.
+    return f"repository/{path.relative_to(ROOT)}.md"
+
+
+def _markdown(path: Path) -> str:
+    if path.suffix == ".md":
+        return path.read_text()
+    title = f"# {path.relative_to(ROOT)}\n\n"
+    if path.is_dir():
+        names = sorted(one.name for one in path.glob("[!._]*"))
+        return title + "".join(f"- [{name}]({name})\n" for name in names)
+    return f"{title}````{path.suffix[1:]}\n{path.read_text()}\n````\n"
