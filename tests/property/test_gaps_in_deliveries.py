@@ -35,7 +35,9 @@ def check_progress(admin, unfinished):
 
 
 @pytest.mark.parametrize("seed", range(2))
-@pytest.mark.parametrize("settings", [{}, {"group_mode": "shared"}, {"retry_order": "key"}], ids=str)
+@pytest.mark.parametrize(
+    "settings", [{}, {"group_mode": "shared"}, {"retry_order": "key"}], ids=str
+)
 def test_the_group_passes_every_gap_and_no_unfinished_record(broker, seed, settings):
     rng = random.Random(seed)
     kept, end = fill(broker.address, rng)
