@@ -1,5 +1,6 @@
 """MkDocs hooks that make a site of pages which are written to be read in the repository."""
 
+import gc
 import os
 import re
 from pathlib import Path
@@ -14,6 +15,8 @@ API = ("client", "pubsub", "queue", "schemas", "envelope", "idempotency", "testi
 API += ("testing.plugin",)
 CODE_OR_LINK = re.compile(r"^ *```.*?^ *```|(?<=\]\()([^)#:\s]+)(?=[)#])", re.MULTILINE | re.DOTALL)
 SEARCH_BOOSTS = {"guides": 2, "internals": 0.3, "repository": 0.1}
+
+gc.set_threshold(200_000)  # a build keeps the parsed sources, which each full collection would scan
 
 
 def on_config(config: MkDocsConfig) -> None:
