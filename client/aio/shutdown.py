@@ -79,6 +79,8 @@ class _LoopSentinel:
     reference to it.
     """
 
+    _pid = 0  # for `__del__`, if Ctrl-C interrupts `__init__`
+
     def __init__(self) -> None:
         self._pid = os.getpid()
         self.network_clients: set[LoopClient] = set()

@@ -130,7 +130,8 @@ def test_consumer_continues_or_reports_why_it_closed(
 
     with ScriptedBroker({"t": 1}) as broker:
         broker.fill("t", 0, 3)
-        for place in itertools.count(0, STEP):
+        # The first points, up to the start of the first I/O iteration, need no connection.
+        for place in itertools.chain(range(110), itertools.count(110, STEP)):
             consumer = AsyncConsumer(
                 "t",
                 bootstrap_servers=broker.address,
