@@ -56,11 +56,10 @@ class Clients:
                 self._problem = (f"Some records are not decoded: {error}", time.monotonic())
         return record
 
-    @property
-    def schema_problem(self) -> str:
-        """Why `readable` has failed within the last second, or an empty string."""
+    def schema_problem(self, since_s: float) -> str:
+        """Return why `readable` has failed since a monotonic time, or an empty string."""
         text, at_s = self._problem
-        return text if time.monotonic() < at_s + 1 else ""
+        return text if at_s >= since_s else ""
 
     def consumer(self, *, wait_ms: int) -> Consumer:
         """Create a consumer that has no group and prefetches little. The caller closes it."""

@@ -84,4 +84,4 @@ def _search(visit: Visit, consumer: Consumer) -> Generator[dict[str, object], No
     end = f"Done, but {skipped} partitions were not searched." if skipped else "Done."
     if held_back := sum(row.held_back for row in rows):
         end += f" {held_back:,} offsets wait for an unfinished transaction and were not searched."
-    yield report(f"{end} {visit.clients.schema_problem}") | {"done": 1, "cursor": ""}
+    yield report(f"{end} {visit.schema_problem}") | {"done": 1, "cursor": ""}

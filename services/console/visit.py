@@ -2,6 +2,7 @@
 
 import secrets
 import threading
+import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
@@ -74,6 +75,12 @@ class Visit:
     def __post_init__(self) -> None:
         self.clients = self.session.clients
         self.admin = self.session.clients.admin
+        self._began_s = time.monotonic()
+
+    @property
+    def schema_problem(self) -> str:
+        """Why a record could not be decoded during this request, or an empty string."""
+        return self.clients.schema_problem(self._began_s)
 
     def text(self, name: str) -> str:
         """Return a field without surrounding spaces, or an empty string."""
