@@ -65,7 +65,7 @@ def _raise(_index: int, error: RinglogError) -> None:
     raise error
 
 
-@dataclasses.dataclass(slots=True)
+@dataclasses.dataclass(frozen=True, slots=True)
 class Step:
     """Consecutive records of a part, and its position after them. None deletes the position."""
 

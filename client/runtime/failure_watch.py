@@ -3,20 +3,19 @@
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass
 from typing import Literal
 
 Failure = Literal["nack", "reject"]
 
 
-@dataclass(eq=False, slots=True)
 class Watch:
     """One running call of a handler."""
 
-    message: object
-    is_source: Callable[[object], bool]
-    """Returns whether the message was made from a given record, as an envelope is."""
-    failure: Failure | None = None
+    def __init__(self, message: object, is_source: Callable[[object], bool]) -> None:
+        self.message = message
+        self.is_source = is_source
+        """Returns whether the message was made from a given record, as an envelope is."""
+        self.failure: Failure | None = None
 
 
 _running: set[Watch] = set()

@@ -66,7 +66,9 @@ def test_every_error_has_a_docstring_and_is_defined_in_one_module() -> None:
     for one in [*subclasses(BrokerError), *subclasses(ClientError)]:
         assert one.__doc__, one
         # An extra has its own module.
-        if not one.__module__.startswith(("ringlog.schemas.", "ringlog.celery.")):
+        if not one.__module__.startswith(
+            ("ringlog.schemas.", "ringlog.celery.", "ringlog.services.delta.")
+        ):
             assert one.__module__ == errors.__name__, "all errors belong in one module"
 
 

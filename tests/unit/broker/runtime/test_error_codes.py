@@ -6,6 +6,7 @@ import pytest
 
 from ringlog.broker.runtime.error_codes import TABLE, broker_error, is_known
 from ringlog.client import errors as wire
+from ringlog.copying.archive import Unreadable
 from ringlog.registry import errors as registry
 from ringlog.storage import errors as storage
 from ringlog.storage.segments.scan import BrokenChain
@@ -16,6 +17,9 @@ AT_START_ONLY = {storage.DirectoryInUse}
 
 INSIDE_STORAGE = {BrokenChain}
 """Errors that storage converts to DamagedLog before they can leave a read."""
+
+LIKE_THEIR_BASE = {Unreadable}
+"""Errors that clients need not tell from their base class."""
 
 
 def descendants(root: type[Exception]) -> Iterator[type[Exception]]:
@@ -32,7 +36,7 @@ def leaves() -> list[type[Exception]]:
 
 @pytest.mark.parametrize("kind", leaves(), ids=lambda kind: kind.__name__)
 def test_every_storage_and_registry_error_is_mapped(kind: type[Exception]) -> None:
-    assert (kind in TABLE) != (kind in AT_START_ONLY | INSIDE_STORAGE)
+    assert (kind in TABLE) != (kind in AT_START_ONLY | INSIDE_STORAGE | LIKE_THEIR_BASE)
 
 
 def test_mapped_errors_have_a_wire_code() -> None:
