@@ -142,6 +142,12 @@ def _relative(title: str, **headings: str) -> Callable[[Result], Iterator[Table]
     return tables
 
 
+def _reads(found: Result) -> Iterator[Table]:
+    yield from _relative("Speed relative to `replay`", parsed="JSON", raw="Bytes")(found)
+    if "exports" in found:  # they need an extra
+        yield from _relative("Speed relative to a Parquet export", exports="JSON")(found)
+
+
 def _keys(found: Result) -> Iterator[Table]:
     ways = ("produce", "consume")
     columns = {way.capitalize(): {"With credentials": _first_speed(found[way])} for way in ways}
@@ -259,7 +265,7 @@ _TABLES: dict[str, Callable[[Result], Iterator[Table]]] = {
     "replicated-requests": _contest,
     "sends": _relative("Speed relative to `send`", json="JSON", bytes="Bytes"),
     "handlers": _relative("Speed relative to `run`", handlers="Bytes"),
-    "reads": _relative("Speed relative to `replay`", parsed="JSON", raw="Bytes"),
+    "reads": _reads,
     "backlogs": _relative("Speed relative to large batches", group="A group", replay="Replay"),
     "delivery": lambda found: iter([_own_grid(found["cpu"])]),
     "values": _values,
