@@ -6,6 +6,7 @@ import time
 
 import confluent_kafka as ck
 
+from ringlog.broker.kafka.errors import Code
 from ringlog.broker.kafka.messages import admin, share
 from ringlog.storage.records.codec import encode_batch
 from tests.fixtures.waiting import until
@@ -37,7 +38,10 @@ def alter(wire, group, values):
 
 def configure(wire, group="g", start="earliest", lock_ms=60_000):
     values = {OFFSET_RESET: start, "share.record.lock.duration.ms": str(lock_ms)}
-    assert not alter(wire, group, values)
+    # The first request creates `__groups`. If that times out, clients retry.
+    while (codes := alter(wire, group, values)) == {Code.REQUEST_TIMED_OUT}:
+        pass
+    assert not codes, codes
     until(lambda: offset_reset(wire, group) == start)
 
 

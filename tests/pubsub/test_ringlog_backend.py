@@ -264,7 +264,15 @@ multiprocessing.set_start_method("fork")
     def test_sends_during_an_outage(self, pubsub, name, topic, outage):
         impatient = pubsub.create_producer(topic, Job, send_timeout=0.1)
         best_effort = pubsub.create_producer(f"q0/tg/metrics/{name}", Job)
-        impatient.send(Job(0))
+
+        def is_connected():
+            try:
+                impatient.send(Job(0))
+            except TimeoutError:  # even a healthy broker can need longer
+                return False
+            return True
+
+        until(is_connected)
         best_effort.send(Job(0))
 
         async def publish():
