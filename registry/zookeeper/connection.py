@@ -49,6 +49,7 @@ T = TypeVar("T")
 RETRY_S: Final = 0.001
 PIPELINE: Final = 200
 """Number of read requests sent before waiting for the first response."""
+CLOSE_PATIENCE_MS: Final = 2000
 QUIET_START_MS: Final = 250
 """Time that the first connection may take before the wait is logged."""
 
@@ -136,6 +137,8 @@ class ZooKeeperLink:
         self._client = self._make_client()
         self._watchers = {signal: self._watcher(signal) for signal in Signal}
         self._closed = False
+        self.is_closing = False
+        """Any thread may set this, so that requests wait at most `CLOSE_PATIENCE_MS` longer."""
         self._log_wait_ms: int | None = monotonic_ms() + QUIET_START_MS
 
     @property
@@ -207,7 +210,7 @@ class ZooKeeperLink:
         self._client = self._make_client()
         self._client.start_async()
 
-    def close(self, *, patience_ms: int = 2000) -> None:
+    def close(self, *, patience_ms: int = CLOSE_PATIENCE_MS) -> None:
         """Close the session, which deletes its ephemeral znodes.
 
         If ZooKeeper does not respond within `patience_ms`, leave the session to expire.
@@ -382,8 +385,12 @@ class ZooKeeperLink:
 
     def _wait(self, result: "AsyncResult[T]", path: str) -> T:
         sent_ms = monotonic_ms()
+        left_ms = self.patience_ms
+        # With a long session timeout, a request without an answer would hold up a shutdown.
+        while left_ms > CLOSE_PATIENCE_MS and not result.wait(CLOSE_PATIENCE_MS / 1000):
+            left_ms = 0 if self.is_closing else left_ms - CLOSE_PATIENCE_MS
         try:
-            value = result.get(timeout=self.patience_ms / 1000)
+            value = result.get(timeout=left_ms / 1000)
         except KazooTimeoutError as error:
             if self.is_connected:
                 self._handler.leave_server()

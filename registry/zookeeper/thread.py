@@ -154,6 +154,7 @@ class RegistryThread:
     def close(self) -> None:
         """Close the ZooKeeper session and join the thread. Idempotent."""
         self._closing.set()
+        self.link.is_closing = True
         self.signals.put(Signal.WAKE)
         self._thread.join()
         self.writer.close()

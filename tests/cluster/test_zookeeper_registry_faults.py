@@ -7,6 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from ringlog.registry.errors import ChangeUnknown, RegistryRefused, RegistryUnreachable
+from ringlog.registry.zookeeper.connection import Signal
 from ringlog.registry.zookeeper.registration import Phase
 from ringlog.registry.zookeeper.registry import ZooKeeperRegistry
 from tests.fixtures.cutting_proxy import TO_CLIENT, CuttingProxy, contains, zookeeper_reply_to
@@ -364,9 +365,13 @@ def test_local_timer_uses_the_granted_session_timeout(registries: Registries) ->
     assert registration.next_deadline_ms() < time.monotonic_ns() // 1_000_000 + 41_000
 
 
-def test_close_is_prompt_during_black_hole(registries: Registries, proxy: CuttingProxy) -> None:
+@pytest.mark.parametrize("has_request", [False, True])
+def test_close_is_prompt_during_black_hole(registries, proxy, has_request):
     one = open_via_proxy(registries, proxy, 1, session_timeout_ms=60_000)
     proxy.pause()
+    if has_request:
+        one._thread.signals.put(Signal.JOURNAL)
+        until(lambda: one._thread.link._client._pending)
     began_s = time.monotonic()
     one.close()
     assert time.monotonic() - began_s < FAST_S
