@@ -38,9 +38,14 @@ def differences(source, target):
 
 
 def catch_up(source, target, **options):
+    def is_caught_up():
+        try:
+            return target.survey().site and source.survey().site and not differences(source, target)
+        except errors.DeadlineExceeded:  # these clients have a short timeout
+            return False
+
     with mirror_between(source, target, **options):
-        until(lambda: target.survey().site and source.survey().site)
-        until(lambda: not differences(source, target), lambda: differences(source, target))
+        until(is_caught_up, lambda: differences(source, target))
 
 
 def status(mirror_command, site):
