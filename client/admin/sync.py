@@ -117,6 +117,10 @@ class Admin(NotCopyable):
     ) -> CreatedTopic:
         """Create a topic, and wait until it is online on every broker that has a replica.
 
+        Example::
+
+            admin.create_topic("orders", partitions=6, exist_ok=True)
+
         Args:
             name: 1 to 249 characters from `[A-Za-z0-9._-]`.
             partitions: The number of partitions.
@@ -458,6 +462,10 @@ class Admin(NotCopyable):
     def describe_group(self, group_id: str) -> GroupInfo:
         """Return the members, offsets, lag, settings and health of a consumer group.
 
+        Example::
+
+            print(admin.describe_group("billing").lag)
+
         Raises:
             UnknownGroup.
         """
@@ -487,6 +495,10 @@ class Admin(NotCopyable):
         create: bool = False,
     ) -> dict[int, int]:
         """Reset a group's offsets in a topic, discarding its acks in the affected partitions.
+
+        Example::
+
+            admin.reset_group("billing-fix", "orders", "earliest", create=True)
 
         Args:
             group_id: The group. It must have no members, unless `force` is set.
@@ -567,6 +579,11 @@ class Admin(NotCopyable):
 
         All their dead-letter topics are searched. Redriven dead letters are included, with
         `redriven` set, until they are purged.
+
+        Example::
+
+            for letter in admin.list_dead_letters("orders", "billing"):
+                print(letter.offset, letter.reason)
 
         Args:
             topic: The source topic, in which the records failed, or its dead-letter topic.
@@ -680,6 +697,8 @@ class Admin(NotCopyable):
         If a source or dead-letter partition has no leader, the call waits for it until the request
         times out. It finishes the other partitions and then raises that partition's error, which
         says how many records were redriven and which partitions remain.
+
+        Example: `admin.redrive("orders", "billing", only_this_group=True)`
 
         Args:
             topic: The source topic, in which the records failed, or its dead-letter topic.
