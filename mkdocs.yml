@@ -2,7 +2,7 @@
 site_name: ringlog
 hooks: [docs/site/hooks.py]
 exclude_docs: |
-  /site/hooks.py
+  /site/*.py
   __pycache__/
 not_in_nav: |
   /repository/
@@ -30,11 +30,12 @@ plugins:
           paths: [.]
           options:
             allow_inspection: false
-            docstring_options: {warnings: false}
-            filters: ["!^_", "!^(of|on_forked)$"]
+            docstring_options: {warnings: false, returns_multiple_items: false, returns_named_value: false}
+            extensions: [docs/site/docstrings.py]
+            filters: ["!^_(?!_a?iter__$)", "!^(of|on_forked)$"]
             inherited_members: true
             merge_init_into_class: true
-            separate_signature: true
+            separate_signature: true # Ruff wraps the long ones
             show_bases: false
             show_if_no_docstring: true # aliases, and the methods that AsyncAdmin derives from Admin
             show_root_toc_entry: false

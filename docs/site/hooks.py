@@ -14,6 +14,7 @@ ROOT = DOCS.parent
 API = ("client", "pubsub", "queue", "schemas", "envelope", "idempotency", "testing")
 API += ("testing.plugin",)
 CODE_OR_LINK = re.compile(r"^ *```.*?^ *```|(?<=\]\()([^)#:\s]+)(?=[)#])", re.MULTILINE | re.DOTALL)
+API_POINTER = re.compile(r"(`ringlog\.[\w.]+`) on \[the site\]\(.*?\)")
 SEARCH_BOOSTS = {"guides": 2, "internals": 0.3, "repository": 0.1}
 
 gc.set_threshold(200_000)  # a build keeps the parsed sources, which each full collection would scan
@@ -58,9 +59,10 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
         files.append(File.generated(config, f"api/{name}.md", content=text))
 
 
-def on_page_markdown(_markdown: str, page: Page, **_: object) -> None:
-    """Rank the guides first in search results."""
+def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
+    """Rank the guides first in search results, and link the clients' pages to the API's."""
     page.meta["search"] = {"boost": SEARCH_BOOSTS.get(page.file.src_uri.partition("/")[0], 1)}
+    return API_POINTER.sub(r"[\1][]", markdown)
 
 
 def _uri(path: Path) -> str:

@@ -1,11 +1,11 @@
 """Generate the client reference: an overview, and one page for each client.
 
-The introduction and the list of public names are written here. The rest comes from docstrings.
+The introduction and the list of public names are written here. The tables come from docstrings.
+Methods are left to the site's API generator, and docs/site/hooks.py links these pages to it.
 """
 
 import ast
 import inspect
-import re
 import textwrap
 from collections.abc import Callable, Iterable, Iterator
 
@@ -110,9 +110,11 @@ are internal** and may change or move in any release.
    `ConsumerMetrics`, `Credentials`, `Quota`, `JsonSerializer` and the error classes. The names in
    `ringlog.client.tracing` are public too, and
    [Operations](../operations/operations.md#tracing) describes them.
-2. The other types that these pages name, imported from the module given in their section. Three
-   return types have no section: `ringlog.client.messages.DescribeBrokerResponse`, and
-   `DigestReplicaResponse` and `ForceReplicaResponse` from `ringlog.client.replica_messages`.
+2. The other types that these pages or the public signatures name, imported from the module given in
+   their section. These have no section: `ringlog.client.messages.DescribeBrokerResponse`,
+   `DigestReplicaResponse` and `ForceReplicaResponse` from `ringlog.client.replica_messages`,
+   `ringlog.client.cluster_info.BalancerStatus`, and the `Acl`, `UserInfo` and `ScramVerifier` of
+   `Admin`'s methods.
 3. The exported and documented names of `ringlog.pubsub`, `ringlog.queue`, `ringlog.testing`,
    `ringlog.envelope`, `ringlog.idempotency`, `ringlog.schemas` and `ringlog.celery`, and `cli` and
    `main` from `ringlog.tools.cli`.
@@ -156,7 +158,7 @@ retries the records for which `work` raises an exception:
 def work(record):
     print(record.value, record.attempt)
 
-with Consumer("orders", group_id="billing") as consumer:
+with Consumer("orders", group_id="billing", pause_on_outage=True) as consumer:
     consumer.run(work, concurrency=4)
 ```
 
@@ -310,8 +312,9 @@ def _page(title: str, *lines: str) -> str:
 
 
 def _client_page(cls: type, *introduction: str) -> str:
-    """Render a client's page: the introduction, its methods and its result types."""
-    lines = [_SHARED, *introduction, "## Methods", "", *_class(cls), "## Result types", ""]
+    """Render a client's page: the introduction and its result types."""
+    lines = [_summary(cls), "", _api_pointer(cls), "", _SHARED, *introduction]
+    lines += ["## Result types", ""]
     for result in _RESULTS[cls.__name__]:
         lines += [f"### {result.__name__}", "", *_origin(result), *_result(result)]
     return _page(cls.__name__, *lines)
@@ -320,44 +323,17 @@ def _client_page(cls: type, *introduction: str) -> str:
 # -- classes --------------------------------------------------------------------------------
 
 
-def _class(cls: type) -> list[str]:
-    """Render a class's docstring and the signature and docstring of each public method."""
-    return ["```python", *_docstring_lines(cls), "```", "", *_methods(cls)]
+def _summary(cls: type) -> str:
+    return " ".join((inspect.getdoc(cls) or "").split("\n\n")[0].split())
 
 
-def _methods(cls: type) -> list[str]:
-    lines: list[str] = []
-    shown: set[str] = set()
-    for base in cls.__mro__:
-        if not base.__module__.startswith("ringlog.client"):
-            continue
-        source = textwrap.dedent(inspect.getsource(base))
-        for node in _node(base).body:
-            if isinstance(node, ast.FunctionDef) and _is_public(node) and node.name not in shown:
-                shown.add(node.name)
-                lines += ["```python", _signature(source, node), "```", ""]
-    return lines
-
-
-def _docstring_lines(cls: type) -> list[str]:
-    text = ast.get_docstring(_node(cls)) or ""
-    return [f"class {cls.__name__}:", *textwrap.indent(f'"""{text}\n"""', "    ").splitlines()]
-
-
-def _is_public(node: ast.FunctionDef) -> bool:
-    shown = not node.name.startswith("_") or node.name in {"__init__", "__iter__"}
-    return shown and node.name not in _INTERNAL
-
-
-def _signature(source: str, node: ast.FunctionDef) -> str:
-    """Return a method's public decorators, signature and docstring, formatted as in the source."""
-    shown = (one for one in node.decorator_list if not ast.unparse(one).startswith("speedups."))
-    first = min([node.lineno, *(one.lineno for one in shown)])
-    last = node.body[0]
-    if ast.get_docstring(node) is None:
-        raise ValueError(f"{node.name} has no docstring")
-    text = "\n".join(source.splitlines()[first - 1 : last.end_lineno])
-    return textwrap.dedent(re.sub(r"  [#] noqa: .*", "", text))
+def _api_pointer(cls: type) -> str:
+    if cls.__name__ not in client.__all__:
+        raise ValueError(f"{cls.__name__} is not exported, so the site does not show its methods")
+    return (
+        f"For its methods and arguments, see `ringlog.client.{cls.__name__}` on "
+        f"[the site](../README.md), or call `help({cls.__name__})`."
+    )
 
 
 def _origin(cls: type) -> list[str]:
@@ -368,27 +344,20 @@ def _origin(cls: type) -> list[str]:
 
 
 def _result(cls: type) -> list[str]:
-    """Render a result type's docstring, fields and methods."""
+    """Render a result type's docstring, and a table of its fields and properties."""
     node = _node(cls)
-    # These have no public fields.
-    if cls in {
-        delivery.Delivery,
-        client.BulkDelivery,
-        client.Transaction,
-        client.ImportJob,
-        client.JsonSerializer,
-    }:
-        return _class(cls)
+    rows = [(ast.unparse(one.target), one.annotation, meaning) for one, meaning in _fields(node)]
+    if not rows or cls is delivery.Delivery:  # its fields are internal
+        return [_summary(cls), "", _api_pointer(cls), ""]
+    rows += _properties(node)
     lines = [" ".join((ast.get_docstring(node) or "").split()), ""]
-    if not (fields := list(_fields(node))):
-        return [*lines, *_methods(cls)]
     lines += ["| field | type | meaning |", "|---|---|---|"]
-    for field, meaning in fields:
+    for name, annotation, meaning in rows:
         if not meaning:
-            raise ValueError(f"{cls.__name__}.{ast.unparse(field.target)} has no docstring")
-        kind = ast.unparse(field.annotation).replace("Int64", "int").replace("|", r"\|")
-        lines.append(f"| `{ast.unparse(field.target)}` | `{kind}` | {meaning} |")
-    return [*lines, "", *_methods(cls)]
+            raise ValueError(f"{cls.__name__}.{name} has no docstring")
+        kind = ast.unparse(annotation).replace("Int64", "int").replace("|", r"\|")
+        lines.append(f"| `{name}` | `{kind}` | {meaning} |")
+    return [*lines, ""]
 
 
 def _asyncio() -> list[str]:
@@ -497,7 +466,7 @@ def _errors() -> list[str]:
         "|---|---|---|---|",
     ]
     for depth, cls in _tree(errors.RinglogError, 0):
-        meaning = " ".join((inspect.getdoc(cls) or "").split("\n\n")[0].split())
+        meaning = _summary(cls)
         also = [base.__name__ for base in cls.__bases__ if base.__module__ == "builtins"]
         if also and also != ["Exception"]:
             meaning += f" Also a `{also[0]}`."
@@ -535,3 +504,12 @@ def _fields(node: ast.ClassDef) -> Iterator[tuple[ast.AnnAssign, str]]:
             if isinstance(follows, ast.Expr) and isinstance(follows.value, ast.Constant):
                 meaning = " ".join(str(follows.value.value).split()).replace("|", r"\|")
             yield field, meaning
+
+
+def _properties(node: ast.ClassDef) -> Iterator[tuple[str, ast.expr, str]]:
+    """Yield the name, type and docstring of each public property of a class."""
+    for one in node.body:
+        if not isinstance(one, ast.FunctionDef) or one.name.startswith("_"):
+            continue
+        if one.returns and "property" in map(ast.unparse, one.decorator_list):
+            yield one.name, one.returns, " ".join((ast.get_docstring(one) or "").split())

@@ -2,6 +2,7 @@
 
 import dataclasses
 import importlib
+import inspect
 import json
 import os
 import re
@@ -25,19 +26,27 @@ PAGE = "\n".join(PAGES.values())
 
 
 @pytest.mark.parametrize("name", ["Admin", "BatchProducer", "Consumer", "Delivery"])
-def test_every_public_method_has_a_signature(name: str) -> None:
-    cls = getattr(client, name)
-    section = PAGE.partition(f"class {name}:")[2]
-    for method, value in vars(cls).items():
-        if not method.startswith("_") and method != "on_forked" and callable(value):
-            assert f"\ndef {method}(" in section
+def test_page_points_to_the_methods_on_the_site(name: str) -> None:
+    assert f"`ringlog.client.{name}` on [the site]" in PAGE
+
+
+@pytest.mark.parametrize("name", re.findall(r"`ringlog\.client\.(\w+)` on \[the site", PAGE))
+def test_every_public_method_has_a_docstring(name):
+    for method, value in inspect.getmembers(getattr(client, name)):
+        is_public = not method.startswith("_") or method in {"__init__", "__iter__"}
+        if is_public and method != "on_forked" and (callable(value) or isinstance(value, property)):
+            assert value.__doc__, method
+
+
+def test_properties_are_listed_with_the_fields():
+    assert "| `is_healthy` | `bool` | True if nothing is stuck or at risk. |" in PAGE
 
 
 @pytest.mark.parametrize("settings", [ProducerConfig, ConsumerConfig, ClientConfig])
 def test_every_setting_has_a_default_and_a_description(settings: type) -> None:
     assert dataclasses.is_dataclass(settings)
     page = {ProducerConfig: "producer.md", ConsumerConfig: "consumer.md"}.get(settings, "client.md")
-    tables = PAGES[page].partition("## Settings of ")[2].partition("\n## Methods")[0]
+    tables = PAGES[page].partition("## Settings of ")[2].partition("\n## Result")[0]
     for field in dataclasses.fields(settings):
         if field.name == "ping_ms":
             continue  # not an argument
@@ -109,6 +118,15 @@ def test_result_types_are_shown_with_a_public_import_path():
     for name, path in paths.items():
         assert path in snapshot
         assert hasattr(importlib.import_module(path), name)
+
+
+def test_pages_name_the_types_that_admin_returns():
+    """A release's snapshot pins a type that is not exported only if the manual names it."""
+    for name, method in inspect.getmembers(client.Admin, inspect.isfunction):
+        if not name.startswith("_"):
+            returned = str(inspect.signature(method).return_annotation)
+            for kind in re.findall(r"ringlog[\w.]+\.(\w+)", returned):
+                assert kind in client.__all__ or re.search(rf"\b{kind}\b", PAGE), kind
 
 
 BEFORE = """
