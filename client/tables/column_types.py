@@ -2,7 +2,7 @@
 
 Each column is converted as a whole. No value passes through a Python type that would round it, as
 `datetime` does with nanoseconds. Lists, structs and maps only hold other types, so `arrow_rows` and
-`arrays` take them apart first. docs/guides/ingest.md lists the forms for users.
+`arrays` take them apart first. docs/reference/tables.md lists the forms for users.
 """
 
 import math

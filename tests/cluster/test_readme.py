@@ -20,7 +20,7 @@ from tests.fixtures.software import ZOOKEEPER, needs
 from tests.fixtures.waiting import until
 from tests.fixtures.zookeeper import ZooKeeperChroot
 
-GUIDES = ("docs/guides/groups.md", "docs/operations/cluster.md")
+GUIDES = ("docs/guides/groups.md", "docs/reference/groups.md", "docs/operations/cluster.md")
 BLOCK = re.compile(r"^```(console|python|sh)\n(.*?)^```", re.MULTILINE | re.DOTALL)
 # Commands that are skipped here, because they install ringlog or are tested separately.
 NOT_RUN = {
