@@ -25,7 +25,8 @@ from msgspec.structs import astuple, replace
 
 from ringlog.copying import formats
 from ringlog.storage.errors import CorruptBatch, DamagedState, TooLarge
-from ringlog.storage.records.batch import KEEP_GIL, MAGIC, BatchHeader, check_batch, iter_batches
+from ringlog.storage.records.batch import KEEP_GIL, MAGIC, BatchHeader, check_batch
+from ringlog.storage.records.runs import iter_runs
 from ringlog.storage.types import NO_TIMESTAMP, Buffer
 
 INDEX_VERSION = 2
@@ -69,11 +70,11 @@ class Pack(NamedTuple):
 
 
 def checked_extent(partition: int, data: Buffer) -> tuple[Extent, list[BatchHeader]]:
-    """Check whole batches, and return their extent and their headers. Raises CorruptBatch."""
-    headers = []
-    for position, header in iter_batches(data):
-        check_batch(data, position, max_bytes=len(data), header=header)
-        headers.append(header)
+    """Check whole batches, and return their extent and their headers. Raises CorruptBatch.
+
+    One `Run` may stand for the headers of several small batches.
+    """
+    headers = [header for _, header in iter_runs(data, checks=True)]
     firsts = (one.base_timestamp for one in headers if one.base_timestamp >= 0)
     extent = Extent(
         partition=partition,

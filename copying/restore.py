@@ -39,12 +39,12 @@ from ringlog.storage.log.read import ReadResult
 from ringlog.storage.records.batch import (
     HEADER_SIZE,
     BatchHeader,
-    iter_batches,
     pack_header,
     read_header,
 )
 from ringlog.storage.records.gaps import MAX_GAP, clip_gap, gap_batch
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH
+from ringlog.storage.records.runs import Run, iter_runs
 from ringlog.storage.types import NO_PRODUCER_ID, Buffer, Offset
 
 _MIN_INSYNC = "min.insync.replicas"
@@ -465,7 +465,7 @@ class Restore:
                 item.copy.partitions[extent.partition].start,
             )
             offset = ends.get(key, self._target.ends[key])
-            for at, header in iter_batches(data):
+            for at, header in iter_runs(data, split_at=max(start, offset)):
                 begin, end = header.base_offset, header.next_offset
                 if end <= max(start, offset):
                     continue
@@ -570,6 +570,8 @@ def _without_producer(header: BatchHeader, batch: memoryview) -> Buffer:
     The broker would reject that producer's next batch as out of sequence, which ends a Kafka
     producer. If the producer has begun at 0 again, the broker could take it for a duplicate.
     """
+    if isinstance(header, Run):
+        return header.without_producers()
     # The epoch of a copy that was redriven for one group is what hides it from the others.
     if header.producer_id == NO_PRODUCER_ID or header.producer_epoch == ONE_GROUP_EPOCH:
         return batch

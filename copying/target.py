@@ -45,8 +45,8 @@ from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.owned_topics import owner_of
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.copying.consistency import cut_off
-from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.gaps import MAX_GAP, gap_batch
+from ringlog.storage.records.runs import iter_runs
 from ringlog.storage.types import Buffer
 
 TIMEOUT_MS = 60_000
@@ -78,11 +78,20 @@ class Topic(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """A valid record batch whose base offset is `begin`, and whose offsets stop before `end`."""
+    """A valid record batch or a run of them, with the offsets from `begin` up to `end`."""
 
     begin: int
     end: int
     data: Buffer
+
+
+def _rest_of(run: Batch, offset: int) -> Batch:
+    """Leave out the batches below `offset`, since a broker may have taken only a part of a run."""
+    if run.begin < offset:
+        for at, header in iter_runs(run.data, split_at=offset):
+            if header.next_offset > offset and not header.is_empty:
+                return Batch(header.base_offset, run.end, run.data[at:])
+    return run
 
 
 class Chunk(NamedTuple):
@@ -241,6 +250,7 @@ class Target:
         offset, parts = self.ends[key], list[Buffer]()
         first = bisect_right(chunk.batches, offset, key=lambda batch: batch.end)
         rest = [*chunk.batches[first:], Batch(chunk.end, chunk.end, b"")]
+        rest[0] = _rest_of(rest[0], offset)
         for begin, end, data in rest[: mi.MAX_APPEND_BATCHES // 2]:
             if begin < offset:
                 raise ImportRefused(
@@ -301,7 +311,7 @@ class Target:
         for row in self.admin.describe_topic(name).partitions:
             key, offset = (name, row.partition), row.log_start
             while offset < self.ends[key] and (data := self.read(key, offset, APPEND_BYTES // 4)):
-                for _, header in iter_batches(data):
+                for _, header in iter_runs(data):
                     if header.is_lost:
                         yield row.partition, max(offset, header.base_offset), header.next_offset
                     offset = header.next_offset

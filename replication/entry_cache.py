@@ -12,8 +12,9 @@ from bisect import bisect_left
 from typing import Final, Protocol
 from weakref import WeakSet
 
-from ringlog.storage.records.batch import read_header
+from ringlog.storage.records.batch import peek_size, read_header
 from ringlog.storage.records.gaps import clip_gap
+from ringlog.storage.records.runs import iter_runs
 from ringlog.storage.types import LOG_BEGIN, Buffer, Offset
 
 LIMIT_BYTES: Final = 64 << 20
@@ -89,7 +90,7 @@ class EntryCache:
         budget.register(self)
 
     def add(self, begin: Offset, end: Offset, batch: Buffer) -> None:
-        """Append a batch that spans the offsets `begin` to `end` (exclusive)."""
+        """Append a batch or a `Run` that spans the offsets `begin` to `end` (exclusive)."""
         assert not self._ends or self._ends[-1] == begin, (
             f"gap in the entry cache before offset {begin}"
         )
@@ -102,6 +103,7 @@ class EntryCache:
     def truncate(self, offset: Offset) -> None:
         """Drop all batches from `offset` onwards. `offset` must be a batch boundary."""
         self._written = min(self._written, offset)
+        self._split_run(offset)
         first = bisect_left(self._begins, offset)
         self._note_dropped(sum(map(len, self._batches[first:])))
         del self._begins[first:], self._ends[first:], self._batches[first:]
@@ -130,6 +132,7 @@ class EntryCache:
         """
         if not self._begins or begin < self._begins[0]:
             return None
+        self._split_run(begin)
         first = last = bisect_left(self._begins, begin)
         if first and (end := self._ends[first - 1]) > begin:
             return end, [clip_gap(read_header(self._batches[first - 1]), begin, end)]
@@ -140,6 +143,20 @@ class EntryCache:
                 break
             end, last = self._ends[last], last + 1
         return end, self._batches[first:last]
+
+    def _split_run(self, offset: Offset) -> None:
+        """If `offset` lies inside a run, replace the run with the parts around that offset."""
+        i = bisect_left(self._begins, offset) - 1
+        if i < 0 or self._ends[i] <= offset:
+            return
+        data = memoryview(self._batches[i])
+        if peek_size(data, 0) == len(data):
+            return
+        # Unlike a lone batch, those of a run have their base offsets.
+        parts = list(iter_runs(data, split_at=offset))
+        self._begins[i : i + 1] = [header.base_offset for _, header in parts]
+        self._ends[i : i + 1] = [header.next_offset for _, header in parts]
+        self._batches[i : i + 1] = [data[at : at + header.size_bytes] for at, header in parts]
 
     def _drop_oldest(self, keep_from: Offset, cap_bytes: int) -> None:
         count, left, written = 0, self.size_bytes, self._written

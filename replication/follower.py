@@ -64,6 +64,7 @@ from ringlog.storage.errors import CorruptBatch, LogDiscarded, WrongDirectory
 from ringlog.storage.log.segment_times import SegmentAge
 from ringlog.storage.records.batch import MAX_BATCH_BYTES, BatchHeader, check_batch, read_header
 from ringlog.storage.records.gaps import clip_gap
+from ringlog.storage.records.runs import NO_END, run_at
 from ringlog.storage.state.compaction_state import CompactionState
 from ringlog.storage.state.raft_log import RAFT_LOG_NAME, EntryKind
 from ringlog.storage.state.raft_state import MAY_VOTE
@@ -72,7 +73,7 @@ from ringlog.storage.types import LOG_BEGIN, Buffer, LeaderEpoch, Offset, Positi
 
 
 class ReceivedBatch(msgspec.Struct, frozen=True):
-    """A record batch from an `Append`. The first 16 bytes of `data` are ignored."""
+    """A record batch or a `Run` from an `Append`. The first 16 bytes of `data` are ignored."""
 
     begin: Position
     end: Position
@@ -94,13 +95,16 @@ class ReceivedControlEntry(msgspec.Struct, frozen=True):
 Entry = ReceivedBatch | ReceivedControlEntry
 
 
-def parse_entries(message: Append, payload: Payload) -> list[Entry]:
-    """Validate an `Append` and return its entries in log order. Raise BadMessage if invalid."""
+def parse_entries(message: Append, payload: Payload, log_end: int = NO_END) -> list[Entry]:
+    """Validate an `Append` and return its entries in log order. Raise BadMessage if invalid.
+
+    From the offset `log_end` on, nothing is compared with the local log, so an entry may be a run.
+    """
     entries: list[Entry] = []
     position, term = message.previous, LeaderEpoch(message.previous_term)
     rows = iter(message.own)
     row = next(rows, None)
-    for data, header in _batches(payload):
+    for data, header in _batches(message, payload, log_end):
         while row is not None and row.offset == position.offset:
             entries.append(_parse_control_entry(row, position, term))
             position, term, row = entries[-1].end, LeaderEpoch(row.term), next(rows, None)
@@ -119,7 +123,10 @@ def parse_entries(message: Append, payload: Payload) -> list[Entry]:
     return entries
 
 
-def _batches(payload: Payload) -> Iterator[tuple[Buffer, BatchHeader]]:
+def _batches(
+    message: Append, payload: Payload, log_end: int
+) -> Iterator[tuple[Buffer, BatchHeader]]:
+    offset: int = message.previous.offset
     for frame in payload:
         at = 0
         while at < len(frame):
@@ -127,6 +134,10 @@ def _batches(payload: Payload) -> Iterator[tuple[Buffer, BatchHeader]]:
                 header = check_batch(frame, at, max_bytes=MAX_BATCH_BYTES)
             except CorruptBatch as error:
                 raise BadMessage(f"an append contains a corrupt batch: {error}") from error
+            if at + header.size_bytes < len(frame) and header.base_offset == offset >= log_end:
+                controls = (row.offset for row in message.own if row.offset > offset)
+                header = run_at(frame, at, checks=True, end=next(controls, NO_END)) or header
+            offset += header.last_offset_delta + 1
             end = at + header.size_bytes
             whole = at == 0 and end == len(frame)
             yield frame if whole else memoryview(frame)[at:end], header
@@ -198,7 +209,7 @@ class Follower(Role):
                 self._accept_leader(sender)
                 self._on_heartbeat(sender, message)
             case Append():
-                entries = parse_entries(message, payload)
+                entries = parse_entries(message, payload, self._replica.view.end.offset)
                 self._accept_leader(sender)
                 has_space = self._replica.has_space()
                 self._on_append(sender, message, entries, has_space=has_space)

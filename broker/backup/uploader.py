@@ -26,8 +26,9 @@ from ringlog.copying.archive import Archive
 from ringlog.copying.formats import Copy, PartitionCopy, Span
 from ringlog.copying.packs import Extent, checked_extent
 from ringlog.registry.model import TopicInfo
-from ringlog.storage.records.batch import BatchHeader, iter_batches, read_header
+from ringlog.storage.records.batch import BatchHeader, read_header
 from ringlog.storage.records.gaps import clip_gap
+from ringlog.storage.records.runs import Run, iter_runs
 from ringlog.storage.types import Buffer
 
 PACK_BYTES = 8 << 20
@@ -314,7 +315,7 @@ def _is_compacted_into(ranges: Mapping[int, range], bounds: Mapping[int, Bounds]
 
 def batches_below(data: Buffer, end: int) -> Buffer:
     """Return the batches before an offset. An empty batch that spans it is shortened."""
-    for position, header in iter_batches(data):
+    for position, header in iter_runs(data, split_at=end):
         # These are copies, so that a small part does not keep a large response in memory.
         if header.base_offset >= end:
             return bytes(data[:position])
@@ -325,5 +326,7 @@ def batches_below(data: Buffer, end: int) -> Buffer:
 
 def _mark(header: BatchHeader) -> int:
     """Return a hash of the fields of a batch that compaction keeps, or 0 for an empty batch."""
+    if isinstance(header, Run):
+        header = header.last
     fields = (header.base_offset, header.next_offset, header.base_timestamp, header.producer_id)
     return 0 if header.is_empty else zlib.crc32(" ".join(map(str, fields)).encode())

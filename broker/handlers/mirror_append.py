@@ -13,7 +13,6 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import islice
 
 from ringlog.broker.cluster.site import SiteGuard
 from ringlog.broker.handlers.produce import ProduceHandler
@@ -41,8 +40,9 @@ from ringlog.client.protocol.mirror import (
     MirrorResult,
 )
 from ringlog.storage.errors import StorageError
-from ringlog.storage.records.batch import check_batch, iter_batches, read_header
+from ringlog.storage.records.batch import BatchHeader, read_header
 from ringlog.storage.records.gaps import MAX_GAP, gap_batch
+from ringlog.storage.records.runs import iter_runs, size_within
 from ringlog.storage.types import Buffer, LeaderEpoch, Offset, Position
 
 TIMEOUT_MS = 5_000
@@ -147,8 +147,10 @@ class MirrorAppendHandler:
             if is_expected and row.next_offset > row.expected_offset:
                 resume = min(row.next_offset, read_header(data).base_offset if data else 1 << 62)
                 self._append_gap(partition, resume, now_ms, is_lost=not was_empty)
-            for position, header in islice(iter_batches(data), most if is_expected else 0):
-                self._append(partition, data[position : position + header.size_bytes], now_ms)
+            # The topic's size limit is not applied: it may have been higher at the source.
+            data = data[: size_within(data, most) if is_expected else 0]
+            for at, header in iter_runs(data, checks=True):
+                self._append(partition, data[at : at + header.size_bytes], header, now_ms)
         finally:
             partition.pump()
         end = log.end.offset
@@ -188,11 +190,11 @@ class MirrorAppendHandler:
         for begin in range(partition.log.end.offset, end, MAX_GAP)[:MAX_APPEND_BATCHES]:
             stop = Offset(min(end, begin + MAX_GAP))
             gap = gap_batch(Offset(begin), stop, LeaderEpoch(0), lost=is_lost)
-            self._append(partition, memoryview(gap), now_ms)
+            self._append(partition, memoryview(gap), read_header(gap), now_ms)
 
-    def _append(self, partition: Partition, batch: memoryview, now_ms: int) -> None:
-        # The topic's size limit is not applied: it may have been higher when the source got it.
-        header = check_batch(batch, max_bytes=len(batch))
+    def _append(
+        self, partition: Partition, batch: memoryview, header: BatchHeader, now_ms: int
+    ) -> None:
         if header.is_transactional or header.is_control:  # no coordinator would ever end it
             raise InvalidRequest("a copy takes committed records, not transactional batches")
         if header.base_offset != partition.log.end.offset:

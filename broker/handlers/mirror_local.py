@@ -16,8 +16,9 @@ from ringlog.client.network.partition_read import partition_read
 from ringlog.client.network.requests import Response
 from ringlog.client.protocol.messages import FetchPartition, FetchResponse
 from ringlog.client.protocol.mirror import UNKNOWN, MirrorAppendRequest, MirrorPartition
-from ringlog.storage.records.batch import iter_batches, read_header
+from ringlog.storage.records.batch import read_header
 from ringlog.storage.records.gaps import clip_gap
+from ringlog.storage.records.runs import iter_runs
 
 READ_BYTES = 1 << 20
 READ_TIMEOUT_MS = 4_000
@@ -86,7 +87,8 @@ def _with_frame(
         why = error.cause if error else "it has no records there"
         raise RequestTimedOut(f"cannot read {row.local.topic}-{row.partition}: {why}")
     data, end = memoryview(response.frames[result.frame]), row.local.end
-    cut = next((at for at, one in iter_batches(data) if one.next_offset > end), len(data))
+    runs = iter_runs(data, split_at=end)
+    cut = next((at for at, one in runs if one.next_offset > end), len(data))
     if not cut and (first := read_header(data)).is_empty and first.base_offset < end:
         data = memoryview(clip_gap(first, first.base_offset, end))  # it stays a harmless gap
         cut = len(data)

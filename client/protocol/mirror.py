@@ -38,7 +38,10 @@ MAX_REPORTED = 20
 FAILOVER_MS = 15_000
 UNKNOWN = -1
 MAX_APPEND_BATCHES = 4_000
-"""The most batches that one request appends, which limits how long it occupies the reactor."""
+"""The most batches that one request appends, which limits how long it occupies the reactor.
+
+Those in a run count less: see `storage.records.runs.size_within`.
+"""
 
 Role = Literal["primary", "standby", "switching"]
 

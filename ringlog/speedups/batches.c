@@ -4,16 +4,8 @@
  * unusual or invalid, and leave it to the Python code. Checksums and decompression are calls to the
  * same libraries that the Python code uses. */
 
-#include "reading.h"
+#include "headers.h"
 
-#define HEADER_SIZE 61
-#define PREFIX_SIZE 12
-#define CRC_START 21
-#define MAGIC 2
-#define CODEC_MASK 0x07
-#define ONE_GROUP_EPOCH 0x7FFF
-
-#define SMALL_BYTES (8 << 10)
 #define JOINED_BYTES (256 << 10)
 /* These three keep a joined record's varints within what `decode` reads. */
 #define JOINED_OFFSETS (1 << 20)
@@ -21,67 +13,6 @@
 #define SHORT_TIME_BYTES 7
 /* Larger deltas and a larger length add at most this many bytes to a record. */
 #define MAX_GROWTH_BYTES 16
-
-typedef struct {
-    const char *start;
-    int64_t size, last_delta, count;
-} Batch;
-
-/* The unread batches, and the base offset and leader epoch that the next one must have. */
-typedef struct {
-    Input in;
-    int64_t offset, epoch;
-    PyObject *crc32c; /* None if the caller checks the CRC later */
-} Chain;
-
-/* Read a signed big-endian number. */
-static inline int64_t number_at(const char *at, int size)
-{
-    uint64_t number = (uint64_t)(int64_t)(int8_t)at[0];
-    for (int i = 1; i < size; i++)
-        number = number << 8 | (uint8_t)at[i];
-    return (int64_t)number;
-}
-
-static bool has_valid_crc(const Batch *batch, PyObject *crc32c)
-{
-    /* At this size, a copy is cheaper than a memoryview. */
-    PyObject *covered =
-        PyBytes_FromStringAndSize(batch->start + CRC_START, (Py_ssize_t)batch->size - CRC_START);
-    PyObject *result = covered ? PyObject_Vectorcall(crc32c, &covered, 1, NULL) : NULL;
-    int64_t stored = (uint32_t)number_at(batch->start + 17, 4), computed;
-    bool is_valid = result != NULL && integer_of(result, stored, stored, &computed);
-    Py_XDECREF(covered);
-    Py_XDECREF(result);
-    return is_valid;
-}
-
-/* Find the next batch, if it is small, complete and intact, and continues the chain. */
-static bool peek(const Chain *chain, Batch *batch)
-{
-    const char *at = chain->in.next;
-    int64_t left = chain->in.end - at;
-    if (left < HEADER_SIZE)
-        return false;
-    batch->start = at;
-    batch->size = PREFIX_SIZE + number_at(at + 8, 4);
-    batch->last_delta = number_at(at + 23, 4);
-    batch->count = number_at(at + 57, 4);
-    if (batch->size < HEADER_SIZE || batch->size > SMALL_BYTES || batch->size > left)
-        return false;
-    if (number_at(at, 8) != chain->offset || chain->offset > MAX_BASE ||
-        number_at(at + 12, 4) != chain->epoch || at[16] != MAGIC)
-        return false;
-    if (batch->last_delta < 0 || batch->count < 0 || batch->count > batch->last_delta + 1)
-        return false;
-    return chain->crc32c == Py_None || has_valid_crc(batch, chain->crc32c);
-}
-
-static inline void advance(Chain *chain, const Batch *batch)
-{
-    chain->in.next += batch->size;
-    chain->offset += batch->last_delta + 1;
-}
 
 /* Read the arguments data, offset, epoch and crc32c. On success, the caller releases `data`. */
 static bool open_chain(PyObject *const *args, Py_buffer *data, Chain *chain)

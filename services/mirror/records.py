@@ -47,7 +47,8 @@ from ringlog.services.mirror.comparison import (
 )
 from ringlog.services.mirror.scheduled import ready_companions
 from ringlog.services.mirror.sites import Problems, SiteClient, Survey, TimedResponse, log
-from ringlog.storage.records.batch import BatchHeader, iter_batches
+from ringlog.storage.records.batch import BatchHeader
+from ringlog.storage.records.runs import iter_runs, size_within
 from ringlog.storage.types import Buffer
 
 BUFFER_BYTES = 6 << 20
@@ -241,7 +242,7 @@ class _Lane:
         """Fetch what follows the batches in `before`, or else the target's log end."""
         positions = {id(one): (max(one.offset, one.resume), one.leader_epoch) for one in cursors}
         for cursor, source_end, data in before:
-            for _, last in deque(iter_batches(data), maxlen=1):
+            for _, last in deque(iter_runs(data), maxlen=1):
                 positions[id(cursor)] = (last.next_offset, last.leader_epoch)
                 cursor.is_behind = last.next_offset < source_end
         ready = [one for one in cursors if one.is_checked]
@@ -298,7 +299,7 @@ class _Lane:
         frame_bytes = self._copier.target.client.network.max_message_bytes or MAX_FRAME_BYTES
         for cursor, source_end, data in fetched:
             pair, frame = cursor.pair, len(frames) if data else UNKNOWN
-            cut = next((at for at, _ in islice(iter_batches(data), most, None)), len(data))
+            cut = size_within(data, most)
             frames += (pieces := cut_into_frames(data[:cut], frame_bytes))
             is_local = UNKNOWN < cursor.offset < pair.end
             rows.append(
@@ -327,7 +328,7 @@ class _Lane:
         if end != cursor.offset:
             cursor.leader_epoch, cursor.is_checked = NO_EPOCH, False
             cursor.offset, cursor.resume = end, pair.start
-            for position, header in iter_batches(fetched.data):
+            for position, header in iter_runs(fetched.data, split_at=end):
                 if header.next_offset == end:
                     cursor.leader_epoch, cursor.is_checked = header.leader_epoch, True
                     rest = fetched.data[position + header.size_bytes :]

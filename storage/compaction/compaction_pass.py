@@ -22,13 +22,15 @@ Every segment is checked against its seal as it is read. A batch that cannot be 
 and noted in the compaction state, so that the leader keeps the tombstones after it.
 """
 
+from bisect import bisect_left
 from collections.abc import Generator, Iterator
+from itertools import pairwise
 from typing import Final
 
 from crc32c import crc32c
 from msgspec.structs import replace
 
-from ringlog.storage.compaction.key_map import KeyMap
+from ringlog.storage.compaction.key_map import ENTRY_BYTES, KeyMap
 from ringlog.storage.errors import CorruptBatch, DamagedLog, FileMissing, ReadFailed
 from ringlog.storage.log.committed_view import without_flag
 from ringlog.storage.log.partition_log import PartitionLog
@@ -45,9 +47,11 @@ from ringlog.storage.records.batch import (
 from ringlog.storage.records.codec import Record, decode_records
 from ringlog.storage.records.gaps import gap_batch, thin_batch
 from ringlog.storage.records.one_group import ONE_GROUP_EPOCH, only_group
+from ringlog.storage.records.runs import Run
+from ringlog.storage.records.small_batches import JoinedBatch, join_run
 from ringlog.storage.segments.index import MAX_RELATIVE_OFFSET
 from ringlog.storage.segments.rewrite import RewrittenSegment, SegmentWriter
-from ringlog.storage.segments.scan import BrokenChain, ScannedBatch, scan_batches
+from ringlog.storage.segments.scan import BrokenChain, ScannedBatch, scan_batches, split_runs
 from ringlog.storage.segments.segment import Segment, unreadable_error, verification_error
 from ringlog.storage.state.producer_state import ProducerTable
 from ringlog.storage.state.transaction_state import Outcomes, TransactionState
@@ -64,6 +68,9 @@ _RECORD_COST_BYTES: Final = 64
 """The work for a batch or a record apart from its bytes, counted as that many more bytes."""
 
 _READ_BYTES: Final = 1 << 18
+_RUN_BYTES: Final = 64 << 10
+_RUN_BATCH_COST_BYTES: Final = 128
+"""The work for writing one batch of a run."""
 
 
 class CompactionPass:
@@ -84,6 +91,8 @@ class CompactionPass:
         self._epoch_at = log.raft_log.copy().epoch_at
         self._control_offsets = {entry.offset for entry in log.raft_log.entries}
         self._keys = KeyMap(memory_bytes)
+        # The map takes a run whole, so a run must be small beside it.
+        self._run_bytes = min(_RUN_BYTES, memory_bytes // ENTRY_BYTES)
         self._producers = ProducerTable()
         self._producers.restore(log.start_state.producers)
         self._transactions = log.transactions if log.markers else TransactionState()
@@ -230,7 +239,7 @@ class CompactionPass:
         )
 
     def _copy(self, header: BatchHeader, data: memoryview, writer: SegmentWriter) -> Iterator[None]:
-        """Write what remains of one batch."""
+        """Write what remains of one batch or run."""
         is_needed_marker = header.is_control and header.base_offset >= self._state.horizon
         if header.base_offset >= self._end or header.is_lost or is_needed_marker:
             writer.add(data, header)
@@ -240,12 +249,24 @@ class CompactionPass:
         for start, part in self._parts(header, records):
             kept += [start + index for index in self._keys.survivors(part, self._state.horizon)]
             yield
+        if isinstance(header, Run):
+            yield from self._copy_run(header, [records[index] for index in kept], writer)
+        else:
+            self._copy_batch(header, data, records, kept, writer)
+
+    def _copy_batch(
+        self,
+        header: BatchHeader,
+        data: memoryview,
+        records: list[Record],
+        kept: list[int],
+        writer: SegmentWriter,
+    ) -> None:
         if is_copy := _is_copy(header, records):
             # A redrive writes one batch for each producer id, so no sequence can be outdated.
             drops_producer = self._keys.lack_originals(records[index] for index in kept)
         else:
-            is_known = header.producer_id == NO_PRODUCER_ID or header.producer_id in self._producers
-            drops_producer = not is_known
+            drops_producer = self._is_forgotten(header)
         if drops_producer or not is_copy:
             self._keys.note_originals(records[index] for index in kept)
         if len(records) != header.record_count and not header.is_control:
@@ -269,6 +290,33 @@ class CompactionPass:
         else:
             writer.add(data, header)
 
+    def _copy_run(self, run: Run, kept: list[Record], writer: SegmentWriter) -> Iterator[None]:
+        """Write what remains of a run. Most of its batches stay or go as a whole."""
+        self._keys.note_originals(kept)
+        kept_offsets = [record.offset for record in kept]
+        passed = 0
+        for position, (begin, end) in zip(run.positions, pairwise(run.offsets), strict=False):
+            count = bisect_left(kept_offsets, end, passed) - passed
+            passed += count
+            self._work += _RUN_BATCH_COST_BYTES
+            if not count and begin not in self._remembered:
+                extend = begin not in self._control_offsets
+                writer.add_gap(Offset(end), run.leader_epoch, extend=extend)
+                continue
+            header = read_header(run.data, position)
+            data = run.data[position : position + header.size_bytes]
+            if count == header.record_count and not self._is_forgotten(header):
+                writer.add(data, header)
+            else:
+                self._work += _BATCH_COST_BYTES
+                records = _decode(data, header)
+                survivors = self._keys.survivors(records, self._state.horizon)
+                self._copy_batch(header, data, records, survivors, writer)
+            yield
+
+    def _is_forgotten(self, header: BatchHeader) -> bool:
+        return header.producer_id != NO_PRODUCER_ID and header.producer_id not in self._producers
+
     def _parts(
         self, header: BatchHeader, records: list[Record]
     ) -> Iterator[tuple[int, list[Record]]]:
@@ -289,8 +337,14 @@ class CompactionPass:
         """Yield a segment's verified batches. Stop early if retention deletes the segment."""
         outcomes = Outcomes(self._transactions, segment.base_offset, segment.next_offset)
         try:
-            for batch in () if self._is_deleted(segment) else self._scan(segment):
+            batches = () if self._is_deleted(segment) else self._scan(segment)
+            for batch in split_runs(split_runs(batches, self._state.clean), self._end):
                 header = batch.header
+                if isinstance(header, Run) and not _can_join(header):
+                    for at, (data, one) in zip(header.positions, header.batches(), strict=False):
+                        self._work += _BATCH_COST_BYTES
+                        yield ScannedBatch(one, batch.position + at, data)
+                    continue
                 is_decided = header.is_transactional and header.base_offset < self._end
                 yield _decided(batch, outcomes) if is_decided and not header.is_control else batch
         except DamagedLog:
@@ -306,6 +360,7 @@ class CompactionPass:
             for batch in scan_batches(
                 segment.file(files), begin=0, end=segment.size_bytes,
                 first_offset=segment.base_offset, epoch_at=self._epoch_at, read_bytes=_READ_BYTES,
+                run_bytes=self._run_bytes,
             ):  # fmt: skip
                 crc = crc32c(batch.data, crc, KEEP_GIL)
                 read_bytes = self.read_bytes + len(batch.data)
@@ -350,8 +405,22 @@ def _is_copy(header: BatchHeader, records: list[Record]) -> bool:
     return bool(records) and only_group(header, records[0].headers) is not None
 
 
+def _can_join(run: Run) -> bool:
+    """Return True if a run has about one record in each batch, and all can be decoded at once."""
+    return run.record_count <= 2 * run.batch_count and _joined(run) is not None
+
+
+def _joined(run: Run) -> JoinedBatch | None:
+    joined = join_run(run.data, read_header(run.data), run.record_count + 1)
+    return joined if joined and joined.stored_bytes == run.size_bytes else None
+
+
 def _decode(data: memoryview, header: BatchHeader) -> list[Record]:
     """Return a batch's records, or none if they are invalid or exceed a decompression limit."""
+    if isinstance(header, Run):
+        joined = _joined(header)
+        assert joined is not None
+        return decode_records(joined.data, 0, joined.header)
     try:
         return decode_records(data, 0, header) if header.record_count else []
     except CorruptBatch:

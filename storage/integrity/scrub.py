@@ -101,7 +101,12 @@ def _batches(
     """Check every batch, yielding each chunk's size. Raises DamagedLog at the first bad batch."""
     read = 0
     batches = scan_batches(
-        file, begin=0, end=segment.size_bytes, first_offset=segment.base_offset, epoch_at=epoch_at
+        file,
+        begin=0,
+        end=segment.size_bytes,
+        first_offset=segment.base_offset,
+        epoch_at=epoch_at,
+        run_bytes=PIECE_BYTES,
     )
     try:
         for header, _position, _data in batches:

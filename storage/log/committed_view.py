@@ -7,17 +7,21 @@ batches, and committed batches lose their transactional flag.
 
 from collections import deque
 
+from crc32c import crc32c
 from msgspec.structs import replace
 
+from ringlog import speedups
 from ringlog.storage.log.read import ReadResult
 from ringlog.storage.records.batch import (
     HEADER_SIZE,
     TRANSACTIONAL_FLAG,
     BatchHeader,
-    iter_batches,
     pack_header,
+    peek_size,
 )
 from ringlog.storage.records.gaps import gap_batch
+from ringlog.storage.records.runs import iter_runs
+from ringlog.storage.records.small_batches import SMALL_BYTES
 from ringlog.storage.state.transaction_state import Outcomes, TransactionState
 from ringlog.storage.types import Buffer, Offset
 
@@ -54,9 +58,14 @@ class UncommittedMarkers:
 def committed_view(result: ReadResult, offset: int, state: TransactionState) -> ReadResult:
     """Return the view of the valid batches that a read from `offset` has found."""
     data, outcomes = memoryview(result.data), Outcomes(state, offset, result.next_offset)
+    if (peek_size(data, 0) or 0) <= SMALL_BYTES:
+        outcome_at = None if outcomes.all_committed else outcomes.at
+        view = speedups.view_batches(data, offset, result.next_offset, outcome_at, crc32c)
+        if view is not None:
+            return ReadResult(view, result.next_offset)
     parts: list[Buffer] = []
     gap: tuple[int, int, bool] | None = None  # its first offset and epoch, and whether it is lost
-    for position, header in iter_batches(data):
+    for position, header in iter_runs(data):
         outcome = "committed"
         if header.is_transactional:
             outcome = "aborted" if header.is_control else outcomes.of(header)

@@ -12,7 +12,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from ringlog.storage.errors import DamagedLog, FileMissing, ReadFailed
-from ringlog.storage.segments.scan import BrokenChain, EpochAt, scan_batches
+from ringlog.storage.records.runs import MAX_RUN_BYTES
+from ringlog.storage.segments.scan import BrokenChain, EpochAt, scan_batches, split_runs
 from ringlog.storage.segments.segment import (
     PartitionFiles,
     Segment,
@@ -65,8 +66,9 @@ def replay_producers(
             end=segment.size_bytes,
             first_offset=segment.base_offset,
             epoch_at=epoch_at,
+            run_bytes=MAX_RUN_BYTES,
         )
-        for header, _position, _data in batches:
+        for header, _position, _data in split_runs(split_runs(batches, begin), end):
             if begin is None or header.base_offset >= begin:
                 table.note(header, header.base_offset)
             if end is not None and header.next_offset >= end:

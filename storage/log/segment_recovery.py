@@ -22,10 +22,11 @@ from ringlog.storage.fs.interface import COPY_SUFFIX
 from ringlog.storage.log.partition_disk import PartitionDisk
 from ringlog.storage.log.producer_replay import ROLL_SNAPSHOT_NAME, producers_at
 from ringlog.storage.log.recovery_point import BATCH_COST_BYTES, load_recovery_point
+from ringlog.storage.records.runs import MAX_RUN_BYTES, batch_count
 from ringlog.storage.segments.failed_writes import check_readable, discard_failed_writes
 from ringlog.storage.segments.index import SparseIndex
 from ringlog.storage.segments.ownership import reject_foreign_segment
-from ringlog.storage.segments.scan import SCAN_READ_BYTES, BrokenChain, scan_batches
+from ringlog.storage.segments.scan import SCAN_READ_BYTES, BrokenChain, scan_batches, split_runs
 from ringlog.storage.segments.seal import Seal
 from ringlog.storage.segments.segment import (
     SEAL_SUFFIX,
@@ -311,11 +312,12 @@ def _scan_into(
         end=file_size,
         first_offset=segment.next_offset,
         epoch_at=raft_log.epoch_at,
+        run_bytes=MAX_RUN_BYTES,
     )
-    for header, position, data in batches:
+    for header, position, data in split_runs(batches, mark.position.offset):
         segment.note(header, header.base_offset)
         segment.note_written([data], position)
-        report.scanned_batches += 1
+        report.scanned_batches += batch_count(header)
         report.scanned_bytes += header.size_bytes
         if position < marked_bytes <= segment.size_bytes and (
             (segment.size_bytes, segment.written_crc) != (marked_bytes, mark.segment_crc)

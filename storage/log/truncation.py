@@ -4,7 +4,7 @@ The positions of batches that are not yet written are kept in memory. All other 
 by reading the segment file.
 """
 
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -12,6 +12,7 @@ import msgspec
 
 from ringlog.storage.errors import DamagedLog, FileMissing, ReadFailed, UntruncatableLog
 from ringlog.storage.log.producer_replay import damaged_log
+from ringlog.storage.records.runs import Run
 from ringlog.storage.segments.scan import BrokenChain, EpochAt, scan_batches
 from ringlog.storage.segments.segment import PartitionFiles, Segment, segment_name
 from ringlog.storage.types import Offset
@@ -29,32 +30,41 @@ class BatchStart(msgspec.Struct, frozen=True, gc=False):
 class UnwrittenBatches:
     """The positions of batches that were appended but may not be written yet."""
 
-    __slots__ = ("_offsets", "_starts")
+    __slots__ = ("_offsets", "_runs", "_starts")
 
     def __init__(self) -> None:
         self._offsets: list[Offset] = []
         self._starts: list[BatchStart] = []
+        self._runs: list[Run | None] = []
 
-    def add(self, offset: Offset, position: int, max_before: int) -> None:
-        """Record the position of an appended batch."""
+    def add(self, offset: Offset, position: int, max_before: int, run: Run | None = None) -> None:
+        """Record the position of an appended batch or run."""
         self._offsets.append(offset)
         self._starts.append(BatchStart(position, max_before))
+        self._runs.append(run)
 
     def find(self, offset: Offset) -> BatchStart | None:
         """Return the position of the batch with base offset `offset`, or None if not tracked."""
-        i = bisect_left(self._offsets, offset)
-        found = i < len(self._offsets) and self._offsets[i] == offset
-        return self._starts[i] if found else None
+        i = bisect_right(self._offsets, offset) - 1
+        if i < 0:
+            return None
+        start, run = self._starts[i], self._runs[i]
+        if self._offsets[i] == offset:
+            return start
+        if run is None or (index := run.index_at(offset)) is None:
+            return None
+        max_before = max(start.max_before, run.max_before[index])
+        return BatchStart(start.size_bytes + run.positions[index], max_before)
 
     def forget_below(self, offset: Offset) -> None:
         """Forget the batches below `offset`, which have been written."""
         count = bisect_left(self._offsets, offset)
-        del self._offsets[:count], self._starts[:count]
+        del self._offsets[:count], self._starts[:count], self._runs[:count]
 
     def cut(self, offset: Offset) -> None:
         """Forget the batches from `offset` on, which have been truncated."""
         count = bisect_left(self._offsets, offset)
-        del self._offsets[count:], self._starts[count:]
+        del self._offsets[count:], self._starts[count:], self._runs[count:]
 
 
 def shorten(

@@ -87,6 +87,11 @@ class WriteBatches:
         self.buffers += (head, memoryview(payload)[len(head) :])
         self.end_position += len(payload)
 
+    def add_whole(self, batches: Buffer) -> None:
+        """Add batches that already have their offsets and epochs."""
+        self.buffers.append(batches)
+        self.end_position += len(batches)
+
     def run(self, disk: PartitionDisk) -> None:
         """Write the batches to the segment without flushing them."""
         disk.write_batches(self.segment, self.position, self.buffers)

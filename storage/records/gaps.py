@@ -21,7 +21,6 @@ from ringlog.storage.records.batch import (
     NO_EPOCH,
     NO_SEQUENCE,
     BatchHeader,
-    iter_batches,
     pack_header,
 )
 from ringlog.storage.records.codec import Record
@@ -32,6 +31,7 @@ from ringlog.storage.records.compression import (
     try_compress,
 )
 from ringlog.storage.records.markers import marker_batch
+from ringlog.storage.records.runs import iter_runs
 from ringlog.storage.records.varint import MAX_VARINT32_BYTES, read_raw_varint
 from ringlog.storage.types import NO_PRODUCER_ID, NO_TIMESTAMP, Buffer, LeaderEpoch, Offset
 
@@ -60,7 +60,7 @@ def clip_gap(header: BatchHeader, begin: int, end: int) -> bytes:
 
 def without_lost_flags(batches: Buffer) -> Buffer:
     """Return these batches with each lost range replaced by a plain empty batch."""
-    lost = [(position, header) for position, header in iter_batches(batches) if header.is_lost]
+    lost = [(position, header) for position, header in iter_runs(batches) if header.is_lost]
     if not lost:
         return batches
     copy = bytearray(batches)
@@ -76,7 +76,7 @@ def with_end_marker(batches: Buffer, end: int) -> Buffer:
     librdkafka and KafkaJS do not move their position past an empty batch at the end of a log. All
     Kafka clients move past a commit marker without delivering it, also outside a transaction.
     """
-    ((position, last),) = deque(iter_batches(batches), maxlen=1)
+    ((position, last),) = deque(iter_runs(batches), maxlen=1)
     if not last.is_empty or last.next_offset != end:
         return batches
     marker = marker_batch(commits=True, base_offset=end - 1, leader_epoch=last.leader_epoch)

@@ -29,6 +29,7 @@ from typing import Final
 import msgspec
 from crc32c import crc32c
 
+from ringlog.storage.records.runs import Run
 from ringlog.storage.types import NO_TIMESTAMP, Buffer, Offset
 
 INDEX_FORMAT: Final = 2
@@ -93,6 +94,13 @@ class SparseIndex:
         self._max_before.append(max_before)
         self._positions.append(position)
         self._offsets.append(offset - self.base_offset)
+
+    def note_run(self, run: Run, position: int, max_before: int) -> None:
+        """Like `note`, for each batch of a run."""
+        positions, count = run.positions, run.batch_count
+        while (i := bisect_left(positions, self._next_position - position)) < count:
+            newest = max(max_before, run.max_before[i])
+            self.note(Offset(run.offsets[i]), position + positions[i], newest)
 
     def at_offset(self, offset: Offset) -> tuple[Offset, int]:
         """Return (offset, position) of the last entry at or below `offset`, else of the base."""

@@ -8,7 +8,7 @@ Memory use is limited to one read buffer and one batch. A batch's length is chec
 range before memory is allocated for it.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from ringlog.storage.errors import CorruptBatch
@@ -20,6 +20,7 @@ from ringlog.storage.records.batch import (
     check_batch,
     peek_size,
 )
+from ringlog.storage.records.runs import iter_runs, run_at
 from ringlog.storage.types import Buffer, LeaderEpoch, Offset
 
 SCAN_READ_BYTES: Final = 1 << 20
@@ -37,7 +38,7 @@ class BrokenChain(CorruptBatch):
 
 
 class ScannedBatch(NamedTuple):
-    """A validated batch. `data` is valid only until the scan advances."""
+    """A validated batch or run. `data` is valid only until the scan advances."""
 
     header: BatchHeader
     position: int
@@ -91,8 +92,11 @@ def scan_batches(
     first_offset: Offset,
     epoch_at: EpochAt,
     read_bytes: int = SCAN_READ_BYTES,
+    run_bytes: int = 0,
 ) -> Iterator[ScannedBatch]:
     """Yield the validated batches in bytes [`begin`, `end`). `begin` must be a batch boundary.
+
+    With `run_bytes`, small batches may come as a `Run` of up to that size.
 
     Raises:
         BrokenChain: A batch is invalid, or the file ends before `end`.
@@ -113,6 +117,23 @@ def scan_batches(
             if len(window) < size_bytes:
                 window = memoryview(file.pread(size_bytes, position))
         header = check_at(window, at, position=position, offset=offset, epoch_at=epoch_at)
+        if run_bytes and (run := run_at(window, at, checks=True, max_bytes=run_bytes)):
+            # Epochs only rise, so the first and the last batch vouch for the others.
+            if epoch_at(Offset(run.offsets[-2])) == run.leader_epoch:
+                header = run
+            else:
+                run_bytes = 0  # find the batch with the wrong epoch
         yield ScannedBatch(header, position, window[at : at + header.size_bytes])
         position += header.size_bytes
         offset = header.next_offset
+
+
+def split_runs(batches: Iterable[ScannedBatch], offset: int | None) -> Iterator[ScannedBatch]:
+    """Pass on the results of a scan, so that no run has offsets on both sides of `offset`."""
+    for batch in batches:
+        if offset is not None and batch.header.base_offset < offset < batch.header.next_offset:
+            for at, header in iter_runs(batch.data, split_at=offset):
+                data = batch.data[at : at + header.size_bytes]
+                yield ScannedBatch(header, batch.position + at, data)
+        else:
+            yield batch

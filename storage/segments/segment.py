@@ -34,6 +34,7 @@ from ringlog.storage.errors import (
 )
 from ringlog.storage.fs.interface import Directory, File
 from ringlog.storage.records.batch import KEEP_GIL, BatchHeader
+from ringlog.storage.records.runs import MAX_RUN_BYTES, Run
 from ringlog.storage.segments.checksum import ExpectedBytes, crc_of
 from ringlog.storage.segments.index import Coverage, SparseIndex, decode_index, decode_index_header
 from ringlog.storage.segments.scan import EpochAt, scan_batches
@@ -195,10 +196,13 @@ class Segment:
             self.rolled_ms = min(self.rolled_ms, now_ms)
 
     def note(self, header: BatchHeader, offset: Offset) -> int:
-        """Account for a batch appended at `offset`, and return its byte position."""
+        """Account for a batch or run appended at `offset`, and return its byte position."""
         position = self.size_bytes
         assert self._index is not None
-        self._index.note(offset, position, self.max_timestamp)
+        if type(header) is Run:
+            self._index.note_run(header, position, self.max_timestamp)
+        else:
+            self._index.note(offset, position, self.max_timestamp)
         self.size_bytes = position + header.size_bytes
         self.next_offset = Offset(offset + header.last_offset_delta + 1)
         self.max_timestamp = max(self.max_timestamp, header.max_timestamp)
@@ -333,17 +337,17 @@ class Segment:
     def build_index(self, files: PartitionFiles, epoch_at: EpochAt) -> SparseIndex:
         """Build an index by scanning all batches. Raises CorruptBatch if one is damaged."""
         index = SparseIndex(self.base_offset, files.index_interval_bytes)
-        max_timestamp = NO_TIMESTAMP
+        scanned = Segment(self.base_offset, created_ms=0, index=index)
         batches = scan_batches(
             self.file(files),
             begin=0,
             end=self.size_bytes,
             first_offset=self.base_offset,
             epoch_at=epoch_at,
+            run_bytes=MAX_RUN_BYTES,
         )
-        for header, position, _data in batches:
-            index.note(header.base_offset, position, max_timestamp)
-            max_timestamp = max(max_timestamp, header.max_timestamp)
+        for header, _position, _data in batches:
+            scanned.note(header, header.base_offset)
         return index
 
     def replace_index(self, index: SparseIndex | None) -> None:

@@ -31,7 +31,8 @@ from crc32c import crc32c
 from msgspec import UNSET, UnsetType
 
 from ringlog.storage.errors import ProducerFenced, SequenceError
-from ringlog.storage.records.batch import LOST_FLAG, TRANSACTIONAL_FLAG, BatchHeader
+from ringlog.storage.records.batch import LOST_FLAG, TRANSACTIONAL_FLAG, BatchHeader, read_header
+from ringlog.storage.records.runs import NEWEST_BATCHES, Run
 from ringlog.storage.state.idle_producers import (
     BLOCK_ROWS,
     NO_IDLE_PRODUCERS,
@@ -145,10 +146,12 @@ class ProducerTable:
         return _check_same_epoch(header, row)
 
     def note(self, header: BatchHeader, base_offset: Offset) -> None:
-        """Record a batch that is in the log at `base_offset`, without validating it."""
+        """Record a batch or run that is in the log at `base_offset`, without validating it."""
         producer_id = header.producer_id
         if producer_id == NO_PRODUCER_ID:
-            if header.is_lost and self.transactions is not None:
+            if isinstance(header, Run):
+                self._note_run(header)
+            elif header.is_lost and self.transactions is not None:
                 end = base_offset + header.last_offset_delta + 1
                 self.transactions = self.transactions.after_loss(base_offset, end)
             return
@@ -164,6 +167,16 @@ class ProducerTable:
         before = () if row is None or row.producer_epoch != epoch else row.batches
         batches = (*before, BatchSnapshot(header.base_sequence, last_sequence, base_offset))
         rows[producer_id] = ProducerSnapshot(producer_id, epoch, batches[-self._remembered :])
+
+    def _note_run(self, run: Run) -> None:
+        """Note only the batches that the rows will keep, unless the others can have an effect."""
+        headers = [read_header(run.data, position) for position in run.newest]
+        new = sum(one not in self for one in {header.producer_id for header in headers})
+        # Any batch can change which producer is evicted.
+        if len(self) + new > self._max_producers or self._remembered > NEWEST_BATCHES:
+            headers = [header for _, header in run.batches()]
+        for header in headers:
+            self.note(header, header.base_offset)
 
     def _admit(self, producer_id: ProducerId) -> ProducerSnapshot | None:
         """Take out the row of an idle producer, or else make room for a new one."""
@@ -308,6 +321,17 @@ class ProducerHistory:
                 self._rotate(offset)
             self._table.note(header, offset)
         self._batches.append((header, offset))
+
+    def note_run(self, run: Run) -> None:
+        """Record an appended run. A truncation of a long one then reads the disk."""
+        if not run.newest:
+            return
+        if self.is_known and run.batch_count > self._span:
+            self._table.note(run, run.base_offset)
+            self._begin_at(self._table.snapshot(), run.next_offset)
+        else:
+            for _, header in run.batches():
+                self.note(header, header.base_offset)
 
     def expire(self, idle_below: Offset, end: Offset) -> bool:
         """Like `ProducerTable.expire`. The log ends at `end`."""

@@ -95,13 +95,21 @@ class Outcomes:
         for producer_id, first, marker in state.aborted_in(begin, end):
             self._aborted.setdefault(producer_id, []).extend((first, marker))
 
+    @property
+    def all_committed(self) -> bool:
+        """True if no transaction in the range was aborted or lost."""
+        return not self._aborted and not self._lost
+
     def of(self, header: BatchHeader) -> Literal["committed", "aborted", "lost"]:
         """Return the outcome for a transactional batch."""
-        offset = header.base_offset
-        if bisect_right(self._aborted.get(header.producer_id, ()), offset) % 2:
+        return self.at(header.producer_id, header.base_offset)
+
+    def at(self, producer: int, offset: int) -> Literal["committed", "aborted", "lost"]:
+        """Return the outcome for a producer's transactional batch at `offset`."""
+        if bisect_right(self._aborted.get(producer, ()), offset) % 2:
             return "aborted"
         for producer_id, first, end in self._lost:
-            if producer_id in {header.producer_id, NO_PRODUCER_ID} and first <= offset < end:
+            if producer_id in {producer, NO_PRODUCER_ID} and first <= offset < end:
                 return "lost"
         return "committed"
 

@@ -5,10 +5,13 @@ import random
 import sys
 
 import pytest
+from crc32c import crc32c
 
 from ringlog import speedups
 from ringlog.client import Record as ClientRecord
+from ringlog.storage.records.batch import TRANSACTIONAL_FLAG
 from ringlog.storage.records.codec import Record
+from ringlog.storage.records.runs import run_at
 from tests.speedups.comparison import damage, random_batch
 from tests.speedups.json_values import ATTRIBUTES_OF, fuzz_is_plain
 from tests.speedups.test_ack import consumer_with_block, fast_ack
@@ -78,6 +81,15 @@ def join_batches(_rng):
         assert join(*batches).header.record_count == 2
 
 
+def runs(_rng):
+    aborted = changed(single(4), attributes=TRANSACTIONAL_FLAG)
+    data = memoryview(b"".join(single(offset, producer_id=1) for offset in range(4)) + aborted)
+    for _ in range(ROUNDS):
+        assert run_at(data, 0, checks=True).without_producers()
+        assert speedups.view_batches(data, 0, 5, lambda *_: "aborted", crc32c)
+        assert speedups.view_batches(data, 0, 5, lambda *_: NAME, crc32c) is None
+
+
 def ack(_rng):
     for _ in range(ROUNDS):
         consumer, _block = consumer_with_block()
@@ -94,7 +106,18 @@ def call_method(_rng):
 
 @pytest.mark.parametrize(
     "work",
-    [decode, encode, append, append_rows, join_rows, join_batches, is_plain, ack, call_method],
+    [
+        decode,
+        encode,
+        append,
+        append_rows,
+        join_rows,
+        join_batches,
+        runs,
+        is_plain,
+        ack,
+        call_method,
+    ],
 )
 def test_no_objects_or_references_are_left(work):
     def counts():
