@@ -22,7 +22,7 @@ from ringlog.client.runtime.json_writer import JsonWriter
 from ringlog.client.tables import arrow_rows
 from ringlog.client.tables.column_types import JSON_TEXT, as_list, check_extensions, refused_column
 from ringlog.client.tables.pandas_index import PandasIndex
-from ringlog.client.tables.pandas_objects import composite_keys, fits_arrow
+from ringlog.client.tables.pandas_objects import fits_arrow, to_arrow
 from ringlog.client.tables.slices import slices
 
 log = logging.getLogger("ringlog.client")
@@ -39,7 +39,7 @@ class Slice(NamedTuple):
     objects: dict[str, list[Any]]
     """The cells of the columns of Python objects, which `batch` holds as JSON text."""
     keys: dict[str, pa.Array]
-    """The key column, if it is one of `objects` whose keys come from Arrow all the same."""
+    """The key column in Arrow's common type, if it is one of `objects`. See `pandas_objects`."""
 
     def cells(self, name: str) -> list[Any]:
         """Return a column as Python objects."""
@@ -49,7 +49,7 @@ class Slice(NamedTuple):
 
     def key_bytes(self, name: str) -> list[bytes | None]:
         """Return a column as keys."""
-        if name in self.keys:
+        if name in self.keys and pa.types.is_nested(self.keys[name].type):
             return arrow_rows.key_bytes(self.keys[name])
         if name not in self.objects:
             return arrow_rows.key_bytes(self.batch[name])
@@ -89,7 +89,7 @@ class Frame:
         self._keys: dict[str, pa.Array] = {}
         for position in objects:
             name = schema.field(position).name
-            if name == key and (keys := _composite_keys(table, position)) is not None:
+            if name == key and (keys := _arrow_keys(table, position)) is not None:
                 self._keys[name] = keys
         # A pyarrow table keeps pandas's metadata even when it is sorted, but has no `index`.
         has_index = hasattr(type(table), "index") and isinstance(table, Sized)
@@ -177,10 +177,10 @@ def _split_pandas(pandas: Any, frame: Any) -> tuple[Any, dict[int, list[Any]]]:
     return rest, objects
 
 
-def _composite_keys(table: Any, position: int) -> "pa.Array | None":
+def _arrow_keys(table: Any, position: int) -> "pa.Array | None":
     pandas = sys.modules.get("pandas")
     is_pandas = pandas is not None and isinstance(table, pandas.DataFrame)
-    return composite_keys(table.iloc[:, position]) if is_pandas else None
+    return to_arrow(table.iloc[:, position]) if is_pandas else None
 
 
 def _split_polars(polars: Any, frame: Any) -> tuple[Any, dict[int, list[Any]]]:

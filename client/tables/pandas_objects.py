@@ -24,16 +24,11 @@ _SIMPLE_TYPES = (str, bytes, bool, int, float, date, Decimal, UUID, pa.MonthDayN
 
 def fits_arrow(column: Any) -> bool:
     """Return True if one Arrow type holds every cell exactly."""
-    return _have_one_type(column.dropna().tolist(), _MAX_DEPTH) and _to_arrow(column) is not None
+    return _have_one_type(column.dropna().tolist(), _MAX_DEPTH) and to_arrow(column) is not None
 
 
-def composite_keys(column: Any) -> "pa.Array | None":
-    """Return a key column of dicts, lists or tuples in Arrow's common type, if there is one."""
-    array = _to_arrow(column)
-    return array if array is not None and pa.types.is_nested(array.type) else None
-
-
-def _to_arrow(column: Any) -> "pa.Array | None":
+def to_arrow(column: Any) -> "pa.Array | None":
+    """Return a column in Arrow's common type for its cells, if there is one."""
     try:
         return pa.array(column)
     except (pa.ArrowException, TypeError, ValueError, OverflowError, NotImplementedError):

@@ -232,6 +232,16 @@ def test_cells_of_different_shapes_stay_exact_and_keep_the_keys_of_0_5_0():
     assert keys_and_values(objects, serializes_keys=True)[0][0] == {"a": 1, "b": None}
 
 
+@pytest.mark.parametrize(
+    ("objects", "keys"),
+    [([1, 2.5, None], [1.0, 2.5, None]), (["a", b"b"], [b"a", b"b"]), ([1, "a"], [1, "a"])],
+)
+def test_a_key_serializer_gets_mixed_cells_in_their_common_type_as_in_0_5_0(objects, keys):
+    records = keys_and_values(objects, serializes_keys=True)
+    assert repr([key for key, _ in records]) == repr(keys)
+    assert json.loads(records[0][1], parse_float=str) == {"odd": objects[0]}
+
+
 def test_keys_without_a_common_type_are_written_one_by_one():
     assert keys_and_values([("eu", 7)]) == [(b'["eu",7]', b'{"odd":["eu",7]}')]
 
