@@ -31,13 +31,15 @@ from ringlog.services.delta.rows import (
     awaits_fields,
     first_schema,
 )
-from ringlog.services.delta.table import Overtaken, Table, TableFailed
+from ringlog.services.delta.table import Overtaken, Table, TableFailed, TableUnavailable
 
 COMMIT_BYTES = 32 << 20
 COMMIT_BATCHES = 256
 COMMIT_CELLS = 8_000_000
 """Limits on what is held for one commit. Sparse rows take far more memory than their records."""
 TIMEOUT_MS = 30_000
+TABLE_ATTEMPTS = 5
+"""`follow` ends after this many failures that are not outages, with no progress between them."""
 
 
 class Options(NamedTuple):
@@ -98,13 +100,18 @@ class Exporter:
 
     def follow(self, interval_s: float) -> None:
         """Catch up at this interval until interrupted, and outlast outages."""
+        failures = 0
         while True:
             due_s = time.monotonic() + interval_s
+            exported = self.exported
             try:
                 self.catch_up(waits_for_transactions=False)
+                failures = 0
             except RinglogError as error:
-                if not (error.retriable or isinstance(error, TableFailed)):
-                    raise
+                if not (error.retriable or isinstance(error, TableUnavailable)):
+                    failures = 1 if self.exported > exported else failures + 1
+                    if failures == TABLE_ATTEMPTS or not isinstance(error, TableFailed):
+                        raise
                 self._warn(f"{error.cause}; trying again")
             time.sleep(max(0, due_s - time.monotonic()))
 

@@ -35,6 +35,13 @@ _COMMIT = "ringlog:commit"
 _WRITING = WriterProperties(compression="ZSTD", compression_level=1)
 _COLORED_ARROW = re.compile(r" ?\x1b\[\d+m↳\x1b\[0m")
 """What deltalake puts between an error and its cause."""
+_OUTAGE = re.compile(
+    r"HTTP error|error sending request|response body|timed out|status code: (408|429|5\d\d)"
+    r"|<Code>(RequestTimeout|SlowDown|InternalError)<|No space left|quota exceeded"
+    r"|Input/output error|Stale file handle|is not connected|Host is down",
+    re.IGNORECASE,
+)
+"""deltalake has no classes for the failures that pass, so only their text tells them apart."""
 
 
 class Overtaken(Exception):
@@ -43,6 +50,10 @@ class Overtaken(Exception):
 
 class TableFailed(ClientError):
     """The table cannot be read or written. A commit may have succeeded all the same."""
+
+
+class TableUnavailable(TableFailed):
+    """The store is unreachable, overloaded or full, which can pass."""
 
 
 class Table:
@@ -177,7 +188,8 @@ class Table:
                 raise Overtaken from None
             text = _COLORED_ARROW.sub(":", " ".join(str(error).split()))
             cause = without_secrets(text)[:600]
-            raise TableFailed(
+            kind = TableUnavailable if _OUTAGE.search(text) else TableFailed
+            raise kind(
                 f"cannot use the table at {self._place}: {cause}",
                 hint="check the place, its rights and its free space, and run this again",
             ) from None

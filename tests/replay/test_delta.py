@@ -5,8 +5,10 @@ import os
 import random
 import subprocess
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from datetime import date
+from http.server import BaseHTTPRequestHandler, HTTPServer
 
 import duckdb
 import polars
@@ -20,7 +22,7 @@ from ringlog.client import BatchProducer
 from ringlog.client.tables.arrays import to_columns
 from ringlog.services.delta import exporter
 from ringlog.services.delta.columns import Growth, sift
-from ringlog.services.delta.table import Table, _location
+from ringlog.services.delta.table import Table, TableFailed, TableUnavailable, _location
 from ringlog.tools.cli import main
 from ringlog.tools.launch.broker_process import PROGRAM
 from tests.fixtures.broker import InProcessBroker
@@ -187,6 +189,56 @@ def test_raw_values_and_options_that_do_not_fit(site):
         assert text in site.err
     site.export(".", "--format", "delta", code=2)
     assert "has other files" in site.err
+
+
+def test_following_ends_when_the_table_stays_unusable(site, monkeypatch):
+    def damage(_table):
+        (site.folder / "table" / "_delta_log" / f"{2:020}.json").write_text("not JSON")
+
+    send(site, [0])
+    monkeypatch.setattr(Table, "compact", damage)  # the last step of the first round
+    site.export("table", "--format=delta", "--follow", "--interval=0.1s", code=1)
+    assert "trying again" in site.err
+    assert "ringlog: cannot use the table" in site.err
+
+
+def test_following_outlasts_a_full_disk(site, monkeypatch):
+    errors = [KeyboardInterrupt(), *[OSError(28, "No space left on device")] * 7]
+
+    def fail(*_arguments, **_options):
+        raise errors.pop()
+
+    send(site, [0])
+    monkeypatch.setattr("ringlog.services.delta.table.write_deltalake", fail)
+    site.export("table", "--format=delta", "--follow", "--interval=0.1s")
+    assert errors == []
+
+
+@pytest.mark.parametrize(
+    ("status", "kind"), [(None, TableUnavailable), (503, TableUnavailable), (403, TableFailed)]
+)
+def test_an_outage_of_the_store_differs_from_a_refusal(monkeypatch, status, kind):
+    class Failing(BaseHTTPRequestHandler):
+        def do_GET(self):
+            if status:
+                self.send_error(status)
+
+    def without_retries(place):
+        uri, options = _location(place)
+        return uri, options | {"max_retries": "0"}
+
+    monkeypatch.setattr("ringlog.services.delta.table._location", without_retries)
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "test-id")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "test-secret")
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    with HTTPServer(("127.0.0.1", 0), Failing) as server, ThreadPoolExecutor(1) as pool:
+        pool.submit(server.serve_forever, 0.01)
+        try:
+            with pytest.raises(TableFailed) as caught:
+                Table(f"s3://lake/t?endpoint=http://127.0.0.1:{server.server_port}", None, [])
+        finally:
+            server.shutdown()
+    assert caught.type is kind, caught.value
 
 
 @pytest.mark.timeout(900)
