@@ -63,4 +63,6 @@ def _to_array(values: list[Any], field: pa.Field, *, selects: bool) -> pa.Array:
         inner = _to_array(items, kind.item_field, selects=selects)
         return pa.MapArray.from_arrays(ends, keys, inner, type=kind, mask=nulls)
     inner = _to_array(items, kind.value_field, selects=selects)
-    return pa.ListArray.from_arrays(ends, inner, pa.list_(kind.value_field), mask=nulls).cast(kind)
+    lists = pa.ListArray.from_arrays(ends, inner, pa.list_(kind.value_field), mask=nulls)
+    # Even a cast to the same type gives a nested column of the null type the wrong length.
+    return lists if types.is_list(kind) else lists.cast(kind)

@@ -2,23 +2,40 @@
 
 If there is none, the column holds each value as JSON text, and a warning says why.
 """
+# ruff: noqa: SLF001, ANN401 (a shape is a tree of shapes, and builds types at run time)
 
 import logging
 import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
 from decimal import Decimal
 from itertools import chain
-from types import NoneType
+from operator import attrgetter
+from types import GenericAlias, NoneType
 from typing import Any
 
 import pyarrow as pa
 
 from ringlog.client.tables.column_types import JSON_TEXT, NOT_FINITE
-from ringlog.client.tables.rows import MAX_COLUMNS, Row, check_width
+from ringlog.client.tables.rows import (
+    MAX_COLUMNS,
+    Decode,
+    Row,
+    check_width,
+    decode_all,
+    struct_decoder,
+    struct_type,
+)
 
 log = logging.getLogger("ringlog.client")
 
 MAX_NESTED_COLUMNS = 250
 MAX_DEPTH = 16
+_MAX_ITEM_COLUMNS = 32
+"""One value can have very many items, so their structs must not be much larger than dicts."""
+_DECODED_ROWS = 256
+"""So few rows stay in the CPU's cache, and are freed before a garbage collection visits them."""
+_CONTAINERS = frozenset({dict, list})
 
 _DATE = r"\d{4}-\d\d-\d\d"
 _TIME = _DATE + r"T\d\d:\d\d:\d\d(?:\.\d{1,9})?"
@@ -55,7 +72,7 @@ class Shape:
         self._depth = depth
         self._kinds: set[type] = set()
         self._count = 0
-        """The number of values that are not null."""
+        """The number of values that are not null. Only those of rows and integers are kept up."""
         self._lowest = 0
         self._highest = 0
         self._time_types = list(_TIME_TYPES)
@@ -64,9 +81,12 @@ class Shape:
         self._fields: dict[str, Shape] = {}
         self._items: Shape | None = None
         self._is_too_large = False
+        self._decode: Decode | None = None
+        """Decodes rows that have only the known columns. `add` discards it."""
 
     def add(self, values: list[Any]) -> None:
         """Account for more values."""
+        self._decode = None
         kinds = set(map(type, values))
         for kind in kinds - {NoneType}:
             self._kinds.add(list if kind is tuple else kind)
@@ -75,8 +95,8 @@ class Shape:
             )
             self._count += len(same)
             if kind is int:
-                self._lowest = min(self._lowest, *same)
-                self._highest = max(self._highest, *same)
+                self._lowest = min(self._lowest, min(same))  # noqa: PLW3301 unpacking is slower
+                self._highest = max(self._highest, max(same))  # noqa: PLW3301 likewise
             elif kind is str:
                 self._has_text = self._has_text or not NOT_FINITE.issuperset(same)
                 self._time_types = [one for one in self._time_types if are_times(same, one)]
@@ -105,6 +125,69 @@ class Shape:
             elif width > MAX_NESTED_COLUMNS:  # probably a map, whose names never end
                 self.give_up()
                 return
+
+    def add_json(self, values: list[bytes]) -> bool:
+        """Account for unparsed rows, unless one may need a new column. Then return False.
+
+        The decoder checks the structure and the settled fields, so only the others are visited.
+        """
+        if self._decode is None and self._fields:
+            self._decode = struct_decoder(self._struct_type())
+        columns = defaultdict[Shape, list[Any]](list)
+        for first in range(0, len(values), _DECODED_ROWS):
+            if (rows := decode_all(self._decode, values[first : first + _DECODED_ROWS])) is None:
+                return False
+            for shape, column in self._unsettled_columns(rows):
+                columns[shape] += column
+        for shape, column in columns.items():
+            if not (shape._is_too_large or _CONTAINERS.isdisjoint(map(type, column))):
+                return False
+        for shape, column in columns.items():
+            shape.add(column)
+        self._count += len(values)
+        return True
+
+    def _struct_type(self) -> Any:
+        fields = {name: one._json_type() for name, one in self._fields.items()}
+        return None if None in fields.values() else struct_type(fields)
+
+    def _json_type(self) -> Any:
+        """Return msgspec's type for values with the known columns, or None if there is none."""
+        if self._is_too_large:
+            return Any
+        if self._kinds == {dict}:
+            struct = self._struct_type()
+            return struct and struct | None
+        if self._kinds == {list} and self._items and self.width() <= _MAX_ITEM_COLUMNS:
+            item = self._items._json_type()
+            return item and GenericAlias(list, item) | None
+        if self._kinds & _CONTAINERS:
+            return None
+        return next(iter(self._kinds)) | None if self._is_settled() else Any
+
+    def _is_settled(self) -> bool:
+        """Return True if no value of `_json_type` can change the Arrow type."""
+        if self._is_too_large:
+            return False
+        if self._kinds == {str}:
+            return self._has_text and not self._time_types
+        if self._kinds == {dict}:
+            return all(one._is_settled() for one in self._fields.values())
+        return self._items._is_settled() if self._items else self._kinds == {bool}
+
+    def _unsettled_columns(self, values: Iterable[Any]) -> Iterator[tuple["Shape", list[Any]]]:
+        """Take values of `_json_type` apart, and yield each part of type `Any` with its shape."""
+        if self._is_settled():
+            return
+        if self._items:
+            yield from self._items._unsettled_columns(chain.from_iterable(filter(None, values)))
+        elif not self._fields:
+            yield self, list(values)
+        elif structs := list(filter(None, values)):
+            for name, shape in zip(
+                structs[0].__struct_fields__, self._fields.values(), strict=True
+            ):
+                yield from shape._unsettled_columns(map(attrgetter(name), structs))
 
     def give_up(self) -> None:
         """Hold these values as JSON text, since they would need too many columns."""

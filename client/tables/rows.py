@@ -3,7 +3,7 @@
 import json
 import logging
 import re
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from decimal import Decimal
 from typing import Any
 
@@ -16,12 +16,15 @@ from ringlog.client.runtime.typed_values import dump_other
 log = logging.getLogger("ringlog.client")
 
 Row = dict[str, Any]
+Decode = Callable[[Any], Any]
 
 WHOLE_VALUE = "_value"
 """The column of values that are not objects, and so have no fields."""
 TOMBSTONE = "ringlog.tombstone"
 """The column that marks the null values in a file with metadata."""
 MAX_COLUMNS = 2_000
+MAX_STRUCT_FIELDS = 250
+"""Wider objects are usually sparse, and a struct takes time and memory for each absent field."""
 MAX_WARNINGS = 20
 _EXACT_LENGTH = 16
 """A float keeps 15 digits, so it holds any number of this length with a point and no exponent."""
@@ -49,6 +52,35 @@ def parse_json(data: bytes) -> object:
         return json.loads(data.decode("utf-8-sig"), parse_float=_number)
 
 
+def struct_type(fields: Mapping[str, object]) -> type[msgspec.Struct] | None:
+    """Return a class for JSON objects with no other fields than these, by name and type.
+
+    Structs are faster to decode and encode than dicts. An absent field is None. There is no class
+    for too many fields, or for a name that JSON must escape.
+    """
+    if len(fields) > MAX_STRUCT_FIELDS:
+        return None
+    names = {f"field_{number}": name for number, name in enumerate(fields)}
+    members: list[Any] = [(own, fields[name], None) for own, name in names.items()]
+    try:
+        return msgspec.defstruct("Row", members, rename=names, forbid_unknown_fields=True, gc=False)
+    except ValueError:
+        return None
+
+
+def struct_decoder(kind: type[msgspec.Struct] | None) -> Decode | None:
+    """Return a decoder for a `struct_type`. Fields of type `Any` are read as by `parse_json`."""
+    return None if kind is None else msgspec.json.Decoder(kind, float_hook=_number).decode
+
+
+def decode_all(decode: Decode | None, values: Iterable[bytes | None]) -> list[Any] | None:
+    """Decode all values, or return None if one does not fit. `RowParser` can then say why."""
+    try:
+        return None if decode is None else list(map(decode, values))
+    except (msgspec.DecodeError, ValueError, TypeError, ArithmeticError, RecursionError):
+        return None
+
+
 class RowParser:
     """Parses the values of one replay, and deals with those that it cannot parse."""
 
@@ -71,6 +103,8 @@ class RowParser:
         self.unseen = set(fields)
         """Those of the selected fields that have been null in every row so far."""
         self.skipped = 0
+        self.is_plain = deserializer is None and not fields
+        """Whether the row of a JSON object is that object, so that other decoders can read it."""
 
     def parse(self, data: bytes | None) -> Row | Exception:
         """Return a value's row, which is empty for a null value, or the reason that it has none."""

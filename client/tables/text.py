@@ -4,8 +4,11 @@ import base64
 import json
 import math
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from types import NoneType
+from typing import Any
 
 import msgspec
 
@@ -18,7 +21,10 @@ RECORD_COLUMNS = (*METADATA_COLUMNS, "value", "value_base64")
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _encode = msgspec.json.Encoder(decimal_format="number").encode
+_encode_lines = msgspec.json.Encoder(decimal_format="number").encode_lines
 _FORMULA = re.compile(r"[\t\r\n]|[\s\x00\ufeff]*[-=+@\uff0d\uff1d\uff0b\uff20]")
+_RISKY_START = re.compile(r"[-=+@\s\x00\ufeff\uff0d\uff1d\uff0b\uff20]")
+"""Each character with which `_FORMULA` can begin."""
 _NEGATIVE_NUMBER = re.compile(r"-[0-9]+(\.[0-9]+)?")
 
 
@@ -30,6 +36,15 @@ def to_json(value: object) -> bytes:
         return _encode_by_parts(value)
     # msgspec writes those numbers as null.
     return _encode_by_parts(value) if b"null" in data and not _is_finite(value) else data
+
+
+def _json_texts(values: Sequence[object]) -> list[str]:
+    """Return the text of `to_json` for each value."""
+    with suppress(UnicodeEncodeError, RecursionError):
+        data = _encode_lines(values)
+        if b"null" not in data or _is_finite(values):
+            return data.decode().split("\n")[:-1]
+    return [to_json(value).decode() for value in values]
 
 
 def _is_finite(value: object) -> bool:
@@ -125,6 +140,25 @@ class CsvLines:
         """Return one line, with its line break."""
         return (",".join(map(self._cell, cells)) + "\r\n").encode()
 
+    def lines(self, rows: Sequence[Sequence[object]]) -> bytes:
+        """Return the `line` of each row. All have the same number of cells, and at least one."""
+        columns = map(self._column, zip(*rows, strict=True))
+        return "\r\n".join([*map(",".join, zip(*columns, strict=True)), ""]).encode()
+
+    def _column(self, values: Sequence[Any]) -> list[str]:
+        """Format cells together if they are of one kind, as those of a column usually are."""
+        kinds = set(map(type, values))
+        if NoneType in kinds:
+            filled = iter(self._column([one for one in values if one is not None]))
+            return ["" if one is None else next(filled) for one in values]
+        if kinds <= {int, float, bool}:
+            return _json_texts(values)
+        if kinds <= {list, dict}:
+            return _quoted(_json_texts(values))
+        if kinds == {str} and not _RISKY_START.search("".join({one[0] for one in values if one})):
+            return _quoted(values)
+        return list(map(self._cell, values))
+
     def _cell(self, value: object) -> str:
         if value is None:
             return ""
@@ -138,3 +172,8 @@ class CsvLines:
             if text[0] not in "[{":
                 return text
         return '"' + text.replace('"', '""') + '"'
+
+
+def _quoted(texts: Sequence[str]) -> list[str]:
+    escaped = [text.replace('"', '""') if '"' in text else text for text in texts]
+    return [f'"{text}"' for text in escaped]
