@@ -14,12 +14,13 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import click
-from rich.console import Console
-from rich.table import Table
-from rich.text import Text
+
+# rich is imported where it is used, so that commands without a table or a bar start faster.
+if TYPE_CHECKING:
+    from rich.table import Table
 
 T = TypeVar("T")
 
@@ -65,12 +66,17 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], title:
 
     Cells are treated as plain text, never as rich markup.
     """
+    from rich.console import Console
+
     width = None if sys.stdout.isatty() else _FILE_COLUMNS
     Console(highlight=False, width=width).print(table_of(columns, rows, title))
 
 
-def table_of(columns: Sequence[str], rows: Iterable[Sequence[object]], title: str = "") -> Table:
+def table_of(columns: Sequence[str], rows: Iterable[Sequence[object]], title: str = "") -> "Table":
     """Build a table whose title and cells have their control characters escaped."""
+    from rich.table import Table
+    from rich.text import Text
+
     table = Table(title=Text(escape_text(title)) if title else None, title_justify="left")
     for column in columns:
         table.add_column(column, overflow="fold")
@@ -115,6 +121,7 @@ def bar(text: str, total: int | None) -> Iterator[Callable[[int], object]]:
     if total is None or not sys.stderr.isatty():
         yield _no_step
         return
+    from rich.console import Console
     from rich.progress import Progress
 
     with Progress(console=Console(stderr=True), transient=True) as shown:

@@ -8,6 +8,9 @@ from ringlog.client.errors import InvalidArgument, RecordTooLarge, RinglogError
 from ringlog.client.producer.bulk import Records
 from ringlog.tools.cli.json_records import Content
 
+PIECE_ROWS = 32
+"""A block with an unusual row is tried again in pieces, so that few rows are parsed one by one."""
+
 
 class Block(NamedTuple):
     """Rows as they were read. There is at least one."""
@@ -40,16 +43,21 @@ class Rows(NamedTuple):
             return
         start = 0
         valid: list[Content] = []
-        for row in zip(block.numbers, block.rows, block.details or repeat(None), strict=False):
-            try:
-                valid.append(self.parse_row(*row))
-            except (InvalidArgument, RecordTooLarge) as error:
-                bad = start + len(valid)
-                if valid:
-                    yield block.cut(start, bad), Records(*zip(*valid, strict=True))
-                yield block.cut(bad, bad + 1), error
-                start = bad + 1
-                valid = []
+        for first in range(0, len(block.rows), PIECE_ROWS):
+            piece = block.cut(first, first + PIECE_ROWS)
+            if len(block.rows) > PIECE_ROWS and (records := self.parse_block(piece)) is not None:
+                valid += zip(*records, strict=True)
+                continue
+            for row in zip(piece.numbers, piece.rows, piece.details or repeat(None), strict=False):
+                try:
+                    valid.append(self.parse_row(*row))
+                except (InvalidArgument, RecordTooLarge) as error:
+                    bad = start + len(valid)
+                    if valid:
+                        yield block.cut(start, bad), Records(*zip(*valid, strict=True))
+                    yield block.cut(bad, bad + 1), error
+                    start = bad + 1
+                    valid = []
         if valid:
             yield block.cut(start), Records(*zip(*valid, strict=True))
 

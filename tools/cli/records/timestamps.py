@@ -2,7 +2,7 @@
 
 import re
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
@@ -16,6 +16,9 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MILLISECOND = timedelta(milliseconds=1)
 _YEAR_2500_MS = 16_725_225_600_000
 """A larger number is in another unit, or is a date such as 20260131080000."""
+_MAX_DIGITS = 20
+"""Those of the year 2500 in nanoseconds."""
+_NO_ZONE_WARNING = "times without a zone count as UTC unless you give --timestamp-zone"
 _FORMAT_HINT = (
     "give --timestamp-format, which is s, ms, us, ns or a pattern such as '%d.%m.%Y %H:%M'"
 )
@@ -64,6 +67,42 @@ class TimeParser:
             hint = "for example UTC or Europe/Berlin"
             raise InvalidArgument(f"unknown --timestamp-zone {zone!r}", hint=hint) from None
 
+    def parse_all(self, cells: Iterable[str]) -> list[int]:
+        """Like `parse` for each cell. The usual spellings are checked for all cells together."""
+        texts = list(map(str.strip, cells))
+        times = None
+        if self._pattern is None and texts and all(texts):
+            times = self._whole_numbers(texts) or self._iso_times(texts)
+        return times or list(map(self.parse, texts))
+
+    def _whole_numbers(self, texts: list[str]) -> list[int] | None:
+        if not "".join(texts).isdecimal() or max(map(len, texts)) > _MAX_DIGITS:
+            return None
+        factor, divisor = _UNITS_MS[self._form or "ms"].as_integer_ratio()
+        times = [int(text) * factor // divisor for text in texts]
+        return times if self._is_likely(min(times)) and self._is_likely(max(times)) else None
+
+    def _iso_times(self, texts: list[str]) -> list[int] | None:
+        joined = "".join(texts)
+        if joined != joined.upper() or "U" in joined:  # `_moment` would change such a text
+            return None
+        try:
+            moments = list(map(datetime.fromisoformat, texts))
+            is_utc_implied = self._zone is None and moments[0].tzinfo is None
+            epoch = _EPOCH.replace(tzinfo=None) if is_utc_implied else _EPOCH
+            times = [(moment - epoch) // _MILLISECOND for moment in moments]
+        except (ValueError, TypeError):  # the latter if only one side of the `-` has a zone
+            return None
+        # Without a hyphen after the year, as in 20260131, the text may count as a number.
+        if {text[4] for text in texts} != {"-"} or min(times) < 0:
+            return None
+        if is_utc_implied:
+            self._warn("zone", _NO_ZONE_WARNING)
+        return times
+
+    def _is_likely(self, time_ms: int) -> bool:
+        return (0 if self._form else MIN_TIMESTAMP_MS) <= time_ms < _YEAR_2500_MS
+
     def parse(self, text: str) -> int:
         """Return Unix milliseconds. Raises ValueError, whose text says what to do."""
         text = text.strip()
@@ -71,7 +110,7 @@ class TimeParser:
             raise ValueError("every row needs a time")
         if self._pattern is None and _NUMBER.fullmatch(text):
             time_ms = int(Decimal(text) * _UNITS_MS[self._form or "ms"])
-            if not (0 if self._form else MIN_TIMESTAMP_MS) <= time_ms < _YEAR_2500_MS:
+            if not self._is_likely(time_ms):
                 if time_ms in _SPREADSHEET_DAYS:
                     day = _EPOCH + timedelta(days=time_ms - _SPREADSHEET_DAYS.start)
                     raise ValueError(
@@ -104,7 +143,7 @@ class TimeParser:
 
     def _with_zone(self, local: datetime) -> datetime:
         if self._zone is None:
-            self._warn("zone", "times without a zone count as UTC unless you give --timestamp-zone")
+            self._warn("zone", _NO_ZONE_WARNING)
             return local.replace(tzinfo=UTC)
         moment = local.replace(tzinfo=self._zone)
         if moment.utcoffset() != moment.replace(fold=1).utcoffset():

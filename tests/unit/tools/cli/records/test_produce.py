@@ -181,6 +181,7 @@ class Producer:
     outcomes: ClassVar[dict[bytes, RinglogError | None]] = {}
     raises: ClassVar[dict[bytes, BaseException]] = {}
     ended: ClassVar[bool] = True
+    _append = None
 
     def __init__(self, servers: str | None, **settings: object) -> None:
         self.settings = settings
