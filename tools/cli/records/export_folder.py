@@ -65,6 +65,6 @@ def _columns(path: Path, form: str, topic: str) -> dict[str, str]:
         with path.open("rb") as file:
             schema = open_parquet(file).schema_arrow
         if (schema.metadata or {}).get(TOPIC_MARK) in {None, topic.encode()}:
-            fields = schema.empty_table().flatten().schema
+            fields = [part for column in schema for part in column.flatten()]
             return {one.name: "JSON" if is_json_text(one) else str(one.type) for one in fields}
     return {}
