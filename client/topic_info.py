@@ -77,6 +77,10 @@ class PartitionInfo(msgspec.Struct, frozen=True):
     """The brokers that a reassignment is adding, which are not yet in `replicas` (KIP-455)."""
     held_back: int = 0
     """The number of offsets from `high_watermark` on that wait for an unfinished transaction."""
+    local_start: int | None = None
+    """If the topic is tiered, the first offset on disk. `size_bytes` counts from there."""
+    remote_bytes: int = 0
+    """The size of its history in the object store, which includes uploaded local records."""
 
 
 class TopicInfo(msgspec.Struct, frozen=True):
@@ -125,6 +129,8 @@ class TopicInfo(msgspec.Struct, frozen=True):
                     row.conditions,
                     row.adding_replicas,
                     row.held_back,
+                    row.local_start,
+                    row.remote_bytes,
                 )
                 for row in found.partitions
             ),

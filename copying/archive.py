@@ -17,13 +17,14 @@ import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import groupby, islice
 from typing import NamedTuple, TypeVar
 
 from ringlog.client.errors import RinglogError
 from ringlog.copying import formats
 from ringlog.copying.formats import Checkpoint, Span
-from ringlog.copying.packs import Pack, decode_pack
+from ringlog.copying.packs import Extent, Pack, PackIndex, Part, decode_pack, read_index, read_parts
 from ringlog.copying.store_errors import BucketError
 from ringlog.copying.stores import PAGE_KEYS, ObjectStore
 from ringlog.storage.errors import DamagedState
@@ -146,7 +147,7 @@ class Archive:
         for key in keys:
             if isinstance(errors[key], UnexplainedFailure):
                 try:
-                    return formats.decode_checkpoint(key, self._read(key))
+                    return formats.decode_checkpoint(key, self.read(key))
                 except DamagedState as error:
                     errors[key] = error
         # A copy that the store has failed to deliver may still be intact.
@@ -211,16 +212,35 @@ class Archive:
         """Read a pack, or what is left of it."""
         key = self.pack_key(topic_uuid, span, index)
         try:
-            return decode_pack(key, self._read(key))
+            return decode_pack(key, self.read(key))
         except Unreadable as error:
             left = decode_pack(key, self._readable_start(key))
             return left._replace(damage=error) if left.damage else left
         except DamagedState as error:
             return Pack([], error)
 
+    def pack_index(self, key: str) -> PackIndex:
+        """Read the index of a history's pack. Raises DamagedState."""
+        return read_index(key, partial(self._read_range, key))
+
+    def pack_parts(self, key: str, index: PackIndex, extents: Sequence[Extent]) -> list[Part]:
+        """Read some extents of such a pack. Raises DamagedState."""
+        return read_parts(key, partial(self._read_range, key), index, extents)
+
+    def keys(self, folder: str, after: str = "") -> Iterator[str]:
+        """Yield the keys in a folder, in order. Pages are listed on demand."""
+        with _trying_to(f"list {folder}"):
+            yield from self._store.under(folder, after)
+
+    def history_packs(self, topic_uuid: bytes, history: int) -> Iterator[PackName]:
+        """Yield the packs of a history. `packs` never has these."""
+        return self._packs_in(f"{self.history_folder(topic_uuid, history)}/packs", "")
+
     def packs(self, after: str = "", topic_uuid: bytes = b"") -> Iterator[PackName]:
         """Yield the packs of all topics or one, by their keys. Pages are listed on demand."""
-        folder = f"{self.cluster_id}/topics/{topic_uuid.hex()}".rstrip("/")
+        return self._packs_in(f"{self.cluster_id}/topics/{topic_uuid.hex()}".rstrip("/"), after)
+
+    def _packs_in(self, folder: str, after: str) -> Iterator[PackName]:
         with _trying_to("list the packs"):
             for key in self._store.under(folder, after):
                 if name := _PACK.fullmatch(key.rpartition("/")[2]):
@@ -258,8 +278,14 @@ class Archive:
         """Return the key of a checkpoint's second copy."""
         return f"{self.cluster_id}/spares/{number:012}"
 
+    def history_folder(self, topic_uuid: bytes, history: int) -> str:
+        """Return the folder with the packs and catalogues of a history."""
+        return f"{self.cluster_id}/history/{topic_uuid.hex()}-{history}"
+
     def span_prefix(self, topic_uuid: bytes, span: Span) -> str:
         """Return the start of the keys of a span's packs."""
+        if span.history:
+            return f"{self.history_folder(topic_uuid, span.history)}/packs/{span.name}"
         return f"{self.cluster_id}/topics/{topic_uuid.hex()}/{span.name}"
 
     def pack_key(self, topic_uuid: bytes, span: Span, index: int) -> str:
@@ -269,13 +295,21 @@ class Archive:
     def has(self, key: str) -> bool:
         """Return True if an object exists, even if it is corrupt or unreadable."""
         try:
-            self._read(key)
+            self.read(key)
         except DamagedState as error:
             return isinstance(error, Unreadable)
         return True
 
-    def _read(self, key: str) -> Buffer:
+    def read(self, key: str) -> Buffer:
+        """Return an object without checking it. Raises DamagedState if it cannot be had."""
         return self._with_retries(key, self._read_once)
+
+    def _read_range(self, key: str, position: int, size_bytes: int) -> Buffer:
+        def read_once(_key: str) -> Buffer:
+            with _reading(key):
+                return self._store.read_range(key, position, size_bytes)
+
+        return self._with_retries(key, read_once)
 
     def _read_once(self, key: str) -> Buffer:
         with _reading(key):

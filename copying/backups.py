@@ -129,6 +129,9 @@ def absent_packs(archive: Archive, topic: TopicBackup) -> Iterator[DamagedState]
     """Yield an error for each pack of a topic that the store does not list. None is read."""
     if topic.spans:
         listed = {one.key for one in archive.packs(topic_uuid=topic.topic_uuid)}
+        if topic.done is not None and topic.done.history:
+            packs = archive.history_packs(topic.topic_uuid, topic.done.history)
+            listed |= {one.key for one in packs}
         for span in topic.spans:
             keys = (archive.pack_key(topic.topic_uuid, span, n) for n in range(span.packs))
             yield from (missing(key) for key in keys if key not in listed)

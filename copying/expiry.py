@@ -6,16 +6,28 @@ not list it. No other checkpoint needs to be read, and new ones can be written m
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from itertools import takewhile
 
 from ringlog.copying.archive import Archive, PackName, StoreFailed
 from ringlog.copying.formats import Checkpoint
+from ringlog.copying.history_expiry import HistoryId, expire_histories
 from ringlog.copying.stores import PAGE_KEYS
+
+MAX_INTERVAL_MS = 86_400_000
+
+
+def expiry_interval_ms(retention_ms: int) -> int:
+    """Return the time between two expiries, for a backup's retention period."""
+    return min(MAX_INTERVAL_MS, retention_ms // 7)
 
 
 def expire(
-    archive: Archive, newest: Checkpoint, before_ms: int, pause: Callable[[], None]
+    archive: Archive,
+    newest: Checkpoint,
+    before_ms: int,
+    pause: Callable[[], None],
+    in_use: Container[HistoryId] = (),
 ) -> set[str]:
     """Delete what is not needed to restore a time from `before_ms` on. Raises StoreFailed.
 
@@ -24,6 +36,7 @@ def expire(
         newest: A checkpoint that the caller has written.
         before_ms: The start of the retention period, as a `Checkpoint.steady_ms`.
         pause: Called between deletions. It may raise to end the work.
+        in_use: The histories that the registry has.
 
     Returns:
         The names of the spans of `newest` that lack a pack.
@@ -43,13 +56,20 @@ def expire(
         expired = [first, *takewhile(lambda number: number < oldest.number, numbers)]
         keys = (key(one) for one in expired for key in (archive.spare_key, archive.checkpoint_key))
         archive.delete(keys, check)
+    lacking = _expire_packs(archive, oldest, newest, check)
+    return lacking | expire_histories(archive, oldest, newest, in_use, check)
 
+
+def _expire_packs(
+    archive: Archive, oldest: Checkpoint, newest: Checkpoint, check: Callable[[], None]
+) -> set[str]:
+    spans = [(uuid, span) for uuid, span in newest.spans() if not span.history]
     kept = {span.name for _, span in (*oldest.spans(), *newest.spans())}
-    counts = {span.name: 0 for _, span in newest.spans()}
-    for _, span in newest.spans():  # an unfinished copy may have more packs of the same span
+    counts = {span.name: 0 for _, span in spans}
+    for _, span in spans:  # an unfinished copy may have more packs of the same span
         counts[span.name] = max(counts[span.name], span.packs)
     lacking = dict(counts)
-    starts = sorted(archive.span_prefix(uuid, span) for uuid, span in newest.spans())
+    starts = sorted(archive.span_prefix(uuid, span) for uuid, span in spans)
 
     def is_wanted(pack: PackName) -> bool:
         return pack.number <= oldest.number or pack.span in counts

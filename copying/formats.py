@@ -3,13 +3,18 @@
     <cluster id>/checkpoints/<number>          what can be restored, and from which packs
     <cluster id>/spares/<number>               a second copy of that checkpoint
     <cluster id>/topics/<UUID>/<span>-<index>  a pack: record batches of one topic
+    <cluster id>/history/<UUID>-<id>/          the history of a tiered topic:
+        packs/<span>-<index>                   its packs
+        catalogues/<number>[-spare]            a `Copy` that lists them
+    <cluster id>/history/retired/              notes of ended histories (`history_expiry.py`)
 
 Each object begins with `RLBK`, the format, and a CRC-32C of its key and the rest. In a checkpoint
 the rest is compressed MessagePack. `copying/packs.py` describes the rest of a pack.
 
 Format 2 adds tails. Only a checkpoint that has one is written in it, because release 0.3.0 can
 safely ignore the other fields that it does not know. Format 3 is for a checkpoint with an ACL for
-`purge` or `redrive`, which earlier releases cannot decode.
+`purge` or `redrive`, which earlier releases cannot decode. Format 4 is for a catalogue, and for a
+checkpoint that has one: earlier releases would look for its packs in the wrong place.
 """
 
 import struct
@@ -29,7 +34,8 @@ from ringlog.storage.types import Buffer
 
 FIRST_FORMAT = 1
 TAILS_FORMAT = 2
-FORMAT = 3
+RIGHTS_FORMAT = 3
+FORMAT = 4
 _MAGIC = b"RLBK"
 _HEADER = struct.Struct(">4sHI")
 HEADER_BYTES = _HEADER.size
@@ -40,16 +46,31 @@ ORIGIN = "backup "
 SKIP_HINT = "ringlog restore --skip-damaged restores all that is intact, and lists what is missing"
 
 
+class Share(msgspec.Struct, frozen=True, array_like=True):
+    """What a span of a history has of one partition."""
+
+    begin: int
+    size_bytes: int
+    first_ms: int
+    """The lowest timestamp of its records."""
+    last_ms: int
+
+
 class Span(msgspec.Struct, frozen=True, array_like=True):
     """Consecutive packs of a topic, which one process wrote. They expire together."""
 
     name: str
-    """The number of the first checkpoint that could list it, a hyphen and a random part."""
+    """The number of the first checkpoint or catalogue that could list it, and a random part."""
     began_ms: int
     packs: int = 0
     size_bytes: int = 0
     ends: dict[int, int] = {}
     """For each partition that has batches in it, the offset after the last one."""
+    history: int = 0
+    """The id of the history that it belongs to, or 0. The fields below are only for those."""
+    stored_ms: int = 0
+    """When it last got new records, as a `Checkpoint.steady_ms`."""
+    shares: dict[int, Share] = {}
 
 
 class PartitionCopy(msgspec.Struct, frozen=True, array_like=True):
@@ -78,6 +99,12 @@ class Copy(msgspec.Struct, frozen=True):
     """It has every record that was acknowledged before this time."""
     compacted: int = 0
     """If the topic's compaction ended before the copy began, the sum of its compacted offsets."""
+    history: int = 0
+    """The id of the history that this is, or 0. The fields below are only for those."""
+    catalogue: int = 0
+    """The number of the catalogue that this is, or that it continues."""
+    is_only_copy: bool = False
+    """Whether leaders may have deleted local segments because of it."""
 
     @property
     def first_checkpoint(self) -> int:
@@ -198,6 +225,8 @@ def encode_checkpoint(key: str, checkpoint: Checkpoint) -> bytes:
     """Return the object for a checkpoint."""
     version = TAILS_FORMAT if any(one.tail for one in checkpoint.topics) else FIRST_FORMAT
     if any(rule.operation in DEAD_LETTER_OPERATIONS for rule in checkpoint.access.rules):
+        version = RIGHTS_FORMAT
+    if any(span.history for _, span in checkpoint.spans()):
         version = FORMAT
     return seal(key, version, [zlib.compress(msgspec.msgpack.encode(checkpoint))])
 
@@ -205,6 +234,21 @@ def encode_checkpoint(key: str, checkpoint: Checkpoint) -> bytes:
 def decode_checkpoint(key: str, data: Buffer) -> Checkpoint:
     """Return the checkpoint in an object. Raises DamagedState."""
     return msgspec.msgpack.decode(zlib.decompress(unseal(key, data)), type=Checkpoint)
+
+
+def encode_catalogue(key: str, copy: Copy) -> bytes:
+    """Return the object for a catalogue."""
+    return seal(key, FORMAT, [zlib.compress(msgspec.msgpack.encode(copy))])
+
+
+def decode_catalogue(key: str, data: Buffer) -> Copy:
+    """Return the catalogue in an object. Raises DamagedState."""
+    return msgspec.msgpack.decode(zlib.decompress(unseal(key, data)), type=Copy)
+
+
+def corrupt(key: str) -> DamagedState:
+    """Return the error for an object that fails a check."""
+    return DamagedState("the object is corrupt", path=key, hint=SKIP_HINT)
 
 
 def time_of(ms: int) -> str:
@@ -237,7 +281,7 @@ def check_object(key: str, chunks: Iterator[Buffer]) -> None:
     body = memoryview(first)[HEADER_BYTES:]
     magic, version, checksum = _HEADER.unpack_from(first) if body else (b"", 0, 0)
     if magic != _MAGIC or checksum != _checksum(key, version, chain([body], chunks)):
-        raise DamagedState("the object is corrupt", path=key, hint=SKIP_HINT)
+        raise corrupt(key)
     if version > FORMAT:
         raise StorageError(
             f"the object {key} has format {version}, but this release reads only up to {FORMAT}",

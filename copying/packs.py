@@ -15,7 +15,7 @@ fields and all that follows the batches, so the object's format stays 1 and need
 
 import re
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -30,6 +30,7 @@ from ringlog.storage.records.runs import iter_runs
 from ringlog.storage.types import NO_TIMESTAMP, Buffer
 
 INDEX_VERSION = 2
+_USUAL_INDEX_BYTES = 16 << 10
 _SIZE = struct.Struct(">I")
 _TRAILER = struct.Struct(">IH")
 _MAGIC_POSITION = 16
@@ -46,7 +47,7 @@ class Extent(msgspec.Struct, frozen=True, array_like=True):
     begin: int = -1
     """-1 in version 1."""
     first_ms: int = NO_TIMESTAMP
-    """The lowest timestamp with which one of its batches begins."""
+    """The lowest timestamp with which one of its batches begins. In a history, of any record."""
     last_ms: int = NO_TIMESTAMP
     """The highest timestamp of its records."""
     position: int = 0
@@ -67,6 +68,21 @@ class Pack(NamedTuple):
     damage: DamagedState | None = None
     damaged_extents: Sequence[Extent] = ()
     """Those that the index names, but that are not whole in `parts`."""
+
+
+class PackIndex(NamedTuple):
+    """The extents of a pack, and the position of its first batch."""
+
+    extents: Sequence[Extent]
+    position: int
+
+    def of(self, partition: int) -> list[Extent]:
+        """Return one partition's extents, in order."""
+        return [one for one in self.extents if one.partition == partition]
+
+
+ReadRange = Callable[[int, int], Buffer]
+"""Takes a position and a size, and returns those bytes of a pack, or fewer at its end."""
 
 
 def checked_extent(partition: int, data: Buffer) -> tuple[Extent, list[BatchHeader]]:
@@ -114,6 +130,35 @@ def decode_pack(key: str, data: Buffer) -> Pack:
         parts.append((extent, body[position : position + extent.size_bytes]))
         position += extent.size_bytes
     return Pack(parts)
+
+
+def read_index(key: str, read: ReadRange) -> PackIndex:
+    """Read only the first index of a pack, which must have version 2. Raises DamagedState."""
+    begin = formats.HEADER_BYTES + _SIZE.size
+    data = read(0, _USUAL_INDEX_BYTES)
+    end = begin + int.from_bytes(data[formats.HEADER_BYTES : begin])
+    if end > len(data) == _USUAL_INDEX_BYTES:
+        data = read(0, end)
+    with suppress(msgspec.DecodeError, RecursionError, MemoryError):
+        extents = msgspec.msgpack.decode(data[begin:end], type=list[Extent])
+        if extents and all(one.own_checksum == _own_checksum(key, one) for one in extents):
+            return PackIndex(extents, end)
+    raise formats.corrupt(key)
+
+
+def read_parts(
+    key: str, read: ReadRange, index: PackIndex, extents: Sequence[Extent]
+) -> list[Part]:
+    """Read some extents of a pack with one request. Raises DamagedState."""
+    begin, end = extents[0].position, extents[-1].position + extents[-1].size_bytes
+    data = memoryview(read(index.position + begin, end - begin))
+    parts = []
+    for extent in extents:
+        batches = data[extent.position - begin :][: extent.size_bytes]
+        if len(batches) != extent.size_bytes or crc32c(batches) != extent.checksum:
+            raise formats.corrupt(key)
+        parts.append((extent, batches))
+    return parts
 
 
 def _own_checksum(key: str, extent: Extent) -> int:

@@ -41,6 +41,9 @@ class ObjectStore(Protocol):
     def read(self, key: str) -> Buffer:
         """Return an object, or raise FileNotFoundError."""
 
+    def read_range(self, key: str, position: int, size_bytes: int) -> Buffer:
+        """Return a part of an object, or less at its end. Raises FileNotFoundError."""
+
     def chunks(self, key: str) -> Iterator[Buffer]:
         """Yield an object in small pieces, or raise FileNotFoundError."""
 
@@ -121,6 +124,10 @@ class _Bucket:
     def read(self, key: str) -> Buffer:
         pieces = list(self._download(key, _WHOLE_BYTES))
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+    def read_range(self, key: str, position: int, size_bytes: int) -> Buffer:
+        with as_os_error():
+            return memoryview(self._store.get_range(key, start=position, length=size_bytes))
 
     def chunks(self, key: str) -> Iterator[Buffer]:
         return self._download(key, CHUNK_BYTES)

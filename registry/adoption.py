@@ -107,6 +107,7 @@ def topics_to_publish(
     """
     _check_finished(local)
     _check_no_missing_topics(local, cluster, broker_id)
+    _check_histories(local)
     _check_names(local, cluster)
     _check_present(local, cluster, broker_id)
     return tuple(
@@ -150,6 +151,15 @@ def _assigned_to_broker(topic: TopicInfo, broker_id: int, directory_id: str) -> 
         for assignment in topic.partitions
     )
     return msgspec.structs.replace(topic, partitions=partitions)
+
+
+def _check_histories(local: RegistryState) -> None:
+    if tiered := [name for name, topic in local.topics.items() if topic.live_history is not None]:
+        raise RegistryRefused(
+            f"cannot adopt tiered {_format_topics(tiered)}: a history is stored under the id of "
+            "its cluster, which an adoption changes",
+            hint="start the broker as before, and bring its topics over with ringlog restore",
+        )
 
 
 def _check_finished(local: RegistryState) -> None:

@@ -98,3 +98,7 @@ class RuleMissing(RegistryError):
 
 class BadAccessChange(RegistryError):
     """A user name, a key or an ACL rule is invalid, or there would be too many of them."""
+
+
+class BadTiering(RegistryError):
+    """The settings conflict with tiered storage."""

@@ -67,6 +67,7 @@ DEAD_LETTER_RIGHTS: Final = Feature(6, "store an ACL for purge or redrive")
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
     "ringlog.deleted_source=*": DEAD_LETTER_OWNERS,
     "cleanup.policy=*compact*": Feature(2, "use cleanup.policy=compact"),
+    "remote.storage.enable=true": Feature(6, "use tiered storage"),
     "ringlog.mirror.*": Feature(2, "mirror topics"),
     'ringlog.mirror.site=*"copies_deletions":true*': Feature(3, "mirror deletions"),
     'ringlog.mirror.site=*"copies_access":true*': Feature(3, "mirror users and ACLs"),

@@ -25,6 +25,7 @@ from ringlog.registry.model import (
     FIRST_FEATURE_LEVEL,
     Assignment,
     BrokerInfo,
+    HistoryChange,
     RegistryState,
     TopicInfo,
 )
@@ -142,6 +143,9 @@ class Registry(Protocol):
 
     def confirm_deleted(self, topic_uuid: bytes, brokers: Sequence[int]) -> None:
         """Record that `brokers` have deleted their directories of a removed topic."""
+
+    def change_history(self, topic_uuid: bytes, history: int, change: HistoryChange) -> None:
+        """Change the record of a tiered topic's history. Raises TopicMissing if it has ended."""
 
     def change_access(self, change: Callable[[AccessState], AccessState]) -> None:
         """Change the users and ACLs with a function of `registry.access`."""

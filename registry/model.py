@@ -40,6 +40,7 @@ from ringlog.registry.errors import (
     TopicMissing,
     TopicReplaced,
 )
+from ringlog.registry.history import HistoryRecord, after_alteration, check_tiering, is_tiered
 from ringlog.storage.shell import shell_command
 from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
@@ -162,6 +163,13 @@ class TopicInfo(msgspec.Struct, frozen=True):
     request_id: bytes = b""
     version: int = 0
     """Registry version at which the topic last changed."""
+    history: HistoryRecord | None = None
+    """Set while the topic is tiered, and until the object store has a note that it no longer is."""
+
+    @property
+    def live_history(self) -> HistoryRecord | None:
+        """`history`, unless tiering has been turned off."""
+        return None if self.history is None or self.history.stage == "retired" else self.history
 
     @property
     def is_internal(self) -> bool:
@@ -170,11 +178,11 @@ class TopicInfo(msgspec.Struct, frozen=True):
 
 
 class DeletedTopic(msgspec.Struct, frozen=True):
-    """The tombstone of a removed topic whose directories still exist on some brokers."""
+    """The tombstone of a removed topic that still has directories on some brokers, or a history."""
 
     topic: TopicInfo
     pending: tuple[int, ...]
-    """Brokers that have not yet removed the topic's directories. Never empty."""
+    """Brokers that have not yet removed the topic's directories. Empty only with a history."""
 
 
 class RegistryState(msgspec.Struct, frozen=True):
@@ -253,6 +261,9 @@ def create_topic(state: RegistryState, topic: TopicInfo) -> RegistryState:
                 f"topic {topic.name!r} collides with {other!r}: names must differ by "
                 "more than letter case or '.' versus '_'"
             )
+    if is_tiered(topic.config):
+        check_tiering(topic.config)
+        topic = msgspec.structs.replace(topic, history=HistoryRecord(state.version + 1, "active"))
     return _replaced(state, topic)
 
 
@@ -278,7 +289,33 @@ def alter_topic(
     topic = _require_live_topic(state, name, topic_uuid)
     config = {key: value for key, value in topic.config.items() if key not in changes}
     config.update((key, value) for key, value in changes.items() if value is not None)
-    return _replaced(state, msgspec.structs.replace(topic, config=config))
+    history = after_alteration(topic.history, config, state.version + 1)
+    return _replaced(state, msgspec.structs.replace(topic, config=config, history=history))
+
+
+HistoryChange = Callable[[HistoryRecord], HistoryRecord | None]
+"""Returns a history's new record, or None once the object store has its retirement note."""
+
+
+def change_history(
+    state: RegistryState, topic_uuid: bytes, history: int, change: HistoryChange
+) -> RegistryState:
+    """Change the record of a history, which may be that of a removed topic.
+
+    Raises:
+        TopicMissing: The registry no longer has this history.
+    """
+    tombstone = state.deleted.get(topic_uuid.hex())
+    topics = state.topics.values() if tombstone is None else [tombstone.topic]
+    topic = next((one for one in topics if one.topic_uuid == topic_uuid), None)
+    if topic is None or topic.history is None or topic.history.id != history:
+        raise TopicMissing("the topic was deleted, or its tiering was turned off")
+    changed = msgspec.structs.replace(topic, history=change(topic.history))
+    if changed == topic:
+        return state
+    if tombstone is None:
+        return _replaced(state, changed)
+    return _with_tombstone(state, DeletedTopic(changed, tombstone.pending))
 
 
 def add_partitions(
@@ -350,7 +387,8 @@ def remove_topic(
 ) -> RegistryState:
     """Remove a topic, or return `state` unchanged if it is already gone.
 
-    If `pending` lists brokers that still have the topic's directories, leave a tombstone.
+    If `pending` lists brokers that still have the topic's directories, or the topic has a history,
+    leave a tombstone.
     """
     present = state.topics.get(name)
     if present is None or present.topic_uuid != topic_uuid:
@@ -358,7 +396,7 @@ def remove_topic(
     version = state.version + 1
     topics = {key: value for key, value in state.topics.items() if key != name}
     deleted = state.deleted
-    if pending:
+    if pending or present.history is not None:
         gone = msgspec.structs.replace(present, state=TopicState.DELETING, version=version)
         deleted = {**deleted, topic_uuid.hex(): DeletedTopic(gone, tuple(sorted(pending)))}
     return msgspec.structs.replace(state, version=version, topics=topics, deleted=deleted)
@@ -375,9 +413,15 @@ def confirm_deleted(
     left = tuple(broker for broker in row.pending if broker not in brokers)
     if left == row.pending:
         return state
+    return _with_tombstone(state, msgspec.structs.replace(row, pending=left))
+
+
+def _with_tombstone(state: RegistryState, row: DeletedTopic) -> RegistryState:
+    """Replace a tombstone, or drop it if it waits for nothing."""
+    key = row.topic.topic_uuid.hex()
     deleted = {other: value for other, value in state.deleted.items() if other != key}
-    if left:
-        deleted[key] = msgspec.structs.replace(row, pending=left)
+    if row.pending or row.topic.history is not None:
+        deleted[key] = row
     return msgspec.structs.replace(state, version=state.version + 1, deleted=deleted)
 
 

@@ -18,7 +18,7 @@ from ringlog.registry.features import (
     Feature,
     topic_feature,
 )
-from ringlog.registry.model import Assignment, RegistryState, TopicInfo
+from ringlog.registry.model import Assignment, HistoryChange, RegistryState, TopicInfo
 
 Change = Callable[[RegistryState], RegistryState]
 """A function that returns the new state, or its argument if there is nothing to change.
@@ -97,6 +97,10 @@ class TopicChanges(ABC):
     def confirm_deleted(self, topic_uuid: bytes, brokers: Sequence[int]) -> None:
         """Record that `brokers` have deleted their directories of a removed topic."""
         self._change(lambda state: model.confirm_deleted(state, topic_uuid, brokers))
+
+    def change_history(self, topic_uuid: bytes, history: int, change: HistoryChange) -> None:
+        """Change the record of a tiered topic's history. Raises TopicMissing if it has ended."""
+        self._change(lambda state: model.change_history(state, topic_uuid, history, change))
 
     def change_access(self, change: Callable[[AccessState], AccessState]) -> None:
         """Change the users and ACLs with a function of `registry.access`."""

@@ -21,6 +21,7 @@ from msgspec.structs import replace
 
 from ringlog.broker.backup.checker import Checker
 from ringlog.broker.backup.continuity import WrongStore, check_store, with_writer
+from ringlog.broker.backup.history import histories_in_use
 from ringlog.broker.backup.rounds import Round
 from ringlog.broker.backup.source import Source
 from ringlog.broker.backup.uploader import Writer
@@ -31,7 +32,7 @@ from ringlog.client.errors import RinglogError
 from ringlog.client.network.io_thread import Client
 from ringlog.client.protocol.backup import BackupStatus
 from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.expiry import expire
+from ringlog.copying.expiry import expire, expiry_interval_ms
 from ringlog.copying.formats import Checkpoint
 from ringlog.copying.stores import VERSIONS_NOTE, open_store
 from ringlog.registry.backup_record import BackupRecord
@@ -43,7 +44,6 @@ from ringlog.storage.errors import DamagedState, StorageError
 PAUSE_S = 0.2
 """The shortest time between two rounds."""
 RETRY_S = 10
-HOUSEKEEPING_INTERVAL_S = 86_400
 MAX_STORED_DAMAGE = 100
 STOP_S = 1
 
@@ -66,7 +66,7 @@ class BackupAgent:
         self._archive = Archive(self._store, context.cluster_id)
         self._client = client
         self._interval_s = config.backup_interval_ms / 1000
-        self._housekeeping_s = min(HOUSEKEEPING_INTERVAL_S, config.backup_retention_ms / 7_000)
+        self._housekeeping_s = expiry_interval_ms(config.backup_retention_ms) / 1000
         """The time between two expiries, and between two passes that read the backup back."""
         self._writer: Writer | None = None
         self._writer_id = secrets.token_hex(8)
@@ -148,6 +148,7 @@ class BackupAgent:
                 self._state.check_error = ""
                 self._state.due_from_ms = 0
                 self._state.damage = {}
+                self._state.histories.keep_losses(())
                 self._expiry_due_s = 0
                 self._wake.wait()
             elif wait_s > 0 and self._state.wanted_ticket <= self._state.complete_ticket:
@@ -210,6 +211,8 @@ class BackupAgent:
         self._last = checkpoint
         self._round_due_s = 0 if work.has_backlog else began_s + self._interval_s
         self._report(checkpoint.problems)
+        copies = filter(None, (one.building or one.done for one in checkpoint.topics))
+        self._state.histories.keep_losses(copies)
 
     def _store_has_last(self) -> bool:
         try:
@@ -342,7 +345,8 @@ class BackupAgent:
 
     def _expire(self, newest: Checkpoint) -> None:
         before_ms = newest.steady_ms - self._config.backup_retention_ms
-        lacking = expire(self._archive, newest, before_ms, self._pause)
+        in_use = histories_in_use(self._context.registry.view())
+        lacking = expire(self._archive, newest, before_ms, self._pause, in_use)
         self._expiry_due_s = time.monotonic() + self._housekeeping_s
         if lacking:
             self._archive.check_mounted(newest)

@@ -18,6 +18,8 @@ from ringlog.storage.errors import DamagedState
 
 MIN_OBJECT_BYTES = 256 << 10
 """A smaller object counts as this large, so that the rate also limits the requests."""
+HISTORY_PASS_S = 7 * 86_400
+"""The longest pass if the store has the only copy of some records."""
 ATTEMPTS = 3
 RETRY_S = 10
 
@@ -46,7 +48,12 @@ class Checker:
         state, checkpoint = self._state, newest()
         if not checkpoint.number:
             raise StoreFailed("the backup has stopped")
-        for key, size_bytes in sorted(self._objects(checkpoint)):
+        objects = sorted(self._objects(checkpoint))
+        rate = self._bytes_per_second
+        if any(span.history for _, span in checkpoint.spans()):
+            total_bytes = sum(max(size_bytes, MIN_OBJECT_BYTES) for _, size_bytes in objects)
+            rate = max(rate, total_bytes // HISTORY_PASS_S)
+        for key, size_bytes in objects:
             if key <= state.checked_key or not state.is_listed(key):
                 continue
             cause = self._fault_of(key, newest)
@@ -55,7 +62,7 @@ class Checker:
                 state.add_damage(key, cause, self._now_ms())
             state.checked_key = key
             state.check_error = ""
-            self._pause(max(size_bytes, MIN_OBJECT_BYTES) / self._bytes_per_second)
+            self._pause(max(size_bytes, MIN_OBJECT_BYTES) / rate)
         state.checked_key = state.check_error = ""
         state.checked_ms = self._now_ms()
 

@@ -3,9 +3,13 @@
 import threading
 from collections.abc import Sequence
 
+from msgspec.structs import replace
+
 from ringlog.copying.archive import Archive, StoreFailed
-from ringlog.copying.formats import Span
+from ringlog.copying.formats import Share, Span
 from ringlog.copying.packs import Extent, encode_pack
+from ringlog.storage.errors import DamagedState
+from ringlog.storage.records.ranges import oldest_of_all
 from ringlog.storage.types import Buffer
 
 MAX_PACKS = 32
@@ -25,12 +29,24 @@ class PackQueue:
         """The size of each pack in flight, by ticket."""
         self._failed: list[int] = []
 
-    def add(self, topic_uuid: bytes, span: Span, parts: Sequence[tuple[Extent, Buffer]]) -> Span:
+    def add(
+        self,
+        topic_uuid: bytes,
+        span: Span,
+        parts: Sequence[tuple[Extent, Buffer]],
+        *,
+        reads_back: bool = False,
+    ) -> Span:
         """Start to store a span's next pack, and return the longer span. Waits for room.
+
+        With `reads_back`, it counts as stored only once the store has returned the same bytes.
 
         Raises:
             StoreFailed: An earlier pack has failed.
         """
+        if span.history:
+            parts = _for_history(parts)
+            span = replace(span, shares=_shares_after(span, [extent for extent, _ in parts]))
         size_bytes = sum(extent.size_bytes for extent, _ in parts)
         with self._changed:
             self._changed.wait_for(lambda: self._has_room(size_bytes))
@@ -42,11 +58,14 @@ class PackQueue:
         data = encode_pack(key, parts)
         # An executor's threads would keep the process from exiting while a store hangs.
         threading.Thread(
-            target=self._store, args=(self.ticket, key, data), name="ringlog-upload", daemon=True
+            target=self._store,
+            args=(self.ticket, key, data),
+            kwargs={"reads_back": reads_back},
+            name="ringlog-upload",
+            daemon=True,
         ).start()
-        return Span(
-            name=span.name,
-            began_ms=span.began_ms,
+        return replace(
+            span,
             packs=span.packs + 1,
             size_bytes=span.size_bytes + len(data),
             ends=span.ends | {extent.partition: extent.end for extent, _ in parts},
@@ -62,11 +81,15 @@ class PackQueue:
         fits = sum(self._running.values()) + size_bytes <= MAX_BYTES
         return not self._running or (fits and len(self._running) < MAX_PACKS)
 
-    def _store(self, ticket: int, key: str, data: bytes) -> None:
+    def _store(self, ticket: int, key: str, data: bytes, *, reads_back: bool) -> None:
         error: StoreFailed | None = StoreFailed(f"the upload of {key} ended unexpectedly")
         try:
             self._archive.create(key, data)
+            if reads_back and bytes(self._archive.read(key)) != data:
+                raise StoreFailed(f"the object store has changed {key}")
             error = None
+        except DamagedState as failure:
+            error = StoreFailed(f"the object store has not kept {failure}")
         except StoreFailed as failure:
             error = failure
         finally:
@@ -76,3 +99,22 @@ class PackQueue:
                     self.error = self.error or error
                 del self._running[ticket]
                 self._changed.notify_all()
+
+
+def _for_history(parts: Sequence[tuple[Extent, Buffer]]) -> list[tuple[Extent, Buffer]]:
+    """Put each partition's extents together, for one ranged read, and find their oldest records."""
+    ordered = sorted(parts, key=lambda part: part[0].partition)
+    return [(replace(extent, first_ms=oldest_of_all(data)), data) for extent, data in ordered]
+
+
+def _shares_after(span: Span, extents: Sequence[Extent]) -> dict[int, Share]:
+    shares = dict(span.shares)
+    for one in extents:
+        before = shares.get(one.partition) or Share(one.begin, 0, one.first_ms, one.last_ms)
+        shares[one.partition] = Share(
+            begin=before.begin,
+            size_bytes=before.size_bytes + one.size_bytes,
+            first_ms=min(before.first_ms, one.first_ms),
+            last_ms=max(before.last_ms, one.last_ms),
+        )
+    return shares

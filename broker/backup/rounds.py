@@ -11,6 +11,7 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from ringlog.broker.backup.cuts import Cut, take_cut, uses_transactions
+from ringlog.broker.backup.history import HistoryUpload, RoundFacts, retire_ended, seen_catalogues
 from ringlog.broker.backup.source import Bounds, Groups
 from ringlog.broker.backup.tails import TailChanged, copy_tail
 from ringlog.broker.backup.uploader import Upload, Writer
@@ -23,7 +24,7 @@ from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.copying.archive import StoreFailed
 from ringlog.copying.consistency import End, Key, Requirements, is_met
 from ringlog.copying.formats import Checkpoint, Tail, TopicBackup
-from ringlog.registry.errors import FeatureRefused
+from ringlog.registry.errors import FeatureRefused, RegistryError
 from ringlog.registry.features import BACKUP_TAILS
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.errors import CorruptBatch
@@ -70,12 +71,14 @@ class Round:
         self._pace = pace
         self._now_ms = pace.now_ms()
         self._steady_ms = pace.steady_ms()
+        self._facts = RoundFacts(self._now_ms, self._steady_ms, seen_catalogues(context))
         self._problems: list[str] = []
 
     def run(self, renew_before: int) -> Checkpoint:
         """Return the checkpoint. Copies from before checkpoint `renew_before` are made anew."""
         registry = self._context.registry
         site = site_in(registry.view())
+        retire_ended(self._context, self._writer)
         cut = take_cut(self._writer.source, registry.view, self._context.rng.getrandbits(63))
         self._problems += cut.problems
         # An election spoils one cut. Do not wait a whole interval to find out if that was all.
@@ -84,6 +87,7 @@ class Round:
         stored = self._writer.finish_round()
         if error := self._writer.packs.error:
             self._problems.insert(0, "; ".join(filter(None, (error.cause, error.hint))))
+        self._publish_histories(cut, turns, stored)
         topics, groups = self._consistent_state(cut, turns, stored)
         access = registry.view().access
         if access.error:
@@ -119,20 +123,40 @@ class Round:
             if self._writer.packs.error is not None:
                 break
             topic = cut.topics[name]
-            before = self._unchanged(topic)
-            copy = before.building or before.done
-            if copy is not None and copy.first_checkpoint < renew_before:
-                copy = None
-            turn = _Turn(Upload(self._writer, topic, copy, self._now_ms))
             try:
-                self._copy_topic(topic, cut.bounds[name], turn)
-            except StoreFailed:
-                pass  # `run` reports it once
-            except (RinglogError, CorruptBatch) as error:
-                self._problems.append(f"topic {name!r}: {getattr(error, 'cause', error)}")
-            turn.ticket = self._writer.packs.ticket
-            turns[name] = turn
+                turns[name] = _Turn(self._new_upload(topic, renew_before))
+                self._copy_topic(topic, cut.bounds[name], turns[name])
+            except (RinglogError, RegistryError, CorruptBatch) as error:
+                if error is not self._writer.packs.error:  # `run` reports that once
+                    self._note(name, error)
+            if name in turns:
+                turns[name].ticket = self._writer.packs.ticket
         return turns
+
+    def _new_upload(self, topic: TopicInfo, renew_before: int) -> Upload:
+        before = self._unchanged(topic)
+        copy = before.building or before.done
+        if topic.live_history is not None:
+            return HistoryUpload(self._context, self._writer, topic, copy, self._facts)
+        if copy is not None and (copy.history or copy.first_checkpoint < renew_before):
+            copy = None
+        return Upload(self._writer, topic, copy, self._now_ms)
+
+    def _publish_histories(self, cut: Cut, turns: dict[str, _Turn], stored: int) -> None:
+        """A checkpoint may list only what is published, so a topic that fails loses its turn."""
+        for name, turn in list(turns.items()):
+            if isinstance(turn.upload, HistoryUpload):
+                try:
+                    turn.upload.publish(stored)
+                except (StoreFailed, RegistryError) as error:
+                    # Packs that no catalogue lists may have taken the next keys of its span.
+                    self._writer.own_spans.pop(cut.topics[name].topic_uuid, None)
+                    self._note(name, error)
+                    del turns[name]
+
+    def _note(self, name: str, error: Exception) -> None:
+        hint = f"; {error.hint}" if isinstance(error, StoreFailed) and error.hint else ""
+        self._problems.append(f"topic {name!r}: {getattr(error, 'cause', error)}{hint}")
 
     def _copy_topic(self, topic: TopicInfo, bounds: dict[int, Bounds], turn: _Turn) -> None:
         may_go_on = self._pace.allowance()

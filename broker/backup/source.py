@@ -40,6 +40,8 @@ class Bounds(NamedTuple):
     leader_epoch: int = 0
     high_watermark: int = 0
     """In a survey, the end including the records behind open transactions."""
+    local_start: int = 0
+    """The first offset on disk, which is above `start` only in a tiered topic."""
 
 
 class Groups(NamedTuple):
@@ -240,4 +242,11 @@ def _offsets_request(partitions: Sequence[_Partition], *, uncommitted: bool) -> 
 
 def _bounds_of(rows: Sequence[m.ListOffsetsResult]) -> Bounds:
     start, end, compacted, horizon = rows
-    return Bounds(start.offset, end.offset, compacted.offset, horizon.offset, end.leader_epoch)
+    return Bounds(
+        start.offset,
+        end.offset,
+        compacted.offset,
+        horizon.offset,
+        end.leader_epoch,
+        local_start=max(start.offset, start.local_start),
+    )

@@ -8,15 +8,15 @@ the next round reads these offsets again.
 
 from collections.abc import Callable, Mapping, Sequence
 
-from ringlog.broker.backup.uploader import FETCH_BYTES, PACK_BYTES, Writer, batches_below
+from ringlog.broker.backup.uploader import FETCH_BYTES, SpanWriter, Writer, batches_below
 from ringlog.client.errors import RinglogError
 from ringlog.copying.formats import Span, Tail
-from ringlog.copying.packs import Extent, checked_extent
+from ringlog.copying.packs import checked_extent
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.records.batch import BatchHeader, read_header
 from ringlog.storage.records.markers import marker_batch
 from ringlog.storage.state.transaction_state import TransactionState
-from ringlog.storage.types import Buffer, Offset
+from ringlog.storage.types import Offset
 
 
 class TailChanged(RinglogError):
@@ -31,9 +31,7 @@ def copy_tail(
     may_go_on: Callable[[int], bool],
 ) -> Tail:
     """Start to store these offsets of each partition. Raises RinglogError or CorruptBatch."""
-    span = Span(writer.new_name(), now_ms)
-    parts: list[tuple[Extent, Buffer]] = []
-    pending_bytes = 0
+    output = SpanWriter(writer, topic.topic_uuid, Span(writer.new_name(), now_ms))
     outcomes = {}
     for number, offsets in ranges.items():
         state = TransactionState()
@@ -48,12 +46,7 @@ def copy_tail(
             extent, headers = checked_extent(number, data)
             state = _after(state, headers)
             offset = extent.end
-            parts.append((extent, data))
-            pending_bytes += len(data)
-            if pending_bytes >= PACK_BYTES:
-                span = writer.packs.add(topic.topic_uuid, span, parts)
-                parts = []
-                pending_bytes = 0
+            output.add(extent, data)
         for producer_id in list(state.open):
             abort = read_header(marker_batch(commits=False, producer_id=producer_id))
             state = state.after(abort, Offset(offset))
@@ -62,9 +55,7 @@ def copy_tail(
     after = writer.source.bounds(topic, list(ranges))
     if any(after[number].compacted > offsets.start for number, offsets in ranges.items()):
         raise TailChanged("they were compacted during the round")
-    if parts:
-        span = writer.packs.add(topic.topic_uuid, span, parts)
-    return Tail(span, outcomes)
+    return Tail(output.finish(), outcomes)
 
 
 def _after(state: TransactionState, headers: Sequence[BatchHeader]) -> TransactionState:

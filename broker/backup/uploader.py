@@ -15,6 +15,7 @@ import logging
 import zlib
 from collections import deque
 from collections.abc import Callable, Container, Mapping
+from functools import partial
 from random import Random
 
 from msgspec.structs import replace
@@ -54,13 +55,13 @@ class Writer:
         """For each topic, the span that may get further packs."""
         self.epochs: dict[tuple[str, int], int] = {}
         """By generation and partition, the leader epoch in which the log continued the copy."""
-        self._archive = archive
+        self.archive = archive
         self._rng = rng
 
     def begin_round(self, number: int) -> None:
         """Prepare the uploads for the checkpoint with this number."""
         self.number = number
-        self.packs = PackQueue(self._archive)
+        self.packs = PackQueue(self.archive)
 
     def finish_round(self) -> int:
         """Wait for the uploads, and return the ticket up to which all packs are stored."""
@@ -72,6 +73,40 @@ class Writer:
     def new_name(self) -> str:
         """Return a unique name for a span or a generation."""
         return f"{self.number:012}-{self._rng.getrandbits(64):016x}"
+
+    def new_span(self, copy: Copy, now_ms: int) -> Span:
+        """Return an empty span for a copy."""
+        if not copy.history:
+            return Span(self.new_name(), now_ms)
+        name = f"{copy.catalogue + 1:012}-{self._rng.getrandbits(64):016x}"
+        return Span(name, now_ms, history=copy.history)
+
+
+class SpanWriter:
+    """Fills the packs of one new span."""
+
+    def __init__(
+        self, writer: Writer, topic_uuid: bytes, span: Span, *, reads_back: bool = False
+    ) -> None:
+        self._store = partial(writer.packs.add, topic_uuid, reads_back=reads_back)
+        self._span = span
+        self._parts: list[tuple[Extent, Buffer]] = []
+        self._pending_bytes = 0
+
+    def add(self, extent: Extent, data: Buffer) -> None:
+        """Add an extent, and start to store its pack if that is full."""
+        self._parts.append((extent, data))
+        self._pending_bytes += len(data)
+        if self._pending_bytes >= PACK_BYTES:
+            self.finish()
+
+    def finish(self) -> Span:
+        """Start to store the rest, and return the span."""
+        if self._parts:
+            self._span = self._store(self._span, self._parts)
+            self._parts = []
+            self._pending_bytes = 0
+        return self._span
 
 
 class Upload:
@@ -120,7 +155,7 @@ class Upload:
         due, has_time = bounds, True
         while has_time and (due := {n: one for n, one in due.items() if self._is_behind(n, one)}):
             has_time = self._copy(due, may_go_on)
-            after = self._writer.source.bounds(self._topic, list(due))
+            after = self._bounds_now(list(due))
             if self._is_broken(after):
                 self._start_over()
                 return False
@@ -138,6 +173,13 @@ class Upload:
     def copy_up_to(self, ticket: int) -> Copy:
         """Return the latest state of the copy that needs no pack after `ticket`."""
         return next(copy for needed, copy in reversed(self._versions) if needed <= ticket)
+
+    def _bounds_now(self, numbers: list[int]) -> dict[int, Bounds]:
+        return self._writer.source.bounds(self._topic, numbers)
+
+    def _set_copy(self, copy: Copy) -> None:
+        self.copy = copy
+        self._versions.append((self._writer.packs.ticket, copy))
 
     def _heal(
         self,
@@ -163,8 +205,7 @@ class Upload:
             if healed is None:
                 return False
             spans = tuple(healed if one is span else one for one in self.copy.spans)
-            self.copy = replace(self.copy, spans=spans)
-            self._versions.append((self._writer.packs.ticket, self.copy))
+            self._set_copy(replace(self.copy, spans=spans))
             if not may_go_on(0):
                 return False
         return True
@@ -174,9 +215,7 @@ class Upload:
     ) -> Span | None:
         """Start to store these offsets in a new span. Return None if some were just deleted."""
         writer, topic = self._writer, self._topic
-        span = Span(writer.new_name(), old.began_ms)
-        parts: list[tuple[Extent, Buffer]] = []
-        pending_bytes = 0
+        output = SpanWriter(writer, topic.topic_uuid, writer.new_span(self.copy, old.began_ms))
         for number, offsets in ranges.items():
             offset = offsets.start
             while offset < offsets.stop:
@@ -185,14 +224,9 @@ class Upload:
                     return None
                 extent, _ = checked_extent(number, data)
                 offset = extent.end
-                parts.append((extent, data))
-                pending_bytes += len(data)
-                if pending_bytes >= PACK_BYTES:
-                    span = writer.packs.add(topic.topic_uuid, span, parts)
-                    parts = []
-                    pending_bytes = 0
+                output.add(extent, data)
                 may_go_on(len(data))  # half a span is of no use, so only the rate counts
-        return writer.packs.add(topic.topic_uuid, span, parts) if parts else span
+        return output.finish()
 
     def _is_behind(self, number: int, bounds: Bounds) -> bool:
         """Note a partition's log start, and return True if it has records to copy."""
@@ -243,44 +277,56 @@ class Upload:
         """Start to store what has been read, and forget the spans with only deleted records."""
         writer, uuid, spans = self._writer, self._topic.topic_uuid, list(self.copy.spans)
         if self._parts:
-            own = writer.own_spans.get(uuid)
-            if spans and spans[-1].name == own and self._has_room(spans[-1]):
-                span = spans.pop()
-            else:
-                span = Span(writer.new_name(), self._now_ms)
+            span = self._span_to_extend(spans)
             spans.append(writer.packs.add(uuid, span, self._parts))
             writer.own_spans[uuid], self._parts, self._pending_bytes = span.name, [], 0
         read = tuple(self._read)
         kept = (one for one in spans if any(read[n].start < end for n, end in one.ends.items()))
-        self.copy = replace(self.copy, partitions=read, spans=tuple(kept))
-        self._versions.append((writer.packs.ticket, self.copy))
+        self._set_copy(replace(self.copy, partitions=read, spans=tuple(kept)))
+
+    def _span_to_extend(self, spans: list[Span]) -> Span:
+        """Take the last span off the list if it may grow, or else return a new one."""
+        own = self._writer.own_spans.get(self._topic.topic_uuid)
+        if spans and spans[-1].name == own and self._has_room(spans[-1]):
+            return spans.pop()
+        return self._writer.new_span(self.copy, self._now_ms)
 
     def _has_room(self, span: Span) -> bool:
         return span.packs < SPAN_PACKS and abs(self._now_ms - span.began_ms) < SPAN_MS
 
     def _start_over(self) -> None:
-        self.copy = Copy(self._writer.new_name(), self._now_ms)
-        self._versions = [(0, self.copy)]
-        self._read, self._parts, self._pending_bytes = [], [], 0
+        self._go_on_from(Copy(self._writer.new_name(), self._now_ms))
+
+    def _go_on_from(self, copy: Copy) -> None:
+        """Continue a copy whose packs are stored, and drop all else that this round has read."""
+        self.copy = copy
+        self._versions = [(0, copy)]
+        self._read, self._parts, self._pending_bytes = list(copy.partitions), [], 0
 
     def _is_broken(self, bounds: Mapping[int, Bounds]) -> bool:
         """Return True if appending the rest of the logs would not give a true copy."""
-        pairs = {n: (one, bounds[n]) for n, one in enumerate(self._read) if n in bounds}
-        if any(found.horizon > one.horizon for one, found in pairs.values()):
+        if any(n in bounds and bounds[n].horizon > one.horizon for n, one in enumerate(self._read)):
             return True
-        epochs, generation = self._writer.epochs, self.copy.generation
-        unchecked = [
-            number
-            for number, (one, found) in pairs.items()
-            if one.mark and epochs.get((generation, number)) != found.leader_epoch
-        ]
-        is_short = any(found.end < one.end for one, found in pairs.values())
-        if self._overlaps or is_short or self._has_other_batch(unchecked, bounds):
+        if is_replaced := self._is_replaced(bounds):
             _log.warning(
                 "topic %s has lost or replaced records that are in the backup; it is copied "
                 "again, and earlier checkpoints keep them",
                 self._topic.name,
             )
+        return is_replaced
+
+    def _is_replaced(self, bounds: Mapping[int, Bounds]) -> bool:
+        """Return True if a log has lost records that were copied."""
+        pairs = {n: (one, bounds[n]) for n, one in enumerate(self._read) if n in bounds}
+        epochs, generation = self._writer.epochs, self.copy.generation
+        unchecked = [
+            number
+            for number, (one, found) in pairs.items()
+            if one.mark and epochs.get((generation, number)) != found.leader_epoch
+            if found.local_start < one.end - one.gap
+        ]
+        is_short = any(found.end < one.end for one, found in pairs.values())
+        if self._overlaps or is_short or self._has_other_batch(unchecked, bounds):
             return True
         epochs.update({(generation, n): one.leader_epoch for n, one in bounds.items()})
         return False

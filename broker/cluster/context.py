@@ -8,7 +8,7 @@ from ringlog.broker.config.broker import BrokerConfig
 from ringlog.broker.network.internal_client import InternalClient
 from ringlog.broker.runtime.audit import AuditLog
 from ringlog.broker.runtime.backup_state import BackupState
-from ringlog.broker.runtime.interface import Runtime
+from ringlog.broker.runtime.interface import Runtime, StoreAccess
 from ringlog.broker.runtime.links import Links
 from ringlog.broker.runtime.missing_topics import MissingTopics
 from ringlog.broker.runtime.quotas import Quotas
@@ -57,6 +57,8 @@ class Context:
     certificate_expiry: dict[str, int] = dataclasses.field(default_factory=dict)
     """The Unix time in ms at which each TLS certificate expires, by the name of its setting."""
     backup: BackupState = dataclasses.field(default_factory=BackupState)
+    store: StoreAccess | None = None
+    """None if the broker has no `object_store`."""
     authorizer: Authorizer | None = dataclasses.field(init=False)
     """None if the broker does not require keys, in which case everyone may do everything."""
     audit: AuditLog = dataclasses.field(init=False)

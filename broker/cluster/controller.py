@@ -51,7 +51,7 @@ from ringlog.client.errors import (
 from ringlog.registry.errors import ChangeUnknown, RegistryUnreachable
 from ringlog.registry.errors import NotController as Deposed
 from ringlog.registry.interface import Membership, Registry
-from ringlog.registry.model import Assignment, RegistryState, TopicInfo, TopicState
+from ringlog.registry.model import Assignment, HistoryChange, RegistryState, TopicInfo, TopicState
 from ringlog.registry.placement.assign import placeholder_directory
 from ringlog.storage.errors import DiskFull, StorageError
 
@@ -205,6 +205,20 @@ class Controller:
                 self._complete_when_seen(topic, ended)
 
         self._change(lambda: self._registry.alter_topic(name, b"", changes), altered)
+
+    def change_history(
+        self, topic: TopicInfo, history: int, change: HistoryChange, ended: OnComplete
+    ) -> None:
+        """Change the record of a tiered topic's history."""
+
+        def changed(_none: None, error: Exception | None) -> None:
+            if error is not None:
+                ended(None, error)
+            else:
+                self._complete_when_seen(topic, ended)
+
+        store = partial(self._registry.change_history, topic.topic_uuid, history, change)
+        self._change(store, changed)
 
     def record_deletion(self, mark: str, ended: OnComplete) -> None:
         """Store a deletion mark for the mirror."""

@@ -25,6 +25,7 @@
   previous settings.
 """
 
+import dataclasses
 import logging
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import partial
@@ -471,13 +472,16 @@ class TopicLifecycle:
         if settings == before:
             return
         hosted.settings = settings
-        _log_alteration(hosted.name, before, settings)
+        if settings.values != before.values:
+            _log_alteration(hosted.name, before, settings)
         weak = weakness(hosted.name, settings)
         if weak and weak != weakness(hosted.name, before):
             _log.warning("%s", weak)
         for slot in local.slots.values():
             if slot.partition is not None:
                 slot.partition.alter(settings)
+                if settings.history != before.history:
+                    self._partitions.on_history(slot.partition)
 
     def _on_status(self, name: str) -> None:
         """Gossip a topic's replica states after a partition was damaged or opened late."""
@@ -557,7 +561,9 @@ class TopicLifecycle:
 
 def settings_of(topic: TopicInfo) -> TopicSettings:
     """Return a topic's effective settings."""
-    return parse_settings(topic.config, replication_factor=len(topic.partitions[0].replicas))
+    settings = parse_settings(topic.config, replication_factor=len(topic.partitions[0].replicas))
+    history = topic.live_history
+    return settings if history is None else dataclasses.replace(settings, history=history)
 
 
 def durability_warning(topic: TopicInfo) -> str:

@@ -352,7 +352,8 @@ class BrokerConfig:
     )
     object_store: str = setting(
         "",
-        "Where the controller keeps a continuous backup: `file:///directory` or "
+        "Where the controller keeps a continuous backup, and tiered topics their history: "
+        "`file:///directory` or "
         "`s3://bucket/prefix`. Empty for no backup. Give every broker the same one.",
         longest=2_000,
     )
@@ -370,8 +371,15 @@ class BrokerConfig:
     backup_check_bytes_per_second: int = setting(
         MIB,
         "Rate at which the controller reads the backup back to find damaged objects. It reads "
-        "each about once a day, or less often if this rate does not allow that. 0 turns it off.",
+        "each about once a day, or less often if this rate does not allow that. 0 turns it off. "
+        "With tiered topics, the rate rises as needed to read everything within a week.",
         limits=(0, 2**40),
+    )
+    history_cache_bytes: int = setting(
+        128 * MIB,
+        "Memory for old records of tiered topics that are read ahead from the object store. It is "
+        "used only while someone reads them.",
+        limits=(MIB, 2**40),
     )
     replica_copy_bytes_per_second: int = setting(
         32 * MIB,

@@ -28,6 +28,8 @@ from ringlog.client.protocol.mirror import IMPORT_FINISHED, IMPORT_SOURCE, MIRRO
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.protocol.scheduled import SCHEDULED_FOR
 from ringlog.client.runtime.units import parse_integer
+from ringlog.registry.errors import BadTiering
+from ringlog.registry.history import HistoryRecord, check_tiering, is_tiered
 from ringlog.storage.log.config import CompactionConfig, FlushPolicy, LogConfig
 from ringlog.storage.records.batch import DEFAULT_MAX_FUTURE_MS
 
@@ -55,7 +57,7 @@ class Setting:
     choices: tuple[str, ...] = ()
     is_ratio: bool = False
     """True if the number may have a fraction. All other numbers are integers."""
-    kind: Literal["implemented", "no effect", "refused", "import"] = "implemented"
+    kind: Literal["implemented", "no effect", "refused", "import", "tiering"] = "implemented"
     """A setting without effect is only stored. A refused one accepts only its default."""
 
 
@@ -73,7 +75,6 @@ def _refused(default: object, why: str) -> Setting:
 
 _AS_SENT = "Batches are stored as the producer compressed them."
 _FLUSHED = "Every batch is flushed before it is acknowledged. Refused with a weaker `flush.policy`."
-_NO_TIERS = "There is no tiered storage."
 _OWN_INDEX = "Indexes are sized automatically."
 _ONE_FORMAT = "Batches are always stored and served in format v2."
 _THROTTLE = "The broker's `replica_copy_bytes_per_second` limits the copying of replicas."
@@ -181,6 +182,33 @@ SETTINGS: dict[str, Setting] = {
         "How far a produced record's timestamp may be behind the broker's clock.",
         limits=(0, _LARGEST),
     ),
+    "remote.storage.enable": Setting(
+        "false",
+        "Keep the topic's [history in the object store](../operations/tiered-storage.md). "
+        "`retention.*` then limits the whole history, and `local.retention.*` the part on disk.",
+        choices=_BOOLEAN,
+        kind="tiering",
+    ),
+    "local.retention.ms": Setting(
+        "-2",
+        "With tiered storage, the age after which an uploaded segment leaves the disk. If it is "
+        "negative or above `retention.ms`, that applies.",
+        limits=(-2, _LARGEST),
+        kind="tiering",
+    ),
+    "local.retention.bytes": Setting(
+        "-2",
+        "With tiered storage, the size per partition beyond which uploaded segments leave the "
+        "disk. If it is negative or above `retention.bytes`, that applies.",
+        limits=(-2, _LARGEST),
+        kind="tiering",
+    ),
+    "remote.log.delete.on.disable": Setting(
+        "false",
+        "Allows turning tiered storage off, which deletes the records that are no longer on disk.",
+        choices=_BOOLEAN,
+        kind="tiering",
+    ),
     IMPORT_SOURCE: Setting(
         "",
         "Set by `ringlog import` while it copies the topic. Producers wait until it is reset.",
@@ -207,8 +235,6 @@ SETTINGS: dict[str, Setting] = {
     "flush.messages": _no_effect(_LARGEST, _FLUSHED, 1, _LARGEST),
     "flush.ms": _no_effect(_LARGEST, _FLUSHED, 0, _LARGEST),
     "index.interval.bytes": _no_effect(4096, _OWN_INDEX, 0, _LARGEST_INT),
-    "local.retention.bytes": _no_effect(-2, _NO_TIERS, -2, _LARGEST),
-    "local.retention.ms": _no_effect(-2, _NO_TIERS, -2, _LARGEST),
     "message.downconversion.enable": _no_effect("true", _ONE_FORMAT, *_BOOLEAN),
     "message.format.version": _no_effect("3.0-IV1", _ONE_FORMAT),
     "min.insync.replicas": _no_effect(
@@ -218,8 +244,9 @@ SETTINGS: dict[str, Setting] = {
         *(1, _LARGEST_INT),
     ),
     "preallocate": _no_effect("false", "Segment files grow as they are written.", *_BOOLEAN),
-    "remote.log.copy.disable": _no_effect("false", _NO_TIERS, *_BOOLEAN),
-    "remote.log.delete.on.disable": _no_effect("false", _NO_TIERS, *_BOOLEAN),
+    "remote.log.copy.disable": _no_effect(
+        "false", "Refused on a tiered topic, whose history is also its backup.", *_BOOLEAN
+    ),
     "segment.index.bytes": _no_effect(10 << 20, _OWN_INDEX, 4, _LARGEST_INT),
     "segment.jitter.ms": _no_effect(0, "Segments roll without jitter.", 0, _LARGEST),
     "follower.replication.throttled.replicas": _refused("", _THROTTLE),
@@ -227,7 +254,6 @@ SETTINGS: dict[str, Setting] = {
     "message.timestamp.difference.max.ms": _refused(
         _LARGEST, "Use `message.timestamp.before.max.ms` and `message.timestamp.after.max.ms`."
     ),
-    "remote.storage.enable": _refused("false", _NO_TIERS),
     "unclean.leader.election.enable": _refused(
         "false", "Only a replica with all committed records can be elected."
     ),
@@ -262,6 +288,8 @@ class TopicSettings:
     max_past_ms: int = _LARGEST
     import_source: str = ""
     scheduled_for: str = ""
+    history: HistoryRecord | None = None
+    """The registry's record of a tiered topic. `log` then has the local retention."""
 
     @property
     def is_compacted(self) -> bool:
@@ -289,6 +317,7 @@ def parse_settings(overrides: Mapping[str, str], *, replication_factor: int) -> 
         for name, setting in SETTINGS.items()
         if name in IMPLEMENTED or name in overrides
     }
+    _check_tiering(overrides, was_tiered=False)
     if DEAD_LETTER_OF in overrides:
         values[DEAD_LETTER_OF] = overrides[DEAD_LETTER_OF]
     has_append_time = values["message.timestamp.type"] == "LogAppendTime"
@@ -389,6 +418,7 @@ def check_alteration(
     merged.update((name, value) for name, value in changes.items() if value is not None)
     before = parse_settings(current, replication_factor=replication_factor)
     after = parse_settings(merged, replication_factor=replication_factor)
+    _check_tiering(merged, was_tiered=is_tiered(current))
     for name in sorted(FIXED_AT_CREATION & changes.keys()):
         if changes[name] is None or before.values[name] != after.values[name]:
             raise InvalidConfig(
@@ -494,6 +524,21 @@ def _canonical(name: str, setting: Setting, value: str) -> str:
     return str(number).removesuffix(".0")
 
 
+def _check_tiering(config: Mapping[str, str], *, was_tiered: bool) -> None:
+    """The registry checks this again, because two requests may each pass here."""
+    try:
+        check_tiering(config, was_tiered=was_tiered)
+    except BadTiering as error:
+        raise InvalidConfig(str(error), hint=error.hint) from None
+
+
+def _local_limit(values: Mapping[str, str], name: str) -> int:
+    limits = [int(values[name])]
+    if is_tiered(values):
+        limits.append(int(values.get(f"local.{name}", -1)))
+    return min((one for one in limits if one >= 0), default=-1)
+
+
 def _log_config(values: Mapping[str, str]) -> LogConfig:
     policies = values["cleanup.policy"].split(",")
     compaction = CompactionConfig(
@@ -512,8 +557,10 @@ def _log_config(values: Mapping[str, str]) -> LogConfig:
         compaction=compaction if "compact" in policies else None,
         segment_size_bytes=int(values["segment.bytes"]),
         segment_age_ms=int(values["segment.ms"]),
-        retention_ms=int(values["retention.ms"]) if "delete" in policies else -1,
-        retention_size_bytes=int(values["retention.bytes"]) if "delete" in policies else -1,
+        retention_ms=_local_limit(values, "retention.ms") if "delete" in policies else -1,
+        retention_size_bytes=_local_limit(values, "retention.bytes")
+        if "delete" in policies
+        else -1,
         max_batch_bytes=int(values["max.message.bytes"]),
         flush_policy=_FLUSH_POLICIES[values["flush.policy"]],
         flush_interval_ms=int(values["flush.interval.ms"]),

@@ -161,7 +161,7 @@ class WatchEndsHandler:
                 continue
             self._follow(row, partition)
             epoch = None if known.leader_epoch is None else partition.leader_epoch
-            ends = partition.log.log_start, partition.stable_end
+            ends = partition.first_offset, partition.stable_end
             held_back = None if known.held_back is None else partition.held_back
             has_moved = ends != (known.log_start, known.high_watermark)
             if has_moved or epoch != known.leader_epoch or held_back != known.held_back:

@@ -23,6 +23,7 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
             _turn_off(context)
         if request.damaged:
             _take_damage(context, request)
+        state.accept(request.accepted)
         # In this order, no response pairs a damaged checkpoint with the news that it is replaced.
         damaged = state.damaged(listed=True)
         status = _progress_of(request, state, now_ms) if request.wanted_ms else state.status
@@ -39,6 +40,7 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
                 problems=tuple(filter(None, problems)),
                 notes=(*state.notes, *state.damaged(listed=False)),
                 damaged=damaged,
+                losses=tuple(state.histories.losses.copy().values()),
                 checked_ms=state.checked_ms,
                 is_off=state.is_off,
                 object_store=config.object_store,

@@ -89,7 +89,7 @@ class ClusterHandlers:
                 topics=len(view.topics),
                 partitions=sum(len(topic.partitions) for topic in view.topics.values()),
                 troubles=survey.troubles[:MAX_PROBLEMS],
-                pending_deletions=len(view.deleted),
+                pending_deletions=sum(bool(row.pending) for row in view.deleted.values()),
                 warnings=_truncated_warnings(warnings, len(survey.troubles), len(moves)),
                 moves=moves[:MAX_MOVES],
                 is_at_risk=any(one.severity != WARNING for one in problems),

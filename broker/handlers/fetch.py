@@ -15,6 +15,8 @@
   that time.
 - A fetch holds no records while it waits for data or for a worker, and reads none while the
   outbound buffers are full.
+- Offsets below the local start come from the history. If the store is all that a fetch waits for,
+  it may pass its deadline, and ends with a retriable error: an empty result would hide records.
 - A fetch in a session reads only the marked partitions (see `fetch_sessions`).
 - Fetches that wake together get a limited share of each event-loop iteration.
 
@@ -34,6 +36,7 @@ from ringlog.broker.replicas.purgatory import ByteWait
 from ringlog.broker.runtime.error_codes import DAMAGE, broker_error, too_many_waiting_fetches
 from ringlog.broker.runtime.fair_queue import FairQueue
 from ringlog.broker.runtime.interface import Reply, Runtime, Timer
+from ringlog.broker.tiering.reads import WAIT_MS, HistoryReads, slow_store
 from ringlog.client.errors import (
     BrokerError,
     Busy,
@@ -67,7 +70,7 @@ class _Read:
     """The read of one partition in one fetch attempt."""
 
     __slots__ = (
-        "data", "error", "failed_at", "is_at_end", "is_limited", "partition", "plan",
+        "data", "error", "failed_at", "is_at_end", "is_limited", "is_remote", "partition", "plan",
         "uncommitted", "view",
     )  # fmt: skip
 
@@ -83,6 +86,8 @@ class _Read:
         self.data = b""
         self.is_limited = False
         """Whether a size limit ended the read although more records were available."""
+        self.is_remote = False
+        """Whether the history was asked. Without data or an error, it is still loading."""
 
     def end(self, partition: Partition) -> Offset:
         """Return the offset up to which the partition can be read."""
@@ -117,6 +122,7 @@ class FetchHandler:
         partitions: PartitionManager,
         fair_queue: FairQueue,
         *,
+        history: HistoryReads,
         max_bytes: int,
         max_wait_ms: int,
         max_waiting: int,
@@ -124,6 +130,7 @@ class FetchHandler:
         self.runtime = shell
         self.partitions = partitions
         self.fair_queue = fair_queue
+        self.history = history
         self.max_waiting = max_waiting
         self.sessions = FetchSessions(shell, partitions)
         self._max_bytes = max_bytes
@@ -196,6 +203,7 @@ class _Fetch:
         "_deadline_ms",
         "_entry",
         "_handler",
+        "_has_waited_for_store",
         "_max_bytes",
         "_min_bytes",
         "_reads",
@@ -230,6 +238,7 @@ class _Fetch:
         self._min_bytes = min(request.min_bytes, max_bytes, max_bytes if session is None else 1)
         self._deadline_ms = deadline_ms
         self._woken = False
+        self._has_waited_for_store = False
         self._was_cold = False
         self._replans = 0
         self._reads: list[_Read] = []
@@ -333,6 +342,11 @@ class _Fetch:
                 return
             max_bytes = max(1, min(left, target.max_bytes))
             log = partition.log
+            if target.offset < log.log_start:
+                read.is_remote = True
+                found = self._handler.history.read(partition, target.offset, max_bytes)
+                self._store_result(read, found)
+                return
             read.plan = log.plan_read(Offset(target.offset), max_bytes, end=read.end(partition))
             if log.markers is not None and not read.uncommitted:
                 read.view = partial(committed_view, offset=target.offset, state=log.transactions)
@@ -386,6 +400,8 @@ class _Fetch:
             if not self._request.reads_gaps:
                 _end_before_gaps(read)
             total += len(read.data)
+        if not total and any(read.is_remote for read in self._reads) and self._awaits_store():
+            return
         is_final = (
             total >= self._min_bytes
             or (self._woken and total > 0)
@@ -412,6 +428,28 @@ class _Fetch:
             self._respond()
         else:
             self._wait(self._min_bytes - total)
+
+    def _awaits_store(self) -> bool:
+        """Wait for the reads of a history and return True, or fail them if the time is up."""
+        session = self._session
+        if any(read.error is not None for read in self._reads) or (
+            session is not None and (session.epoch != self._request.session_epoch or session.marked)
+        ):
+            return False  # the client has other news, and asks for these partitions again
+        now_ms = self._handler.runtime.monotonic_ms()
+        if not self._has_waited_for_store:
+            self._has_waited_for_store = True
+            self._deadline_ms = now_ms + WAIT_MS
+            if self._timer is not None:
+                self._timer.cancel()
+                self._timer = None
+        if now_ms < self._deadline_ms and not self._was_cold:
+            self._wait(1)
+            return True
+        for read in self._reads:
+            if read.is_remote and read.partition is not None:
+                self._failed(read, slow_store(read.partition))
+        return False
 
     def _fail(self, error: BrokerError) -> None:
         if self._timer is not None:
@@ -481,6 +519,8 @@ def _check_epoch(partition: Partition, target: FetchPartition) -> None:
         )
     if not log.base.offset < offset <= partition.high_watermark:
         return
+    if offset <= log.log_start and partition.settings.history is not None:
+        return  # the client's last batch may be a gap that stands for lost records
     present = log.raft_log.epoch_at(Offset(offset - 1))
     if present != epoch:
         end = log.raft_log.end_of_epoch(LeaderEpoch(epoch))
@@ -519,7 +559,7 @@ def _diverged(
 
 def _end_before_gaps(read: _Read) -> None:
     """Withhold batches with gaps from release 0.1.0, whose groups would never get past them."""
-    if read.partition is None or not read.partition.log.has_gaps:
+    if read.partition is None or not (read.is_remote or read.partition.log.has_gaps):
         return
     for position, header in iter_batches(read.data):
         if header.has_gaps:
@@ -542,7 +582,7 @@ def _result(read: _Read, frame: int, partitions: PartitionManager) -> FetchResul
     if partition is None:
         return FetchResult(-1, -1, frame, error)
     end = read.end(partition) if read.failed_at is None else read.failed_at
-    result = FetchResult(end, partition.log.log_start, frame, error)
+    result = FetchResult(end, partition.first_offset, frame, error)
     if partition.log.markers is not None and error is None and not read.uncommitted:
         result.held_back = partition.held_back
         result.blocked_by = partitions.blocked_by(partition)

@@ -297,19 +297,21 @@ class MetadataHandlers:
                 conditions=conditions,
                 adding_replicas=adding,
             )
-        log = partition.log
+        log, history = partition.log, partition.settings.history
         return PartitionDescription(
             partition=number,
             leader=leader.broker_id,
             leader_epoch=partition.leader_epoch,
             replicas=replicas,
-            log_start=log.log_start,
+            log_start=partition.first_offset,
             high_watermark=partition.stable_end,
             log_end=log.end.offset,
             size_bytes=log.size_bytes,
             conditions=conditions,
             adding_replicas=adding,
             held_back=partition.held_back,
+            local_start=None if history is None else log.log_start,
+            remote_bytes=0 if history is None else history.row(number).size_bytes,
         )
 
 

@@ -65,7 +65,7 @@ def led_partitions(
                 end, lag = one.stable_end, guard.lag(topic.topic_uuid, number)
                 yield SitePartition(
                     *(topic.name, topic.topic_uuid, number, one.leader_epoch),
-                    *(end, one.log.end.offset, one.log.log_start, one.log.lost_below),
+                    *(end, one.log.end.offset, one.first_offset, one.log.lost_below),
                     *lag.at(end, now_ms),
                     *(one.log.compaction.clean, one.log.compaction.horizon),
                     *(one.high_watermark - end, one.log.markers is not None),

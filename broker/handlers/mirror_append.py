@@ -138,7 +138,7 @@ class MirrorAppendHandler:
         finish: Callable[[int, BrokerError | None], None],
     ) -> None:
         log = partition.log
-        was_empty = log.log_start == log.end.offset
+        was_empty = partition.first_offset == log.end.offset
         if row.source_end >= 0:
             lag = self._guard.lag(row.topic_uuid, row.partition)
             lag.report(row.source_end, partition.high_watermark, self._runtime.monotonic_ms())
@@ -156,7 +156,9 @@ class MirrorAppendHandler:
         end = log.end.offset
 
         def committed(error: BrokerError | None) -> None:
-            if error is None and is_expected and was_empty and log.log_start < row.next_offset:
+            # Only the controller can move the first offset of a history.
+            may_trim = was_empty and partition.settings.history is None
+            if error is None and is_expected and may_trim and log.log_start < row.next_offset:
                 with suppress(BrokerError, StorageError):  # the gap already hides these offsets
                     start = Offset(min(row.next_offset, end))
                     partition.delete_records(start, _Then(partial(finish, end)))

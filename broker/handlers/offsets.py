@@ -1,4 +1,4 @@
-"""Handlers for ListOffsets and DeleteRecords.
+"""The ListOffsets handler.
 
 - LATEST is the high watermark when the request arrived, so it covers every record acknowledged by
   then. A deposed leader could return a stale value, so leadership is confirmed with a majority
@@ -6,11 +6,7 @@
 - EARLIEST and timestamp lookups need no confirmation, because they return committed offsets. A
   deposed leader's answer was true a moment ago. Timestamps are searched up to the same high
   watermark that LATEST returns in that request.
-- A leader rejects both requests until its term-start entry is committed.
-- DeleteRecords is answered once the new log start offset is committed, applied and durable. If full
-  disks delay it, the client gets an error but the deletion continues. It cannot be rejected in
-  advance, because caught-up followers can store it even when they are full.
-- DeleteRecords waits for the transactions in its range, and deletes nothing if one does not end.
+- A leader rejects the request until its term-start entry is committed.
 - A request occupies a worker for at most `SEARCHES_PER_JOB` timestamp lookups at a time. A
   search for late records stops after `MAX_LATE_BYTES`, and the client continues it.
 
@@ -22,20 +18,19 @@ from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
-from ringlog.broker.groups.internal_topics import reject_internal_name
-from ringlog.broker.replicas.manager import DISK_FULL_NOTIFY_MS, PartitionManager
+from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
-from ringlog.broker.runtime.error_codes import DAMAGE, broker_error, broker_error_after_start
+from ringlog.broker.runtime.coroutines import Pending, Task
+from ringlog.broker.runtime.error_codes import DAMAGE, broker_error
 from ringlog.broker.runtime.fair_queue import FairQueue
 from ringlog.broker.runtime.interface import Reply, Runtime, Timer
+from ringlog.broker.tiering.searches import HistorySearches
 from ringlog.broker.transactions.calls import spawn
 from ringlog.broker.transactions.leaders import Leaders
 from ringlog.client.errors import (
     BrokerError,
     InvalidRequest,
     OffsetNotAvailable,
-    RequestTimedOut,
-    TransactionUnfinished,
 )
 from ringlog.client.protocol.messages import (
     COMPACTED,
@@ -43,24 +38,20 @@ from ringlog.client.protocol.messages import (
     HORIZON,
     LATEST,
     MAX_TIMESTAMP,
-    DeleteRecordsRequest,
-    DeleteRecordsResponse,
     ListOffsetsPartition,
     ListOffsetsRequest,
     ListOffsetsResponse,
     ListOffsetsResult,
 )
-from ringlog.client.protocol.transactions import BLOCKED_HINT
+from ringlog.copying.history_search import end_of_late, first_from, largest_from
 from ringlog.storage.errors import StorageError
 from ringlog.storage.log.late_records import LateSearch
 from ringlog.storage.log.time_lookup import TimeSearch
 from ringlog.storage.types import NO_TIMESTAMP, Offset
 
-MAX_TIMEOUT_MS = 600_000
 MAX_SEARCHES = 4
 SEARCHES_PER_JOB = 16
 MAX_LATE_BYTES = 32 << 20
-TRANSACTION_POLL_MS = 20
 _SPECIAL = frozenset({EARLIEST, LATEST, MAX_TIMESTAMP, COMPACTED, HORIZON})
 
 CONFIRM_TIMEOUT_MS = 2_000
@@ -73,7 +64,10 @@ It equals the longest election timeout, after which a leader without a majority 
 class ListOffsetsHandler:
     """Handles ListOffsets requests."""
 
-    def __init__(self, shell: Runtime, leaders: Leaders, fair_queue: FairQueue) -> None:
+    def __init__(
+        self, shell: Runtime, leaders: Leaders, fair_queue: FairQueue, history: HistorySearches
+    ) -> None:
+        self._history = history
         self._runtime = shell
         self._leaders = leaders
         self._partitions = leaders.partitions
@@ -96,7 +90,8 @@ class ListOffsetsHandler:
                 response.put(index, _failed(error))
                 continue
             if target.timestamp_ms == EARLIEST:
-                response.put(index, ListOffsetsResult(partition.log.log_start, NO_TIMESTAMP))
+                first, local_start = partition.first_offset, partition.log.log_start
+                response.put(index, ListOffsetsResult(first, NO_TIMESTAMP, local_start=local_start))
             elif target.timestamp_ms in {COMPACTED, HORIZON}:
                 state = partition.log.compaction
                 offset = state.horizon if target.timestamp_ms == HORIZON else state.target
@@ -112,8 +107,7 @@ class ListOffsetsHandler:
                 spawn(self._confirm_committed(partition, indexes, response))
             else:
                 response.confirm(partition, indexes, end_of(partition))
-        for first in range(0, len(lookups), SEARCHES_PER_JOB):
-            self._search(lookups[first : first + SEARCHES_PER_JOB], reply, response)
+        self._begin_lookups(lookups, reply, response)
         if response.pending > 1:
             response.expire_at(self._runtime, self._runtime.monotonic_ms() + CONFIRM_TIMEOUT_MS)
         response.complete_one()
@@ -128,8 +122,58 @@ class ListOffsetsHandler:
         else:  # `end` may be that of a deposed leader
             response.ended(partition, indexes, None)
 
+    def _begin_lookups(
+        self, lookups: list["_Lookup"], reply: Reply, response: "_PendingResponse"
+    ) -> None:
+        local = []
+        for lookup in lookups:
+            if lookup.partition.settings.history is None:
+                local.append(lookup)
+            else:
+                Task(self._search_tiered(lookup, reply, response)).resume()
+        for first in range(0, len(local), SEARCHES_PER_JOB):
+            self._search(local[first : first + SEARCHES_PER_JOB], reply, response)
+
     def _search(self, lookups: list["_Lookup"], reply: Reply, response: "_PendingResponse") -> None:
         self._fair_queue.run(reply, lambda: partial(_look_up_all, lookups), response.looked_up)
+
+    async def _search_tiered(
+        self, lookup: "_Lookup", reply: Reply, response: "_PendingResponse"
+    ) -> None:
+        """Search the log and then the history, so that no record moves past the search."""
+        searched: Pending[tuple[_Lookup, ListOffsetsResult | Exception]] = Pending()
+        self._fair_queue.run(reply, lambda: partial(_look_up, lookup), searched.complete)
+        try:
+            _, outcome = await searched
+            if isinstance(outcome, ListOffsetsResult) and outcome.error is None:
+                outcome = await self._with_history(lookup, outcome)
+        except Exception as error:  # noqa: BLE001 it becomes the entry's error
+            outcome = error
+        response.looked_up([(lookup, outcome)], None)
+
+    async def _with_history(self, lookup: "_Lookup", local: ListOffsetsResult) -> ListOffsetsResult:
+        """Return the result for all offsets, given that for the local ones."""
+        partition, late_from = lookup.partition, lookup.request.late_from
+        record = partition.settings.history
+        begin = max(partition.first_offset, late_from)
+        offsets = range(begin, min(partition.log.log_start, lookup.end))
+        if record is None or not offsets:
+            return local
+        time_ms = lookup.timestamp_ms
+        if late_from >= 0:
+            if local.offset < 0:
+                late = partial(end_of_late, offsets=offsets, before_ms=time_ms)
+                local.offset = await self._history.run(partition, late)
+            return local
+        search = first_from
+        if time_ms == MAX_TIMESTAMP:
+            search, time_ms = largest_from, max(0, local.timestamp_ms)
+        row = record.row(partition.key.partition)
+        if offsets.stop <= row.end and row.last_ms < time_ms:
+            return local  # a search for a recent time does not need the store
+        job = partial(search, offsets=offsets, time_ms=time_ms)
+        found = await self._history.run(partition, job)
+        return local if found is None else ListOffsetsResult(*found)
 
     def _find(self, target: ListOffsetsPartition, *, uncommitted: bool) -> Partition:
         partition = self._partitions.find(target.topic, target.topic_uuid, target.partition)
@@ -279,97 +323,6 @@ class _Confirmation:
     def on_complete(self, error: BrokerError | None) -> None:
         """Report the high watermark if leadership was confirmed, and a failure otherwise."""
         self._response.ended(self._partition, self._indexes, self._end if error is None else None)
-
-
-class DeleteRecordsHandler:
-    """Handles DeleteRecords requests."""
-
-    def __init__(self, shell: Runtime, partitions: PartitionManager) -> None:
-        self._runtime = shell
-        self._partitions = partitions
-
-    def handle(
-        self, request: DeleteRecordsRequest, frames: list[memoryview], reply: Reply, now_ms: int
-    ) -> None:
-        """Advance the log start offset, and respond once the change is durable."""
-        del frames, now_ms
-        if request.timeout_ms < 0:
-            raise InvalidRequest(f"timeout_ms is {request.timeout_ms}", hint="use 0 or more")
-        reject_internal_name(request.topic)
-        partition = self._partitions.find(request.topic, request.topic_uuid, request.partition)
-        if not partition.is_ready:
-            raise partition.group.not_available()
-        is_all = request.before_offset == LATEST
-        before = partition.high_watermark if is_all else Offset(request.before_offset)
-        began_ms = self._runtime.monotonic_ms()
-        timeout_ms = min(request.timeout_ms, MAX_TIMEOUT_MS)
-        # A client abandons an attempt after a third of the timeout, and must get the reason first.
-        give_up_ms = began_ms + timeout_ms // 4
-        wait = _DeleteWait(self._runtime, partition, reply, began_ms + timeout_ms)
-
-        def attempt() -> None:
-            try:
-                partition.delete_records(before, wait)
-            except TransactionUnfinished as error:
-                tried_ms = self._runtime.monotonic_ms()
-                if tried_ms < give_up_ms and reply.is_connected:
-                    self._runtime.call_at(tried_ms + TRANSACTION_POLL_MS, attempt)
-                    return
-                blocker = self._partitions.first_transaction(partition)
-                cause = f"{error.cause}, which wait for {blocker}; nothing was deleted"
-                reply.fail(TransactionUnfinished(cause, hint=BLOCKED_HINT))
-            except (BrokerError, StorageError) as error:
-                reply.fail(broker_error(error))
-            if not reply.done:
-                wait.schedule_check()
-
-        attempt()
-
-
-class _DeleteWait:
-    """A DeleteRecords request that waits for the new log start offset to become durable."""
-
-    __slots__ = ("_end_ms", "_partition", "_reply", "_runtime", "_timer")
-
-    def __init__(self, shell: Runtime, partition: Partition, reply: Reply, end_ms: int) -> None:
-        self._runtime = shell
-        self._partition = partition
-        self._reply = reply
-        self._end_ms = end_ms
-        self._timer: Timer | None = None
-
-    def on_complete(self, error: BrokerError | None) -> None:
-        """Respond with the new log start offset, or with `error`."""
-        if self._timer is not None:
-            self._timer.cancel()
-        if self._reply.done:
-            return
-        if error is not None:
-            self._reply.fail(broker_error_after_start(error))
-        else:
-            self._reply.send(DeleteRecordsResponse(self._partition.log.log_start))
-
-    def schedule_check(self) -> None:
-        """Schedule a check for full disks, which a client-side timeout would not reveal."""
-        due_ms = min(self._end_ms, self._runtime.monotonic_ms() + DISK_FULL_NOTIFY_MS)
-        self._timer = self._runtime.call_at(due_ms, self._check)
-
-    def _check(self) -> None:
-        """Fail the request if full disks block it or it has timed out. The deletion continues."""
-        if problem := self._partition.group.majority_space_problem():
-            # The cause includes the remedy, because a client that times out replaces the hint with
-            # its own.
-            cause = (
-                f"the deletion is blocked because partition {self._partition.key} "
-                f"{problem}. Retention is blocked too: to make space, remove other "
-                "programs' files, delete a topic, or lower disk_reserve_bytes there"
-            )
-        elif self._runtime.monotonic_ms() >= self._end_ms:
-            cause = "timed out waiting for the log start offset to advance; it may still do so"
-        else:
-            self.schedule_check()
-            return
-        self._reply.fail(RequestTimedOut(cause, hint="it is safe to retry the request"))
 
 
 def _look_up_all(lookups: list[_Lookup]) -> list[tuple[_Lookup, ListOffsetsResult | Exception]]:

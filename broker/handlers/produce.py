@@ -118,9 +118,9 @@ class _BatchWait(msgspec.Struct):
         if error is not None:
             if not isinstance(error, _VALID_AFTER_APPEND):
                 error = _unknown_outcome(error.cause, error.hint)
-            result = ProduceResult(-1, self.partition.log.log_start, error.info())
+            result = ProduceResult(-1, self.partition.first_offset, error.info())
         elif result.error is None:
-            result.log_start = self.partition.log.log_start
+            result.log_start = self.partition.first_offset
             if self.durations is not None:
                 self.durations.add_since(self.began_s)
         if self.batch.result is NO_RESULT:  # otherwise the request has timed out
@@ -225,7 +225,7 @@ class ProduceHandler:
     ) -> None:
         if call.acks == 0:
             # Return no offset, since an uncommitted offset may yet go to another record.
-            batch.result = ProduceResult(-1, partition.log.log_start)
+            batch.result = ProduceResult(-1, partition.first_offset)
             return
         if produced.append_time_ms < 0:
             result = ProduceResult(produced.base_offset, -1)

@@ -77,6 +77,7 @@ from ringlog.client.protocol.owned_topics import (
 from ringlog.client.protocol.scheduled import SCHEDULED_FOR, SUFFIX, creation_hint
 from ringlog.registry.errors import RegistryError, TopicMissing
 from ringlog.registry.features import DEAD_LETTER_OWNERS
+from ringlog.registry.history import ENABLE, is_tiered
 from ringlog.registry.model import Assignment, BrokerInfo, TopicInfo, TopicState
 from ringlog.registry.placement.assign import place, place_on, stand_ins, with_directories
 
@@ -179,6 +180,7 @@ class TopicHandlers:
         else:
             factor = self._factor(name, replication_factor, config)
             self._check_batch_size(config)
+            self._check_store(config)
             self._check_limits(partitions * factor, new_topic=True)
             self._partitions.check_space_for(max(0, partitions))
             assignments = self.assign(name, partitions, factor, chosen=chosen)
@@ -268,6 +270,14 @@ class TopicHandlers:
                 f"max.message.bytes={requested} exceeds the broker's limit of {largest}",
                 hint="first raise the broker's max_message_bytes, and with it max_session_bytes "
                 "and max_session_outbound_bytes",
+            )
+
+    def _check_store(self, config: Mapping[str, str | None]) -> None:
+        if is_tiered(config) and not self._config.object_store:
+            raise InvalidConfig(
+                f"{ENABLE}=true needs an object store, but the controller, broker "
+                f"{self._context.broker_id}, has none",
+                hint="restart every broker with the same object_store",
             )
 
     def _check_limits(self, new_replicas: int, *, new_topic: bool) -> None:
@@ -384,6 +394,7 @@ class TopicHandlers:
         if "min.insync.replicas" in changes:
             check_min_insync(after.values, replication_factor_of(topic))
         self._check_batch_size(changes)
+        self._check_store(changes)
         return changes
 
     def add_partitions(

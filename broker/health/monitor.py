@@ -23,6 +23,7 @@ from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.replicas.slots import ReplicaSlot
 from ringlog.broker.runtime.interface import Timer
 from ringlog.broker.scheduled.service import ScheduleService
+from ringlog.broker.tiering.service import Tiering
 from ringlog.client.protocol.health import Problem, broken_link, problem
 from ringlog.client.protocol.mirror import DIFFERS
 from ringlog.client.protocol.transactions import BLOCKED_HINT
@@ -70,6 +71,7 @@ class HealthMonitor:
         disk: DiskWatch,
         site: SiteGuard,
         schedules: ScheduleService,
+        tiering: Tiering,
         coordinators: Callable[[], Mapping[int, CoordinatorContext]],
     ) -> None:
         self.reports = ProblemReports(cluster.gossip, context.broker_id)
@@ -80,6 +82,7 @@ class HealthMonitor:
         self._disk = disk
         self._site = site
         self._schedules = schedules
+        self._tiering = tiering
         self._coordinators = coordinators
         self._progress: dict[ReplicaSlot, LeaderProgress] = {}
         self._since_ms: dict[Hashable, int] = {}
@@ -122,6 +125,7 @@ class HealthMonitor:
         yield from self._links()
         yield from self._scheduled_records()
         yield from self._transactions()
+        yield from self._tiering.problems()
         yield from self._moves()
         yield from self._lease()
         yield from immediate_problems(self._context, self._site)

@@ -42,8 +42,9 @@ _NOT_READY_CODES: Codes = {
 }
 """The codes of ListOffsets from version 5 on (KIP-207)."""
 
-_ALIASES = {-4: native.EARLIEST}
-"""Without tiered storage, the earliest local offset (KIP-405) is the earliest offset."""
+_EARLIEST_LOCAL = -4
+_ALIASES = {_EARLIEST_LOCAL: native.EARLIEST}
+"""The result for the earliest offset also has the earliest local one (KIP-405)."""
 
 READ_UNCOMMITTED = 0
 
@@ -159,7 +160,7 @@ def _offsets_only(call: Call, topic: str, number: int) -> kafka.PartitionData:
         partition = call.gateway.core.partitions.find(topic, b"", number)
     except BrokerError:
         return _no_records(number, Code.NONE)  # the next response has the error
-    ends = partition.high_watermark, partition.stable_end, partition.log.log_start
+    ends = partition.high_watermark, partition.stable_end, partition.first_offset
     return kafka.PartitionData(number, Code.NONE, *ends, (), -1, b"")
 
 
@@ -265,7 +266,7 @@ def _fetched(
     ends, may_have_gaps = (end, end), True
     with suppress(BrokerError):  # the partition may have changed its leader since the read
         found = call.gateway.core.partitions.find(target.topic, b"", partition)
-        may_have_gaps = found.log.has_gaps
+        may_have_gaps = found.log.has_gaps or target.offset < found.log.log_start
         if found.log.markers is not None:
             ends = max(end, found.high_watermark), min(end, found.stable_end)
     if records and may_have_gaps:
@@ -299,7 +300,7 @@ async def list_offsets(request: kafka.ListOffsetsRequest, call: Call) -> kafka.L
     table = _NOT_READY_CODES if call.header.version >= 5 else FETCH_CODES
     epoch_codes = iter(codes)
 
-    def answer(partition: int) -> kafka.ListOffsetsPartitionResponse:
+    def answer(partition: int, timestamp: int) -> kafka.ListOffsetsPartitionResponse:
         if code := next(epoch_codes):
             return kafka.ListOffsetsPartitionResponse(partition, code)
         found = next(results)
@@ -307,14 +308,14 @@ async def list_offsets(request: kafka.ListOffsetsRequest, call: Call) -> kafka.L
             partition,
             code_of(found.error, table),
             found.timestamp_ms,
-            found.offset,
+            found.local_start if timestamp == _EARLIEST_LOCAL else found.offset,
             found.leader_epoch,
         )
 
     return kafka.ListOffsetsResponse(
         topics=[
             kafka.ListOffsetsTopicResponse(
-                topic.name, [answer(row.partition_index) for row in topic.partitions]
+                topic.name, [answer(row.partition_index, row.timestamp) for row in topic.partitions]
             )
             for topic in request.topics
         ]

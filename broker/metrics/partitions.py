@@ -51,7 +51,7 @@ def _topics(core: BrokerCore, behind: list[_Behind]) -> Iterator[Sample | None]:
             partition = slot.partition
             if partition is not None and partition.closed_by is None and partition.is_leader:
                 led += 1
-                records += max(0, partition.high_watermark - partition.log.log_start)
+                records += max(0, partition.high_watermark - partition.first_offset)
                 size_bytes += partition.log.size_bytes
                 if followers := _slow_followers(slot, partition):
                     behind.append(_Behind(partition, followers, partition.high_watermark))

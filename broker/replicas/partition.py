@@ -197,6 +197,22 @@ class Partition:
         group.attach(driver, self)
 
     @property
+    def first_offset(self) -> Offset:
+        """The log start that clients see. With a history it can be below `log.log_start`.
+
+        It is never above that: a record on the disk stays visible until Raft has deleted it.
+        """
+        history, local_start = self.settings.history, self.log.log_start
+        if history is None or history.stage == "enabled":
+            return local_start
+        return Offset(min(local_start, history.row(self.key.partition).first))
+
+    @property
+    def next_log_start(self) -> Offset:
+        """Where the local log starts once this leader's proposals have committed."""
+        return max(self.log.log_start, self._proposed_log_start)
+
+    @property
     def high_watermark(self) -> Offset:
         """The first uncommitted offset."""
         return self._driver.committed.offset
@@ -396,7 +412,9 @@ class Partition:
         if log_start <= offset < high_watermark:
             return True
         if offset < log_start or offset > self.log.end.offset:
-            raise OffsetOutOfRange(offset, log_start, high_watermark, of=str(self.key))
+            if self.first_offset <= offset < log_start:
+                return True  # from the history
+            raise OffsetOutOfRange(offset, self.first_offset, high_watermark, of=str(self.key))
         return False
 
     def confirm(self, wait: Wait) -> None:
@@ -445,6 +463,20 @@ class Partition:
     def delete_records(self, before_offset: Offset, wait: Wait) -> None:
         """Advance the log start to `before_offset`, then complete `wait`, possibly immediately.
 
+        With a history, the registry must have the new first offset already. Raises as
+        `check_deletable`.
+        """
+        self.check_deletable(before_offset)
+        if before_offset <= self.log.log_start and len(self._log_start_waits) == 0:
+            wait.on_complete(None)
+            return
+        self._log_start_waits.add(Position(before_offset, 0), wait)
+        self._propose_log_start(before_offset)
+        self.pump()
+
+    def check_deletable(self, before_offset: Offset) -> None:
+        """Check that the records below an offset can be deleted now.
+
         Raises:
             TransactionUnfinished: The offset is above the last stable offset.
             OffsetOutOfRange: The offset is negative or above the high watermark.
@@ -455,24 +487,28 @@ class Partition:
         if not 0 <= before_offset <= self.high_watermark:
             hint = "use an offset in that range, or -1 to delete all committed records"
             raise OffsetOutOfRange(
-                before_offset, self.log.log_start, self.high_watermark, of=str(self.key), hint=hint
+                before_offset, self.first_offset, self.high_watermark, of=str(self.key), hint=hint
             )
         if before_offset > max(self.stable_end, self.log.log_start):
             raise TransactionUnfinished(
                 f"cannot delete the records of {self.key} from offset {self.stable_end} on"
             )
-        if before_offset <= self.log.log_start and len(self._log_start_waits) == 0:
-            wait.on_complete(None)
-            return
-        self._log_start_waits.add(Position(before_offset, 0), wait)
-        self._propose_log_start(before_offset)
+
+    def delete_local_segments(self, end: Offset) -> bool:
+        """Propose a log start below which the history has every record. Return False if unable."""
+        if self.closed_by is not None or not self._driver.leads:
+            return False
+        self._retained_from = end
+        self._propose_log_start(end)
         self.pump()
+        return True
 
     def apply_retention(self, now_ms: int, *, keeps_all: bool = False) -> None:
         """Roll the active segment if it is due, and propose deleting the expired segments.
 
         `now_ms` is wall-clock time. With `keeps_all`, nothing is deleted from a log on disk, as
-        when a mirror does that, or compaction goes first.
+        when a mirror does that, or compaction goes first. Nor is anything deleted from a tiered
+        partition, which `broker.tiering.local_retention` does.
         """
         if self.closed_by is not None:
             return
@@ -480,6 +516,7 @@ class Partition:
         if self.is_ready and self._driver.leads:
             self.log.roll(now_ms, if_due=True)
             log_start = self.log.proposed_log_start(now_ms)
+            keeps_all = keeps_all or self.settings.history is not None
             if log_start is not None and (not keeps_all or self.settings.in_memory):
                 self._retained_from = min(log_start, self.stable_end)
                 self._propose_log_start(self._retained_from)
@@ -597,6 +634,8 @@ class Partition:
             default_cause = (
                 "retention" if log_start == self._retained_from else "retention or a request"
             )
+            if self.first_offset < log_start:
+                default_cause = "local retention; the object store still has them"
             self._listener.on_log_start(
                 self, log_start, cause="a request" if waits else default_cause
             )

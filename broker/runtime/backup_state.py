@@ -7,9 +7,15 @@ lower than its own. Times could not tell that, because the clock may step betwee
 import itertools
 import logging
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 
-from ringlog.client.protocol.backup import OVERDUE_INTERVALS, BackupRequest, BackupStatus
+from ringlog.client.protocol.backup import (
+    OVERDUE_INTERVALS,
+    BackupRequest,
+    BackupStatus,
+    HistoryLoss,
+)
+from ringlog.copying.formats import Copy
 from ringlog.registry.backup_record import Damage
 
 MAX_SHOWN = 20
@@ -22,6 +28,28 @@ def unit_of(key: str) -> str:
     """Return what is replaced if an object is damaged: a pack's span, or a checkpoint's number."""
     name = key.rpartition("/")[2]
     return name.rpartition("-")[0] or name.lstrip("0")
+
+
+class HistoryState:
+    """What the rounds and the reactor know about tiered topics."""
+
+    def __init__(self) -> None:
+        self.losses: dict[str, HistoryLoss] = {}
+        """What tiered topics have lost, by the damaged span or the replaced generation."""
+        self.accepted: dict[str, HistoryLoss] = {}
+        self.differing: set[bytes] = set()
+        """The UUIDs of the topics whose history a leader has found to differ from its log."""
+        self.version_seen: Callable[[int], int] = lambda _broker_id: -1
+        """Returns the registry version that a broker has announced."""
+
+    def keep_losses(self, copies: Iterable[Copy]) -> None:
+        """Forget the losses that are not in these copies, because they are final or deleted."""
+        ids = set()
+        for copy in copies:
+            if copy.history:
+                ids |= {copy.generation, *(span.name for span in copy.spans)}
+        self.losses = {key: one for key, one in self.losses.items() if key in ids}
+        self.accepted = {key: one for key, one in self.accepted.copy().items() if key in ids}
 
 
 class BackupState:
@@ -59,6 +87,8 @@ class BackupState:
         """When the last pass ended."""
         self.check_error = ""
         """Why the running pass cannot read its next object, although the store answers."""
+
+        self.histories = HistoryState()
 
         self.absence = ""
         """On a controller without a store, the problem if the cluster has had a backup."""
@@ -105,14 +135,24 @@ class BackupState:
                 self.wanted_ticket = next(self.tickets)
                 self.wake()
 
+    def accept(self, losses: Iterable[HistoryLoss]) -> None:
+        """Ask for a round that gives up these records, if they are still lost then."""
+        for loss in losses:
+            if loss.id in self.histories.losses:
+                self.histories.accepted[loss.id] = loss
+                self.wanted_ticket = next(self.tickets)
+                self.wake()
+
     def damaged(self, *, listed: bool) -> tuple[str, ...]:
         """Describe the damaged objects that the newest checkpoint needs, or the others."""
         found = [one for one in list(self.damage.values()) if self.is_listed(one.key) == listed]
+        losses = self.histories.losses.copy() if listed else {}
+        found = [one for one in found if unit_of(one.key) not in losses]
         effect = "it is being copied again" if listed else "only older checkpoints need it"
         texts = [f"{one.key}: {one.cause}; {effect}" for one in found[:MAX_SHOWN]]
         if len(found) > MAX_SHOWN:
             texts.append(f"and {len(found) - MAX_SHOWN} more damaged objects")
-        return tuple(texts)
+        return (*(loss.describe() for loss in list(losses.values())[:MAX_SHOWN]), *texts)
 
     def warnings(self, now_ms: int, interval_ms: int) -> list[str]:
         """Return what is wrong with the backup, if this broker is the controller."""
@@ -126,7 +166,9 @@ class BackupState:
         since_ms = status.complete_ms if is_known else self.due_from_ms or now_ms
         if abs(now_ms - since_ms) > OVERDUE_INTERVALS * interval_ms:
             found.append("the backup has no recent complete checkpoint; run ringlog backup status")
-        if self.damaged(listed=True):
+        if losses := list(self.histories.losses.values()):
+            found += [loss.describe() for loss in losses[:MAX_SHOWN]]
+        elif self.damaged(listed=True):
             found.append("the backup has damaged objects; run ringlog backup status")
         if self.check_error:
             found.append("the backup cannot be read back; run ringlog backup status")

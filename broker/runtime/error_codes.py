@@ -44,6 +44,7 @@ TABLE: dict[type[Exception], type[wire.BrokerError]] = {
     registry.UserMissing: wire.UnknownUser,
     registry.RuleMissing: wire.UnknownAcl,
     registry.BadAccessChange: wire.InvalidRequest,
+    registry.BadTiering: wire.InvalidConfig,
     registry.NeedsCluster: wire.NeedsCluster,
     registry.NotController: wire.NotController,
     registry.RegistryUnreachable: wire.RegistryUnavailable,

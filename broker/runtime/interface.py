@@ -11,12 +11,15 @@ implements the same protocols on virtual time.
 """
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from ringlog.client.errors import BrokerError
 from ringlog.client.protocol.messages import ApiKey, Message
 from ringlog.storage.fs.interface import File, SyncedFile
 from ringlog.storage.types import Buffer, TopicPartition
+
+if TYPE_CHECKING:
+    from ringlog.copying.stores import ObjectStore
 
 T = TypeVar("T")
 J = TypeVar("J", bound="FlushJob")
@@ -141,6 +144,19 @@ class Runtime(Protocol):
         Pending requests fail with STORAGE_FAILED, the error and its hint are printed to stderr, and
         the exit code is 1. Only the first error is reported.
         """
+
+
+class StoreAccess(Protocol):
+    """The object store, and the threads that may wait for it."""
+
+    @property
+    def objects(self) -> "ObjectStore":
+        """The store. Its methods block, so call them only through `run`."""
+
+    def run(
+        self, fn: Callable[[], T], on_done: Callable[[T | None, Exception | None], None]
+    ) -> None:
+        """Do as `Runtime.run`, but at once and on no worker. The caller limits its jobs."""
 
 
 class Core(Protocol):

@@ -31,7 +31,7 @@ from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import mirror as mi
 from ringlog.client.protocol import replicas as r
 from ringlog.client.protocol import transactions as tx
-from ringlog.client.protocol.backup import BackupRequest
+from ringlog.client.protocol.backup import BackupRequest, ChangeHistoryRequest
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, is_name_for_broker
@@ -139,7 +139,7 @@ def _copied_owner(request: g.PrepareGroupRequest) -> list[Need]:
 
 
 def _changes_backup(request: BackupRequest) -> bool:
-    return bool(request.wanted_ms or request.damaged or request.turns_off)
+    return bool(request.wanted_ms or request.damaged or request.turns_off or request.accepted)
 
 
 def _finishes_dead_letters(request: g.SettleRequest | g.CommitOffsetsRequest) -> bool:
@@ -275,6 +275,7 @@ PERMISSIONS: dict[type[m.Message], Permission] = {
     c.DescribeBalancerRequest: INSPECT,
     c.PauseBalancerRequest: ADMINISTER,
     c.RepublishRequest: ADMINISTER,
+    ChangeHistoryRequest: Permission(is_internal=True),
     BackupRequest: Permission(
         [lambda one: [Need(ALTER if _changes_backup(one) else DESCRIBE, CLUSTER)]],
         changes=_changes_backup,

@@ -74,3 +74,4 @@ class ApiKey(enum.IntEnum):
     IN_SYNC = 71
     CHECK_PASSWORD = 72
     REDRIVE = 73
+    CHANGE_HISTORY = 74

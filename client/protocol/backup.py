@@ -1,11 +1,59 @@
 """Wire messages for the backup. The field order is the wire format."""
 
 from ringlog.client.protocol.struct import Int64, Message
+from ringlog.storage.shell import shell_command
 
 OVERDUE_INTERVALS = 3
 """A backup is overdue if no checkpoint was complete for this many intervals."""
 MAX_DAMAGED = 1_000
 """The most objects that one request may report."""
+MAX_CAUSE = 400
+"""The most characters of a fault in such a report."""
+_SHOWN_RANGES = 3
+
+
+def accept_hint(topic: str) -> str:
+    """Return the last resort for records that a tiered topic has lost."""
+    return f"give these records up with {shell_command('ringlog backup accept-loss', topic)}"
+
+
+class HistoryLoss(Message):
+    """Records that a tiered topic cannot keep. They stay in its history until that is accepted."""
+
+    id: str
+    topic: str
+    ranges: tuple[tuple[Int64, Int64, Int64], ...]
+    """Each has a partition, the first offset, and the offset after the last."""
+    objects: tuple[str, ...] = ()
+    """The damaged objects. Empty if the log has lost these records, and reuses their offsets."""
+
+    def describe(self) -> str:
+        """Return what is lost, why, and the next step."""
+        shown = self.ranges[:_SHOWN_RANGES]
+        where = ", ".join(f"{begin} to {end - 1} of {self.topic}-{n}" for n, begin, end in shown)
+        if len(self.ranges) > len(shown):
+            where += f", and {len(self.ranges) - len(shown)} more ranges,"
+        if self.objects:
+            more = f" and {len(self.objects) - 1} more" if len(self.objects) > 1 else ""
+            why = f"are damaged in the object store; put back {self.objects[0]}{more}, or"
+        else:
+            why = (
+                "are in the object store, but the log has lost or replaced them, so the topic is "
+                "no longer uploaded; save them with ringlog restore --suffix, and then"
+            )
+        return f"offsets {where} {why} {accept_hint(self.topic)}"
+
+
+class ChangeHistoryRequest(Message):
+    """Sent by a tiered partition's leader to the controller. Only brokers may send it."""
+
+    topic_uuid: bytes
+    history: Int64
+    partition: Int64
+    before_offset: Int64 = 0
+    """Delete the history below this offset."""
+    differs: bool = False
+    """Instead, report that the history has other records than the log."""
 
 
 class BackupRequest(Message):
@@ -21,6 +69,8 @@ class BackupRequest(Message):
     """The key and the fault of each object that the client has found damaged. At most 1,000."""
     turns_off: bool = False
     """On a controller without a store, record that the backup has stopped on purpose."""
+    accepted: tuple[HistoryLoss, ...] = ()
+    """Losses from the status that the next round may make final."""
 
 
 class BackupStatus(Message):
@@ -51,3 +101,5 @@ class BackupStatus(Message):
     """Whether the controller has no store, and the cluster expects no backup."""
     is_done: bool | None = None
     """Whether a complete checkpoint began after `wanted_ms` was first sent. None before 0.6.0."""
+    losses: tuple[HistoryLoss, ...] = ()
+    """What tiered topics have lost. Each is also among `damaged`."""

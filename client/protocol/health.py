@@ -35,6 +35,7 @@ KINDS: Final = {
     "disk_stalled": AT_RISK,
     "damage": AT_RISK,
     "backup": AT_RISK,
+    "tiering": AT_RISK,
     "mirror": AT_RISK,
     "transaction_open": WARNING,
     "backup_ended": WARNING,

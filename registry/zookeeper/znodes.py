@@ -35,6 +35,7 @@ from msgspec import Meta
 
 from ringlog.registry.access import AccessState, Rule, User
 from ringlog.registry.errors import BadTopicName, RegistryRefused
+from ringlog.registry.history import HistoryRecord
 from ringlog.registry.model import (
     Assignment,
     BrokerInfo,
@@ -230,13 +231,15 @@ class _Topic(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     version: Count
     directories: Annotated[tuple[DirectoryId, ...], Meta(max_length=100_000)] = ()
     moving: Annotated[dict[BrokerId, _Moving], Meta(max_length=100_000)] = {}  # by partition number
+    history: HistoryRecord | msgspec.UnsetType = msgspec.UNSET
+    """Left out unless the topic is tiered, because it needs feature level 6."""
 
 
 class _Deleted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     format: int
     name: ShortText
     topic: _Topic
-    pending: Annotated[tuple[BrokerId, ...], Meta(min_length=1, max_length=10_000)]
+    pending: Annotated[tuple[BrokerId, ...], Meta(max_length=10_000)]
 
 
 class _Access(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -353,6 +356,8 @@ def decode_deleted(uuid_hex: str, data: bytes) -> DeletedTopic:
     node = decode(path, data, _Deleted)
     if node.topic.topic_uuid != uuid_hex:
         raise BadZnode(path, f"it describes a different topic UUID, {node.topic.topic_uuid}")
+    if not node.pending and node.topic.history is msgspec.UNSET:
+        raise BadZnode(path, "it lists no pending broker")
     return DeletedTopic(_topic_info(path, node.name, node.topic), node.pending)
 
 
@@ -479,6 +484,7 @@ def _topic_node(topic: TopicInfo) -> _Topic:
         topic.version,
         tuple(numbers),
         {n: _Moving(*msgspec.structs.astuple(m)) for n, m in moving if m is not None},
+        topic.history or msgspec.UNSET,
     )
 
 
@@ -515,6 +521,7 @@ def _topic_info(path: str, name: str, node: _Topic) -> TopicInfo:
         node.created_ms,
         bytes.fromhex(node.request_id),
         node.version,
+        None if node.history is msgspec.UNSET else node.history,
     )
 
 

@@ -43,6 +43,12 @@ class ObjectFolder:
         """Return an object, or raise FileNotFoundError."""
         return (self._root / key).read_bytes()
 
+    def read_range(self, key: str, position: int, size_bytes: int) -> Buffer:
+        """Return a part of an object, or less at its end. Raises FileNotFoundError."""
+        with (self._root / key).open("rb") as file:
+            left_bytes = os.fstat(file.fileno()).st_size - file.seek(position)
+            return file.read(max(0, min(size_bytes, left_bytes)))
+
     def chunks(self, key: str) -> Iterator[Buffer]:
         """Yield an object in pieces, from the disk and not the page cache where that can be had."""
         with (self._root / key).open("rb", buffering=0) as file:

@@ -18,17 +18,16 @@ from ringlog.storage.errors import CorruptBatch
 from ringlog.storage.log.producer_replay import damaged_log
 from ringlog.storage.log.time_lookup import TimeSearch
 from ringlog.storage.records.batch import HEADER_SIZE, BatchHeader, iter_batches, read_header
-from ringlog.storage.records.validation import time_bounds
+from ringlog.storage.records.ranges import NEVER_MS, oldest_in
 from ringlog.storage.segments.scan import BrokenChain, scan_batches
 from ringlog.storage.segments.segment import Segment, TimeSpan
-from ringlog.storage.types import NO_TIMESTAMP, Buffer, Offset
+from ringlog.storage.types import Buffer, Offset
 
 SPAN_BYTES = 1 << 20
 SAMPLES = 32
 _READ_BYTES = 128 << 10
 _STEP_BYTES = 512
 """What visiting a batch or a remembered span costs a search's budget, besides the bytes read."""
-_NEVER_MS = 2**63
 
 
 class LateRecords(NamedTuple):
@@ -104,12 +103,12 @@ class LateSearch:
     ) -> tuple[TimeSpan, bool]:
         """Read on towards `end`. Return the span that was read, and whether it has full size."""
         begin = self._offset
-        oldest_ms = _NEVER_MS
+        oldest_ms = NEVER_MS
         size_bytes = 0
         for header, batch in batches:
             if header.next_offset <= self._offset:
                 continue
-            batch_ms = _oldest_in(header, batch, self._offset)
+            batch_ms = oldest_in(header, batch, self._offset)
             oldest_ms = min(oldest_ms, batch_ms)
             self._advance(min(end, header.next_offset), batch_ms)
             size_bytes += header.size_bytes
@@ -165,12 +164,3 @@ class LateSearch:
                 continue
             if header.next_offset > begin and not (header.is_control or header.is_empty):
                 yield header.max_timestamp
-
-
-def _oldest_in(header: BatchHeader, batch: Buffer, from_offset: int) -> int:
-    if header.is_control or header.is_empty:
-        return _NEVER_MS
-    try:
-        return time_bounds(memoryview(batch), header, from_offset)[0]
-    except CorruptBatch:
-        return NO_TIMESTAMP  # it may hold any time, so a reader must get to it and see the error

@@ -18,7 +18,7 @@ from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import mirror as mi
 from ringlog.client.protocol import replicas as r
 from ringlog.client.protocol import transactions as tx
-from ringlog.client.protocol.backup import BackupRequest
+from ringlog.client.protocol.backup import BackupRequest, ChangeHistoryRequest, HistoryLoss
 from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.health import CanStopRequest, InSyncRequest
 from ringlog.client.protocol.relay import RelayRequest, ReplicaStatesRequest
@@ -68,6 +68,8 @@ CASES = [
     Case(c.DescribeBalancerRequest(WAIT), DESCRIBE, "NEEDS_CLUSTER"),
     Case(c.PauseBalancerRequest(True, WAIT), ALTER, "NEEDS_CLUSTER"),
     Case(BackupRequest(), DESCRIBE),
+    Case(BackupRequest(accepted=(HistoryLoss("id", "t", ()),)), ALTER),
+    Case(ChangeHistoryRequest(b"", 1, 0), "", "NOT_AUTHORIZED"),
     Case(BackupRequest(turns_off=True), ALTER),
     Case(BackupRequest(damaged=(("key", "corrupt"),)), ALTER, "INVALID_REQUEST"),
     Case(PrepareScheduleRequest("t", False, WAIT), "topic:t:describe"),

@@ -124,7 +124,7 @@ class LeaseReader:
         partition = self._call.gateway.core.partitions.find(first.topic, *self._key)
         source = _Source(self._group_id, self._key, partition.leader_epoch)
         # A fetch reports deleted records, and holds back while the outbound buffers are full.
-        must_fetch = first.start < partition.log.log_start or self._call.client.available_bytes <= 0
+        must_fetch = first.start < partition.first_offset or self._call.client.available_bytes <= 0
         before_bytes = self.size_bytes
         try:
             if not must_fetch and (cached := self._cache.find(source, first.start)):

@@ -266,7 +266,7 @@ def test_every_api_is_either_reading_or_writing() -> None:
                ApiKey.LIST_PLANS, ApiKey.FETCH_COMMITTED, ApiKey.LIST_GROUPS,
                ApiKey.DESCRIBE_ACCESS, ApiKey.DESCRIBE_SITE, ApiKey.EXPORT_GROUPS,
                ApiKey.EXPORT_ACCESS, ApiKey.REPORT_DIFFERENCES, ApiKey.DESCRIBE_BALANCER,
-               ApiKey.BACKUP, ApiKey.PAUSE_COMMITS,
+               ApiKey.BACKUP, ApiKey.PAUSE_COMMITS, ApiKey.CHANGE_HISTORY,
                ApiKey.LIST_TRANSACTIONS, ApiKey.CHECK_TRANSACTION,
                ApiKey.REPLICA_STATES, ApiKey.CAN_STOP, ApiKey.IN_SYNC, ApiKey.CHECK_PASSWORD,
                ApiKey.DESCRIBE_GROUP, ApiKey.WATCH_ENDS, ApiKey.DIGEST_REPLICA}  # fmt: skip

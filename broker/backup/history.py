@@ -1,0 +1,251 @@
+"""The copy of a tiered topic, which is both its backup and its history.
+
+It continues the newest catalogue in the store, and never starts over. A round stores packs, then
+a catalogue, then that catalogue's number in the registry, and last the checkpoint. The next round
+can continue after any of these steps. See `docs/internals/tiered-storage.md`.
+"""
+
+from collections.abc import Callable, Container, Iterator, Mapping
+from functools import partial
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from ringlog.broker.backup.history_repair import Repair
+from ringlog.broker.backup.source import Bounds
+from ringlog.broker.backup.uploader import Upload, Writer
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.cluster.topic_lifecycle import settings_of
+from ringlog.client.errors import RinglogError
+from ringlog.copying.catalogues import Catalogues
+from ringlog.copying.formats import Copy, PartitionCopy, Span
+from ringlog.copying.history_expiry import HistoryId, notes_in, retire
+from ringlog.registry.history import HistoryRow, after_publication
+from ringlog.registry.model import RegistryState, TopicInfo
+
+SPANS_PER_RETENTION = 4
+"""Retention drops whole spans, so one holds at most this share of a topic's limits."""
+
+
+class RoundFacts(NamedTuple):
+    """What a round has noted before its cut."""
+
+    now_ms: int
+    steady_ms: int
+    seen: Mapping[HistoryId, int]
+    """The published catalogues that the brokers of all replicas have seen."""
+
+
+def histories_in_use(state: RegistryState) -> set[HistoryId]:
+    """Return the histories of the topics that are tiered now."""
+    records = ((topic.topic_uuid, topic.live_history) for topic in state.topics.values())
+    return {(topic_uuid, record.id) for topic_uuid, record in records if record is not None}
+
+
+def seen_catalogues(context: Context) -> dict[HistoryId, int]:
+    """Return `RoundFacts.seen`."""
+    seen = {}
+    for topic in context.registry.view().topics.values():
+        if topic.history is not None and topic.history.stage == "published":
+            brokers = {broker for row in topic.partitions for broker in row.holders}
+            if all(context.backup.histories.version_seen(one) >= topic.version for one in brokers):
+                seen[topic.topic_uuid, topic.history.id] = topic.history.catalogue
+    return seen
+
+
+def retire_ended(context: Context, writer: Writer) -> None:
+    """Move the news that a history has ended from the registry to the store."""
+    archive, state = writer.archive, context.registry.view()
+    if writer.number == 1:  # notes from before a deleted backup name numbers far ahead
+        for note in list(notes_in(archive)):
+            retire(archive, note.history, writer.number)
+    ended = [row.topic for row in state.deleted.values()]
+    ended += [topic for topic in state.topics.values() if topic.live_history is None]
+    for topic in ended:
+        if topic.history is not None:
+            history = (topic.topic_uuid, topic.history.id)
+            retire(archive, history, writer.number)
+            context.registry.change_history(*history, lambda _record: None)
+
+
+class _Replaced(Exception):
+    """A log no longer continues the history."""
+
+
+class HistoryUpload(Upload):
+    """One round's work on a tiered topic. Its copy counts only after `publish`."""
+
+    def __init__(
+        self,
+        context: Context,
+        writer: Writer,
+        topic: TopicInfo,
+        saved: Copy | None,
+        facts: RoundFacts,
+    ) -> None:
+        """`saved` is the last checkpoint's copy. Raises StoreFailed or RegistryError."""
+        assert topic.history is not None
+        super().__init__(writer, topic, None, facts.now_ms)
+        self._context = context
+        self._record = topic.history
+        self._id = (topic.topic_uuid, topic.history.id)
+        self._facts = facts
+        self._catalogues = Catalogues(writer.archive, *self._id)
+        values = settings_of(topic).values
+        self._retention_ms = int(values["retention.ms"])
+        self._retention_bytes = int(values["retention.bytes"])
+        self._local_starts: dict[int, int] = {}
+        """Where retention may move the first offsets to. Empty unless the upload has worked."""
+        self._stored: Copy | None = None
+        """The newest catalogue, if both its objects are intact."""
+        self._load(saved if saved is not None and saved.history == self._record.id else None)
+
+    def _load(self, saved: Copy | None) -> None:
+        record = self._record
+        known = max(record.catalogue, saved.catalogue if saved else 0)
+        number = self._catalogues.newest_number(known)
+        copies = list(self._catalogues.intact_copies(number)) if number else []
+        if copies:
+            copy = copies[0]
+            self._stored = copy if len(copies) == 2 else None
+        elif saved is not None and saved.catalogue == number:
+            copy = saved
+        elif number:
+            raise self._catalogues.absent(number)
+        else:
+            copy = replace(self.copy, history=record.id, is_only_copy=record.stage == "active")
+        if number > record.catalogue:
+            self._store_in_registry(copy)
+        if saved is None and copy.spans:
+            # The steady time has begun anew, perhaps from a wrong clock. No span gets older.
+            shift_ms = self._facts.steady_ms - max(span.stored_ms for span in copy.spans)
+            spans = (replace(span, stored_ms=span.stored_ms + shift_ms) for span in copy.spans)
+            copy = replace(copy, spans=tuple(spans))
+        self._go_on_from(replace(copy, complete_ms=saved.complete_ms if saved else 0))
+
+    def run(
+        self,
+        bounds: dict[int, Bounds],
+        retention_ms: int,
+        damaged: Container[str],
+        may_go_on: Callable[[int], bool],
+    ) -> bool:
+        """Do as `Upload.run`, then rewrite spans. Raises RinglogError if a log was replaced."""
+        self._note_starts(bounds)
+        before = self.copy
+        repair = Repair(self._context, self._writer, self._topic, self._now_ms, may_go_on)
+        try:
+            if self._topic.topic_uuid in self._context.backup.histories.differing:
+                raise _Replaced
+            is_complete = super().run(self._with_firsts(bounds), retention_ms, (), may_go_on)
+        except _Replaced:
+            self._writer.own_spans.pop(self._topic.topic_uuid, None)
+            self._go_on_from(before)
+            self._set_copy(repair.without_replaced(before))
+            return False
+        self._context.backup.histories.losses.pop(self.copy.generation, None)
+        self._local_starts = {number: one.local_start for number, one in bounds.items()}
+        for copy in repair.rewrite_spans(self.copy, damaged):
+            self._set_copy(copy)
+        return is_complete
+
+    def publish(self, stored: int) -> None:
+        """Publish the packs up to a ticket. Raises StoreFailed or RegistryError."""
+        copy = self.copy_up_to(stored)
+        if self._stored is None or _contents(copy) != _contents(self._stored):
+            copy = replace(copy, catalogue=copy.catalogue + 1)
+            self._catalogues.add(copy)
+        self._store_in_registry(copy)
+        self._go_on_from(copy)
+
+    def _store_in_registry(self, copy: Copy) -> None:
+        seen = self._facts.seen.get(self._id, -1) if copy.is_only_copy else -1
+        rows = list(self._rows(copy))
+        change = partial(after_publication, catalogue=copy.catalogue, rows=rows, seen=seen)
+        self._context.registry.change_history(*self._id, change)
+
+    # -- first offsets ---------------------------------------------------------------------
+
+    def _note_starts(self, bounds: dict[int, Bounds]) -> None:
+        rows = list(self.copy.partitions)
+        rows += [PartitionCopy()] * (len(bounds) - len(rows))
+        for number, one in self._with_firsts(bounds).items():
+            rows[number] = replace(rows[number], start=max(rows[number].start, one.start))
+        is_only_copy = self.copy.is_only_copy or self._id in self._facts.seen
+        self._go_on_from(replace(self.copy, partitions=tuple(rows), is_only_copy=is_only_copy))
+
+    def _with_firsts(self, bounds: Mapping[int, Bounds]) -> dict[int, Bounds]:
+        """Return the bounds with the offsets below which the history may drop its records.
+
+        Until local retention has been allowed, whatever a log lacks was deleted for good. From
+        then on only the registry can say so, because a leader may have an old view of it.
+        """
+        topic = self._context.registry.view().topics.get(self._topic.name)
+        record = None if topic is None else topic.live_history
+        if topic is None or record is None or (topic.topic_uuid, record.id) != self._id:
+            raise RinglogError("its tiering has ended during the round")
+        found = {}
+        for number, one in bounds.items():
+            start = min(one.local_start, one.end)
+            if self.copy.is_only_copy:
+                start = min(start, record.row(number).first)
+            if number < len(self._read):
+                start = max(start, min(self._read[number].start, one.end))
+            found[number] = one._replace(start=start)
+        return found
+
+    def _rows(self, copy: Copy) -> Iterator[HistoryRow]:
+        for number, one in enumerate(copy.partitions):
+            spans = [span for span in copy.spans if span.ends.get(number, 0) > one.start]
+            expired = min(self._expired_below(number, spans), self._local_starts.get(number, 0))
+            first = max(one.start, expired)
+            shares = [span.shares[number] for span in spans if span.ends[number] > first]
+            yield HistoryRow(
+                first=first,
+                end=max(one.start, one.end),
+                size_bytes=sum(share.size_bytes for share in shares),
+                last_ms=max((share.last_ms for share in shares), default=-1),
+            )
+
+    def _expired_below(self, number: int, spans: list[Span]) -> int:
+        """Apply `retention.*` to a partition's spans, as the log does to its segments."""
+        end = 0
+        rest_bytes = sum(span.shares[number].size_bytes for span in spans)
+        for span in spans:
+            share = span.shares[number]
+            rest_bytes -= share.size_bytes
+            age_ms = min(self._facts.steady_ms - span.stored_ms, self._now_ms - share.last_ms)
+            if not (0 <= self._retention_ms <= age_ms or 0 <= self._retention_bytes <= rest_bytes):
+                break
+            end = span.ends[number]
+        return end
+
+    # -- where a history differs from a backup -----------------------------------------------
+
+    def _bounds_now(self, numbers: list[int]) -> dict[int, Bounds]:
+        return self._with_firsts(super()._bounds_now(numbers))
+
+    def _span_to_extend(self, spans: list[Span]) -> Span:
+        return replace(super()._span_to_extend(spans), stored_ms=self._facts.steady_ms)
+
+    def _has_room(self, span: Span) -> bool:
+        age_ms = abs(self._now_ms - span.began_ms)
+        size_bytes = max(share.size_bytes for share in span.shares.values())
+        is_old = 0 <= self._retention_ms <= age_ms * SPANS_PER_RETENTION
+        is_large = 0 <= self._retention_bytes <= size_bytes * SPANS_PER_RETENTION
+        return super()._has_room(span) and not is_old and not is_large
+
+    def _is_broken(self, bounds: Mapping[int, Bounds]) -> bool:
+        has_gone_back = any(one.local_start < self._read[n].start for n, one in bounds.items())
+        return has_gone_back or self._is_replaced(bounds)
+
+    def _is_wasteful(self, bounds: Mapping[int, Bounds], retention_ms: int) -> bool:
+        del bounds, retention_ms
+        return False
+
+    def _start_over(self) -> None:
+        raise _Replaced
+
+
+def _contents(copy: Copy) -> object:
+    return copy.generation, copy.partitions, copy.spans, copy.is_only_copy

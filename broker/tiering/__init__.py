@@ -1,0 +1,1 @@
+"""Tiered storage on a partition's leader: reading the history, and deleting local segments."""

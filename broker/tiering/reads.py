@@ -1,0 +1,240 @@
+"""Serves fetches below the local start from a bounded cache, which reads ahead.
+
+The unit is a *slice*: one partition's batches in one pack, which take one request to read. A fetch
+that misses starts a load and waits like one at the end of a log, so it holds no thread.
+
+A slice serves only offsets that were below the local start when its history was opened. Those never
+change, so a new catalogue does not outdate the cache.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import islice
+from typing import NamedTuple
+
+from ringlog.broker.cluster.context import Context
+from ringlog.broker.replicas.manager import PartitionManager
+from ringlog.broker.replicas.partition import Partition
+from ringlog.broker.tiering.access import HistoryAccess, unavailable
+from ringlog.client.errors import BrokerError, own_copy
+from ringlog.copying.history_reader import PartitionHistory, Place, part_with
+from ringlog.copying.packs import Part
+from ringlog.storage.errors import DamagedState
+from ringlog.storage.log.read import ReadResult
+from ringlog.storage.records.ranges import batches_from
+from ringlog.storage.types import Offset
+
+WAIT_MS = 2_000
+"""A fetch waits this long for the store. Then it gets a retriable error, and the load goes on."""
+MAX_LOADS = 16
+MAX_LOADS_AHEAD = 12
+PACKS_AHEAD = 8
+BYTES_AHEAD = 24 << 20
+MIN_SLICE_BYTES = 64 << 10
+"""A smaller slice counts as this large, which limits their number."""
+IDLE_MS = 30_000
+FAILURE_MS = 1_000
+"""A failed load answers the fetches of its offset for this long after it has answered the first."""
+
+
+class _Source(NamedTuple):
+    """A partition during one leadership. An unsafe recovery ends that."""
+
+    partition: Partition
+    epoch: int
+
+
+@dataclass(eq=False, slots=True)
+class _Slice:
+    source: _Source
+    history: PartitionHistory
+    place: Place
+    end: int
+    """It serves only the offsets below this."""
+    size_bytes: int
+    """An estimate while it is being read ahead."""
+    parts: Sequence[Part] = ()
+    is_loading: bool = False
+    is_finished: bool = False
+    """Whether a reader has reached its end."""
+    used_ms: int = 0
+
+
+class HistoryReads:
+    """The cache and the loads of all partitions. Reactor thread only."""
+
+    def __init__(
+        self, context: Context, partitions: PartitionManager, access: HistoryAccess
+    ) -> None:
+        self.cached_bytes = 0
+        self.read_bytes = 0
+        """The bytes that were loaded for readers since the broker started."""
+        self._runtime = context.runtime
+        self._max_bytes = context.config.history_cache_bytes
+        self._partitions = partitions
+        self._access = access
+        self._slices: dict[_Source, dict[str, _Slice]] = {}
+        self._by_use: dict[_Slice, None] = {}
+        self._loads: dict[tuple[_Source, int] | _Slice, int] = {}
+        """When each load began, oldest first: of an offset for a fetch, or of a slice ahead."""
+        self._failures: dict[tuple[_Source, int], tuple[int, BrokerError]] = {}
+        self._waiting: dict[Partition, None] = {}
+        self._is_sweep_due = False
+
+    def read(self, partition: Partition, offset: int, max_bytes: int) -> ReadResult | None:
+        """Return batches from an offset, or None and wake the partition's readers later.
+
+        Raises:
+            OffsetNotAvailable, PartitionDamaged: The store fails, or lacks the offset.
+        """
+        source = _Source(partition, partition.leader_epoch)
+        for one in self._slices.get(source, {}).values():
+            if offset < one.end and (part := part_with(one.parts, offset)) is not None:
+                data, end = batches_from(part[1], offset, one.end, max_bytes)
+                one.is_finished = end >= min(one.end, one.parts[-1][0].end)
+                self._touch(one)
+                self._read_ahead(one)
+                return ReadResult(data, Offset(end))
+        now_ms = self._runtime.monotonic_ms()
+        until_ms, error = self._failures.get((source, offset), (0, None))
+        if error is not None and now_ms < until_ms:
+            self._failures[source, offset] = (min(until_ms, now_ms + FAILURE_MS), error)
+            raise own_copy(error)
+        if now_ms - self._begin_load(source, offset) >= WAIT_MS:
+            raise slow_store(partition)
+        self._waiting[partition] = None
+        return None
+
+    # -- loading ---------------------------------------------------------------------------
+
+    def _begin_load(self, source: _Source, offset: int) -> int:
+        """Load an offset if nothing else does. Return when the load to wait for began."""
+        key = self._expected(source, offset) or (source, offset)
+        if key in self._loads:
+            return self._loads[key]
+        if len(self._loads) >= MAX_LOADS:
+            return next(reversed(self._loads.values()))
+        end = source.partition.log.log_start
+
+        def load(history: PartitionHistory) -> _Slice:
+            place, parts = history.parts_at(offset)
+            return _Slice(source, history, place, end, _size_of(parts), parts)
+
+        def loaded(found: _Slice | None, error: BrokerError | None) -> None:
+            if found is not None:
+                self._add(found)
+            elif error is not None:
+                self._failures[source, offset] = (self._runtime.monotonic_ms() + IDLE_MS, error)
+            self._end_load(key, found.parts if found else ())
+
+        self._loads[key] = self._runtime.monotonic_ms()
+        self._access.run(source.partition, load, loaded)
+        return self._loads[key]
+
+    def _expected(self, source: _Source, offset: int) -> _Slice | None:
+        """Return the slice that is being read ahead for a reader who has got to this offset."""
+        slices = self._slices.get(source, {})
+        for one in slices.values():
+            if one.parts and one.parts[-1][0].end == offset < one.end:
+                for place in islice(one.history.after(one.place), PACKS_AHEAD):
+                    later = slices.get(place.key)
+                    if later is None or later.parts:
+                        break
+                    if later.is_loading:
+                        return later
+        return None
+
+    def _read_ahead(self, current: _Slice) -> None:
+        source, history = current.source, current.history
+        if current.parts[-1][0].end >= current.end:
+            return
+        # Half of the cache is shared out for this, so that it evicts nothing that is still unread.
+        left_bytes = min(BYTES_AHEAD, self._max_bytes // 2 // len(self._slices))
+        for place in islice(history.after(current.place), PACKS_AHEAD):
+            share = place.span.shares[history.number]
+            size_bytes = max(MIN_SLICE_BYTES, share.size_bytes // place.span.packs)
+            left_bytes -= size_bytes
+            if left_bytes < 0 or len(self._loads) >= MAX_LOADS_AHEAD:
+                return
+            if place.key in self._slices.get(source, ()):
+                continue
+            unread_bytes = sum(one.size_bytes for one in self._by_use if not one.is_finished)
+            if unread_bytes + size_bytes > self._max_bytes * 3 // 4:
+                return
+            ahead = _Slice(source, history, place, current.end, size_bytes, is_loading=True)
+            self._add(ahead)
+            self._loads[ahead] = self._runtime.monotonic_ms()
+            self._access.run(source.partition, partial(_load, ahead), partial(self._loaded, ahead))
+
+    def _loaded(self, one: _Slice, parts: Sequence[Part] | None, _error: object) -> None:
+        """After a failure the slice stays empty. The fetch that gets there loads and reports it."""
+        if one in self._by_use:
+            self._remove(one)
+            one.parts = parts or ()
+            one.size_bytes = _size_of(one.parts)
+            one.is_loading = False
+            self._add(one)
+        self._end_load(one, parts or ())
+
+    def _end_load(self, key: tuple[_Source, int] | _Slice, parts: Sequence[Part]) -> None:
+        del self._loads[key]
+        self.read_bytes += sum(len(data) for _, data in parts)
+        self._sweep_later()
+        waiting, self._waiting = self._waiting, {}
+        readers = [one for partition in waiting for one in self._partitions.readers.gone(partition)]
+        for reader in readers:
+            reader.wake()
+
+    # -- the cache -------------------------------------------------------------------------
+
+    def _add(self, new: _Slice) -> None:
+        if (old := self._slices.get(new.source, {}).get(new.place.key)) is not None:
+            self._remove(old)
+        while self._by_use and self.cached_bytes + new.size_bytes > self._max_bytes:
+            finished = (one for one in self._by_use if one.is_finished)
+            self._remove(next(finished, None) or next(iter(self._by_use)))
+        self._slices.setdefault(new.source, {})[new.place.key] = new
+        self.cached_bytes += new.size_bytes
+        self._touch(new)
+
+    def _touch(self, one: _Slice) -> None:
+        one.used_ms = self._runtime.monotonic_ms()
+        self._by_use.pop(one, None)
+        self._by_use[one] = None
+
+    def _remove(self, one: _Slice) -> None:
+        del self._by_use[one]
+        del self._slices[one.source][one.place.key]
+        if not self._slices[one.source]:
+            del self._slices[one.source]
+        self.cached_bytes -= one.size_bytes
+
+    def _sweep_later(self) -> None:
+        if not self._is_sweep_due and (self._by_use or self._failures):
+            self._is_sweep_due = True
+            self._runtime.call_at(self._runtime.monotonic_ms() + IDLE_MS // 3, self._sweep)
+
+    def _sweep(self) -> None:
+        now_ms = self._runtime.monotonic_ms()
+        for one in [one for one in self._by_use if now_ms - one.used_ms >= IDLE_MS]:
+            self._remove(one)
+        self._failures = {key: one for key, one in self._failures.items() if now_ms < one[0]}
+        self._is_sweep_due = False
+        self._sweep_later()
+
+
+def slow_store(partition: Partition) -> BrokerError:
+    """Return the error for a request that has waited long enough for the store."""
+    return unavailable(partition, "the object store has not answered yet")
+
+
+def _load(one: _Slice, _newest: PartitionHistory) -> Sequence[Part]:
+    try:
+        return one.history.parts_of(one.place, one.end)
+    except DamagedState:
+        return ()
+
+
+def _size_of(parts: Sequence[Part]) -> int:
+    return max(MIN_SLICE_BYTES, sum(len(data) for _, data in parts))

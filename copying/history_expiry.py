@@ -1,0 +1,110 @@
+"""Deletes the objects that a history no longer needs. Nothing else in a broker deletes any.
+
+Each deletion rests on something that was written, and never on something being absent:
+
+- A pack goes if a later catalogue of its own history does not list it.
+- A whole history goes if it has a *retirement note*. The controller writes that only while the
+  registry says that the topic is deleted, or that its tiering is turned off.
+
+Both wait for the oldest checkpoint that is kept, so `backup_retention_ms` is also the grace period
+for readers with an old catalogue, and for undoing a deletion with a restore.
+"""
+
+import re
+from collections import Counter
+from collections.abc import Callable, Container, Iterator
+from typing import NamedTuple
+
+from ringlog.copying.archive import Archive
+from ringlog.copying.catalogues import Catalogues
+from ringlog.copying.formats import Checkpoint, Copy
+
+HistoryId = tuple[bytes, int]
+"""A topic's UUID and the id of its history."""
+
+_NOTE = re.compile(r"([0-9]{12})-([0-9a-f]{32})-([0-9]+)")
+
+
+class Note(NamedTuple):
+    """A retirement note. It is an empty object."""
+
+    key: str
+    checkpoint: int
+    """The first checkpoint that was begun after the history had ended."""
+    history: HistoryId
+
+
+def retire(archive: Archive, history: HistoryId, checkpoint: int) -> None:
+    """Write a history's retirement note. Raises StoreFailed."""
+    topic_uuid, number = history
+    archive.create(f"{_notes_folder(archive)}/{checkpoint:012}-{topic_uuid.hex()}-{number}", b"")
+
+
+def notes_in(archive: Archive) -> Iterator[Note]:
+    """Yield the retirement notes. Raises StoreFailed."""
+    for key in archive.keys(_notes_folder(archive)):
+        if name := _NOTE.fullmatch(key.rpartition("/")[2]):
+            yield Note(key, int(name[1]), (bytes.fromhex(name[2]), int(name[3])))
+
+
+def expire_histories(
+    archive: Archive,
+    oldest: Checkpoint,
+    newest: Checkpoint,
+    in_use: Container[HistoryId],
+    pause: Callable[[], None],
+) -> set[str]:
+    """Delete what neither the topics nor the kept checkpoints need. Raises StoreFailed.
+
+    `in_use` are the histories that the registry has. Return the names of the spans of `newest`
+    that lack a pack.
+    """
+    earliest, latest = _copies(oldest), _copies(newest)
+    for note in list(notes_in(archive)):
+        if note.history in in_use:  # a restored registry has brought the topic back
+            archive.delete([note.key], pause)
+        elif note.checkpoint <= oldest.number and note.history not in earliest | latest:
+            archive.delete(archive.keys(archive.history_folder(*note.history)), pause)
+            archive.delete([note.key], pause)
+    lacking = set()
+    for history, copies in latest.items():
+        first = earliest[history][0] if history in earliest else Copy("", 0)
+        lacking |= _expire_one(archive, history, first, copies, pause)
+    return lacking
+
+
+def _expire_one(
+    archive: Archive, history: HistoryId, first: Copy, latest: list[Copy], pause: Callable[[], None]
+) -> set[str]:
+    # Catalogues go first, so that a reader of one never takes an expired pack for damage.
+    archive.delete(Catalogues(archive, *history).keys_below(first.catalogue), pause)
+    listed = {span.name: span.packs for copy in (first, *latest) for span in copy.spans}
+    closed = {span.name for span in first.spans[:-1]}
+    found = Counter[str]()
+
+    def unused() -> Iterator[str]:
+        for pack in archive.history_packs(*history):
+            if pack.span not in listed:
+                if pack.number <= first.catalogue:
+                    yield pack.key
+            elif pack.is_finished and pack.position < listed[pack.span]:
+                found[pack.span] += 1
+            elif pack.span in closed:  # an interrupted round has left it
+                yield pack.key
+
+    archive.delete(unused(), pause)
+    return {span.name for span in latest[-1].spans if found[span.name] < span.packs}
+
+
+def _copies(checkpoint: Checkpoint) -> dict[HistoryId, list[Copy]]:
+    """Return the catalogues in a checkpoint, the older one of a history first."""
+    found: dict[HistoryId, list[Copy]] = {}
+    for topic in checkpoint.topics:
+        for copy in (topic.done, topic.building):
+            if copy is not None and copy.history:
+                found.setdefault((topic.topic_uuid, copy.history), []).append(copy)
+    return found
+
+
+def _notes_folder(archive: Archive) -> str:
+    return f"{archive.cluster_id}/history/retired"

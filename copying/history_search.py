@@ -1,0 +1,101 @@
+"""Searches by time in a history, with the results that the log would give for the same offsets.
+
+Spans and extents have their lowest and highest timestamps, so a search reads few batches. The
+functions block, and raise as `copying.history_reader` describes.
+"""
+
+from collections.abc import Iterator
+
+from ringlog.copying.formats import Share
+from ringlog.copying.history_reader import PartitionHistory
+from ringlog.copying.packs import Extent
+from ringlog.storage.errors import TooLarge
+from ringlog.storage.records.batch import iter_batches
+from ringlog.storage.records.codec import decode_records
+from ringlog.storage.records.ranges import oldest_of_all
+
+Found = tuple[int, int]
+"""A record's offset and timestamp."""
+
+
+def first_from(history: PartitionHistory, offsets: range, time_ms: int) -> Found | None:
+    """Return the first record whose timestamp is at least `time_ms`."""
+    for share, in_span in _shares(history, offsets):
+        if share.last_ms < time_ms:
+            continue
+        for extent, in_extent in _extents(history, in_span):
+            if extent.last_ms < time_ms:
+                continue
+            if found := next(_records_from(history, in_extent, time_ms), None):
+                return found
+    return None
+
+
+def largest_from(history: PartitionHistory, offsets: range, time_ms: int) -> Found | None:
+    """Return the first record with the largest timestamp, if that is at least `time_ms`."""
+    largest_ms = time_ms - 1
+    # The latest times come first, so that most of the others need no reading.
+    for share, in_span in sorted(_shares(history, offsets), key=lambda one: -one[0].last_ms):
+        if share.last_ms <= largest_ms:
+            break
+        extents = sorted(_extents(history, in_span), key=lambda one: -one[0].last_ms)
+        for extent, in_extent in extents:
+            if extent.last_ms > largest_ms:
+                records = _records_from(history, in_extent, largest_ms + 1)
+                largest_ms = max((found_ms for _, found_ms in records), default=largest_ms)
+    return first_from(history, offsets, largest_ms) if largest_ms >= time_ms else None
+
+
+def end_of_late(history: PartitionHistory, offsets: range, before_ms: int) -> int:
+    """Return an offset shortly after the last record that is older than `before_ms`, or -1."""
+    for share, in_span in reversed(list(_shares(history, offsets))):
+        if share.first_ms >= before_ms:
+            continue
+        for extent, in_extent in reversed(list(_extents(history, in_span))):
+            if extent.first_ms >= before_ms:
+                continue
+            # Its old records may all lie outside the offsets.
+            runs = _batches(history, in_extent)
+            if any(oldest_of_all(data, in_extent.start) < before_ms for data in runs):
+                return in_extent.stop
+    return -1
+
+
+def _shares(history: PartitionHistory, offsets: range) -> Iterator[tuple[Share, range]]:
+    history.require(offsets.start, offsets.stop)
+    begin = offsets.start
+    for span in history.spans:
+        end = min(offsets.stop, span.ends[history.number])
+        if begin < end:
+            yield span.shares[history.number], range(begin, end)
+            begin = end
+
+
+def _extents(history: PartitionHistory, offsets: range) -> Iterator[tuple[Extent, range]]:
+    offset = offsets.start
+    while offset < offsets.stop:
+        extent = history.extent_at(offset)
+        yield extent, range(offset, min(extent.end, offsets.stop))
+        offset = extent.end
+
+
+def _batches(history: PartitionHistory, offsets: range) -> Iterator[bytes]:
+    offset = offsets.start
+    while offset < offsets.stop:
+        data, offset = history.read(offset, offsets.stop)
+        yield data
+
+
+def _records_from(history: PartitionHistory, offsets: range, time_ms: int) -> Iterator[Found]:
+    for data in _batches(history, offsets):
+        for position, header in iter_batches(data):
+            if header.is_empty or header.max_timestamp < time_ms:
+                continue
+            try:
+                records = decode_records(data, position, header)
+            except TooLarge:  # as in the log, no matching record may be skipped
+                yield max(header.base_offset, offsets.start), header.max_timestamp
+                continue
+            for record in records:
+                if record.offset in offsets and record.timestamp >= time_ms:
+                    yield record.offset, record.timestamp

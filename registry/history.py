@@ -1,0 +1,128 @@
+"""What the registry records about a tiered topic's history in the object store.
+
+A broker that knows nothing of a history takes its local start for the first offset, and sends
+readers past the older records. So no local segment is deleted until the topic's brokers all know:
+
+| Stage     | First offset    | Local retention | Next stage                                       |
+|-----------|-----------------|-----------------|--------------------------------------------------|
+| enabled   | the local start | waits           | `published`, with the first catalogue            |
+| published | `first`         | waits           | `active`, once all replicas have seen that       |
+| active    | `first`         | after a check   | `published`, if a loss shortens the history      |
+| retired   | the local start | ordinary        | no record, once the store has a note of the end  |
+
+A topic that is tiered from its creation starts as `active`. The field names are a stored format.
+"""
+
+from collections.abc import Mapping, Sequence
+from typing import Final, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from ringlog.registry.errors import BadTiering
+
+ENABLE: Final = "remote.storage.enable"
+DELETE_ON_DISABLE: Final = "remote.log.delete.on.disable"
+
+
+class HistoryRow(msgspec.Struct, frozen=True, array_like=True):
+    """One partition's part of a history."""
+
+    first: int = 0
+    """Retention or a request has deleted the records below this offset."""
+    end: int = 0
+    """The offset after the last one in the catalogue."""
+    size_bytes: int = 0
+    last_ms: int = -1
+    """The highest timestamp in the catalogue."""
+    erased: int = 0
+    """A request has deleted the records below this offset, so packs are rewritten without them."""
+
+
+class HistoryRecord(msgspec.Struct, frozen=True):
+    """Where a topic's history is, and which offsets it has."""
+
+    id: int
+    """The registry version at which tiering was turned on. It is part of the objects' keys."""
+    stage: Literal["enabled", "published", "active", "retired"]
+    catalogue: int = 0
+    """The number of the last catalogue that is known to be in the store."""
+    rows: tuple[HistoryRow, ...] = ()
+
+    def row(self, partition: int) -> HistoryRow:
+        """Return a partition's row. One that has just been added has the defaults."""
+        return self.rows[partition] if partition < len(self.rows) else HistoryRow()
+
+
+def is_tiered(config: Mapping[str, str | None]) -> bool:
+    """Return True if these topic settings turn tiered storage on."""
+    return config.get(ENABLE) == "true"
+
+
+def check_tiering(config: Mapping[str, str], *, was_tiered: bool = False) -> None:
+    """Raise BadTiering if a topic cannot have these settings."""
+    if not is_tiered(config):
+        if was_tiered and config.get(DELETE_ON_DISABLE) != "true":
+            raise BadTiering(
+                f"turning {ENABLE} off deletes the records that are only in the object store",
+                hint=f"to confirm that, also set {DELETE_ON_DISABLE}=true",
+            )
+        return
+    if "compact" in config.get("cleanup.policy", ""):
+        why = "be compacted, because records in the object store are never compacted"
+    elif config.get("storage") == "memory":
+        why = "have storage=memory, because such records are not uploaded"
+    elif config.get("flush.policy", "majority") != "majority":
+        why = "have a weaker flush.policy, because a power loss would reuse uploaded offsets"
+    elif any(name.startswith("ringlog.mirror.") for name in config):
+        why = "be mirrored, because a failback could not take records out of its history"
+    elif config.get("remote.log.copy.disable") == "true":
+        why = "have remote.log.copy.disable=true, because its history is also its backup"
+    else:
+        return
+    raise BadTiering(f"a topic with {ENABLE}=true cannot {why}", hint="choose one of the two")
+
+
+def after_alteration(
+    record: HistoryRecord | None, config: Mapping[str, str], version: int
+) -> HistoryRecord | None:
+    """Return the record of a topic that gets these settings. Raises BadTiering."""
+    check_tiering(config, was_tiered=record is not None and record.stage != "retired")
+    if not is_tiered(config):
+        return None if record is None else HistoryRecord(record.id, "retired")
+    if record is not None and record.stage == "retired":
+        raise BadTiering(
+            "the topic's previous history is not yet marked for deletion in the object store",
+            hint="run ringlog backup now, and try again",
+        )
+    return record or HistoryRecord(version, "enabled")
+
+
+def after_deletion(record: HistoryRecord, partition: int, before: int) -> HistoryRecord:
+    """Return the record without a partition's offsets below `before`."""
+    rows = [record.row(number) for number in range(max(len(record.rows), partition + 1))]
+    row = rows[partition]
+    rows[partition] = replace(row, first=max(row.first, before), erased=max(row.erased, before))
+    return replace(record, rows=tuple(rows))
+
+
+def after_publication(
+    record: HistoryRecord, catalogue: int, rows: Sequence[HistoryRow], *, seen: int
+) -> HistoryRecord:
+    """Return the record with a stored catalogue. All replicas have seen catalogue `seen`."""
+    if record.stage == "retired" or catalogue < record.catalogue:
+        return record
+    is_active = record.stage == "active" or (record.stage, record.catalogue) == ("published", seen)
+    merged = []
+    for number, new in enumerate(rows):
+        old = record.row(number)
+        first, erased = max(old.first, new.first), old.erased
+        if new.end < old.end:
+            # An operator has given up records whose offsets are in use again. Old deletions do not
+            # apply to the new records, and no leader may still serve the old ones in their place.
+            first, erased = min(first, new.end), min(erased, new.end)
+            is_active = False
+        merged.append(replace(new, first=first, erased=erased))
+    merged += record.rows[len(rows) :]
+    stage: Literal["active", "published"] = "active" if is_active else "published"
+    return HistoryRecord(record.id, stage, catalogue, tuple(merged))

@@ -1,0 +1,108 @@
+"""A broker with a tiered topic `t` in a directory, with packs and spans of a few kilobytes."""
+
+import time
+from contextlib import closing
+
+import pytest
+
+from ringlog.client import Admin, BatchProducer
+from ringlog.client.errors import error_from
+from ringlog.client.network.io_thread import Client
+from ringlog.client.network.partition_read import partition_read
+from ringlog.client.protocol.messages import FetchPartition, FetchResponse
+from ringlog.client.runtime.config import ClientConfig
+from tests.backup.conftest import site as site
+from tests.backup.workloads import ask, next_checkpoint
+from tests.fixtures.waiting import until
+
+TIERED = {
+    "remote.storage.enable": "true",
+    "retention.ms": "-1",
+    "local.retention.bytes": "20000",
+    "segment.bytes": "16384",
+}
+EPOCH_MS = 1_700_000_000_000
+
+
+@pytest.fixture(autouse=True)
+def small_packs(monkeypatch):
+    monkeypatch.setattr("ringlog.broker.backup.uploader.PACK_BYTES", 30_000)
+    monkeypatch.setattr("ringlog.broker.backup.uploader.FETCH_BYTES", 2_000)
+    monkeypatch.setattr("ringlog.broker.backup.uploader.SPAN_PACKS", 4)
+
+
+def start(site, **settings):
+    quick = {"retention_check_interval_ms": 50, "backup_check_bytes_per_second": 0}
+    return site.source(**quick | settings)
+
+
+def create(broker, partitions=2, **config):
+    config = {name.replace("_", "."): str(value) for name, value in config.items()}
+    with Admin(broker.address) as admin:
+        admin.create_topic("t", partitions=partitions, config=TIERED | config)
+
+
+def alter(broker, config):
+    with Admin(broker.address) as admin:
+        admin.alter_topic("t", config)
+
+
+def value_of(partition, number, word=b"record"):
+    return (b"<%s %d-%d>" % (word, partition, number)).ljust(500, b".")
+
+
+def fill(broker, numbers=range(400), partitions=(0, 1), word=b"record", time_of=lambda n: n):
+    """Write batches of four records. Unless told otherwise, times rise with the numbers."""
+    with BatchProducer(broker.address, raise_on_failure=True, linger_ms=1000) as producer:
+        for number in numbers:
+            for partition in partitions:
+                value, time_ms = value_of(partition, number, word), EPOCH_MS + time_of(number)
+                producer.send("t", value, partition=partition, timestamp_ms=time_ms)
+            if number % 4 == 3:
+                producer.flush()
+
+
+def rows(broker):
+    with Admin(broker.address) as admin:
+        return admin.describe_topic("t").partitions
+
+
+def rounds_until(broker, condition):
+    def step():
+        next_checkpoint(broker.address)
+        time.sleep(0.05)
+        return condition()
+
+    return until(step, lambda: (ask(broker.address), problems(broker)))
+
+
+def offload(broker):
+    """Wait until the disk has only what the local retention keeps."""
+    rounds_until(broker, lambda: all(row.size_bytes < 20_000 + 16_384 for row in rows(broker)))
+
+
+def problems(broker):
+    with Admin(broker.address) as admin:
+        return " ".join(one.text for one in admin.describe_cluster().problems)
+
+
+def packs(site, text=b""):
+    found = []
+    for path in sorted(site.store.glob("*/history/*/packs/*")):
+        try:
+            if text in path.read_bytes():
+                found.append(path)
+        except FileNotFoundError:
+            continue
+    return found
+
+
+def fetch(broker, offset, partition=0):
+    """Return what one fetch without a wait finds, or raise its error."""
+    with closing(Client(ClientConfig((broker.address,)))) as client:
+        where = FetchPartition("t", b"", partition, offset, 1 << 20)
+        response = client.call(*partition_read(where), timeout_ms=20_000, retry=False)
+    (result,) = response.expect(FetchResponse).results
+    if result.error is not None:
+        raise error_from(result.error)
+    return bytes(response.frames[result.frame])
