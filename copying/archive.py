@@ -263,12 +263,20 @@ class Archive:
                 count += len(some)
         return count
 
-    def delete_all(self) -> int:
+    def delete_all(self, *, with_histories: bool = False) -> int:
         """Delete the backup, and return the number of objects. It can be repeated."""
         count = self.delete(self._store.under(f"{self.cluster_id}/checkpoints"))
         count += self.delete(self._store.under(f"{self.cluster_id}/spares"))
         count += self.delete(pack.key for pack in self.packs())
+        if with_histories:
+            count += self.delete(self.keys(f"{self.cluster_id}/history"))
+        if self.has_histories():
+            return count  # the probe stays, so that they can still be found
         return count + self.delete([f"{self.cluster_id}/probe"])
+
+    def has_histories(self) -> bool:
+        """Return True if the store has objects of the cluster's tiered topics."""
+        return any(self.keys(f"{self.cluster_id}/history"))
 
     def checkpoint_key(self, number: int) -> str:
         """Return the key of a checkpoint."""

@@ -33,7 +33,9 @@ from ringlog.copying.packs import Pack
 from ringlog.copying.schemas import check_schemas
 from ringlog.copying.selection import Chosen, Selection, sources_in
 from ringlog.copying.target import TIMEOUT_MS, Batch, Chunk, ImportRefused, Key, Target, Topic
+from ringlog.copying.tiered_target import untiered_warning
 from ringlog.registry.access import Rule
+from ringlog.registry.history import ENABLE, is_tiered
 from ringlog.storage.log.committed_view import committed_view
 from ringlog.storage.log.read import ReadResult
 from ringlog.storage.records.batch import (
@@ -265,6 +267,13 @@ class Restore:
     ) -> _Item:
         own = {k: v for k, v in saved.config.items() if not k.startswith(("import.", "ringlog."))}
         config = {**own, **choice.config}
+        if (
+            is_tiered(own)
+            and ENABLE not in choice.config
+            and (why := self._target.tiering.obstacle())
+        ):
+            self._warn(untiered_warning(saved.name, why, copy.size_bytes))
+            del config[ENABLE]
         kind = owner_of(saved).kind
         # A dead-letter topic is created with as many partitions as its source.
         like = source.done if source and kind is DEAD_LETTERS else None
@@ -405,7 +414,7 @@ class Restore:
             found = self._target.admin.describe_topic(item.topic.name)
             limit = int(found.config["retention.bytes"])
             if limit >= 0 and any(
-                row.log_start > one.start or row.size_bytes > limit
+                row.log_start > one.start or max(row.size_bytes, row.remote_bytes) > limit
                 for row, one in zip(found.partitions, item.copy.partitions, strict=False)
             ):
                 self._warn(

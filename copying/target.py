@@ -45,6 +45,7 @@ from ringlog.client.protocol.chunking import chunk_slices
 from ringlog.client.protocol.owned_topics import owner_of
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.copying.consistency import cut_off
+from ringlog.copying.tiered_target import TieredTarget
 from ringlog.storage.records.gaps import MAX_GAP, gap_batch
 from ringlog.storage.records.runs import iter_runs
 from ringlog.storage.types import Buffer
@@ -119,6 +120,7 @@ class Target:
             credentials=config.credentials,
             bootstrap_timeout_ms=config.bootstrap_timeout_ms,
         )
+        self.tiering = TieredTarget(self._client, self.admin)
 
     def __enter__(self) -> Self:
         return self
@@ -244,6 +246,8 @@ class Target:
             if self.ends[key] < chunk.end
         }:
             self._append(due)
+            for (name, _), parts in due.items():
+                self.tiering.after_write(name, sum(map(len, parts)))
 
     def _next_batches(self, key: Key, chunk: Chunk) -> list[Buffer]:
         """Return the batches for one request, with empty ones for the offsets between them."""

@@ -64,10 +64,11 @@ HEALTH_REPORTS: Final = Feature(4, "report problems and in-sync replicas")
 SPREAD_FAILOVER: Final = Feature(5, "vary the order of candidates between partitions")
 """Stores nothing. A partition uses it if the brokers of all its remaining voters support it."""
 DEAD_LETTER_RIGHTS: Final = Feature(6, "store an ACL for purge or redrive")
+TIERED_STORAGE: Final = Feature(6, "use tiered storage")
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
     "ringlog.deleted_source=*": DEAD_LETTER_OWNERS,
     "cleanup.policy=*compact*": Feature(2, "use cleanup.policy=compact"),
-    "remote.storage.enable=true": Feature(6, "use tiered storage"),
+    "remote.storage.enable=true": TIERED_STORAGE,
     "ringlog.mirror.*": Feature(2, "mirror topics"),
     'ringlog.mirror.site=*"copies_deletions":true*': Feature(3, "mirror deletions"),
     'ringlog.mirror.site=*"copies_access":true*': Feature(3, "mirror users and ACLs"),

@@ -23,6 +23,7 @@ from ringlog.registry.errors import BadTiering
 
 ENABLE: Final = "remote.storage.enable"
 DELETE_ON_DISABLE: Final = "remote.log.delete.on.disable"
+IMPORTED_LOCAL_BYTES: Final = 32 << 20
 
 
 class HistoryRow(msgspec.Struct, frozen=True, array_like=True):
@@ -57,6 +58,18 @@ class HistoryRecord(msgspec.Struct, frozen=True):
 def is_tiered(config: Mapping[str, str | None]) -> bool:
     """Return True if these topic settings turn tiered storage on."""
     return config.get(ENABLE) == "true"
+
+
+def local_limit(settings: Mapping[str, str], unit: Literal["ms", "bytes"]) -> int:
+    """Return the retention on disk, or -1, from a topic's effective settings."""
+    limits = [int(settings[f"retention.{unit}"])]
+    if is_tiered(settings):
+        limits.append(int(settings.get(f"local.retention.{unit}", -1)))
+        # Every imported segment is young, so an age alone would keep a whole history on disk.
+        has_only_age = limits[1] < 0 <= int(settings.get("local.retention.ms", -1))
+        if has_only_age and settings.get("import.source"):
+            limits.append(IMPORTED_LOCAL_BYTES)
+    return min((one for one in limits if one >= 0), default=-1)
 
 
 def check_tiering(config: Mapping[str, str], *, was_tiered: bool = False) -> None:

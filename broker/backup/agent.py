@@ -210,9 +210,9 @@ class BackupAgent:
         )
         self._last = checkpoint
         self._round_due_s = 0 if work.has_backlog else began_s + self._interval_s
-        self._report(checkpoint.problems)
         copies = filter(None, (one.building or one.done for one in checkpoint.topics))
         self._state.histories.keep_losses(copies)
+        self._report(checkpoint.problems)
 
     def _store_has_last(self) -> bool:
         try:

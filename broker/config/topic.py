@@ -29,7 +29,7 @@ from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.protocol.scheduled import SCHEDULED_FOR
 from ringlog.client.runtime.units import parse_integer
 from ringlog.registry.errors import BadTiering
-from ringlog.registry.history import HistoryRecord, check_tiering, is_tiered
+from ringlog.registry.history import HistoryRecord, check_tiering, is_tiered, local_limit
 from ringlog.storage.log.config import CompactionConfig, FlushPolicy, LogConfig
 from ringlog.storage.records.batch import DEFAULT_MAX_FUTURE_MS
 
@@ -532,13 +532,6 @@ def _check_tiering(config: Mapping[str, str], *, was_tiered: bool) -> None:
         raise InvalidConfig(str(error), hint=error.hint) from None
 
 
-def _local_limit(values: Mapping[str, str], name: str) -> int:
-    limits = [int(values[name])]
-    if is_tiered(values):
-        limits.append(int(values.get(f"local.{name}", -1)))
-    return min((one for one in limits if one >= 0), default=-1)
-
-
 def _log_config(values: Mapping[str, str]) -> LogConfig:
     policies = values["cleanup.policy"].split(",")
     compaction = CompactionConfig(
@@ -557,10 +550,8 @@ def _log_config(values: Mapping[str, str]) -> LogConfig:
         compaction=compaction if "compact" in policies else None,
         segment_size_bytes=int(values["segment.bytes"]),
         segment_age_ms=int(values["segment.ms"]),
-        retention_ms=_local_limit(values, "retention.ms") if "delete" in policies else -1,
-        retention_size_bytes=_local_limit(values, "retention.bytes")
-        if "delete" in policies
-        else -1,
+        retention_ms=local_limit(values, "ms") if "delete" in policies else -1,
+        retention_size_bytes=local_limit(values, "bytes") if "delete" in policies else -1,
         max_batch_bytes=int(values["max.message.bytes"]),
         flush_policy=_FLUSH_POLICIES[values["flush.policy"]],
         flush_interval_ms=int(values["flush.interval.ms"]),

@@ -80,6 +80,12 @@ METRICS = {
     "bytes_out_total": Definition("Bytes fetched by clients.", _TOPIC),
     "retained_records": Definition("Records in the partitions that this broker leads.", _TOPIC),
     "retained_bytes": Definition("Bytes in the partitions that this broker leads.", _TOPIC),
+    "history_bytes": Definition(
+        "Bytes that the led partitions of a tiered topic have in the object store.", _TOPIC
+    ),
+    "history_waiting_bytes": Definition(
+        "Bytes of those partitions that are past their local retention, but still on disk.", _TOPIC
+    ),
     # Groups
     "group_members": Definition("Members of the group.", ("group",)),
     "group_lag_records": Definition("Records from the committed offset to the end.", _GROUP_TOPIC),

@@ -44,7 +44,7 @@ def _topics(core: BrokerCore, behind: list[_Behind]) -> Iterator[Sample | None]:
     """Yield the samples of the local replicas, and add those with slow followers to `behind`."""
     hosted = led = damaged = 0
     for topic in list(core.partitions.topics.values()):
-        records = size_bytes = 0
+        records = size_bytes = remote_bytes = waiting_bytes = 0
         for slot in list(topic.slots.values()):
             hosted += 1
             damaged += isinstance(slot.failure, PartitionDamaged)
@@ -53,6 +53,9 @@ def _topics(core: BrokerCore, behind: list[_Behind]) -> Iterator[Sample | None]:
                 led += 1
                 records += max(0, partition.high_watermark - partition.first_offset)
                 size_bytes += partition.log.size_bytes
+                if (history := partition.settings.history) is not None:
+                    remote_bytes += history.row(partition.key.partition).size_bytes
+                    waiting_bytes += core.tiering.retention.waiting_bytes(partition)
                 if followers := _slow_followers(slot, partition):
                     behind.append(_Behind(partition, followers, partition.high_watermark))
             yield None
@@ -62,6 +65,9 @@ def _topics(core: BrokerCore, behind: list[_Behind]) -> Iterator[Sample | None]:
         yield Sample("bytes_out_total", topic.bytes_out, labels)
         yield Sample("retained_records", records, labels)
         yield Sample("retained_bytes", size_bytes, labels)
+        if topic.settings.history is not None:
+            yield Sample("history_bytes", remote_bytes, labels)
+            yield Sample("history_waiting_bytes", waiting_bytes, labels)
     yield Sample("partitions_hosted", hosted)
     yield Sample("partitions_led", led)
     yield Sample("partitions_damaged", damaged + len(core.partitions.damage_handler.unrepaired()))

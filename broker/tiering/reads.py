@@ -34,8 +34,8 @@ BYTES_AHEAD = 24 << 20
 MIN_SLICE_BYTES = 64 << 10
 """A smaller slice counts as this large, which limits their number."""
 IDLE_MS = 30_000
-FAILURE_MS = 1_000
-"""A failed load answers the fetches of its offset for this long after it has answered the first."""
+FAILURE_MS = 500
+"""A failed load answers the fetches of its offset for this long."""
 
 
 class _Source(NamedTuple):
@@ -67,9 +67,7 @@ class HistoryReads:
     def __init__(
         self, context: Context, partitions: PartitionManager, access: HistoryAccess
     ) -> None:
-        self.cached_bytes = 0
-        self.read_bytes = 0
-        """The bytes that were loaded for readers since the broker started."""
+        self._cached_bytes = 0
         self._runtime = context.runtime
         self._max_bytes = context.config.history_cache_bytes
         self._partitions = partitions
@@ -99,7 +97,6 @@ class HistoryReads:
         now_ms = self._runtime.monotonic_ms()
         until_ms, error = self._failures.get((source, offset), (0, None))
         if error is not None and now_ms < until_ms:
-            self._failures[source, offset] = (min(until_ms, now_ms + FAILURE_MS), error)
             raise own_copy(error)
         if now_ms - self._begin_load(source, offset) >= WAIT_MS:
             raise slow_store(partition)
@@ -125,8 +122,8 @@ class HistoryReads:
             if found is not None:
                 self._add(found)
             elif error is not None:
-                self._failures[source, offset] = (self._runtime.monotonic_ms() + IDLE_MS, error)
-            self._end_load(key, found.parts if found else ())
+                self._failures[source, offset] = (self._runtime.monotonic_ms() + FAILURE_MS, error)
+            self._end_load(key)
 
         self._loads[key] = self._runtime.monotonic_ms()
         self._access.run(source.partition, load, loaded)
@@ -175,11 +172,10 @@ class HistoryReads:
             one.size_bytes = _size_of(one.parts)
             one.is_loading = False
             self._add(one)
-        self._end_load(one, parts or ())
+        self._end_load(one)
 
-    def _end_load(self, key: tuple[_Source, int] | _Slice, parts: Sequence[Part]) -> None:
+    def _end_load(self, key: tuple[_Source, int] | _Slice) -> None:
         del self._loads[key]
-        self.read_bytes += sum(len(data) for _, data in parts)
         self._sweep_later()
         waiting, self._waiting = self._waiting, {}
         readers = [one for partition in waiting for one in self._partitions.readers.gone(partition)]
@@ -191,11 +187,11 @@ class HistoryReads:
     def _add(self, new: _Slice) -> None:
         if (old := self._slices.get(new.source, {}).get(new.place.key)) is not None:
             self._remove(old)
-        while self._by_use and self.cached_bytes + new.size_bytes > self._max_bytes:
+        while self._by_use and self._cached_bytes + new.size_bytes > self._max_bytes:
             finished = (one for one in self._by_use if one.is_finished)
             self._remove(next(finished, None) or next(iter(self._by_use)))
         self._slices.setdefault(new.source, {})[new.place.key] = new
-        self.cached_bytes += new.size_bytes
+        self._cached_bytes += new.size_bytes
         self._touch(new)
 
     def _touch(self, one: _Slice) -> None:
@@ -208,7 +204,7 @@ class HistoryReads:
         del self._slices[one.source][one.place.key]
         if not self._slices[one.source]:
             del self._slices[one.source]
-        self.cached_bytes -= one.size_bytes
+        self._cached_bytes -= one.size_bytes
 
     def _sweep_later(self) -> None:
         if not self._is_sweep_due and (self._by_use or self._failures):

@@ -142,7 +142,7 @@ def _scan(
     """Yield a partition's records from offset `at`, as far as the bounds in `row`."""
     first, last = row.log_start, row.high_watermark
     at = min(max(at, first), last)
-    record_bytes = 1 + row.size_bytes // max(1, last - first)
+    record_bytes = 1 + max(row.size_bytes, row.remote_bytes) // max(1, last - first)
     where, stride = TopicPartition(topic, row.partition), 1
     while at != (first if backwards else last):
         chunk = max(1, min(chunk, _MAX_CHUNK_RECORDS, _MAX_CHUNK_BYTES // record_bytes))

@@ -37,7 +37,8 @@ def detail(visit: Visit) -> Response:
         for row in visit.session.monitor.latest().dead_letters
         if (row.topic, row.group_id) == (topic, group_id)
     ]
-    letter_bytes = max((row.size_bytes // max(1, row.records) for row in stored_in), default=0)
+    sizes = (max(row.size_bytes, row.remote_bytes) // max(1, row.records) for row in stored_in)
+    letter_bytes = max(sizes, default=0)
     limit = min(MAX_LISTED, 1 + MAX_LISTED_BYTES // (1 + letter_bytes))
     letters = visit.admin.list_dead_letters(topic, group_id, limit, pending=pending)
     total = len(letters)

@@ -24,6 +24,7 @@ from ringlog.client.protocol.access import Acl
 from ringlog.client.protocol.health import STUCK
 from ringlog.client.protocol.owned_topics import DEAD_LETTERS, owner_of
 from ringlog.client.topic_info import TopicInfo
+from ringlog.registry.history import is_tiered
 
 log = logging.getLogger("ringlog.console")
 
@@ -62,6 +63,16 @@ class TopicRow(NamedTuple):
     unavailable: int
     rate: float
     is_dead_letter_topic: bool
+
+    @property
+    def is_tiered(self) -> bool:
+        """Whether `size_bytes` is only the part on disk."""
+        return is_tiered(self.info.config)
+
+    @property
+    def remote_bytes(self) -> int:
+        """The size of its history in the object store."""
+        return sum(row.remote_bytes for row in self.info.partitions)
 
 
 class GroupRow(NamedTuple):

@@ -13,6 +13,8 @@ from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.client.protocol.owned_topics import SCHEMAS_TOPIC
 from ringlog.copying.schemas import schema_ids
 from ringlog.copying.target import Chunk, ImportRefused, Key, Target, Topic
+from ringlog.copying.tiered_target import untiered_warning
+from ringlog.registry.history import ENABLE, is_tiered
 from ringlog.services.imports.kafka_settings import carry_over
 from ringlog.services.imports.kafka_source import (
     EARLIEST,
@@ -27,6 +29,7 @@ from ringlog.storage.records.codec import decode_records
 
 DEFAULT_REPLICAS = 3
 STALL_S = 120
+SAMPLE_ATTEMPTS = 20
 TRANSACTION_WAIT_S = 960
 """A little more than the longest transaction timeout that Kafka allows by default."""
 FETCH_BATCHES = 8_000
@@ -67,6 +70,7 @@ class KafkaImport:
         self._refused: dict[str, str] = {}
         self._starts: dict[Key, int] = {}
         self._trimmed: dict[Key, int] = {}
+        self._untiered: set[str] = set()
         self._fetch_bytes = MIN_FETCH_BYTES
 
     def _survey(self) -> dict[Key, int]:
@@ -75,6 +79,8 @@ class KafkaImport:
         for one in self._source.topics():
             factor = min(self._brokers, max(DEFAULT_REPLICAS, one.replication_factor))
             config, lost = carry_over(one.settings, factor, self._max_batch_bytes)
+            if is_tiered(config) and not self._can_tier(one.name, one.partitions):
+                del config[ENABLE]
             if factor < one.replication_factor:
                 lost.append(
                     f"its replication factor falls from {one.replication_factor} to {factor}"
@@ -90,6 +96,29 @@ class KafkaImport:
         ends = self._source.offsets(list(self._starts), LATEST)
         self._groups = [row for row in groups if (row.topic, row.partition) in ends]
         return ends
+
+    def _can_tier(self, name: str, partitions: int) -> bool:
+        """Return whether a copy can be tiered. If not, say once how much disk it needs."""
+        if name not in self._untiered and (why := self._target.tiering.obstacle()):
+            self._untiered.add(name)
+            self._warn(untiered_warning(name, why, self._estimate_bytes(name, partitions)))
+        return name not in self._untiered
+
+    def _estimate_bytes(self, name: str, partitions: int) -> int:
+        """Kafka's protocol does not tell the size of a history, so this goes by a sample."""
+        starts = self._source.offsets([(name, number) for number in range(partitions)], EARLIEST)
+        total_bytes = 0
+        for key, end in self._source.offsets(list(starts), LATEST).items():
+            middle = (starts[key] + end) // 2
+            for _ in range(SAMPLE_ATTEMPTS if starts[key] < end else 0):
+                chunk = self._source.fetch({key: middle}, MIN_FETCH_BYTES).get(key)
+                if chunk and chunk.batches:
+                    size_bytes = sum(len(batch.data) for batch in chunk.batches)
+                    sampled = chunk.end - chunk.batches[0].begin
+                    total_bytes += size_bytes * (end - starts[key]) // sampled
+                    break
+                middle = (middle + end) // 2  # later records need no remote read
+        return total_bytes
 
     def dry_run(self) -> tuple[list[TopicSummary], list[str]]:
         """Return what there is to copy, and the conflicts that would stop the import."""

@@ -12,6 +12,7 @@ from ringlog.broker.config.topic import (
     parse_settings,
 )
 from ringlog.client.errors import InvalidConfig
+from ringlog.registry.history import ENABLE
 
 SET_ON_TOPIC = 1
 MAX_BATCH = "max.message.bytes"
@@ -32,6 +33,7 @@ def carry_over(
     What a topic inherits from Kafka's brokers becomes a setting of the copy if it changes what
     ringlog does, because ringlog has no such defaults.
     """
+    is_tiered = ENABLE in settings and settings[ENABLE].value == "true"
     kept, lost = dict[str, str](), []
     for name, (value, source) in sorted(settings.items()):
         known = SETTINGS.get(name)
@@ -47,9 +49,12 @@ def carry_over(
         except InvalidConfig as error:
             lost.append(f"{name} is left out: {error.cause}")
         else:
-            if source == SET_ON_TOPIC or _matters(name, value):
+            is_local_limit = is_tiered and name.startswith("local.retention.")
+            if source == SET_ON_TOPIC or is_local_limit or _matters(name, value):
                 kept |= stored
-    defaults = dict.fromkeys(settings.keys() & SETTINGS.keys() - FIXED_AT_CREATION)
+    # Resetting tiered storage would delete the history of a copy that the target has tiered.
+    resettable = {name for name, one in SETTINGS.items() if one.kind != "tiering"}
+    defaults = dict.fromkeys(settings.keys() & resettable - FIXED_AT_CREATION)
     return {**defaults, **kept}, lost
 
 

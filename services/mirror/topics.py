@@ -48,6 +48,7 @@ from ringlog.client.protocol.owned_topics import (
     owner_of,
     progress_of,
 )
+from ringlog.registry.history import is_tiered
 from ringlog.services.mirror.records import Route
 from ringlog.services.mirror.sites import CHANGE_TIMEOUT_MS, SiteClient, Survey, log
 
@@ -90,13 +91,16 @@ def dead_letter_source(topic: SiteTopic, survey: Survey) -> tuple[SiteTopic | No
 def selected(source: Survey, pattern: str) -> Iterator[SiteTopic]:
     """Yield the topics that match or are mirrored already, with the topics that they own.
 
-    The schemas are always among them, because any record may hold the id of one.
+    The schemas are always among them, because any record may hold the id of one. Tiered topics
+    cannot be mirrored.
     """
     topics = []
     names = set()
     for topic in source.topics.values():
         lineage = lineage_of(topic.config)
         if lineage is not None and lineage.state == "saved":
+            continue
+        if is_tiered(topic.config):
             continue
         topics.append(topic)
         # A companion is never chosen alone, because its copy waits for that of its topic.
@@ -106,6 +110,16 @@ def selected(source: Survey, pattern: str) -> Iterator[SiteTopic]:
     owned = Ownership(topics).followers(names, lambda kind: kind.is_copied_with_owner)
     names.update(topic.name for topic in owned)
     return (topic for topic in topics if topic.name in names)
+
+
+def tiered_matches(source: Survey, pattern: str) -> list[SiteTopic]:
+    """Return the topics that would be selected if they were not tiered."""
+    tiered = [topic for topic in source.topics.values() if is_tiered(topic.config)]
+    if not tiered:
+        return []
+    names = [topic.name for topic in selected(source, pattern)]
+    owned = Ownership(source.topics.values()).followers(names, lambda one: one.is_copied_with_owner)
+    return [one for one in tiered if one in owned or re.fullmatch(pattern, one.name)]
 
 
 def conflict(site: SiteClient, topic: SiteTopic, copy: SiteTopic | None) -> str:

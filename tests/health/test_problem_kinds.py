@@ -418,6 +418,22 @@ def unmount_the_backup_store(stage):
     assert main(back_up) == 0
 
 
+@scenario("tiering")
+def let_segments_wait_for_their_upload(stage):
+    stage.patch("ringlog.broker.tiering.service.OVERDUE_INTERVALS", 0)
+    stage.patch("ringlog.broker.tiering.service.MIN_OVERDUE_MS", 0)
+    store = (stage.folder / "store").as_uri()
+    admin = stage.start(object_store=store, retention_check_interval_ms=50)
+    back_up = ["backup", "now", "-b", stage.address]
+    assert main(back_up) == 0
+    yield admin
+    admin.create_topic("old", config={"remote.storage.enable": "true", "local.retention.bytes": 0})
+    with BatchProducer(stage.address) as producer:
+        producer.send("old", b"value").result()
+    yield
+    assert main(back_up) == 0
+
+
 @scenario("backup_ended")
 def upgrade_after_the_backup_was_ended(stage):
     records = []  # the controller retries a read that has failed

@@ -4,6 +4,8 @@ import time
 from contextlib import closing
 
 import pytest
+from confluent_kafka import OFFSET_BEGINNING, TopicPartition
+from confluent_kafka import Consumer as KafkaConsumer
 
 from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import error_from
@@ -78,12 +80,12 @@ def rounds_until(broker, condition):
 
 def offload(broker):
     """Wait until the disk has only what the local retention keeps."""
-    rounds_until(broker, lambda: all(row.size_bytes < 20_000 + 16_384 for row in rows(broker)))
+    rounds_until(broker, lambda: all(0 <= row.size_bytes < 20_000 + 16_384 for row in rows(broker)))
 
 
 def problems(broker):
     with Admin(broker.address) as admin:
-        return " ".join(one.text for one in admin.describe_cluster().problems)
+        return " ".join(one.text for one in admin.cluster_status().problems)
 
 
 def packs(site, text=b""):
@@ -106,3 +108,22 @@ def fetch(broker, offset, partition=0):
     if result.error is not None:
         raise error_from(result.error)
     return bytes(response.frames[result.frame])
+
+
+def kafka_values(address, count, partitions=(0, 1), **settings):
+    """Read `t` from its beginning with librdkafka."""
+    consumer = KafkaConsumer({"bootstrap.servers": str(address), "group.id": "kafka", **settings})
+    consumer.assign([TopicPartition("t", number, OFFSET_BEGINNING) for number in partitions])
+    found = []
+
+    def has_all():
+        found.extend(one for one in consumer.consume(1000, 0.1) if not one.error())
+        return len(found) >= count
+
+    with closing(consumer):
+        until(has_all, lambda: len(found))
+    return sorted((one.partition(), one.offset(), one.value()) for one in found)
+
+
+def values_in(records):
+    return [(one[0], one[1], one[4]) for one in records]

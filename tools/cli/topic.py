@@ -136,6 +136,12 @@ def describe(name: str, bootstrap_servers: str | None, *, as_json: bool) -> None
         ],
         title=f"{topic.name}: {topic.state}, replication factor {topic.replication_factor}",
     )
+    if tiered := [row for row in topic.partitions if row.local_start is not None]:
+        print_table(
+            ("#", "local start", "local bytes", "remote bytes"),
+            [(row.partition, row.local_start, row.size_bytes, row.remote_bytes) for row in tiered],
+            title="tiered storage",
+        )
     for text in topic.warnings:
         say(f"warning: {text}")
     problems = [problem for row in topic.partitions for problem in _problems(row)]

@@ -1,6 +1,5 @@
 """`ringlog backup`: ask for a checkpoint, and show, check and delete backups."""
 
-import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -10,7 +9,7 @@ from typing import Any, ParamSpec, TypeVar
 import click
 import msgspec
 
-from ringlog.client.errors import DeadlineExceeded, InvalidConfig, RinglogError, UnsupportedVersion
+from ringlog.client.errors import DeadlineExceeded, RinglogError, UnsupportedVersion
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol.backup import (
@@ -19,9 +18,6 @@ from ringlog.client.protocol.backup import (
     BackupRequest,
     BackupStatus,
 )
-from ringlog.client.runtime.config import ClientConfig, bootstrap_addresses
-from ringlog.client.runtime.credentials import credentials_from
-from ringlog.client.runtime.units import DURATION
 from ringlog.copying import backups
 from ringlog.copying.archive import Archive
 from ringlog.copying.formats import SKIP_HINT, Checkpoint, time_of
@@ -29,11 +25,10 @@ from ringlog.copying.selection import Selection, find_archive
 from ringlog.copying.stores import VERSIONS_NOTE, open_store
 from ringlog.copying.target import ImportRefused
 from ringlog.storage.errors import DamagedState
+from ringlog.tools.cli.copying.accept_loss import accept_loss
+from ringlog.tools.cli.copying.backup_requests import POLL_S, ask, client_config, timeout_option
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import (
-    BOOTSTRAP_TIMEOUT_MS,
-    Amount,
-    FiniteRange,
     bootstrap_option,
     json_option,
     pattern,
@@ -53,7 +48,6 @@ from ringlog.tools.launch.repeated_options import AnyPattern, LastOne
 P = ParamSpec("P")
 R = TypeVar("R")
 
-POLL_S = 0.1
 PROGRESS_INTERVAL_S = 5
 OFF_TIMEOUT_S = 30
 DEFAULT_INTERVAL_MS = 300_000
@@ -69,13 +63,6 @@ _store_option = click.option(
     metavar="URL",
     help="The store. Default: that of the cluster at -b.",
 )
-_timeout_option = click.option(
-    "--timeout",
-    type=Amount(DURATION, "s", FiniteRange(min=0)),
-    default="1h",
-    show_default=True,
-    help="How long to wait. The backup continues afterwards.",
-)
 
 
 @click.group(name="backup")
@@ -86,31 +73,12 @@ def command() -> None:
     """
 
 
-def client_config(servers: str | None, option: str, credentials: str | None = None) -> ClientConfig:
-    """Return the settings for a connection to the cluster that `option` names."""
-    return ClientConfig(
-        bootstrap_addresses(servers, os.environ, option),
-        client_id="ringlog-backup",
-        bootstrap_timeout_ms=BOOTSTRAP_TIMEOUT_MS,
-        credentials=credentials_from(credentials, os.environ),
-    )
-
-
-def _ask(client: Client, request: BackupRequest) -> BackupStatus:
-    found = client.call(AT_CONTROLLER, request).expect(BackupStatus)
-    if not found.object_store and found.problems:
-        raise InvalidConfig(found.problems[0])
-    if not found.object_store:
-        raise InvalidConfig(
-            "the controller makes no backup",
-            hint="restart every broker with the setting object_store, such as file:///mnt/backup",
-        )
-    return found
+command.add_command(accept_loss)
 
 
 def _status_of(bootstrap_servers: str | None) -> BackupStatus:
     with closing(Client(client_config(bootstrap_servers, "-b"))) as client:
-        return _ask(client, BackupRequest())
+        return ask(client, BackupRequest())
 
 
 def _warn(text: str) -> None:
@@ -121,6 +89,7 @@ def _print_status(found: BackupStatus, *, as_json: bool) -> None:
     if as_json:
         fields = msgspec.structs.asdict(found)
         del fields["is_done"]  # the exit code says that
+        fields["losses"] = [msgspec.structs.asdict(one) for one in found.losses]
         print_json(fields)
         return
     verb = "is not" if found.stopped_ms else "is"
@@ -161,7 +130,7 @@ def status(bootstrap_servers: str | None, *, as_json: bool) -> int:
 @command.command()
 @bootstrap_option
 @click.option("--full", is_flag=True, help="Copy all records again.")
-@_timeout_option
+@timeout_option
 @json_option
 def now(bootstrap_servers: str | None, timeout: float, *, full: bool, as_json: bool) -> None:
     """Wait for a checkpoint with everything that has been acknowledged so far.
@@ -174,7 +143,7 @@ def now(bootstrap_servers: str | None, timeout: float, *, full: bool, as_json: b
 
 @command.command()
 @bootstrap_option
-@_timeout_option
+@timeout_option
 @json_option
 def reset(bootstrap_servers: str | None, timeout: float, *, as_json: bool) -> None:
     """Start anew in a store that is empty, older, or written by someone else.
@@ -217,11 +186,13 @@ def _await_checkpoint(servers: str | None, request: BackupRequest, timeout: floa
     deadline_s = time.monotonic() + timeout
     said: set[str] = set()
     with closing(Client(client_config(servers, "-b"))) as client:
-        request.wanted_ms = _ask(client, BackupRequest()).now_ms + 1
+        request.wanted_ms = ask(client, BackupRequest()).now_ms + 1
         time.sleep(0.002)
-        while not _is_done(request, found := _ask(client, request)) or found.damaged:
+        while not _is_done(request, found := ask(client, request)) or found.damaged:
             if found.stopped_ms >= request.wanted_ms and not request.is_reset:
                 raise ImportRefused(found.problems[0])
+            if found.losses and found.time_ms >= request.wanted_ms:  # waiting cannot heal these
+                raise ImportRefused(found.losses[0].describe())
             for text in sorted(set(found.problems) - said):
                 say(f"waiting: {text}")
             said.update(found.problems)
@@ -363,7 +334,7 @@ def _tell(servers: str | None, errors: Sequence[DamagedState]) -> bool:
     with closing(Client(client_config(servers, "-b"))) as client:
         try:
             for at in range(0, len(pairs), MAX_DAMAGED):
-                found = _ask(client, BackupRequest(damaged=tuple(pairs[at : at + MAX_DAMAGED])))
+                found = ask(client, BackupRequest(damaged=tuple(pairs[at : at + MAX_DAMAGED])))
         except RinglogError as error:  # the findings must still be printed
             _warn(f"the cluster was not told of the damage: {error.cause}")
             return False
@@ -446,6 +417,7 @@ def _topic_rows(archive: Archive) -> list[dict[str, Any]]:
     "--cluster", cls=LastOne, required=True, metavar="ID", help="The cluster that is gone."
 )
 @click.option("--force", is_flag=True, help="Delete it even if it has a recent checkpoint.")
+@click.option("--histories", is_flag=True, help="Also delete the old records of tiered topics.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @bootstrap_option
 @json_option
@@ -455,6 +427,7 @@ def delete(
     *,
     bootstrap_servers: str | None,
     force: bool,
+    histories: bool,
     yes: bool,
     as_json: bool,
 ) -> int:
@@ -475,16 +448,24 @@ def delete(
     recent_ms = OVERDUE_INTERVALS * (newest.interval_ms or DEFAULT_INTERVAL_MS)
     is_recent = time.time() * 1000 < newest.time_ms + recent_ms
     is_written = cluster == running.cluster_id and not running.problems  # whatever the clocks say
+    if histories and cluster == running.cluster_id:
+        raise ImportRefused(
+            f"cluster {cluster} is running, and its histories are the only copy of old records",
+            hint="delete its tiered topics instead",
+        )
     if not force and (is_recent or is_written):
         raise ImportRefused(
             f"cluster {cluster} may still be running: its last checkpoint is from {when}",
             hint="if it is gone, add --force",
         )
     what = f"{counted(len(newest.topics), 'topic')} at {when}" if newest.number else "no checkpoint"
+    what += ", and the histories of its tiered topics" if histories else ""
     if not yes and not is_confirmed(f"Delete the backup of cluster {cluster} ({what}) for good?"):
         say("nothing was deleted")
         return Exit.FAILED
-    count = archive.delete_all()
+    count = archive.delete_all(with_histories=histories)
+    if archive.has_histories():
+        _warn("the histories of its tiered topics stay; if the cluster is gone, add --histories")
     if store.keeps_versions:
         _warn(VERSIONS_NOTE)
     if as_json:

@@ -7,7 +7,8 @@ from ringlog.copying.restore import Choice, Restore
 from ringlog.copying.selection import Selection, find_archive
 from ringlog.copying.target import Target
 from ringlog.storage.records.gaps import MAX_GAP
-from ringlog.tools.cli.copying.backup import checkpoint_options, client_config, progress_of
+from ringlog.tools.cli.copying.backup import checkpoint_options, progress_of
+from ringlog.tools.cli.copying.backup_requests import client_config
 from ringlog.tools.cli.copying.new_readers import warnings_about_readers
 from ringlog.tools.cli.exits import Exit
 from ringlog.tools.cli.options import Brokers, json_option, parse_settings

@@ -1,0 +1,117 @@
+"""Restores, imports and mirrors of tiered topics, and deleting their backup."""
+
+import shutil
+
+import pytest
+
+from ringlog.client import Admin
+from ringlog.client.errors import InvalidConfig
+from ringlog.services.mirror.status import differences_between
+from tests.backup.conftest import contents
+from tests.backup.workloads import ask
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.clients import make_topic
+from tests.fixtures.mirror import Pair
+from tests.tiering.conftest import (
+    TIERED,
+    create,
+    fill,
+    offload,
+    rows,
+    start,
+)
+
+
+def tiered_target(site):
+    return InProcessBroker(
+        site.folder / "tiered", object_store=site.url, retention_check_interval_ms=50
+    )
+
+
+@pytest.mark.parametrize("command", ["restore", "import"])
+def test_a_copy_is_tiered_if_it_can_be_and_otherwise_says_what_disk_it_needs(site, command):
+    with start(site, kafka_listen="127.0.0.1:0") as broker, Admin(broker.address) as admin:
+        create(broker)
+        fill(broker)
+        admin.delete_records("t", 1, 6)
+        offload(broker)
+        before = contents(broker)
+        words = ("import", "kafka", "--source", broker.server.kafka_endpoint)
+        if command == "restore":
+            words = ("restore", "--from", site.url)
+        with site.target() as target:
+            code, text = site.run(*words, "--target", target.address)
+            assert code == 0
+            assert "goes to disk: about 0.4 MB" in " ".join(text.split())
+            assert contents(target) == before
+        with tiered_target(site) as target:
+            assert site.run(*words, "--target", target.address)[0] == 0
+            offload(target)
+            shutil.rmtree(site.store / admin.describe_cluster().cluster_id)
+            assert contents(target) == before
+
+
+def test_a_restore_waits_for_the_disks_even_if_they_are_limited_by_age(site, monkeypatch):
+    monkeypatch.setattr("ringlog.copying.tiered_target.AHEAD_BYTES", 20_000)
+    monkeypatch.setattr("ringlog.copying.tiered_target.POLL_S", 0.02)
+    monkeypatch.setattr("ringlog.registry.history.IMPORTED_LOCAL_BYTES", 20_000)
+    with start(site) as broker:
+        create(broker, 1, local_retention_bytes=-2, local_retention_ms="1d", max_message_bytes=9000)
+        fill(broker, partitions=[0])
+        site.now(broker)
+        before = contents(broker)
+    with tiered_target(site) as target:
+        site.restore(target)
+        assert rows(target)[0].size_bytes < 80_000
+        assert contents(target) == before
+
+
+def test_every_kept_checkpoint_restores_while_history_expires(site):
+    with start(site) as broker, Admin(broker.address) as admin:
+        create(broker)
+        fill(broker)
+        offload(broker)
+        before, at = contents(broker), site.now(broker)["time_ms"]
+        for number in (0, 1):
+            admin.delete_records("t", number, 300)
+        site.now(broker)
+    with start(site) as broker, site.target() as target:  # a start expires at once
+        site.now(broker)
+        site.restore(target, "--at", at)
+        assert contents(target) == before
+        assert len(contents(broker)[0]) == 200
+        site.restore(target, "--suffix", ".new", "--dry-run")
+        assert site.run("backup", "verify", "-b", broker.address)[0] == 0
+
+
+def test_deleting_a_backup_keeps_the_histories_unless_they_are_named(site):
+    with start(site) as broker:
+        create(broker)
+        fill(broker, range(100))
+        offload(broker)
+        delete = (
+            "backup",
+            "delete",
+            "--yes",
+            "--force",
+            "--cluster",
+            ask(broker.address).cluster_id,
+        )
+        assert site.run(*delete, "--histories", "-b", broker.address)[0] != 0
+        assert "add --histories" in site.run(*delete, "--from", site.url)[1]
+        assert len(contents(broker)[0]) == 200
+    assert site.run(*delete, "--from", site.url, "--histories")[0] == 0
+    assert not any(site.store.iterdir())
+
+
+def test_a_mirror_names_the_tiered_topics_that_it_leaves_out(site, tmp_path):
+    with Pair(tmp_path, object_store=site.url) as pair:
+        create(pair.first)
+        make_topic(pair.first.address, "orders", 3)
+        with pair.mirror():
+            pair.wait_for_copy("orders")
+        with pytest.raises(InvalidConfig, match="cannot be mirrored"):
+            pair.first.admin.alter_topic("orders", TIERED)
+        found = differences_between(pair.first.client, pair.second.client)
+        assert any("'t' is left out" in one.text for one in found)
+        assert "t" not in pair.second.admin.list_topics()
