@@ -166,7 +166,7 @@ WORKLOADS = [Transfers, Rejects, Redrives, Deliveries]
 
 
 def ask(address, wanted_ms=0):
-    with closing(Client(ClientConfig((address,)))) as client:
+    with closing(Client(ClientConfig(tuple(address.split(","))))) as client:
         return client.call(AT_CONTROLLER, BackupRequest(wanted_ms)).expect(BackupStatus)
 
 

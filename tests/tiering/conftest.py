@@ -7,12 +7,21 @@ import pytest
 from confluent_kafka import OFFSET_BEGINNING, TopicPartition
 from confluent_kafka import Consumer as KafkaConsumer
 
-from ringlog.client import Admin, BatchProducer
+from ringlog.client import Admin
 from ringlog.client.errors import error_from
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.partition_read import partition_read
-from ringlog.client.protocol.messages import FetchPartition, FetchResponse
+from ringlog.client.network.requests import AtLeader
+from ringlog.client.protocol.messages import (
+    ACKS_ALL,
+    FetchPartition,
+    FetchResponse,
+    ProducePartition,
+    ProduceRequest,
+    ProduceResponse,
+)
 from ringlog.client.runtime.config import ClientConfig
+from ringlog.storage.records.codec import encode_batch
 from tests.backup.conftest import site as site
 from tests.backup.workloads import ask, next_checkpoint
 from tests.fixtures.waiting import until
@@ -55,13 +64,20 @@ def value_of(partition, number, word=b"record"):
 
 def fill(broker, numbers=range(400), partitions=(0, 1), word=b"record", time_of=lambda n: n):
     """Write batches of four records. Unless told otherwise, times rise with the numbers."""
-    with BatchProducer(broker.address, raise_on_failure=True, linger_ms=1000) as producer:
-        for number in numbers:
-            for partition in partitions:
-                value, time_ms = value_of(partition, number, word), EPOCH_MS + time_of(number)
-                producer.send("t", value, partition=partition, timestamp_ms=time_ms)
-            if number % 4 == 3:
-                producer.flush()
+    with closing(Client(ClientConfig(tuple(broker.address.split(","))))) as client:
+        for at in range(0, len(numbers), 4):
+            some = numbers[at : at + 4]
+            times = [EPOCH_MS + time_of(number) for number in some]
+            requests = [
+                (
+                    AtLeader("t", partition),
+                    ProduceRequest(ACKS_ALL, 60_000, [ProducePartition("t", b"", partition)]),
+                    [encode_batch([value_of(partition, n, word) for n in some], timestamps=times)],
+                )
+                for partition in partitions
+            ]
+            for response in client.call_all(requests, timeout_ms=60_000):
+                assert response.expect(ProduceResponse).results[0].error is None
 
 
 def rows(broker):

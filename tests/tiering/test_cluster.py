@@ -5,13 +5,13 @@ from contextlib import suppress
 
 import pytest
 
-from ringlog.client import Admin
+from ringlog.client import Admin, BatchProducer
 from ringlog.client.errors import RinglogError
 from ringlog.testing import LocalCluster
 from tests.backup.conftest import contents
 from tests.backup.test_disaster import store as store
 from tests.fixtures.waiting import until
-from tests.tiering.conftest import TIERED, alter, create, fill, kafka_values, offload, values_in
+from tests.tiering.conftest import TIERED, alter, create, kafka_values, offload, values_in
 
 pytestmark = pytest.mark.cluster
 
@@ -21,7 +21,6 @@ def test_both_clients_replay_all_after_kills_a_rebuild_and_a_restore(store, tmp_
     settings = {
         "object_store": store.url,
         "retention_check_interval_ms": 100,
-        "kafka_listen": "127.0.0.1:0",
     }
 
     def check(cluster):
@@ -34,7 +33,9 @@ def test_both_clients_replay_all_after_kills_a_rebuild_and_a_restore(store, tmp_
         Admin(cluster.address) as admin,
     ):
         create(cluster, remote_storage_enable="false")
-        fill(cluster, range(440))
+        with BatchProducer(cluster.address, raise_on_failure=True, batch_size=8) as producer:
+            for number in range(880):
+                producer.send("t", value_of(number % 2, number // 2), partition=number % 2)
         alter(cluster, TIERED)
         records = contents(cluster)[0]
         offload(cluster)

@@ -138,7 +138,7 @@ def test_damage_stops_readers_until_exactly_its_offsets_are_given_up(site):
         with pytest.raises(PartitionDamaged):
             fetch(broker, 100)
         code, text = site.run(*accept, "--yes")
-        assert (code, text.splitlines()[-1]) == (0, "gave up 4 offsets")
+        assert (code, text.splitlines()[0]) == (0, "gave up 4 offsets")
         time.sleep(FAILURE_MS / 1000)
         assert next(iter_batches(fetch(broker, 100)))[1].is_lost
         assert kafka_values(broker.server.kafka_endpoint, len(left)) == values_in(left)
@@ -185,9 +185,9 @@ def test_steps_with_unknown_outcomes_lose_nothing_and_count_once(site, monkeypat
         create(broker, retention_bytes=215_000)
         for number, (owner, name) in enumerate(STEPS):
             fill(broker, range(100 * number, 100 * number + 100))
-            calls = []
+            calls, step = [], getattr(owner, name)
 
-            def failing(*arguments, step=getattr(owner, name), calls=calls):
+            def failing(*arguments, step=step, calls=calls):
                 calls.append(step)
                 if takes_effect or len(calls) > 1:
                     step(*arguments)

@@ -76,7 +76,7 @@ def test_a_group_retries_and_dead_letters_old_records(site, mode):
         fill(broker)
         offload(broker)
         seen = []
-        settings = {"group_id": "g", "max_attempts": 2, "mode": mode}
+        settings = {"group_id": "g", "max_attempts": 2, "group_mode": mode}
         with Consumer("t", bootstrap_servers=broker.address, **settings) as consumer:
 
             def is_done():
@@ -134,5 +134,7 @@ def test_operators_see_both_sizes_and_the_old_records(site):
         assert str(row.remote_bytes) in text.replace(",", "")
         with console_for(broker.address) as url, Browser(url) as browser:
             assert "Remote size" in browser.open("/topics/t/partitions").text
-        text = site.run("consume", "t", "--from-beginning", "-n", 1, "-b", broker.address)[1]
+        text = site.run(
+            "consume", "t", "--from-beginning", "--max-records", 1, "-b", broker.address
+        )[1]
         assert "<record 0-0>" in text
