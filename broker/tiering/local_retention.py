@@ -6,7 +6,6 @@ store, missing rights, damage and a replaced log. If it fails, the segment stays
 """
 
 import logging
-from dataclasses import dataclass
 from functools import partial
 
 from ringlog.broker.cluster.context import Context
@@ -30,13 +29,13 @@ READ_BYTES = 4 << 20
 _log = logging.getLogger(__name__)
 
 
-@dataclass(slots=True)
 class Backlog:
     """The segments of a partition that are past its local retention."""
 
-    since_ms: int
-    """When they began to wait, or when one last went."""
-    failure: str = ""
+    def __init__(self, since_ms: int) -> None:
+        self.since_ms = since_ms
+        """When they began to wait, or when one last went."""
+        self.failure = ""
 
 
 class LocalRetention:

@@ -34,7 +34,9 @@ def write(folder):
         offload(broker)
     with tarfile.open(ARCHIVE, "w:xz") as archive:
         for path in (site.store, folder / "source"):
-            archive.add(path, path.name, filter=lambda one: one.replace(uname="", gname=""))
+            archive.add(
+                path, path.name, filter=lambda one: one.replace(uname="", gname="", deep=False)
+            )
 
 
 def test_the_history_is_restored_read_and_continued(tmp_path, broker, capfd):

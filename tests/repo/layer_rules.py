@@ -155,6 +155,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
         "concurrent workers verify a file only once",
     ),
     "broker/runtime/store_threads.py": ("queue threading", "threads that wait for the store"),
+    "copying/tiered_target.py": ("time", "a restore waits for the target's disks"),
     "registry/standalone.py": ("threading", "workers write the file while the reactor reads"),
     "registry/zookeeper/connection.py": ("*", "the ZooKeeper connection and its threads"),
     "registry/zookeeper/kazoo_handler.py": ("*", "creates kazoo's threads and sockets"),

@@ -11,7 +11,7 @@ from ringlog.testing import LocalCluster
 from tests.backup.conftest import contents
 from tests.backup.test_disaster import store as store
 from tests.fixtures.waiting import until
-from tests.tiering.conftest import TIERED, alter, create, kafka_values, offload, values_in
+from tests.tiering.conftest import TIERED, alter, create, kafka_values, offload, value_of, values_in
 
 pytestmark = pytest.mark.cluster
 
