@@ -36,6 +36,8 @@ class CompactionModel:
     def __init__(self) -> None:
         self._records: dict[int, Record] = {}
         self._by_key: dict[bytes | None, list[Record]] = {}
+        self.target = 0
+        """No replica has been told to compact beyond this offset."""
 
     def add(self, batch: bytes) -> None:
         """Add the next committed batch."""

@@ -6,9 +6,9 @@ The checker feeds the committed entries of `__groups` into one reference model p
 - GR7: A snapshot, or a coordinator whose log is fully committed, differs from the model.
 - GR8: A member received a committed offset that the group log never contained.
 - GR9: At the end, a record is unaccounted for. Each record must have been acked since the last
-  offset reset that covers it, dead-lettered, or removed by retention. The dead-letter topic must
-  contain exactly one copy for each time that a record was dead-lettered, with the original key,
-  value and headers, and nothing else.
+  offset reset that covers it, dead-lettered, or removed by retention or compaction. The
+  dead-letter topic must contain exactly one copy for each time that a record was dead-lettered,
+  with the original key, value and headers, and nothing else.
 """
 
 from collections import Counter, defaultdict
@@ -126,6 +126,12 @@ class GroupChecker:
         """Return the highest log start offset that the partition has ever committed."""
         return self._cluster.log_start_at(key)
 
+    def may_be_compacted(self, key: Key, offset: int) -> bool:
+        """Return True if compaction may have removed the record from a replica."""
+        committed_log = self._cluster.committed_log_at(key)
+        model = None if committed_log is None else committed_log.compaction
+        return model is not None and offset < model.target and model.is_removable(offset)
+
     # -- broker events -----------------------------------------------------------------------
 
     def on_event(self, broker: BrokerProcess) -> None:
@@ -239,7 +245,7 @@ class GroupChecker:
             headers = dict(copy.headers)
             offset = int(headers[f"{PREFIX}offset"] or b"-1")
             record = records.get(offset)
-            # Retention may remove a record while it is being copied. It then counts as lost.
+            # A record may be removed while it is being copied. It then counts as lost.
             is_due = found[offset] < state.dead_lettered[offset] + (offset in state.lost)
             if record is None or not is_due:
                 raise model.violation(
@@ -251,12 +257,15 @@ class GroupChecker:
                 raise model.violation(
                     "GR9", f"dead letter {copy} differs from its original {record}"
                 )
+        self.counts["gaps passed"] += len(state.compacted)
         self.counts["dead letters"] += found.total()
         if not found >= state.dead_lettered:
             raise model.violation("GR9", f"dead letters are missing: {state.dead_lettered - found}")
         start = self._cluster.log_start_at(key)
         for offset in records:
-            is_accounted_for = self.acked(key, offset) or offset in found
+            is_accounted_for = (
+                self.acked(key, offset) or offset in found or offset in state.compacted
+            )
             is_accounted_for = is_accounted_for or offset in state.lost or offset in state.skipped
             dropped = not model.settings.dead_letters and self.rejected(key, offset)
             if offset >= start and not (is_accounted_for or dropped):

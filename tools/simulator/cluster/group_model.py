@@ -7,7 +7,8 @@ obey these rules:
 - GR1: A partition is granted only when it has no owner, only to a current member, and in a new
   epoch. Only its owner releases it. An `exclusive` group has at most one member.
 - GR2: A record is finished only if its current owner (in `shared` mode, its lease holder) acked it,
-  or rejected it in a group without a dead-letter topic.
+  or rejected it in a group without a dead-letter topic. One that compaction may have removed needs
+  no ack and no dead letter.
 - GR3: Each delivery counts once. A record's attempt number grows by one, up to the maximum, when a
   member reports a failure or expires. A record that was returned unprocessed keeps its attempt
   number.
@@ -76,6 +77,9 @@ class MemberHistory(Protocol):
     def log_start(self, key: Key) -> int:
         """Return the highest log start offset that any broker can have seen."""
 
+    def may_be_compacted(self, key: Key, offset: int) -> bool:
+        """Return True if compaction may have removed the record from a replica."""
+
 
 class PartitionModel:
     """A group's progress on one partition, tracked record by record."""
@@ -95,6 +99,8 @@ class PartitionModel:
         self.dead_lettered: Counter[int] = Counter()
         """The number of times that each record was dead-lettered, by offset."""
         self.lost: set[int] = set()
+        self.compacted: set[int] = set()
+        """The offsets that were finished as gaps."""
         self.skipped: set[int] = set()
         """The offsets that an offset reset skipped."""
 
@@ -269,7 +275,11 @@ class GroupModel:
             if command.rejected and self.settings.dead_letters:
                 raise self.violation("GR2", f"{command} drops a record that needs a dead letter")
             if holder not in by | (set() if command.rejected else self._history.acked(key, offset)):
-                raise self.violation("GR2", f"{holder} never acked {key[1]}@{offset}: {command}")
+                if not self._history.may_be_compacted(key, offset):
+                    raise self.violation(
+                        "GR2", f"{holder} never acked {key[1]}@{offset}: {command}"
+                    )
+                state.compacted.add(offset)
             if offset in state.dead_lettering:
                 raise self.violation(
                     "GR2", f"{command} finishes {offset} while it is being dead-lettered"
@@ -346,9 +356,14 @@ class GroupModel:
     def _dead_letter_stored(self, command: Parked) -> None:
         state = self.partition(_key(command))
         for offset in (command.offset, *command.others):
-            if offset not in state.sequences:
+            if not command.is_stored:
+                if command.is_lost or not self._history.may_be_compacted(_key(command), offset):
+                    raise self.violation("GR4", f"{command} gives up a record that still exists")
+                state.lost.add(offset)
+            elif offset not in state.sequences:
                 raise self.violation("GR4", f"{command} before the copy had a sequence number")
-            state.dead_lettered[offset] += 1
+            else:
+                state.dead_lettered[offset] += 1
             state.finish(offset)
 
     # -- retention and leases ----------------------------------------------------------------

@@ -166,7 +166,8 @@ class GroupWorkload:
 
     def _outcome_of(self, record: Record) -> Outcome:
         plan, faults_ended = self.plan, self._world.faults_ended
-        draw = crc32(bytes(record.value).rstrip(b"x")) % 1_000
+        value = record.value or dict(record.headers)["value"]  # a tombstone has it in a header
+        draw = crc32(bytes(value or b"").rstrip(b"x")) % 1_000
         can_fail = plan.dead_letters or not faults_ended
         for outcome, share in (
             (Outcome.NACK, plan.poison),

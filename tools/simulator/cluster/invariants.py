@@ -173,6 +173,16 @@ class ClusterChecker:
                 committed_log.compaction = CompactionModel()
         return committed_log
 
+    def _check_compaction(self, seen: _ReplicaSnapshot) -> None:
+        log, model = seen.partition.log, seen.committed_log.compaction
+        if model is None:
+            return
+        model.target = max(model.target, log.compaction.target)
+        if log.rewrites != seen.rewrites:
+            seen.rewrites = log.rewrites
+            model.check(seen.partition, seen.checked)
+            self.counts["segment rewrite"] += 1
+
     def _check_replica(self, seen: _ReplicaSnapshot) -> None:
         raft, partition = seen.raft, seen.partition
         commit = raft.committed
@@ -183,10 +193,7 @@ class ClusterChecker:
             raise Violation(
                 "GO4", f"{_name(partition)} ends at {log.end}, before its commit position {commit}"
             )
-        if log.rewrites != seen.rewrites and seen.committed_log.compaction is not None:
-            seen.rewrites = log.rewrites
-            seen.committed_log.compaction.check(partition, seen.checked)
-            self.counts["segment rewrite"] += 1
+        self._check_compaction(seen)
         if log.log_start != seen.log_start:
             if log.log_start < seen.log_start and not log.is_blank:
                 raise Violation("GO4", f"the log start offset of {_name(partition)} decreased")

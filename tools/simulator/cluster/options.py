@@ -31,7 +31,7 @@ replicas can move.
 """
 
 COMPACTED_SEEDS: Final = range(5, 2**63, 8)
-"""The seeds whose topics are compacted. They have no consumer group."""
+"""The seeds whose topics are compacted."""
 
 BALANCED_SEEDS: Final = range(3, 2**63, 4)
 """The seeds in which brokers stay down for long enough that the balancer replaces them."""
@@ -175,13 +175,14 @@ def _compacted(options: Options, rng: random.Random) -> Options:
         "delete.retention.ms": rng.choice(("0", "0", "2000")),
         "min.cleanable.dirty.ratio": rng.choice(("0", "0.5")),
     }
+    if options.group is not None:
+        # A fetch ends with its segment, and members join only the batches of one fetch.
+        config["segment.bytes"] = "4096"
     topics = tuple(
         msgspec.structs.replace(topic, config=topic.config | config) for topic in options.topics
     )
     troubles = options.troubles | {"compact": rng.choice((200, 700, 3_000))}
-    return msgspec.structs.replace(
-        options, topics=topics, troubles=troubles, group=None, is_compacted=True
-    )
+    return msgspec.structs.replace(options, topics=topics, troubles=troubles, is_compacted=True)
 
 
 def _rate(rng: random.Random) -> int:
