@@ -9,6 +9,7 @@ import pytest
 
 from ringlog.tools.bench.comparison import Side, compare
 from ringlog.tools.bench.report import run
+from ringlog.tools.bench.report.tables import tables_of
 from ringlog.tools.cli import main
 from ringlog.tools.cli.exits import Exit
 
@@ -82,12 +83,28 @@ def test_tables_show_relative_speeds_and_no_noise(report, tmp_path):
         "| faster | 300 (3x) |",
         "| slower | 50 (0.5x) |",
         "| close | 95 (≈) |",
-        "| erratic | 200 (≈) |",
+        "| erratic | 200 (2x?) |",
         "| Speed relative to `run` | Bytes |",
         "| faster | 3x |",
         "| slower | 0.5x |",
         "| close | ≈ |",
-        "| erratic | ≈ |",
+        "| erratic | 2x? |",
+    ]
+
+
+def test_sends_are_a_sentence_and_shapes_have_a_row_for_each_job():
+    equal = saved_comparison(**dict.fromkeys(("send", "send, asyncio", "send_many"), [100] * 3))
+    slower = saved_comparison(send=[100] * 3, send_many=[50] * 3)
+    half = "(0.5\N{MULTIPLICATION SIGN})"
+    assert tables_of("sends", {"json": equal, "bytes": slower}) == [
+        (
+            "`send` in `asyncio` and `send_many` are about as fast as `send`, "
+            f"except `send_many` with bytes {half}."
+        )
+    ]
+    shapes = {"Read": saved_comparison(ringlog=[100] * 3, Kafka=[50] * 3)}
+    assert tables_of("shapes", {"shapes": shapes}) == [
+        ("Records/s", ("", "ringlog", "Kafka"), [("Read", "100", f"50 {half}")])
     ]
 
 
@@ -131,5 +148,6 @@ def test_every_step_gives_a_table(report, tmp_path):
     assert "\nold " not in text
     for part in ("| Kafka, flushing | ", "Small requests, 200 partitions", "| 20 schemas | "):
         assert part in text
+    assert "| Read a topic compacted to half | " in text
     assert "**Kafka, flushing was NOT warmed up for small requests" in text
     assert "<svg" in (tmp_path / "benchmarks.svg").read_text()

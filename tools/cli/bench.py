@@ -542,7 +542,8 @@ def _peers(
     that are not installed are skipped.
 
     The part `json` compares ringlog with Kafka in ingest, a group and a replay, with JSON values.
-    Kafka's client runs with the standard `json` module and with msgspec.
+    Kafka's client runs with the standard `json` module and with msgspec. The part `shapes` compares
+    them on small batches, a compacted topic and large records.
     """
     parts = set(_chosen(only, contest.PARTS, "part", "--only"))
     if sizes["requests"]:
@@ -559,9 +560,7 @@ def _peers(
     if not present:
         raise ProcessFailed("none of the brokers is installed", hint="see the lines above")
     found = contest.measure(data_dir, brokers=present, rows=rows, parts=parts, **sizes)
-    compared = (found.produce, found.consume, *found.small_requests.values(), found.transactions)
-    compared += tuple(found.json_jobs.values())
-    rates = of_comparisons({one.what: one for one in compared if one is not None})
+    rates = of_comparisons(found.comparisons())
     codec = speedups.describe()
     more = {"missing": absent, "record_kind": "bare" if bare else "real", "codec": codec}
     return Outcome(
@@ -578,11 +577,13 @@ def _contestants(
     """Return the brokers that `bench peers` must start for `parts`."""
     if not parts:
         raise click.UsageError(f"--only needs some of {', '.join(contest.PARTS)}.")
-    if is_replicated + keys + ("transactions" in parts) > 1:
-        raise click.UsageError("Choose only one of --keys, --replicas 3 and transactions.")
+    if is_replicated + keys + bool(parts & {"transactions", "shapes"}) > 1:
+        raise click.UsageError(
+            "Choose only one of --keys, --replicas 3 and transactions or shapes."
+        )
     if keys and "json" in parts:
         raise click.UsageError("--only json cannot be combined with --keys.")
-    if parts & {"transactions", "json"}:
+    if parts & {"transactions", "json", "shapes"}:
         require_extra("this benchmark", "bench", "confluent_kafka")
     known = peer_brokers.CLUSTERS if is_replicated else peer_brokers.BROKERS
     if keys:

@@ -101,6 +101,18 @@ def _kafka(settings: Mapping[str, object], folder: Path) -> AbstractContextManag
     return _running("Kafka", KafkaDriver, server)
 
 
+def with_cleaner(broker: Broker) -> Broker:
+    """Let a single Kafka compact topics, which would add to its memory in other comparisons."""
+    if not isinstance(broker.start, partial) or broker.start.func is not _kafka:
+        return broker
+    cleaner = {
+        "log.cleaner.enable": "true",
+        "log.cleaner.backoff.ms": 500,
+        "log.cleaner.dedupe.buffer.size": 16 << 20,
+    }
+    return broker._replace(start=partial(_kafka, broker.start.args[0] | cleaner))
+
+
 @contextmanager
 def _ringlog_cluster(folder: Path) -> Iterator[Running]:
     started_at, connect = time.monotonic(), partial(RinglogDriver, replicas=REPLICAS)

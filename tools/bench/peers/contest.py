@@ -15,7 +15,7 @@ import msgspec
 from ringlog.tools.bench import baseline_read, baseline_write
 from ringlog.tools.bench.comparison import Comparison, Side, compare, in_turns
 from ringlog.tools.bench.outcome import Grid
-from ringlog.tools.bench.peers.brokers import Broker
+from ringlog.tools.bench.peers.brokers import Broker, with_cleaner
 from ringlog.tools.bench.peers.driver import Cost, median_cost
 from ringlog.tools.bench.peers.entrant import BrokerFigures, Entrant, entered
 from ringlog.tools.bench.peers.kafka_requests import CONNECTIONS
@@ -27,7 +27,7 @@ from ringlog.tools.bench.process_usage import peak_rss_bytes
 from ringlog.tools.bench.scenarios.consume import rate_of
 from ringlog.tools.bench.scenarios.produce import cap_batch_records, raw_rate
 
-PARTS = ("bulk", "latency", "requests", "transactions", "json")
+PARTS = ("bulk", "latency", "requests", "transactions", "json", "shapes")
 TRANSACTION_RECORDS = 1000
 RAW_BATCH_RECORDS = 1024
 LATENCY_TURNS = 4
@@ -46,7 +46,15 @@ class PeersFigures(msgspec.Struct):
     transactions: Comparison | None = None
     json_jobs: dict[str, Comparison] = {}
     """The jobs "ingest", "group" and "replay", with JSON values."""
+    shapes: dict[str, Comparison] = {}
+    """Jobs with small batches, a compacted topic and large records."""
     warm_ups: list[WarmUp] = []
+
+    def comparisons(self) -> dict[str, Comparison]:
+        """Return the comparisons of all parts that ran, by title."""
+        found = [self.produce, self.consume, *self.small_requests.values(), self.transactions]
+        found += [*self.json_jobs.values(), *self.shapes.values()]
+        return {one.what: one for one in found if one is not None}
 
 
 def measure(
@@ -61,6 +69,7 @@ def measure(
 ) -> PeersFigures:
     """Measure some of `PARTS` on `brokers`, of which the first is ringlog."""
     found = PeersFigures()
+    brokers = list(map(with_cleaner, brokers)) if "shapes" in parts else brokers
     with entered(folder, brokers, rows, runs=runs, warm_up=warm_up) as (workdir, entrants):
         if "bulk" in parts:
             found.produce, found.consume = _measure_throughput(entrants, workdir, rows, runs)
@@ -79,9 +88,12 @@ def measure(
             from ringlog.tools.bench.peers import json_jobs
 
             found.json_jobs = json_jobs.measure(entrants, runs)
-        for one in entrants:
-            found.brokers.append(one.figures)
-            found.warm_ups += one.warm_ups
+        if "shapes" in parts:
+            from ringlog.tools.bench.peers import shapes
+
+            found.shapes = shapes.measure(entrants, runs)
+        found.brokers = [one.figures for one in entrants]
+        found.warm_ups = [warm_up for one in entrants for warm_up in one.warm_ups]
     return found
 
 

@@ -49,7 +49,9 @@ class KafkaDriver:
         self._immediate_settings = {**safe, "linger.ms": 0}
         self._immediate: Any = Producer(self._immediate_settings)
 
-    def create_topic(self, topic: str, partitions: int = PARTITIONS) -> None:
+    def create_topic(
+        self, topic: str, partitions: int = PARTITIONS, config: dict[str, str] | None = None
+    ) -> None:
         """Create a topic and wait until all its partitions are served.
 
         Kafka lists a topic before that. If it refuses a producer's first batch and stores the
@@ -57,7 +59,8 @@ class KafkaDriver:
         """
         admin = self._admin
         _wait(lambda: len(admin.list_topics(timeout=TIMEOUT_S).brokers) >= self._replicas)
-        admin.create_topics([NewTopic(topic, partitions, self._replicas)])[topic].result(TIMEOUT_S)
+        new = NewTopic(topic, partitions, self._replicas, config=config or {})
+        admin.create_topics([new])[topic].result(TIMEOUT_S)
         _wait(lambda: self._is_served(topic, partitions))
 
     def leaders(self, topic: str) -> dict[int, tuple[str, int]]:

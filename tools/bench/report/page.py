@@ -39,7 +39,9 @@ def _steal_warnings(found: Result) -> list[str]:
     return [f"**The host was busy ({100 * share:.0f} % steal time), so these figures are rough.**"]
 
 
-def _markdown(table: Table) -> str:
+def _markdown(table: Table | str) -> str:
+    if isinstance(table, str):
+        return table
     title, columns, rows = table
     lines = [f"| {' | '.join(map(str, row))} |" for row in ((title, *columns[1:]), *rows)]
     return "\n".join([lines[0], "|---" + "|--:" * (len(columns) - 1) + "|", *lines[1:]])

@@ -37,9 +37,15 @@ STEPS = {
         takes_logs=True,
     ),
     "peers": Step(
-        "peers --only bulk,latency,requests,transactions --runs 3",
+        "peers --only bulk,latency,requests,transactions --runs 5",
         _FEW_REQUESTS,
-        limit_s=1200,
+        limit_s=1800,
+        takes_logs=True,
+    ),
+    "shapes": Step(
+        "peers --only shapes --brokers kafka --records 100000 --runs 3 --warm-up 10",
+        f"{_FEW} --warm-up 0",
+        limit_s=500,
         takes_logs=True,
     ),
     "secured": Step(
@@ -95,6 +101,7 @@ DEFAULT_STEPS = [
     if one
     not in {
         "json",
+        "shapes",
         "secured",
         "replicated-requests",
         "recovery",

@@ -4,7 +4,7 @@ Three rules hold for every table:
 
 - A ratio is the speed of its row divided by the speed of a baseline, so a higher one is faster.
   Where both speeds are shown, it is the ratio of those medians, so that it agrees with them.
-- A difference that may be noise is shown as `UNCLEAR`, and not as a ratio.
+- A small difference is shown as `EQUAL`. A larger one that may be noise is marked as `UNCLEAR`.
 - A step that measures another step's figure again, as its baseline, shows only the ratios.
 """
 
@@ -22,7 +22,8 @@ from ringlog.tools.bench.stats import Spread
 Result = dict[str, Any]
 """The JSON output of a scenario, and its `command`. A spread is [lowest, median, highest]."""
 
-UNCLEAR = "\N{ALMOST EQUAL TO}"
+EQUAL = "\N{ALMOST EQUAL TO}"
+UNCLEAR = "?"
 SMALLEST_RATIO = 1.1
 """Two runs of the same program can differ by this factor."""
 
@@ -31,17 +32,17 @@ _Column = dict[str, str]
 _MIB = 2**20
 
 
-def tables_of(step: str, found: Result) -> list[Table]:
-    """Return the tables for the result of a step."""
+def tables_of(step: str, found: Result) -> list[Table | str]:
+    """Return the tables or sentences for the result of a step."""
     return list(_TABLES.get(step, _own_grids)(found))
 
 
 def _speed(ratio: float, lowest: float | None = None, highest: float | None = None) -> str:
     """Format a ratio. `lowest` and `highest` are those of single rounds, in either direction."""
     rounds_disagree = lowest is not None and highest is not None and lowest <= 1 <= highest
-    if rounds_disagree or 1 / SMALLEST_RATIO < ratio < SMALLEST_RATIO:
-        return UNCLEAR
-    return number(float(f"{ratio:.2g}")) + "\N{MULTIPLICATION SIGN}"
+    if 1 / SMALLEST_RATIO < ratio < SMALLEST_RATIO:
+        return EQUAL
+    return number(float(f"{ratio:.2g}")) + "\N{MULTIPLICATION SIGN}" + UNCLEAR * rounds_disagree
 
 
 def _speeds(comparison: Result) -> _Column:
@@ -140,6 +141,31 @@ def _relative(title: str, **headings: str) -> Callable[[Result], Iterator[Table]
         yield _table(title, {heading: _speeds(found[name]) for name, heading in headings.items()})
 
     return tables
+
+
+def _sends(found: Result) -> Iterator[str]:
+    """Name only the differences, because most of the calls are equally fast."""
+    differences = [
+        f"`{name.replace(', ', '` in `')}` with {values} ({speed})"
+        for values in ("JSON", "bytes")
+        for name, speed in _speeds(found[values.lower()]).items()
+        if speed != EQUAL
+    ]
+    names = [f"`{name.replace(', ', '` in `')}`" for name in _speeds(found["json"])]
+    exceptions = f", except {_listed(differences)}" if differences else ""
+    yield f"{_listed(names)} are about as fast as `send`{exceptions}."
+
+
+def _listed(items: list[str]) -> str:
+    return " and ".join(filter(None, (", ".join(items[:-1]), items[-1])))
+
+
+def _shapes(found: Result) -> Iterator[Table]:
+    columns: dict[str, _Column] = {}
+    for job, comparison in found["shapes"].items():
+        for name, cell in _rates(comparison).items():
+            columns.setdefault(name, {})[job] = cell
+    yield _table("Records/s", columns)
 
 
 def _reads(found: Result) -> Iterator[Table]:
@@ -256,14 +282,15 @@ def _queue(found: Result) -> Iterator[Table]:
     yield _table("Records/s", {f"`{call}`": _rates(found[call]) for call in ("put", "get")})
 
 
-_TABLES: dict[str, Callable[[Result], Iterator[Table]]] = {
+_TABLES: dict[str, Callable[[Result], Iterator[Table | str]]] = {
     "json": _json_jobs,
     # In the other steps, start-up includes adding users or starting nodes one after another.
     "peers": partial(_contest, with_start=True),
     "secured": _contest,
     "replicated": _contest,
     "replicated-requests": _contest,
-    "sends": _relative("Speed relative to `send`", json="JSON", bytes="Bytes"),
+    "sends": _sends,
+    "shapes": _shapes,
     "handlers": _relative("Speed relative to `run`", handlers="Bytes"),
     "reads": _reads,
     "backlogs": _relative("Speed relative to large batches", group="A group", replay="Replay"),
