@@ -3,8 +3,8 @@
 - `send` never blocks and never writes a partial message.
 - A disconnect is reported once, with a readable reason, and the socket is not used again.
 - The context is created on the first connect, so that an unused client is safe to fork.
-- Frames are copied. pyzmq releases zero-copy frames on its own thread, which stops before the last
-  records are sent at exit, and whose lock a fork may copy while it is held.
+- Sent frames are copied. pyzmq releases zero-copy frames on its own thread, which stops before the
+  last records are sent at exit, and whose lock a fork may copy while it is held.
 - Any received byte shows that the peer is alive, so liveness comes from the kernel's counters.
   ZeroMQ sends the pings, but its heartbeat timeout is disabled on Linux. That timeout counts only
   whole frames, and would drop a slow connection in the middle of a large batch.
@@ -16,6 +16,7 @@
 import contextlib
 import socket as sockets
 import struct
+import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 
@@ -27,6 +28,7 @@ from ringlog.client.network.traffic import Traffic, TransferState
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.runtime.credentials import CURVE_BYTES
 from ringlog.client.runtime.green import call_blocking
+from ringlog.storage.fs.libc import reuse_freed_memory
 from ringlog.storage.portable import HAS_TCP_INFO, tcp_counters
 from ringlog.storage.types import Buffer
 
@@ -38,6 +40,8 @@ READABLE = int(zmq.POLLIN)
 send_copy: Callable[["zmq.Socket[bytes]", Buffer, int], object] = zmq.backend.Socket.send
 """`Socket.send(frame, flags)` without pyzmq's Python wrapper, which only adds unused options."""
 
+LARGE_BYTES = 256 << 10
+"""A received frame of this size is not copied."""
 SPARE_DESCRIPTORS = 10
 """The number of file descriptors needed by a context and its first connection."""
 SPARE_THREADS = 4
@@ -74,10 +78,52 @@ _open_contexts: "set[zmq.Context[zmq.Socket[bytes]]]" = set()
 """Keeps contexts from being garbage-collected, which would block forever on their open sockets."""
 
 
+class ReceivedFrames:
+    """Keeps the large frames that are in use, so that the thread which received them frees them.
+
+    pyzmq swallows a Ctrl-C that arrives while the main thread frees a frame.
+    """
+
+    __slots__ = ("_frames", "_unused_count")
+
+    def __init__(self) -> None:
+        self._frames: list[zmq.Frame] = []
+        # The reference count of an object that only a list holds depends on the Python version.
+        (self._unused_count,) = map(sys.getrefcount, [object()])
+
+    def view(self, frame: zmq.Frame) -> memoryview:
+        """Return the contents of a frame. A small one is copied."""
+        if len(frame) < LARGE_BYTES:
+            return memoryview(frame.bytes)
+        reuse_freed_memory()
+        self._frames.append(frame)
+        return memoryview(frame).toreadonly()  # type: ignore[arg-type]  # it is a buffer
+
+    def free_unused(self) -> None:
+        """Free the frames of which no view is left."""
+        if self._frames:
+            counts = list(map(sys.getrefcount, self._frames))
+            pairs = zip(self._frames, counts, strict=True)
+            self._frames = [frame for frame, count in pairs if count > self._unused_count]
+
+    def clear(self) -> None:
+        """Let go of all frames. Those in use stay valid."""
+        self._frames = []
+
+
 class Transport:
     """One open connection: a DEALER socket and the monitor socket that reports its events."""
 
-    __slots__ = ("_descriptor", "_traffic", "dealer", "endpoint", "keys", "monitor", "outstanding")
+    __slots__ = (
+        "_descriptor",
+        "_received",
+        "_traffic",
+        "dealer",
+        "endpoint",
+        "keys",
+        "monitor",
+        "outstanding",
+    )
 
     def __init__(
         self,
@@ -86,7 +132,9 @@ class Transport:
         extra_bytes: int = 0,
         endpoint: str = "",
         keys: Sequence[tuple[int, bytes]] = (),
+        received: ReceivedFrames | None = None,
     ) -> None:
+        self._received = received or ReceivedFrames()
         self.keys = keys
         self.endpoint = endpoint
         self.dealer = dealer
@@ -130,12 +178,12 @@ class Transport:
 
     def receive(self) -> list[Buffer]:
         """Return the frames of the next message, which must already be waiting."""
+        self._received.free_unused()
         message: list[Buffer] = []
         more = True
         while more:
             frame = self.dealer.recv(NOBLOCK, copy=False)
-            # Copy it: pyzmq swallows a Ctrl-C that arrives while the main thread frees a frame.
-            message.append(memoryview(frame.bytes))
+            message.append(self._received.view(frame))
             more = frame.more
         self.outstanding = max(0, self.outstanding - 1)
         self._traffic.on_received(message)
@@ -183,12 +231,13 @@ class Transport:
 class TransportFactory:
     """Creates a client's transports in one shared ZeroMQ context."""
 
-    __slots__ = ("_context", "_handshake_ms", "_ping_ms")
+    __slots__ = ("_context", "_handshake_ms", "_ping_ms", "_received")
 
     def __init__(self, handshake_ms: int, ping_ms: int = HEARTBEAT_MS) -> None:
         """`handshake_ms` is the timeout for the ZMTP handshake, and `ping_ms` the ping interval."""
         self._ping_ms = min(ping_ms, HEARTBEAT_MS)
         self._handshake_ms = handshake_ms
+        self._received = ReceivedFrames()
         self._context: zmq.Context[zmq.Socket[bytes]] | None = None
 
     def connect(self, endpoint: str, keys: Sequence[tuple[int, bytes]] = ()) -> Transport:
@@ -240,7 +289,7 @@ class TransportFactory:
             mask |= event
         monitor = half_made.enter_context(dealer.get_monitor_socket(mask))
         dealer.connect(endpoint)
-        return Transport(dealer, monitor, extra_bytes, endpoint, keys)
+        return Transport(dealer, monitor, extra_bytes, endpoint, keys, self._received)
 
     @property
     def is_open(self) -> bool:
@@ -249,6 +298,7 @@ class TransportFactory:
 
     def close(self) -> None:
         """Terminate the context, waiting for lingering messages. Close all transports first."""
+        self._received.clear()
         if self._context is not None:
             # This also waits for a direct connection, which another greenlet may have to close.
             call_blocking(self._context.term)

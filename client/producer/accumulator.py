@@ -53,6 +53,7 @@ from ringlog.client.producer.delivery import Delivery
 from ringlog.client.producer.serializers import Headers
 from ringlog.client.runtime import signal_safe
 from ringlog.client.runtime.future import Completion
+from ringlog.storage.records.encoder import Content
 from ringlog.storage.types import NO_TIMESTAMP
 
 ANY_PARTITION = -1
@@ -133,9 +134,9 @@ class Record:
         """Bytes charged against `buffer_memory` until the record is encoded."""
         self.partition = ANY_PARTITION
         """The partitioner's result, or `ANY_PARTITION` if it has not been called yet."""
-        self._content: tuple[bytes | None, int] | None = None
+        self._content: tuple[Content, int] | None = None
 
-    def content(self) -> tuple[bytes | None, int]:
+    def content(self) -> tuple[Content, int]:
         """Return the result of `slot_content`, which is computed only once."""
         if self._content is None:
             self._content = slot_content(self.value, self.key, self.headers)

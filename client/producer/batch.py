@@ -3,6 +3,7 @@
 Threads fill a batch without a lock. Each record occupies a *slot*, which is an index into the
 columns `values`, `packed` and `timestamps`. A record with a key or headers is *packed*: its entry
 in `values` holds all three, already encoded, so that it costs one object instead of five or more.
+A large value is not copied for that: its entry is `Pieces`.
 
 1. A writer claims a slot by taking the next index from the iterator `slots`. That is a single
    interpreter step, so two threads never get the same index. Any record whose content
@@ -41,7 +42,13 @@ from ringlog.client.runtime.steps import Steps, Wait
 from ringlog.client.runtime.timers import TimedCall
 from ringlog.storage.records.batch import HEADER_SIZE
 from ringlog.storage.records.codec import EncodedRecords, encode_body, record_size_bound
-from ringlog.storage.records.encoder import pack_record
+from ringlog.storage.records.encoder import (
+    LARGE_VALUE_BYTES,
+    Content,
+    Pieces,
+    pack_record,
+    packed_parts,
+)
 from ringlog.storage.types import NO_TIMESTAMP
 
 NO_OFFSET = -1
@@ -64,12 +71,12 @@ def objects_bytes(headers: Headers, timestamp_ms: int) -> int:
     return size_bytes if timestamp_ms == NO_TIMESTAMP else size_bytes + TIMESTAMP_BYTES
 
 
-def slot_content(
-    value: bytes | None, key: bytes | None, headers: Headers
-) -> tuple[bytes | None, int]:
+def slot_content(value: bytes | None, key: bytes | None, headers: Headers) -> tuple[Content, int]:
     """Return a record's entries in the columns `values` and `packed`."""
     if key is None and not headers:
         return value, 0
+    if value and len(value) >= LARGE_VALUE_BYTES:
+        return Pieces(packed_parts(value, key, headers)), 1 + len(headers)
     return pack_record(value, key, headers), 1 + len(headers)
 
 
@@ -96,7 +103,7 @@ class Columns:
 
     def __init__(
         self,
-        values: list[bytes | None],
+        values: list[Content],
         packed: list[int] | None,
         timestamps: list[int] | int,
     ) -> None:
@@ -187,7 +194,7 @@ class Batch(Completion):
         self.capacity = capacity
         self.allocated = capacity if ready is None else ready  # slots allocated so far
         self.slots: Iterator[int] = iter(_indexes(capacity)[: self.allocated])
-        self.values: list[bytes | _Empty | None] = [EMPTY] * self.allocated
+        self.values: list[Content | _Empty] = [EMPTY] * self.allocated
         self.packed: list[int] | None = None
         """For a packed record, 1 plus its number of headers. Otherwise 0."""
         self.timestamps: list[int] | None = None
@@ -255,7 +262,7 @@ class Batch(Completion):
             return index if self.write(index, content, packed, timestamp_ms) else None
         return None
 
-    def write(self, index: int, content: bytes | None, packed: int, timestamp_ms: int) -> bool:
+    def write(self, index: int, content: Content, packed: int, timestamp_ms: int) -> bool:
         """Fill a claimed slot. Return False if the batch was already sent without it."""
         try:
             if (column := self.packed) is not None:
@@ -289,7 +296,7 @@ class Batch(Completion):
             return None
         new = end - index
         slots = iter(_indexes(self.capacity)[index + 1 : end])
-        values: list[bytes | _Empty | None] = [EMPTY] * new
+        values: list[Content | _Empty] = [EMPTY] * new
         packed, timestamps = [0] * new, [NO_TIMESTAMP] * new
         # Atomic section from here on: a concurrent `close` sees all of the new slots or none.
         if self.closed:
@@ -367,7 +374,7 @@ class Batch(Completion):
         return self._columns(filled, [values[index] for index in filled], now_ms)
 
     def _columns(
-        self, indexes: "range | list[int]", values: list[bytes | _Empty | None], now_ms: int
+        self, indexes: "range | list[int]", values: list[Content | _Empty], now_ms: int
     ) -> Columns:
         packed, timestamps = self.packed, self.timestamps
         times: list[int] | int = now_ms
@@ -392,6 +399,7 @@ class Batch(Completion):
             packed=columns.packed,
             timestamps=columns.timestamps,
             compression=compression,
+            keeps_pieces=True,
         )
         self.free_records()
         return self.body.batch_size_bytes

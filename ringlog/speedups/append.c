@@ -9,6 +9,7 @@
 
 #define MAX_HEADERS 32
 #define MAX_BORROWED_CHARACTERS 128
+#define LARGE_VALUE_BYTES (64 << 10)
 #define PREFETCH_BYTES 256
 
 /* The items of the context tuple, which `SendPath` builds. */
@@ -226,6 +227,10 @@ static inline PyObject *put(PyObject *context, PyObject *batch, const Record *re
         return NULL;
     if (!packed)
         return fill_slot(batch, (PyObject *[]){NULL, timestamp, value});
+    /* The Python code keeps a large value without copying it. But one with a single reference may
+     * have been serialized for this call, and doing that again would cost more than the copy. */
+    if (record->value.size >= LARGE_VALUE_BYTES && Py_REFCNT(value) > 1)
+        return NULL;
     PyObject *bytes = PyBytes_FromStringAndSize(NULL, (Py_ssize_t)content.size), *index = NULL;
     PyObject *number = bytes ? PyLong_FromLong(packed) : NULL;
     if (number != NULL) {

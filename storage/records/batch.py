@@ -435,8 +435,8 @@ def iter_batches(buffer: Buffer) -> Iterator[tuple[int, BatchHeader]]:
         position += header.size_bytes
 
 
-def pack_header(header: BatchHeader, records: Buffer) -> bytes:
-    """Encode the header for `records`, computing the CRC and ignoring `header.crc`.
+def pack_header(header: BatchHeader, records: Buffer, *more: Buffer) -> bytes:
+    """Encode the header for `records` and `more`, computing the CRC and ignoring `header.crc`.
 
     Raises:
         TooLarge: `header.size_bytes` does not fit in the length field.
@@ -452,5 +452,7 @@ def pack_header(header: BatchHeader, records: Buffer) -> bytes:
         header.base_sequence, header.record_count,
     )  # fmt: skip
     crc = crc32c(records, crc32c(under_crc), KEEP_GIL)
+    for part in more:
+        crc = crc32c(part, crc, KEEP_GIL)
     prefix = assign(header.base_offset, header.leader_epoch, header.size_bytes)
     return b"%b\x02%b%b" % (prefix, crc.to_bytes(4, "big"), under_crc)

@@ -47,7 +47,15 @@ from ringlog.storage.records.compression import (
     decompress,
 )
 from ringlog.storage.records.decoder import read_records
-from ringlog.storage.records.encoder import Header, pack_record, write_records
+from ringlog.storage.records.encoder import (
+    LARGE_VALUE_BYTES,
+    Content,
+    Header,
+    Pieces,
+    pack_record,
+    record_parts,
+    write_records,
+)
 from ringlog.storage.records.varint import encode_varint
 from ringlog.storage.types import (
     NO_PRODUCER_ID,
@@ -83,7 +91,7 @@ class Record(msgspec.Struct, gc=False, frozen=True):
 class EncodedRecords(msgspec.Struct, gc=False, frozen=True):
     """A batch's encoded records, to which `seal_batch` adds the header."""
 
-    data: bytes
+    data: bytes | Pieces
     """The records, compressed according to `codec`."""
     codec: int
     record_count: int
@@ -191,7 +199,7 @@ def encode_records(
 
 
 def encode_body(
-    values: Sequence[bytes | None],
+    values: Sequence[Content],
     *,
     keys: Sequence[bytes | None] | None = None,
     headers: Sequence[Sequence[Header]] | None = None,
@@ -199,6 +207,7 @@ def encode_body(
     compression: str | None = None,
     offset_deltas: Sequence[int] | None = None,
     packed: Sequence[int] | None = None,
+    keeps_pieces: bool = False,
 ) -> EncodedRecords:
     """Encode records that are given as parallel sequences.
 
@@ -212,7 +221,8 @@ def encode_body(
             codec does not help.
         offset_deltas: Increasing deltas that start at 0, or None for consecutive offsets.
         packed: Instead of `keys` and `headers`, one number per record. If it is not 0, the record's
-            entry in `values` is the result of `encoder.pack_record`.
+            entry in `values` is the result of `encoder.pack_record`, whole or as `Pieces`.
+        keeps_pieces: Leave large records as `Pieces`, so that only `seal_batch` copies them.
 
     Raises:
         ValueError: There are no records, the sequences differ in length, the compression is
@@ -227,13 +237,29 @@ def encode_body(
         keys = [None] * count if keys is None else keys
         rows = zip(values, keys, [()] * count if headers is None else headers, strict=True)
         values, packed = list(starmap(pack_record, rows)), [1] * count
-    columns = values, packed, deltas, offset_deltas
-    data = speedups.encode(*columns) or write_records(*columns)
+    columns = packed, deltas, offset_deltas
+    data: bytes | Pieces
+    if keeps_pieces and _are_large(values):
+        data = Pieces(record_parts(values, *columns))
+    else:
+        data = speedups.encode(values, *columns) or _encode_joined(values, *columns)
     codec = CODEC_NONE
     if compression is not None:
-        codec, data = compress_compatibly(CODEC_NAMES.index(compression), data)
+        codec, data = compress_compatibly(CODEC_NAMES.index(compression), bytes(data))
     last = count - 1 if offset_deltas is None else offset_deltas[-1]
     return EncodedRecords(data, codec, count, last, base, newest)
+
+
+def _are_large(contents: Sequence[Content]) -> bool:
+    if len(contents[0] or b"") < LARGE_VALUE_BYTES:
+        return False
+    return sum(len(one or b"") for one in contents) >= len(contents) * LARGE_VALUE_BYTES
+
+
+def _encode_joined(contents: Sequence[Content], *columns: Sequence[int] | None) -> bytes:
+    # Among many small records, it is faster to copy a large one than to encode all in Python.
+    contents = [bytes(one) if isinstance(one, Pieces) else one for one in contents]
+    return speedups.encode(contents, *columns) or write_records(contents, *columns)
 
 
 def seal_batch(
@@ -268,6 +294,8 @@ def seal_batch(
         base_sequence=base_sequence,
         record_count=body.record_count,
     )
+    if isinstance(body.data, Pieces):
+        return b"".join((pack_header(header, *body.data.parts), *body.data.parts))
     return pack_header(header, body.data) + body.data
 
 

@@ -18,7 +18,7 @@ WRAPPED_HEADER: Final = ("ringlog.dlq.wrapped", b"1")
 def wrap(record: Record, codec: int) -> bytes:
     """Return a batch that has only this record, compressed as far as `codec` can."""
     body = encode_body([record.value], keys=[record.key], headers=[record.headers])
-    if frame := try_compress(codec, body.data):
+    if frame := try_compress(codec, bytes(body.data)):
         body = replace(body, data=frame, codec=codec)
     return seal_batch(body)
 

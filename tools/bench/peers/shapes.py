@@ -39,10 +39,10 @@ class _Log(NamedTuple):
     batch_records: int = 1024
     is_compacted: bool = False
 
-    def written(self) -> list[Row]:
+    def written(self) -> Sequence[Row]:
         """Return the records to send. Compaction removes a random half of them."""
         if not self.is_compacted:
-            return list(self.rows)
+            return self.rows
         rows = [(value, b"%d" % n, headers) for n, (value, _, headers) in enumerate(self.rows)] * 2
         random.Random(0).shuffle(rows)  # noqa: S311 not for cryptography
         return rows

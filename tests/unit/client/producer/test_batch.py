@@ -217,3 +217,22 @@ def test_waiting_expedites_the_batch() -> None:
     assert not batch.wait(0)
     assert owner.hurried == [batch]
     assert batch.values == [EMPTY]
+
+
+@pytest.mark.parametrize("compression", [None, "lz4"])
+@pytest.mark.parametrize("sizes", [[70_000], [300_000, None, 5], [5, 70_000], [70_000, *[5] * 9]])
+@pytest.mark.parametrize("key", [None, b"k"])
+def test_large_values_give_the_same_batch_without_an_early_copy(sizes, key, compression):
+    values = [size and b"v" * size for size in sizes]
+    batch = Batch("t", 0, len(values), 0)
+    batch.slot_bytes = 1 << 20
+    batch.ensure_column("packed")
+    for value in values:
+        assert batch.put(value, key, (), -1) is not None
+    assert batch.measure() > sum(filter(None, sizes))
+    size_bytes = batch.encode(batch.take_columns(7), compression)
+    if len(values) == 1 and compression is None:
+        assert any(part is values[0] for part in batch.encoded().data.parts)
+    whole = encode_body(values, keys=[key] * len(values), timestamps=7, compression=compression)
+    assert seal_batch(batch.encoded()) == seal_batch(whole)
+    assert size_bytes == whole.batch_size_bytes
