@@ -184,3 +184,14 @@ def test_a_record_that_was_redriven_for_one_group_stays_hidden_from_the_others(s
         with consumer_of(target.address, "t", group_id="other") as consumer:
             assert [one.value for one in read(consumer, 2)] == [b"0", b"[x]"]
         assert work(target, 2) == [b"0", b"[x]"]
+
+
+def test_small_batches_come_back_if_the_target_takes_only_a_part_of_each_run(site, monkeypatch):
+    monkeypatch.setattr("ringlog.broker.handlers.mirror_append.MAX_APPEND_BATCHES", 2)
+    with site.source() as source, site.target() as target, Admin(source.address) as admin:
+        gaps.create(source.address, [[f"k{n}" if n % 3 else "same"] for n in range(60)])
+        gaps.compact(source.address)
+        admin.delete_records("t", 0, 5)
+        site.now(source)
+        site.restore(target)
+        assert contents(target) == contents(source)
