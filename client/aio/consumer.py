@@ -37,8 +37,9 @@ from typing import TYPE_CHECKING, Generic, Self, TypeVar, cast
 from ringlog.client.aio import operations as loop_waits
 from ringlog.client.aio import shutdown as at_loop_end
 from ringlog.client.aio.io_loop import AsyncClient
-from ringlog.client.aio.iterators import Repeating, Shielded
-from ringlog.client.aio.waiting import YIELD_INTERVAL_S, cancel_task, clock_s
+from ringlog.client.aio.iterators import Shielded
+from ringlog.client.aio.record_iterator import RecordIterator, current_task_loop
+from ringlog.client.aio.waiting import cancel_task
 from ringlog.client.aio.worker_tasks import AsyncWorkers
 from ringlog.client.consumer.config import (
     GROUP_DEFAULT,
@@ -49,8 +50,6 @@ from ringlog.client.consumer.config import (
     configure,
 )
 from ringlog.client.consumer.core import CLOSE_TIMEOUT_S, ConsumerCore
-from ringlog.client.consumer.group_operations import Group
-from ringlog.client.consumer.iterations import Iteration
 from ringlog.client.consumer.replay import Bound, Replay
 from ringlog.client.consumer.tables import table_for
 from ringlog.client.consumer.topic_watcher import Topics, subscription
@@ -70,7 +69,6 @@ from ringlog.client.runtime import forks
 from ringlog.client.runtime.arguments import check_timeout
 from ringlog.client.runtime.config import check_function, check_number
 from ringlog.client.runtime.credentials import CredentialsSource
-from ringlog.client.runtime.forks import FORK_MARK
 from ringlog.storage.types import TopicPartition
 
 if TYPE_CHECKING:
@@ -79,7 +77,6 @@ if TYPE_CHECKING:
     from ringlog.client.consumer.tables.batches import Table
 
 T = TypeVar("T")
-_TaskLoop = Iteration[asyncio.Task[object]]
 
 
 Method = TypeVar("Method", bound=Callable[..., Awaitable[None]])
@@ -377,75 +374,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         The iterator raises the same errors as `poll`. After an error or a cancelled `anext`, it
         continues with the next record.
         """
-        return self._iterate() if self._config.group is None else self._iterate_in_group()
-
-    def _iterate(self) -> AsyncIterator[Record[V_co]]:
-        pop, next_yield_s = self._prefetched.pop, clock_s() + YIELD_INTERVAL_S
-
-        async def next_record() -> Record[V_co]:
-            nonlocal next_yield_s
-            while not self._closed:
-                if clock_s() >= next_yield_s:
-                    next_yield_s = await self._client.yield_to_loop()
-                    continue
-                if not FORK_MARK[0]:
-                    forks.notice()
-                try:
-                    return pop()
-                except IndexError:
-                    pass  # wait outside this block, so errors are not chained to IndexError
-                if not await self._fill():
-                    break
-            raise StopAsyncIteration
-
-        return Repeating(next_record)
-
-    def _iterate_in_group(self) -> AsyncIterator[Record[V_co]]:
-        group = self._group
-        assert group is not None, "the consumer is in a group"
-        pop, held, core = self._prefetched.pop, self._in_flight, group.core
-        loop: _TaskLoop | None = None
-        next_yield_s = clock_s() + YIELD_INTERVAL_S
-
-        async def next_record() -> Record[V_co]:
-            nonlocal loop, next_yield_s
-            if loop is None or group.acks_after:
-                loop = self._continue_loop(group, loop)
-            while not self._closed:
-                if clock_s() >= next_yield_s:
-                    next_yield_s = await self._client.yield_to_loop()
-                    continue
-                if core.has_events:
-                    await self._run(self._poller.report())
-                if not FORK_MARK[0]:
-                    forks.notice()
-                try:
-                    held.current = loop.last_record = record = pop()
-                except IndexError:
-                    pass  # wait outside this block, so errors are not chained to IndexError
-                else:
-                    return record
-                if not await self._fill():
-                    break
-            raise StopAsyncIteration
-
-        return Repeating(next_record)
-
-    def _continue_loop(self, group: Group, loop: _TaskLoop | None) -> _TaskLoop:
-        """Begin a loop at its first `anext`. At a later one, ack its last record."""
-        if loop is None:
-            loop = _current_task_loop()
-            self._begin_loop(group, loop)
-        elif loop.last_record is not None:
-            self.ack(loop.last_record)
-            loop.last_record = None
-            if group.last_batch:
-                self._ack_last_batch(group)
-        return loop
-
-    async def _fill(self) -> bool:
-        await self._client.yield_to_loop()
-        return await self._run(self._do_fill())
+        return RecordIterator(self)
 
     def replay(
         self,
@@ -534,14 +463,12 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
                         yield batch
                     await client.yield_to_loop()
 
-    async def _replay(self, replay: Replay) -> AsyncGenerator[list[Record[V_co]], None]:
+    async def _replay(self, replay: Replay) -> AsyncGenerator[Iterable[Record[V_co]], None]:
         async with self._reader() as reader:
-            run, client = reader._run, reader._client  # noqa: SLF001 same class
+            run = reader._run  # noqa: SLF001 same class
             with self._track_replay(reader):
                 await run(replay.begin(reader))
                 while (records := await run(replay.next_records(reader))) is not None:
-                    if not records:  # a filter may drop records for a long time
-                        await client.yield_to_loop()
                     yield records
 
     def _reader(self) -> "AsyncConsumer":
@@ -578,7 +505,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         check_function("handler", handler, awaited=True)
         check_number("concurrency", concurrency, 1, 1_000)
         check_number("spare_handlers", spare_handlers, 0, 1_000)
-        self._begin_loop(group, _current_task_loop())
+        self._begin_loop(group, current_task_loop())
         workers = AsyncWorkers(self, handler, concurrency, self._make_scheduler)
         await self._feed(workers, spare_handlers, until_end=until_end)
 
@@ -596,7 +523,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         """
         check_function("handler", handler, awaited=True)
         with self._batch_handler(handler, max_records, max_wait_ms) as batch:
-            self._begin_loop(self._in_group("run_batches"), _current_task_loop())
+            self._begin_loop(self._in_group("run_batches"), current_task_loop())
             workers = AsyncWorkers(batch, batch, 1, batch.make_scheduler)
             await self._feed(workers, 0, until_end=until_end)
 
@@ -703,9 +630,3 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
                     await reader.close(0)
             finally:
                 self._notify_closed()
-
-
-def _current_task_loop() -> _TaskLoop:
-    task = asyncio.current_task()
-    assert task is not None, "a coroutine always runs in a task"
-    return Iteration(task, lambda task: not task.done())

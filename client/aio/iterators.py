@@ -5,10 +5,8 @@ So no public method returns one. These classes have its methods, on which progra
 """
 
 import asyncio
-from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
-from operator import attrgetter
 from typing import Any, NoReturn, TypeVar
 
 from ringlog.client.aio.waiting import YIELD_INTERVAL_S, clock_s
@@ -16,7 +14,7 @@ from ringlog.client.aio.waiting import YIELD_INTERVAL_S, clock_s
 T = TypeVar("T")
 
 
-class _GeneratorMethods(AsyncGenerator[T, None]):
+class GeneratorMethods(AsyncGenerator[T, None]):
     """Derives `asend` and `athrow` from a subclass's `__anext__` and `aclose`."""
 
     async def asend(self, _value: None, /) -> T:
@@ -34,24 +32,17 @@ async def _unstarted() -> AsyncGenerator[Any, None]:
     yield
 
 
-class _StoredMethod(property):
-    """A property whose value is a function. Like a method, it can be called through the class."""
-
-    def __call__(self, instance: object) -> object:
-        return self.__get__(instance)()
-
-
-class Repeating(_GeneratorMethods[T]):
+class Repeating(GeneratorMethods[T]):
     """Calls a function for each item, until it raises StopAsyncIteration.
 
     The function must lose nothing when it is cancelled.
     """
 
-    # An ordinary method would add a call to every record.
-    __anext__: Any = _StoredMethod(attrgetter("_next_item"))
-
     def __init__(self, next_item: Callable[[], Awaitable[T]]) -> None:
         self._next_item = next_item
+
+    async def __anext__(self) -> T:
+        return await self._next_item()
 
     async def aclose(self) -> None:
         """End the iteration."""
@@ -62,8 +53,8 @@ async def _stop() -> NoReturn:
     raise StopAsyncIteration
 
 
-class Shielded(_GeneratorMethods[T]):
-    """Yields the items of a generator's lists. The generator runs in a task of its own.
+class Shielded(GeneratorMethods[T]):
+    """Yields the items of a generator's iterables. The generator runs in a task of its own.
 
     If `anext` is cancelled, that task goes on, and the next `anext` waits for it again. If the
     generator has failed, every later `anext` raises its error.
@@ -76,7 +67,7 @@ class Shielded(_GeneratorMethods[T]):
     ) -> None:
         self._source = source
         self._yield_to_loop = yield_to_loop
-        self._items: deque[T] = deque()
+        self._items: Iterator[T] = iter(())
         self._step: asyncio.Task[Iterable[T] | BaseException | None] | None = None
         self._next_yield_s = 0.0
 
@@ -86,24 +77,28 @@ class Shielded(_GeneratorMethods[T]):
                 self._step.get_loop().call_soon_threadsafe(self._step.cancel)
 
     async def __anext__(self) -> T:
-        if clock_s() >= self._next_yield_s:
-            await self._yield_to_loop()
-            self._next_yield_s = clock_s() + YIELD_INTERVAL_S
-        while not self._items:
-            step = self._step = self._step or asyncio.create_task(_advance(self._source))
-            result = await asyncio.shield(step)
-            if result is None:
-                raise StopAsyncIteration
-            if isinstance(result, BaseException):
-                raise result
-            if self._step is step:  # otherwise another task has taken this result
-                self._step = None
-                self._items.extend(result)
-        return self._items.popleft()
+        while True:
+            if clock_s() >= self._next_yield_s:
+                await self._yield_to_loop()
+                self._next_yield_s = clock_s() + YIELD_INTERVAL_S
+            for item in self._items:
+                return item
+            await self._refill()
+
+    async def _refill(self) -> None:
+        step = self._step = self._step or asyncio.create_task(_advance(self._source))
+        result = await asyncio.shield(step)
+        if result is None:
+            raise StopAsyncIteration
+        if isinstance(result, BaseException):
+            raise result
+        if self._step is step:  # otherwise another task has taken this result
+            self._step = None
+            self._items = iter(result)
 
     async def aclose(self) -> None:
         """End the iteration, and release what the generator holds."""
-        self._items.clear()
+        self._items = iter(())
         if self._step is not None:
             self._step.cancel()
             await asyncio.wait([self._step])

@@ -207,6 +207,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     ),
     "client/aio/consumer.py": ("asyncio", "public API that awaits with a timeout"),
     "client/aio/iterators.py": ("asyncio", "shields a generator from cancellation"),
+    "client/aio/record_iterator.py": ("asyncio", "an iteration belongs to its task"),
     "client/aio/worker_tasks.py": ("asyncio", "the tasks of `AsyncConsumer.run`"),
     "client/producer/sync.py": ("*", "public API that blocks with a timeout"),
     "client/consumer/sync.py": ("*", "public API that blocks with a timeout"),

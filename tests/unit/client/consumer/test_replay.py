@@ -5,6 +5,7 @@ from typing import cast
 
 import pytest
 
+from ringlog.client.consumer.config import ConsumerConfig
 from ringlog.client.consumer.core import ConsumerCore
 from ringlog.client.consumer.replay import Bound, Replay
 from ringlog.client.errors import (
@@ -29,6 +30,7 @@ class ListReader:
     starts = (2, 0)
     tops = (10, 5)
     _skipped_count = 0
+    _config = ConsumerConfig(value_deserializer=bytes)
     beyond = 2
     """The number of records appended after the replay started."""
 
