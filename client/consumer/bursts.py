@@ -84,11 +84,14 @@ class Bursts:
         began_ns = monotonic_ns()
         count = 1
         yield job.record
-        if following is not None:
-            with suppress(StopIteration, IndexError):  # an iteration may have emptied the queue
-                while not core.has_events and monotonic_ns() < until_ns:
-                    yield next(following)
+        may_go_on = not core.has_events and monotonic_ns() < until_ns
+        if following is not None and may_go_on:
+            with suppress(IndexError):  # an iteration may have emptied the queue
+                for record in following:
+                    yield record
                     count += 1
+                    if core.has_events or monotonic_ns() >= until_ns:
+                        break
         if monotonic_ns() - began_ns > count * self._quick_ns:
             self._quick_records = 0
         else:
