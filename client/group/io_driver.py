@@ -6,6 +6,8 @@
   released.
 - An exception from a callback propagates to the caller and does not delay the rebalance. A callback
   that is interrupted by cancellation or Ctrl-C is called again.
+- Every iteration of the I/O loop steps the member, unless its only news is a handover or stored
+  acks. That step is left out if it has nothing to do, or nothing that cannot wait for the tick.
 """
 
 import contextlib
@@ -21,6 +23,7 @@ from ringlog.client.group.rebalance_listener import Callbacks, Notice, Subscript
 from ringlog.client.network.engine import Host, monotonic_ms
 from ringlog.client.network.operations import Operation, RunCallback, WaitUntil, is_interruption
 from ringlog.client.network.requests import Request, Response
+from ringlog.client.protocol.groups import SettleRequest, SettleResponse
 
 
 class GroupAgent:
@@ -42,6 +45,11 @@ class GroupAgent:
         if self._client.network.has_completions:
             return None  # another iteration follows at once
         with self._agent.changed:
+            is_routine = self._agent.has_routine_news and not self._agent.has_news
+            self._agent.has_routine_news = False
+            if is_routine and self._may_skip_step(now_ms):
+                return self._next_step_ms
+            self._agent.has_news = False
             requests = self.core.step(now_ms)
             deadline_ms = self._next_step_ms = self.core.next_deadline_ms(now_ms)
             if self.core.needs_wakeup:
@@ -51,6 +59,11 @@ class GroupAgent:
             self._client.network.submit(self._request(ask), now_ms)
         return deadline_ms
 
+    def _may_skip_step(self, now_ms: int) -> bool:
+        if self._next_step_ms is None or self._next_step_ms <= now_ms:
+            return False
+        return self.core.is_steady and (self.steps_soon(now_ms) or self.core.is_caught_up)
+
     def on_client_ended(self, error: RinglogError) -> None:
         """Do nothing, because the fetch driver already wakes every waiting thread."""
 
@@ -58,6 +71,10 @@ class GroupAgent:
         def on_done(answer: Response, now_ms: int) -> None:
             with self._agent.changed:
                 ask.on_response(answer, now_ms)
+                if _confirms_acks(ask, answer):
+                    self._agent.has_routine_news = True
+                else:
+                    self._agent.has_news = True
 
         return Request(
             ask.route,
@@ -123,10 +140,14 @@ class GroupAgent:
         Return False if the deadline passes or the client fails first.
         """
         self.wake()
-        while not done():
-            if monotonic_ms() >= until_ms or self._agent.failure is not None:
-                return False
-            yield WaitUntil(until_ms)
+        self.core.waiters += 1
+        try:
+            while not done():
+                if monotonic_ms() >= until_ms or self._agent.failure is not None:
+                    return False
+                yield WaitUntil(until_ms)
+        finally:
+            self.core.waiters -= 1
         return True
 
     def _run_callbacks(
@@ -159,3 +180,13 @@ class GroupAgent:
             self.core.in_flight.request_step(sends_acks=True)
         if notice.revoked:
             self._agent.wake()
+
+
+def _confirms_acks(ask: CoordinatorRequest, answer: Response) -> bool:
+    """Return True for the success of a settle request that reported no failed record."""
+    return (
+        isinstance(ask.body, SettleRequest)
+        and isinstance(answer.body, SettleResponse)
+        and not any(one.failed for one in ask.body.partitions)
+        and not any(one.error for one in answer.body.results)
+    )

@@ -22,7 +22,7 @@ class Marks:
         self._assigned = assigned
         self._heap: list[tuple[int, TopicPartition]] = []
         self._due_ms: dict[TopicPartition, int] = {}
-        """The time of each partition's earliest entry in the heap."""
+        """The time of each partition's current entry in the heap. Its other entries are stale."""
 
     @property
     def next_due_ms(self) -> int | None:
@@ -57,9 +57,12 @@ class Marks:
             if one is isolating or (due_ms is not None and due_ms <= now_ms):
                 continue
             del self.partitions[one.partition]
-            if due_ms is not None and due_ms < self._due_ms.get(one.partition, due_ms + 1):
+            if due_ms is not None and due_ms != self._due_ms.get(one.partition):
                 self._due_ms[one.partition] = due_ms
                 heapq.heappush(self._heap, (due_ms, one.partition))
+        # Each record postpones its partition's time, and a stale entry would cause an idle step.
+        while self._heap and self._heap[0][0] != self._due_ms.get(self._heap[0][1]):
+            heapq.heappop(self._heap)
 
 
 def is_quiet(one: AssignedPartition) -> bool:

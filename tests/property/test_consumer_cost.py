@@ -104,3 +104,25 @@ def test_the_session_is_rebuilt_after_a_cut_and_a_restart(mode):
             assert loop.run_until_complete(consumer.poll(5)) == []
             assert not consumer._fetcher.marked
             loop.run_until_complete(deliver(loop, consumer, number))
+
+
+@pytest.mark.parametrize(("pause_s", "most_steps"), [(0.08, 1.3), (0.005, 0.5)])
+def test_a_waiting_member_takes_few_steps_and_still_stores_its_acks(pause_s, most_steps):
+    async def follow():
+        async for record in consumer:
+            consumer.ack(record)
+
+    async def produce(count):
+        for number in range(count):
+            fill(loop.bench, 1, number % 2)
+            await asyncio.sleep(pause_s)
+
+    with running(2, MODES["ordered"]) as (loop, consumer):
+        follower = loop.create_task(follow())
+        loop.run_until_complete(produce(10))
+        with counting() as calls:
+            loop.run_until_complete(produce(40))
+        loop.run_until_complete(asyncio.sleep(0.06))
+        assert consumer.metrics().records_acked == 50
+        assert calls[GroupCore.step.__code__] <= 40 * most_steps
+        follower.cancel()

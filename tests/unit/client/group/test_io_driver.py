@@ -39,6 +39,7 @@ class World(AgentWorld):
             take_notice=lambda _ahead: self.notice,
             member=SimpleNamespace(is_accepted=lambda _topics: True),
             needs_wakeup=False,
+            waiters=0,
             has_events=True,
             is_idle=False,
             in_flight=InFlightRecords(),
