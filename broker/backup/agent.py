@@ -11,11 +11,10 @@ backup had no controller, and is believed only if that was short.
 """
 
 import logging
-import secrets
 import threading
-import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -24,6 +23,7 @@ from ringlog.broker.backup.continuity import WrongStore, check_store, with_write
 from ringlog.broker.backup.history import histories_in_use
 from ringlog.broker.backup.rounds import Round
 from ringlog.broker.backup.source import Source
+from ringlog.broker.backup.threads import Threads
 from ringlog.broker.backup.uploader import Writer
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.replicas.retention_clock import MIN_JUMP_MS
@@ -34,7 +34,7 @@ from ringlog.client.protocol.backup import BackupStatus
 from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.copying.expiry import expire, expiry_interval_ms
 from ringlog.copying.formats import Checkpoint
-from ringlog.copying.stores import VERSIONS_NOTE, open_store
+from ringlog.copying.stores import VERSIONS_NOTE, ObjectStore
 from ringlog.registry.backup_record import BackupRecord
 from ringlog.registry.errors import RegistryError
 from ringlog.registry.features import BACKUP
@@ -57,19 +57,21 @@ class _Interrupted(Exception):
 class BackupAgent:
     """Runs rounds on a thread of its own."""
 
-    def __init__(self, context: Context, client: Client) -> None:
-        """Raise ConfigError if the store cannot be used. It is not contacted yet."""
+    def __init__(
+        self, context: Context, client: Client, store: ObjectStore, threads: Threads
+    ) -> None:
+        self._threads = threads
         self._context = context
         self._config = config = context.config
         self._state = context.backup
-        self._store = open_store(config.object_store)
+        self._store = store
         self._archive = Archive(self._store, context.cluster_id)
         self._client = client
         self._interval_s = config.backup_interval_ms / 1000
         self._housekeeping_s = expiry_interval_ms(config.backup_retention_ms) / 1000
         """The time between two expiries, and between two passes that read the backup back."""
         self._writer: Writer | None = None
-        self._writer_id = secrets.token_hex(8)
+        self._writer_id = self._threads.unique_id()
         self._record: BackupRecord | None = None
         self._last = Checkpoint()
         self._reset_ticket = 0
@@ -80,14 +82,15 @@ class BackupAgent:
         self._housekeeper: threading.Thread | None = None
         self._reader: threading.Thread | None = None
         self._round_due_s = self._expiry_due_s = self._read_due_s = 0.0
-        self._wake, self._stop = threading.Event(), threading.Event()
-        self._thread = threading.Thread(target=self._run, name="ringlog-backup", daemon=True)
+        self._wake = threads.event()
+        self._stop = threads.event()
+        self._thread: threading.Thread | None = None
 
     def start(self) -> None:
         """Start the thread."""
         self._state.wake = self._wake.set
         self._context.registry.subscribe(self._wake.set)
-        self._thread.start()
+        self._thread = self._threads.start("ringlog-backup", self._run)
 
     def stop(self) -> None:
         """Ask the thread to end. The unfinished part of a round is done again by the next one."""
@@ -104,7 +107,7 @@ class BackupAgent:
 
     def now_ms(self) -> int:
         """Return the Unix time."""
-        return time.time_ns() // 1_000_000
+        return self._threads.now_ms()
 
     def steady_ms(self) -> int:
         """Return the time by which checkpoints expire."""
@@ -118,10 +121,10 @@ class BackupAgent:
 
     def allowance(self) -> Callable[[int], bool]:
         """Return a function that limits the rate of reads, and is true for one interval."""
-        end_s = time.monotonic() + self._interval_s
+        end_s = self._threads.monotonic_s() + self._interval_s
 
         def may_go_on(size_bytes: int) -> bool:
-            now_s = time.monotonic()
+            now_s = self._threads.monotonic_s()
             cost_s = size_bytes / self._config.backup_bytes_per_second
             self._read_due_s = max(self._read_due_s + cost_s, now_s - 0.1)
             self._pause(self._read_due_s - now_s)
@@ -140,7 +143,7 @@ class BackupAgent:
     def _run(self) -> None:
         while not self._stop.is_set():
             self._wake.clear()
-            wait_s = self._round_due_s - time.monotonic()
+            wait_s = self._round_due_s - self._threads.monotonic_s()
             if not self._is_controller():
                 self._writer, self._round_due_s, self._state.status = None, 0, BackupStatus()
                 self._record = None
@@ -176,7 +179,7 @@ class BackupAgent:
         except Exception as error:  # noqa: BLE001 the backup must outlive any failure
             self._writer = None
             self._pause()
-            self._round_due_s = time.monotonic() + min(RETRY_S, self._interval_s)
+            self._round_due_s = self._threads.monotonic_s() + min(RETRY_S, self._interval_s)
             is_stopped = isinstance(error, WrongStore)
             if is_stopped:
                 self._last = Checkpoint()  # nothing is known to be restorable
@@ -184,7 +187,7 @@ class BackupAgent:
             self._state.stopped_ticket = ticket if is_stopped else 0
 
     def _make_checkpoint(self, reset_ticket: int) -> None:
-        began_s = time.monotonic()
+        began_s = self._threads.monotonic_s()
         is_reset = reset_ticket > self._reset_ticket
         if is_reset or self._writer is None or not self._store_has_last():
             self._attach(is_reset=is_reset)
@@ -232,7 +235,7 @@ class BackupAgent:
         newest = intact or Checkpoint()
         if is_reset:
             # A new id makes the cluster refuse the former store from now on.
-            self._writer_id = secrets.token_hex(8)
+            self._writer_id = self._threads.unique_id()
             self._state.damage = {}
         else:
             check_store(record, numbers, newest)
@@ -241,7 +244,9 @@ class BackupAgent:
         self._last = newest
         self._continue_time_of(newest)
         source = Source(self._client)
-        self._writer = Writer(self._writer_id, self._archive, source, self._context.rng)
+        self._writer = Writer(
+            self._writer_id, self._archive, source, self._context.rng, self._threads
+        )
         status = self._state.status
         self._report(() if status.stopped_ms else status.problems)
 
@@ -298,15 +303,13 @@ class BackupAgent:
 
     def _start_housekeeping(self) -> None:
         if self._housekeeper is None or not self._housekeeper.is_alive():
-            self._housekeeper = threading.Thread(
-                target=self._keep_house, args=(self._last,), name="ringlog-expiry", daemon=True
-            )
-            self._housekeeper.start()
+            work = partial(self._keep_house, self._last)
+            self._housekeeper = self._threads.start("ringlog-expiry", work)
 
     def _keep_house(self, newest: Checkpoint) -> None:
         self._state.notes = tuple(self._notes())
         self._forget_expired_damage()
-        if time.monotonic() < self._expiry_due_s:
+        if self._threads.monotonic_s() < self._expiry_due_s:
             return
         try:
             self._expire(newest)
@@ -347,7 +350,7 @@ class BackupAgent:
         before_ms = newest.steady_ms - self._config.backup_retention_ms
         in_use = histories_in_use(self._context.registry.view())
         lacking = expire(self._archive, newest, before_ms, self._pause, in_use)
-        self._expiry_due_s = time.monotonic() + self._housekeeping_s
+        self._expiry_due_s = self._threads.monotonic_s() + self._housekeeping_s
         if lacking:
             self._archive.check_mounted(newest)
         for topic_uuid, span in newest.spans():
@@ -360,10 +363,7 @@ class BackupAgent:
     def _start_reading_back(self) -> None:
         is_running = self._reader is not None and self._reader.is_alive()
         if self._config.backup_check_bytes_per_second and not is_running:
-            self._reader = threading.Thread(
-                target=self._read_back, name="ringlog-check", daemon=True
-            )
-            self._reader.start()
+            self._reader = self._threads.start("ringlog-check", self._read_back)
 
     def _read_back(self) -> None:
         """Make passes until one fails. The next checkpoint then starts this again."""

@@ -1,10 +1,11 @@
 """Stores several packs at once, so that a round does not wait for each request to the store."""
 
-import threading
 from collections.abc import Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
+from ringlog.broker.backup.threads import Threads
 from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.copying.formats import Share, Span
 from ringlog.copying.packs import Extent, encode_pack
@@ -19,12 +20,13 @@ MAX_BYTES = 40 << 20
 class PackQueue:
     """The uploads of one round. Packs get tickets in the order in which they are added."""
 
-    def __init__(self, archive: Archive) -> None:
+    def __init__(self, archive: Archive, threads: Threads) -> None:
         self.ticket = 0
         """The ticket of the latest pack."""
         self.error: StoreFailed | None = None
         self._archive = archive
-        self._changed = threading.Condition()
+        self._threads = threads
+        self._changed = threads.condition()
         self._running: dict[int, int] = {}
         """The size of each pack in flight, by ticket."""
         self._failed: list[int] = []
@@ -56,14 +58,8 @@ class PackQueue:
             self._running[self.ticket] = size_bytes
         key = self._archive.pack_key(topic_uuid, span, span.packs)
         data = encode_pack(key, parts)
-        # An executor's threads would keep the process from exiting while a store hangs.
-        threading.Thread(
-            target=self._store,
-            args=(self.ticket, key, data),
-            kwargs={"reads_back": reads_back},
-            name="ringlog-upload",
-            daemon=True,
-        ).start()
+        work = partial(self._store, self.ticket, key, data, reads_back=reads_back)
+        self._threads.start("ringlog-upload", work)
         return replace(
             span,
             packs=span.packs + 1,

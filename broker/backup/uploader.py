@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from ringlog.broker.backup.pack_queue import PackQueue
 from ringlog.broker.backup.source import Bounds, Source
+from ringlog.broker.backup.threads import Threads
 from ringlog.broker.config.topic import max_batch_bytes_of
 from ringlog.copying.archive import Archive
 from ringlog.copying.formats import Copy, PartitionCopy, Span
@@ -45,9 +46,11 @@ _log = logging.getLogger(__name__)
 class Writer:
     """What the uploads of one controller share, for as long as its checkpoint is the newest."""
 
-    def __init__(self, writer_id: str, archive: Archive, source: Source, rng: Random) -> None:
+    def __init__(
+        self, writer_id: str, archive: Archive, source: Source, rng: Random, threads: Threads
+    ) -> None:
         self.id = writer_id
-        self.packs = PackQueue(archive)
+        self.packs = PackQueue(archive, threads)
         self.source = source
         self.number = 0
         """The number of the checkpoint that is being made."""
@@ -57,11 +60,12 @@ class Writer:
         """By generation and partition, the leader epoch in which the log continued the copy."""
         self.archive = archive
         self._rng = rng
+        self._threads = threads
 
     def begin_round(self, number: int) -> None:
         """Prepare the uploads for the checkpoint with this number."""
         self.number = number
-        self.packs = PackQueue(self.archive)
+        self.packs = PackQueue(self.archive, self._threads)
 
     def finish_round(self) -> int:
         """Wait for the uploads, and return the ticket up to which all packs are stored."""
