@@ -347,6 +347,8 @@ class _Fetch:
                 found = self._handler.history.read(partition, target.offset, max_bytes)
                 self._store_result(read, found)
                 return
+            if target.offset > log.written.offset:
+                return  # followers have committed it, and the local write will wake the fetch
             read.plan = log.plan_read(Offset(target.offset), max_bytes, end=read.end(partition))
             if log.markers is not None and not read.uncommitted:
                 read.view = partial(committed_view, offset=target.offset, state=log.transactions)
