@@ -160,7 +160,9 @@ class Archive:
         Every object is missing from a share that has been unmounted, which is not damage.
         """
         with suppress(DamagedState):
-            if self.checkpoint(checkpoint.number).writer == checkpoint.writer:
+            # The mount point may have an attempt at that number from an earlier unmount.
+            found = self.checkpoint(checkpoint.number)
+            if (found.writer, found.time_ms) == (checkpoint.writer, checkpoint.time_ms):
                 return
         raise StoreFailed(
             f"checkpoint {checkpoint.number} has disappeared from the store",

@@ -57,6 +57,11 @@ class Catalogues:
         for key in self._keys(copy.catalogue):
             self._archive.create(key, formats.encode_catalogue(key, copy))
 
+    def read_back(self, copy: Copy) -> None:
+        """Raise StoreFailed unless readers will find this catalogue under its number."""
+        if next(self.intact_copies(copy.catalogue), None) != copy:
+            raise self.absent(copy.catalogue)
+
     def keys_below(self, number: int) -> Iterator[str]:
         """Yield the keys of the earlier catalogues."""
         return (key for key in self._archive.keys(self._folder) if key < self._keys(number)[0])

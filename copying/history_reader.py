@@ -103,6 +103,10 @@ class PartitionHistory:
                 hint="this broker may be behind the registry; see ringlog cluster status",
             )
 
+    def confirm(self) -> None:
+        """Raise StoreFailed unless the store has the catalogue, which may have been cached."""
+        self._reader.confirm(self._topic_uuid, self._copy)
+
     def read(self, offset: int, end: int) -> tuple[bytes, int]:
         """Return some batches from `offset` up to `end`, and the offset after them."""
         if (part := part_with(self._last_read, offset)) is None:
@@ -187,7 +191,7 @@ class PartitionHistory:
             end = min([end, *(one.begin for one, _ in parts if one.begin > offset)])
             if pack.damage is not None:
                 key, cause = place.key, str(pack.damage).removeprefix(f"{place.key}: ")
-        self._reader.confirm(self._topic_uuid, self._copy)
+        self.confirm()
         raise HistoryDamaged(range(begin, end), key, cause)
 
 

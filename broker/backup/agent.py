@@ -195,7 +195,7 @@ class BackupAgent:
         assert self._writer is not None
         assert self._record is not None
         previous = self._record.checkpoint
-        self._writer.begin_round(previous + 1)
+        self._writer.begin_round(previous + 1, self._last)
         if is_reset or self._state.renew_ticket > self._renew_ticket:
             self._renew_ticket = self._state.renew_ticket
             self._renew_before = previous + 1
@@ -206,8 +206,10 @@ class BackupAgent:
         self._pause()
         self._archive.add_checkpoint(checkpoint)
         # If a share was unmounted during the round, the checkpoint is on the local disk.
-        if previous and not self._archive.has_checkpoint(previous):
-            raise StoreFailed(f"checkpoint {previous} has disappeared from the store")
+        # Then the previous one is missing or, once the share is back, the new one.
+        for number in (previous, checkpoint.number):
+            if number and not self._archive.has_checkpoint(number):
+                raise StoreFailed(f"checkpoint {number} has disappeared from the store")
         self._remember(
             replace(self._record, checkpoint=checkpoint.number, complete_ms=checkpoint.complete_ms)
         )

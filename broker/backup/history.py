@@ -115,6 +115,9 @@ class HistoryUpload(Upload):
         else:
             copy = replace(self.copy, history=record.id, is_only_copy=record.stage == "active")
         if number > record.catalogue:
+            if copies:
+                self._writer.check_mounted()
+                self._catalogues.read_back(copy)
             self._store_in_registry(copy)
         if saved is None and copy.spans:
             # The steady time has begun anew, perhaps from a wrong clock. No span gets older.
@@ -149,14 +152,19 @@ class HistoryUpload(Upload):
             self._set_copy(copy)
         return is_complete
 
-    def publish(self, stored: int) -> None:
-        """Publish the packs up to a ticket. Raises StoreFailed or RegistryError."""
+    def add_catalogue(self, stored: int) -> None:
+        """Store a catalogue of the packs up to a ticket, if it is new. Raises StoreFailed."""
         copy = self.copy_up_to(stored)
         if self._stored is None or _contents(copy) != _contents(self._stored):
             copy = replace(copy, catalogue=copy.catalogue + 1)
             self._catalogues.add(copy)
-        self._store_in_registry(copy)
         self._go_on_from(copy)
+
+    def publish(self) -> None:
+        """Publish it, after `Writer.check_mounted`. Raises StoreFailed or RegistryError."""
+        if self._stored is None or self.copy.catalogue != self._stored.catalogue:
+            self._catalogues.read_back(self.copy)
+        self._store_in_registry(self.copy)
 
     def _store_in_registry(self, copy: Copy) -> None:
         seen = self._facts.seen.get(self._id, -1) if copy.is_only_copy else -1

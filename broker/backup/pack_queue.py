@@ -1,6 +1,6 @@
 """Stores several packs at once, so that a round does not wait for each request to the store."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
 from msgspec.structs import replace
@@ -20,12 +20,15 @@ MAX_BYTES = 40 << 20
 class PackQueue:
     """The uploads of one round. Packs get tickets in the order in which they are added."""
 
-    def __init__(self, archive: Archive, threads: Threads) -> None:
+    def __init__(
+        self, archive: Archive, threads: Threads, check_mounted: Callable[[], None]
+    ) -> None:
         self.ticket = 0
         """The ticket of the latest pack."""
         self.error: StoreFailed | None = None
         self._archive = archive
         self._threads = threads
+        self._check_mounted = check_mounted
         self._changed = threads.condition()
         self._running: dict[int, int] = {}
         """The size of each pack in flight, by ticket."""
@@ -81,8 +84,10 @@ class PackQueue:
         error: StoreFailed | None = StoreFailed(f"the upload of {key} ended unexpectedly")
         try:
             self._archive.create(key, data)
-            if reads_back and bytes(self._archive.read(key)) != data:
-                raise StoreFailed(f"the object store has changed {key}")
+            if reads_back:
+                self._check_mounted()
+                if bytes(self._archive.read(key)) != data:
+                    raise StoreFailed(f"the object store has changed {key}")
             error = None
         except DamagedState as failure:
             error = StoreFailed(f"the object store has not kept {failure}")

@@ -143,11 +143,19 @@ class Round:
         return Upload(self._writer, topic, copy, self._now_ms)
 
     def _publish_histories(self, cut: Cut, turns: dict[str, _Turn], stored: int) -> None:
+        if any(isinstance(turn.upload, HistoryUpload) for turn in turns.values()):
+            self._for_each_history(cut, turns, lambda upload: upload.add_catalogue(stored))
+            self._writer.check_mounted()
+            self._for_each_history(cut, turns, HistoryUpload.publish)
+
+    def _for_each_history(
+        self, cut: Cut, turns: dict[str, _Turn], step: Callable[[HistoryUpload], None]
+    ) -> None:
         """A checkpoint may list only what is published, so a topic that fails loses its turn."""
         for name, turn in list(turns.items()):
             if isinstance(turn.upload, HistoryUpload):
                 try:
-                    turn.upload.publish(stored)
+                    step(turn.upload)
                 except (StoreFailed, RegistryError) as error:
                     # Packs that no catalogue lists may have taken the next keys of its span.
                     self._writer.own_spans.pop(cut.topics[name].topic_uuid, None)

@@ -25,7 +25,7 @@ from ringlog.broker.backup.source import Bounds, Source
 from ringlog.broker.backup.threads import Threads
 from ringlog.broker.config.topic import max_batch_bytes_of
 from ringlog.copying.archive import Archive
-from ringlog.copying.formats import Copy, PartitionCopy, Span
+from ringlog.copying.formats import Checkpoint, Copy, PartitionCopy, Span
 from ringlog.copying.packs import Extent, checked_extent
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.records.batch import BatchHeader, read_header
@@ -50,7 +50,7 @@ class Writer:
         self, writer_id: str, archive: Archive, source: Source, rng: Random, threads: Threads
     ) -> None:
         self.id = writer_id
-        self.packs = PackQueue(archive, threads)
+        self.packs = PackQueue(archive, threads, self.check_mounted)
         self.source = source
         self.number = 0
         """The number of the checkpoint that is being made."""
@@ -61,11 +61,22 @@ class Writer:
         self.archive = archive
         self._rng = rng
         self._threads = threads
+        self._last = Checkpoint()
 
-    def begin_round(self, number: int) -> None:
-        """Prepare the uploads for the checkpoint with this number."""
+    def begin_round(self, number: int, last: Checkpoint) -> None:
+        """Prepare the uploads for the checkpoint with this number, which follows `last`."""
+        self._last = last
         self.number = number
-        self.packs = PackQueue(self.archive, self._threads)
+        self.packs = PackQueue(self.archive, self._threads, self.check_mounted)
+
+    def check_mounted(self) -> None:
+        """Raise StoreFailed if a share is unmounted. Call it between a write and its read-back.
+
+        The mount point takes writes and returns them, so reading back alone proves nothing. If the
+        share is mounted again before this check, the read-back fails instead.
+        """
+        if self._last.number:
+            self.archive.check_mounted(self._last)
 
     def finish_round(self) -> int:
         """Wait for the uploads, and return the ticket up to which all packs are stored."""

@@ -172,5 +172,7 @@ class _Comparison:
         self._history: PartitionHistory | None = None
 
     def run(self, local: ReadResult, offset: int, history: PartitionHistory) -> int | None:
-        self._history = self._history or history
+        if self._history is None:
+            history.confirm()  # a mount point can have packs that never reached the share
+            self._history = history
         return first_difference(self._history, local.data, range(offset, local.next_offset))
