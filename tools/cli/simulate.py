@@ -2,6 +2,7 @@
 
 import sys
 import time
+from collections.abc import Callable
 from functools import partial
 
 import click
@@ -12,6 +13,7 @@ from ringlog.tools.simulator.cluster.options import FAULT_KINDS
 from ringlog.tools.simulator.cluster.runs import Result, run_seed, shrink
 from ringlog.tools.simulator.cluster.world import ClusterWorld
 from ringlog.tools.simulator.scale import PARTITIONS_PER_BROKER, measure
+from ringlog.tools.simulator.tiering.options import TIERING_FAULTS
 from ringlog.tools.simulator.violation import Violation
 
 PROGRESS_INTERVAL_S = 5
@@ -39,11 +41,12 @@ PROGRESS_INTERVAL_S = 5
 @click.option("--trace", is_flag=True, help="Print each event and the messages that it sends.")
 @click.option(
     "--without",
-    type=click.Choice(FAULT_KINDS),
+    type=click.Choice([*FAULT_KINDS, *TIERING_FAULTS]),
     multiple=True,
     help="Disable one kind of fault without changing the others. Repeatable.",
 )
 @click.option("--transactions", is_flag=True, help="Run transactional workers as the clients.")
+@click.option("--tiered", is_flag=True, help="Use a tiered topic, and an object store that fails.")
 @click.option("--shrink", "is_shrunk", is_flag=True, help="Minimize a failing run.")
 @click.option("--quiet", is_flag=True, help="Print only failures and the summary.")
 @click.option(
@@ -63,6 +66,7 @@ def command(  # noqa: PLR0913  one argument for each option
     trace: bool,
     without: tuple[str, ...],
     transactions: bool,
+    tiered: bool,
     is_shrunk: bool,
     quiet: bool,
     scale: tuple[int, ...],
@@ -77,23 +81,13 @@ def command(  # noqa: PLR0913  one argument for each option
 
     Example: ringlog simulate --seed 7 --steps 20000 --twice
     """
+    if tiered and (transactions or scale):
+        raise click.UsageError("--tiered cannot be combined with --transactions or --scale")
     if scale:
         return _measure(scale, seed)
     events, failed, started_s = 0, 0, time.process_time()
-    shown_s = time.monotonic()
-
-    def progress(world: ClusterWorld) -> None:
-        nonlocal shown_s
-        if not (quiet or trace) and time.monotonic() - shown_s >= PROGRESS_INTERVAL_S:
-            shown_s = time.monotonic()
-            phase = "recovering" if world.faults_ended else f"injecting faults until event {steps}"
-            _print_to_stderr(
-                f"seed {world.seed} ({world.seed - seed + 1} of {count}): "
-                f"{world.events.event_count} events, "
-                f"{world.events.now_us / 1e6:.1f} simulated seconds, {phase}"
-            )
-
-    run = partial(run_seed, progress=progress, transactions=transactions)
+    progress = _progress_printer(seed, count, steps, is_silent=quiet or trace)
+    run = partial(run_seed, progress=progress, transactions=transactions, tiered=tiered)
     for number in range(seed, seed + count):
         result = run(number, steps, without, print if trace else None)
         events += result.events
@@ -114,6 +108,25 @@ def command(  # noqa: PLR0913  one argument for each option
         f"events per CPU second, {failed} failed"
     )
     return Exit.FAILED if failed else Exit.DONE
+
+
+def _progress_printer(
+    seed: int, count: int, steps: int, *, is_silent: bool
+) -> Callable[[ClusterWorld], None]:
+    shown_s = time.monotonic()
+
+    def progress(world: ClusterWorld) -> None:
+        nonlocal shown_s
+        if not is_silent and time.monotonic() - shown_s >= PROGRESS_INTERVAL_S:
+            shown_s = time.monotonic()
+            phase = "recovering" if world.faults_ended else f"injecting faults until event {steps}"
+            _print_to_stderr(
+                f"seed {world.seed} ({world.seed - seed + 1} of {count}): "
+                f"{world.events.event_count} events, "
+                f"{world.events.now_us / 1e6:.1f} simulated seconds, {phase}"
+            )
+
+    return progress
 
 
 def _measure(sizes: tuple[int, ...], seed: int) -> int:

@@ -18,6 +18,7 @@ from ringlog.client.protocol.compaction import CompactRequest
 from ringlog.client.protocol.group_admin import ResetGroupRequest, ResetPartition
 from ringlog.client.protocol.groups import GROUPS_TOPIC, coordinator_partition
 from ringlog.client.protocol.messages import (
+    AlterTopicRequest,
     CreateTopicRequest,
     DeleteRecordsRequest,
     DeleteTopicRequest,
@@ -54,6 +55,10 @@ class Administrator:
         request_id = name.encode().ljust(8, b"-") + self._client.rng.randbytes(8)
         body = CreateTopicRequest(name, partitions, factor, config, request_id, TIMEOUT_MS)
         self._send(AtController(), body)
+
+    def alter(self, name: str, config: dict[str, str | None]) -> None:
+        """Change a topic's settings."""
+        self._send(AtController(), AlterTopicRequest(name, config, TIMEOUT_MS))
 
     def transfer(self, partition: TopicPartition, broker_id: int) -> None:
         """Transfer the partition's leadership to the given broker."""

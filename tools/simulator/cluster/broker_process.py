@@ -6,7 +6,7 @@ reactor would treat as a bug fails the run as violation BP3.
 """
 
 import random
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from ringlog.broker.cluster.context import Context
@@ -16,6 +16,7 @@ from ringlog.broker.handlers.broker import versions_handler
 from ringlog.broker.network.dispatch import Dispatcher
 from ringlog.broker.network.flow_control import Sessions
 from ringlog.broker.runtime.error_codes import is_known
+from ringlog.broker.runtime.interface import StoreAccess
 from ringlog.broker.runtime.links import PeerEvents
 from ringlog.client.errors import StorageFailed
 from ringlog.client.protocol.messages import ApiKey
@@ -93,6 +94,8 @@ class BrokerProcess(Process):
         self.disk = SimulatedDisk(capacity_bytes=CAPACITY_BYTES)
         self.speed = speed
         self.core: BrokerCore | None = None
+        self.context: Context | None = None
+        self.open_store: Callable[[], StoreAccess | None] = lambda: None
         self.registry: ModelRegistry | None = None
         self.peer_events: PeerEvents | None = None
         self.is_serving = False
@@ -226,7 +229,7 @@ class BrokerProcess(Process):
             random.Random(f"courier {me.boot_id} {self._internal_client_seed}"),  # noqa: S311  must be repeatable
             self._observer,
         )
-        context = Context(
+        context = self.context = Context(
             config=BrokerConfig(
                 broker_id=self.number,
                 zookeeper="simulated:2181",
@@ -250,6 +253,7 @@ class BrokerProcess(Process):
             links=links,
             disk_wait_ms=self._disk_wait_ms,
             internal_client=internal_client,
+            store=self.open_store(),
         )
         core = self.core = BrokerCore(context)
         self.peer_events = links.events

@@ -9,7 +9,7 @@ hit the same broker.
 """
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -36,7 +36,11 @@ POWER_CUTS = (CrashMode.POWER_CUT, CrashMode.POWER_CUT, CrashMode.LOSE_ALL, Cras
 class FaultInjector:
     """Injects the faults of one run, starting as soon as it is constructed."""
 
-    def __init__(self, world: "ClusterWorld") -> None:
+    def __init__(
+        self,
+        world: "ClusterWorld",
+        more_kinds: Mapping[str, Callable[[random.Random], None]] | None = None,
+    ) -> None:
         self._world = world
         self._ended = False
         self._streams: dict[str, random.Random] = {}
@@ -73,6 +77,7 @@ class FaultInjector:
             "churn": self._churn,
             "move": self._move,
             "compact": self._compact,
+            **(more_kinds or {}),
         }
         for kind in world.options.troubles:
             self._streams[kind] = world.stream(f"trouble {kind}")

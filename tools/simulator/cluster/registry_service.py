@@ -38,6 +38,8 @@ class RegistryService:
         self._rng = rng
         self._members: dict[int, _Member] = {}
         self.shared = SharedRegistry()
+        self.stale: set[int] = set()
+        """The brokers that get no notifications, although they seem connected."""
         self.shared.on_change = self._changed
         self.lag_us = 20_000
 
@@ -99,6 +101,8 @@ class RegistryService:
             self._events.after(delay_us, partial(self._notify, member), None)
 
     def _notify(self, member: _Member, _: object) -> None:
+        if member.info.broker_id in self.stale:
+            return
         if not member.registry.is_disconnected and member.process.generation == member.generation:
             member.process.deliver(Kind.LINK, _catch_up, member.registry)
 

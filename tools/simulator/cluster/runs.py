@@ -11,6 +11,7 @@ import msgspec
 
 from ringlog.tools.simulator.cluster.options import Options
 from ringlog.tools.simulator.cluster.world import ClusterWorld
+from ringlog.tools.simulator.tiering.world import TieredWorld
 from ringlog.tools.simulator.transactions.world import TransactionWorld
 from ringlog.tools.simulator.violation import Violation
 
@@ -27,6 +28,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     crc: int
     counts: dict[str, int]
     transactions: bool = False
+    tiered: bool = False
     failure: str = ""
     """The failure message, starting with the invariant's identifier. Empty if the run passed."""
     details: str = ""
@@ -41,7 +43,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     def command(self) -> str:
         """The command line that reproduces this run."""
         left_out = "".join(f" --without {kind}" for kind in self.without)
-        flags = left_out + " --transactions" * self.transactions
+        flags = left_out + " --transactions" * self.transactions + " --tiered" * self.tiered
         return f"ringlog simulate --seed {self.seed} --steps {self.steps}{flags}"
 
 
@@ -53,12 +55,12 @@ def run_seed(
     progress: Callable[[ClusterWorld], None] = lambda _world: None,
     *,
     transactions: bool = False,
+    tiered: bool = False,
 ) -> Result:
     """Simulate one seed for `steps` events, with the fault kinds in `without` disabled."""
     left_out = tuple(sorted(set(without)))
-    world = (TransactionWorld if transactions else ClusterWorld)(
-        seed, without=left_out, trace=trace
-    )
+    kind = TransactionWorld if transactions else ClusterWorld
+    world = (TieredWorld if tiered else kind)(seed, without=left_out, trace=trace)
     world.events.on_progress = lambda: progress(world)
     failure = details = ""
     was_enabled = gc.isenabled()
@@ -86,6 +88,7 @@ def run_seed(
         crc=world.events.crc,
         counts=world.summary(),
         transactions=transactions,
+        tiered=tiered,
         failure=failure,
         details=details,
     )
@@ -97,7 +100,9 @@ def shrink(result: Result, log: Callable[[str], None]) -> Result:
 
     def attempt(steps: int, without: tuple[str, ...]) -> bool:
         nonlocal best
-        again = run_seed(best.seed, steps, without, transactions=result.transactions)
+        again = run_seed(
+            best.seed, steps, without, transactions=result.transactions, tiered=result.tiered
+        )
         fails = again.invariant == result.invariant
         log(f"{'fails' if fails else 'passes'}: {again.command}")
         if fails:

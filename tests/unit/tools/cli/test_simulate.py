@@ -78,3 +78,9 @@ def test_scale_counts_each_brokers_messages_when_idle_and_after_a_failure() -> N
     assert idle[0] == pytest.approx(4 * (2.5 + 0.2), rel=0.1)
     assert failure[0] > 3 * (2.5 + 0.2)
     assert 0 < idle[2] <= idle[3]
+
+
+def test_tiered_runs_the_backup() -> None:
+    code, output = run("--tiered", "--seed", "6", "--steps", "300", "--trace")
+    assert code == 0
+    assert "create cluster/history/" in output

@@ -1,0 +1,114 @@
+"""The cluster simulator with a tiered topic: correct code passes, and planted bugs are found."""
+
+import threading
+from collections import Counter
+
+import pytest
+
+from ringlog.tools.simulator.cluster.runs import run_seed
+from ringlog.tools.simulator.tiering.options import TIERING_FAULTS
+from tests.fixtures.seeds import seeds
+from tests.simulation.mutant_trial import applied, mutated_code
+from tests.simulation.mutants import Mutant
+
+STEPS = 8_000
+
+MUTANTS = {
+    Mutant(
+        "a segment is deleted without the comparison",
+        "broker/tiering/local_retention.py",
+        "        offset = begin\n",
+        "        offset = end\n",
+        seed=6,
+    ): "TS1",
+    Mutant(
+        "a listed pack expires",
+        "copying/history_expiry.py",
+        "for copy in (first, *latest) for span",
+        "for copy in latest for span",
+        seed=6,
+    ): "TS4",
+    Mutant(
+        "the history drops what has left the disks",
+        "broker/backup/history.py",
+        "start = min(start, record.row(number).first)",
+        "pass",
+        seed=6,
+    ): ("TS1", "TS2"),
+    Mutant(
+        "clients get the local start",
+        "broker/replicas/partition.py",
+        'if history is None or history.stage == "enabled":',
+        "if True:",
+        seed=6,
+    ): "TS5",
+    Mutant(
+        "retention trusts the wall clock",
+        "broker/backup/history.py",
+        "min(self._facts.steady_ms - span.stored_ms, self._now_ms - share.last_ms)",
+        "self._now_ms - share.last_ms",
+        seed=546,
+    ): "TS2",
+    Mutant(
+        "a search by time passes over a span",
+        "copying/history_search.py",
+        "if share.last_ms < time_ms:",
+        "if share.first_ms < time_ms:",
+        seed=6,
+    ): "TS6",
+    Mutant(
+        "a round ignores a catalogue that was not published",
+        "broker/backup/history.py",
+        "number = self._catalogues.newest_number(known)",
+        "number = known",
+        seed=215,
+    ): "TS7",
+}
+
+
+def run_or_fail(seed, steps=STEPS):
+    result = run_seed(seed, steps, tiered=True)
+    assert not result.failure, f"{result.failure}\n{result.details}\nreproduce: {result.command}"
+    return result
+
+
+def test_invariants_hold():
+    """Further seeds run only if these no longer include every kind of fault and read."""
+    wanted = {*TIERING_FAULTS, "step-kill hits", "depose hits", "delete-records", "retention"}
+    wanted |= {"tiered later", "expired pack", "remote fetch", "remote search", "members gone"}
+    wanted.add("unknown publication")
+    for seed in (6, 17, 661, *range(18, 60)):
+        wanted -= set(+Counter(run_or_fail(seed).counts))
+        if not wanted:
+            return
+    pytest.fail(f"no seed had {wanted}")
+
+
+@seeds()
+def test_invariants_hold_in_longer_runs(seed):
+    run_or_fail(seed, 30_000)
+
+
+def test_same_seed_gives_the_same_run_and_leaves_no_thread():
+    before = set(threading.enumerate())
+    assert run_or_fail(6, 1_000) == run_or_fail(6, 1_000)
+    assert set(threading.enumerate()) <= before
+
+
+def test_planted_bugs_fit_the_source():
+    assert all(map(mutated_code, MUTANTS))
+
+
+@pytest.mark.parametrize(
+    "mutant",
+    [
+        pytest.param(one, id=one.name, marks=() if n < 4 else pytest.mark.long)
+        for n, one in enumerate(MUTANTS)
+    ],
+)
+def test_planted_bug_is_found(mutant):
+    """If the mutant's seed is outdated, other seeds are tried."""
+    with applied(mutant):
+        results = (run_seed(seed, STEPS, tiered=True) for seed in (mutant.seed, *range(100)))
+        found = next(result for result in results if result.failure)
+    assert found.failure.startswith(MUTANTS[mutant]), (found.seed, found.failure)

@@ -1,0 +1,1 @@
+"""The cluster simulation with a tiered topic, the backup and an object store."""
