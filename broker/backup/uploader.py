@@ -283,7 +283,9 @@ class Upload:
         self._overlaps |= not headers[0].is_empty and extent.begin < one.end
         mark, marked_end = one.mark, one.end - one.gap
         if last := next((header for header in reversed(headers) if not header.is_empty), None):
-            mark, marked_end = _mark(last), last.next_offset
+            # A history is never compacted, so its records can count too.
+            mark = _mark(last, with_records=bool(self.copy.history))
+            marked_end = last.next_offset
         self._read[number] = replace(one, end=extent.end, mark=mark, gap=extent.end - marked_end)
         self._parts.append((extent, data))
         self._pending_bytes += len(data)
@@ -355,7 +357,8 @@ class Upload:
                 if not data or (header := read_header(data)).is_lost:
                     continue
                 is_compacted = header.is_empty and offsets[number] < bounds[number].compacted
-                if not is_compacted and _mark(header) != self._read[number].mark:
+                marks = (_mark(header), _mark(header, with_records=True))
+                if not is_compacted and self._read[number].mark not in marks:
                     return True
         return False
 
@@ -385,9 +388,11 @@ def batches_below(data: Buffer, end: int) -> Buffer:
     return data
 
 
-def _mark(header: BatchHeader) -> int:
+def _mark(header: BatchHeader, *, with_records: bool = False) -> int:
     """Return a hash of the fields of a batch that compaction keeps, or 0 for an empty batch."""
     if isinstance(header, Run):
         header = header.last
-    fields = (header.base_offset, header.next_offset, header.base_timestamp, header.producer_id)
+    fields = [header.base_offset, header.next_offset, header.base_timestamp, header.producer_id]
+    if with_records:
+        fields.append(header.crc)
     return 0 if header.is_empty else zlib.crc32(" ".join(map(str, fields)).encode())

@@ -241,7 +241,9 @@ def test_a_restored_registry_deletes_no_object(site, knows_topic):
 
 
 @pytest.mark.parametrize("new_records", [20, 300])
-def test_reused_offsets_are_never_mixed_with_their_old_records(site, new_records):
+def test_reused_offsets_are_never_mixed_with_their_old_records(site, monkeypatch, new_records):
+    # The round must notice by itself, although only the values differ.
+    monkeypatch.setattr("ringlog.broker.tiering.access.HistoryAccess.tell_controller", lambda *_: 0)
     data, snapshot = site.folder / "source" / "data", site.folder / "snapshot"
     with start(site) as broker:
         create(broker)
