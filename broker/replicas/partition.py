@@ -635,7 +635,7 @@ class Partition:
                 "retention" if log_start == self._retained_from else "retention or a request"
             )
             if self.first_offset < log_start:
-                default_cause = "local retention; the object store still has them"
+                default_cause = "local retention"
             self._listener.on_log_start(
                 self, log_start, cause="a request" if waits else default_cause
             )

@@ -126,9 +126,11 @@ def fetch(broker, offset, partition=0):
     return bytes(response.frames[result.frame])
 
 
-def kafka_values(address, count, partitions=(0, 1), **settings):
+def kafka_values(address, count, partitions=(0, 1)):
     """Read `t` from its beginning with librdkafka."""
-    consumer = KafkaConsumer({"bootstrap.servers": str(address), "group.id": "kafka", **settings})
+    consumer = KafkaConsumer(
+        {"bootstrap.servers": str(address), "group.id": "kafka", "enable.auto.commit": False}
+    )
     consumer.assign([TopicPartition("t", number, OFFSET_BEGINNING) for number in partitions])
     found = []
 

@@ -41,7 +41,9 @@ def test_both_clients_replay_all_after_kills_a_rebuild_and_a_restore(store, tmp_
         offload(cluster)
         admin.delete_records("t", 0, 10)
         expected = (records[10:], [(10, 440), (0, 440)])
+        check(cluster)
         for number in (1, 2, 3):
+            until(lambda number=number: not admin.can_stop(number).obstacles)
             cluster.kill(number)
             check(cluster)
             if number == 3:

@@ -6,5 +6,5 @@ called a *side*. docs/reference/benchmark-method.md describes the method.
 
 To add a scenario, write a function that measures in a `workdir.working_directory` and returns
 `outcome.Grid`s or `comparison.Comparison`s. Give it a command with `scenario` in
-`ringlog.tools.cli.bench`. For a table in the documentation, also add it to `report.run.STEPS`.
+`tools.cli.bench.scenarios`. For a table in the documentation, also add it to `report.run.STEPS`.
 """

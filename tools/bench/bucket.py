@@ -6,9 +6,12 @@ Like a bucket with Object Lock, it refuses an upload without a correct checksum.
 import base64
 import hashlib
 import re
+import subprocess
 import sys
 import threading
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from itertools import islice
 from pathlib import Path
@@ -34,6 +37,7 @@ class Bucket(ThreadingHTTPServer):
     def __init__(self, folder: Path) -> None:
         super().__init__((HOST, 0), _Handler)
         folder.mkdir(parents=True, exist_ok=True)
+        self.folder = folder
         self.objects = ObjectFolder(str(folder))
         self.url = f"s3://bucket?endpoint=http://{HOST}:{self.server_port}"
         self.delay_s = 0.0
@@ -55,6 +59,24 @@ class Bucket(ThreadingHTTPServer):
         self.server_close()
 
 
+@contextmanager
+def bucket_process(folder: Path, delay_ms: int) -> Iterator[str]:
+    """Yield the URL of a bucket that does not share this process's GIL."""
+    command = [sys.executable, "-m", __name__, str(folder), str(delay_ms)]
+    pipe = subprocess.PIPE
+    with subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True) as process:
+        assert process.stdout is not None
+        yield process.stdout.readline().strip()
+
+
+def _serve(folder: str, delay_ms: str) -> None:
+    with Bucket(Path(folder)) as bucket:
+        bucket.delay_s = int(delay_ms) / 1000
+        sys.stdout.write(f"{bucket.url}\n")
+        sys.stdout.flush()
+        sys.stdin.read()  # until the parent closes the pipe, or dies
+
+
 class _Handler(BaseHTTPRequestHandler):
     server: Bucket
 
@@ -66,16 +88,20 @@ class _Handler(BaseHTTPRequestHandler):
             self._answer(200, f"<ListBucketResult>{self._list(query)}</ListBucketResult>".encode())
             return
         try:
-            data = bytes(self.server.objects.read(self._key()))
+            self._send_object(self._key())
         except FileNotFoundError:
             self._answer(404)
-            return
+
+    def _send_object(self, key: str) -> None:
+        objects = self.server.objects
         if asked := re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", "")):
+            size_bytes = (self.server.folder / key).stat().st_size
             first = int(asked[1])
-            last = min(int(asked[2] or len(data)), len(data) - 1)
-            self._answer(206, data[first : last + 1], f"bytes {first}-{last}/{len(data)}")
+            last = min(int(asked[2] or size_bytes), size_bytes - 1)
+            data = bytes(objects.read_range(key, first, last + 1 - first))
+            self._answer(206, data, f"bytes {first}-{last}/{size_bytes}")
         else:
-            self._answer(200, data)
+            self._answer(200, bytes(objects.read(key)))
 
     def _list(self, query: dict[str, str]) -> str:
         objects = self.server.objects
@@ -129,3 +155,7 @@ def _checked(key: str) -> str:
     if not _KEY.fullmatch(key):
         raise ValueError(f"{key!r} is not a key of a backup")
     return key
+
+
+if __name__ == "__main__":
+    _serve(*sys.argv[1:])

@@ -1,8 +1,6 @@
-"""`ringlog bench`: the runner, the printer and each scenario's options. See `tools.bench`."""
+"""Each scenario's options and outcome."""
 
-import os
-import sys
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Collection, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -11,18 +9,15 @@ import msgspec
 from click.core import ParameterSource
 
 from ringlog import speedups
-from ringlog._extras import install_command, install_packages_command
-from ringlog.client.runtime.units import DURATION, SIZE
-from ringlog.tools.bench import machine, plot
-from ringlog.tools.bench.cluster_processes import BROKERS
-from ringlog.tools.bench.jobs import backlogs, handlers, listing
+from ringlog._extras import install_packages_command
+from ringlog.client.runtime.units import SIZE
+from ringlog.tools.bench.jobs import backlogs, handlers, listing, tiering
 from ringlog.tools.bench.machine import with_load_average
 from ringlog.tools.bench.outcome import Outcome, Table, of_comparisons, of_grids, spreads
 from ringlog.tools.bench.peers import brokers as peer_brokers
 from ringlog.tools.bench.peers import contest, entrant
 from ringlog.tools.bench.peers import pubsub as pubsub_bench
 from ringlog.tools.bench.peers import records as samples
-from ringlog.tools.bench.plot import Chart
 from ringlog.tools.bench.report import page
 from ringlog.tools.bench.report import run as report_run
 from ringlog.tools.bench.scenarios import (
@@ -54,165 +49,15 @@ from ringlog.tools.bench.scenarios import (
     start,
     values,
 )
-from ringlog.tools.bench.watch import abort_handler
-from ringlog.tools.cli.exits import exit_of, one_line
-from ringlog.tools.cli.options import Amount, json_option, require_extra
-from ringlog.tools.cli.output import counted, print_json, print_table, say, show_info_messages
+from ringlog.tools.cli.bench import options as shared
+from ringlog.tools.cli.bench.runner import command, scenario
+from ringlog.tools.cli.options import Amount, require_extra
+from ringlog.tools.cli.output import counted, say
 from ringlog.tools.launch.downloads import find
 from ringlog.tools.launch.errors import ProcessFailed
 from ringlog.tools.launch.repeated_options import CommaList, LastOne
-from ringlog.tools.launch.signals import children_tied, force_exit, is_interrupted
 
-Option = Callable[[Callable[..., None]], Callable[..., None]]
-
-
-def _warn_about_data_dir(_: click.Context, __: click.Parameter, folder: Path | None) -> Path | None:
-    if caveat := machine.caveat(folder):
-        say(f"warning: {caveat}")
-    return folder
-
-
-_data_dir = click.option(
-    "--data-dir",
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    callback=_warn_about_data_dir,
-    help="Directory for temporary data. Default: the system's temp directory.",
-)
-
-
-def _option(name: str, default: int, kind: "click.ParamType[Any]", text: str) -> Option:
-    return click.option(name, type=kind, default=default, show_default=True, help=text)
-
-
-def _count(name: str, default: int, text: str, most: int | None = None) -> Option:
-    return _option(name, default, click.IntRange(1, most), text)
-
-
-def _records(default: int) -> Option:
-    return _count("--records", default, "Records per run, rounded to whole batches when producing.")
-
-
-def _partitions(default: int, most: int) -> Option:
-    return _count("--partitions", default, "Number of partitions.", most)
-
-
-def _seconds(default: int, text: str = "Duration of the measurement.") -> Option:
-    return _option("--seconds", default, Amount(DURATION, "s", click.IntRange(min=1)), text)
-
-
-def _bytes(name: str, default: int, least: int, most: int, text: str) -> Option:
-    return _option(name, default, Amount(SIZE, "B", click.IntRange(least, most)), text)
-
-
-_value_bytes = _bytes("--value-bytes", 100, 0, 1_000_000, "Bytes per value.")  # fits in one batch
-_batch_records = _count("--batch-records", 1024, "Records per batch.", 65_536)
-_runs = _count("--runs", 5, "Runs to take the median of.")
-_replication_factor = _count("--replication-factor", BROKERS, "Replicas per partition.", BROKERS)
-_warm_up = _option(
-    "--warm-up",
-    20,
-    Amount(DURATION, "s", click.IntRange(min=0)),
-    "Each Kafka first works for this long, and then until its CPU time per request stops falling, "
-    "for up to 12 times as long. 0 skips that.",
-)
-_program = click.option(
-    "--program",
-    type=click.Path(exists=True, dir_okay=False, executable=True, path_type=Path),
-    help="The `ringlog` program of another installation, whose broker is measured instead.",
-)
 _REQUESTS = 20_000
-_RATES = (_value_bytes, _runs)
-_logs = click.option(
-    "--logs",
-    cls=LastOne,
-    type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Take the values from the *.log files in this directory. Default: generated log lines.",
-)
-
-
-def _png_path(_: click.Context, __: click.Parameter, path: Path | None) -> Path | None:
-    """Validate `--png` before the benchmark spends minutes running."""
-    if path is None:
-        return None
-    if not plot.is_installed():
-        raise click.BadParameter(
-            f"plotext and matplotlib are not installed: {install_command('bench')}"
-        )
-    if not path.exists() and not os.access(path.parent, os.W_OK | os.X_OK):
-        raise click.BadParameter(f"cannot create a file in the directory {path.parent}")
-    return path
-
-
-_png = click.option(
-    "--png",
-    type=click.Path(dir_okay=False, writable=True, path_type=Path),
-    callback=_png_path,
-    help="Also save the chart to this file.",
-)
-
-
-@click.group(name="bench")
-def command() -> None:
-    """Measure throughput, latency and resource use.
-
-    Most benchmarks run in alternation with a "raw loop": a minimal program that moves the same
-    records over the same kind of socket and file system, without topics, retries or recovery.
-    Compare ratios, because absolute rates depend on the machine.
-
-    A column such as `group / this` divides the first row's rate by each row's rate, so a value
-    below 1 means that the first row is slower. `by CPU time` is the same ratio for records per CPU
-    second of all processes, which depends less on other load.
-    """
-    show_info_messages("ringlog.tools.bench")
-    click.get_current_context().with_resource(abort_handler(_abort))
-    click.get_current_context().with_resource(children_tied())
-
-
-def _abort(failure: ProcessFailed) -> None:
-    if not is_interrupted():  # terminals and `timeout` send their signal to child processes too
-        force_exit(lambda: say(f"ringlog: {one_line(failure)}"), code=exit_of(failure))
-
-
-def scenario(name: str, *options: Option) -> Callable[[Callable[..., Outcome]], click.Command]:
-    """Add the command `name`, which calls the decorated function and prints its outcome.
-
-    The function takes the data directory and the values of `options`. Its docstring is the help.
-    """
-
-    def add(measure: Callable[..., Outcome]) -> click.Command:
-        def run(data_dir: Path | None, png: Path | None = None, **values: object) -> None:
-            as_json = values.pop("as_json")
-            outcome = measure(data_dir, **values)
-            if as_json:
-                print_json({**machine.facts(data_dir), **msgspec.to_builtins(outcome.figures)})
-            else:
-                _print(outcome)
-            if png is not None and outcome.chart is not None:
-                if isinstance(outcome.chart, Chart):
-                    plot.write_png(outcome.chart, png)
-                else:
-                    plot.write_bars(outcome.chart, png)
-                say(f"saved the chart to {png}")
-
-        _data_dir(json_option(run))
-        for option in reversed(options):
-            option(run)
-        return command.command(name, help=measure.__doc__)(run)
-
-    return add
-
-
-def _print(outcome: Outcome) -> None:
-    for title, columns, rows in outcome.tables:
-        print_table(columns, rows, title)
-    for note in outcome.notes:
-        say(note)
-    if not isinstance(outcome.chart, Chart):
-        sys.stdout.writelines(f"\n{plot.bars_as_text(bars)}\n" for bars in outcome.chart or ())
-    elif plot.is_installed():
-        sys.stdout.write(plot.as_text(outcome.chart) + "\n")
-    else:
-        say(f"charts need plotext and matplotlib: {install_command('bench')}")
 
 
 def _chosen(text: str, known: Collection[str], noun: str, option: str) -> list[str]:
@@ -246,10 +91,10 @@ def _chosen(text: str, known: Collection[str], noun: str, option: str) -> list[s
     type=click.Path(exists=True, dir_okay=False, writable=True, path_type=Path),
     help="Put the tables between the markers of this Markdown file, and the chart beside it.",
 )
-@_seconds(1_200, "Time for all steps together.")
+@shared.seconds(1_200, "Time for all steps together.")
 @click.option("--tiny", is_flag=True, help="Check that the steps work. The figures mean nothing.")
-@_logs
-@_data_dir
+@shared.logs
+@shared.data_dir
 def report(out: Path, only: str, pages: tuple[Path, ...], **options: Any) -> None:  # noqa: ANN401  those of `run`
     """Measure all figures of the benchmarks page, and write its tables and chart.
 
@@ -281,7 +126,7 @@ def report(out: Path, only: str, pages: tuple[Path, ...], **options: Any) -> Non
         )
 
 
-@scenario("produce", _records(1_000_000), _batch_records, *_RATES)
+@scenario("produce", shared.records(1_000_000), shared.batch_records, *shared.RATES)
 def _produce(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure producer throughput, blocking and asyncio.
 
@@ -290,7 +135,7 @@ def _produce(data_dir: Path | None, **sizes: int) -> Outcome:
     return of_comparisons(produce.measure(data_dir, **sizes))
 
 
-@scenario("consume", _records(1_000_000), _batch_records, *_RATES)
+@scenario("consume", shared.records(1_000_000), shared.batch_records, *shared.RATES)
 def _consume(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure consumer throughput, with and without a group.
 
@@ -299,7 +144,7 @@ def _consume(data_dir: Path | None, **sizes: int) -> Outcome:
     return of_comparisons(consume.measure(data_dir, **sizes))
 
 
-@scenario("dead-letters", _records(200_000), _batch_records, *_RATES)
+@scenario("dead-letters", shared.records(200_000), shared.batch_records, *shared.RATES)
 def _dead_letters(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure dead letters per second, beside the rate of a group that acks every record.
 
@@ -308,19 +153,19 @@ def _dead_letters(data_dir: Path | None, **sizes: int) -> Outcome:
     return of_comparisons(consume.measure_dead_letters(data_dir, **sizes))
 
 
-@scenario("reads", _records(500_000), _runs)
+@scenario("reads", shared.records(500_000), shared.runs)
 def _reads(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure replay as records and as Arrow batches, with raw values and with parsed JSON."""
     return of_comparisons(reads.measure(data_dir, **sizes))
 
 
-@scenario("backlogs", _records(100_000), _runs)
+@scenario("backlogs", shared.records(100_000), shared.runs)
 def _backlogs(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure a group and a replay on large batches, small batches and a compacted topic."""
     return of_comparisons(backlogs.measure(data_dir, **sizes))
 
 
-@scenario("replay", _records(1_000_000), _batch_records, *_RATES)
+@scenario("replay", shared.records(1_000_000), shared.batch_records, *shared.RATES)
 def _replay(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure how fast an uncached log is replayed.
 
@@ -331,10 +176,10 @@ def _replay(data_dir: Path | None, **sizes: int) -> Outcome:
 
 @scenario(
     "mirror",
-    _records(1_000_000),
-    _batch_records,
-    _partitions(1, 1000),
-    _option(
+    shared.records(1_000_000),
+    shared.batch_records,
+    shared.partitions(1, 1000),
+    shared.option(
         "--round-trip-ms",
         0,
         click.IntRange(0, 300),
@@ -347,7 +192,7 @@ def _replay(data_dir: Path | None, **sizes: int) -> Outcome:
         metavar="SECONDS",
         help="Also measure RPO and RTO, with a ZooKeeper as the arbiter and this failover time.",
     ),
-    *_RATES,
+    *shared.RATES,
 )
 def _mirror(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure how fast `ringlog mirror run` copies what one producer wrote, and its memory."""
@@ -361,12 +206,14 @@ def _mirror(data_dir: Path | None, **sizes: int) -> Outcome:
 
 @scenario(
     "import",
-    _records(5_000_000),
-    _batch_records,
-    _count("--single-records", 5_000_000, "Records of a second topic, one per batch.", 5_000_000),
-    _partitions(6, 1000),
-    _warm_up,
-    _runs,
+    shared.records(5_000_000),
+    shared.batch_records,
+    shared.count(
+        "--single-records", 5_000_000, "Records of a second topic, one per batch.", 5_000_000
+    ),
+    shared.partitions(6, 1000),
+    shared.warm_up,
+    shared.runs,
 )
 def _import(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure `ringlog import kafka` beside a confluent-kafka consumer, and its memory.
@@ -390,7 +237,13 @@ def _import(data_dir: Path | None, **sizes: int) -> Outcome:
     return Outcome({**found, "warm_ups": warm_ups}, tables, list(map(str, warm_ups)))
 
 
-@scenario("cluster", _records(1_000_000), _batch_records, _replication_factor, *_RATES)
+@scenario(
+    "cluster",
+    shared.records(1_000_000),
+    shared.batch_records,
+    shared.replication_factor,
+    *shared.RATES,
+)
 def _cluster(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure producer throughput on a three-broker cluster.
 
@@ -402,19 +255,24 @@ def _cluster(data_dir: Path | None, **sizes: int) -> Outcome:
 
 @scenario(
     "ingest",
-    _count("--batches", 5000, "Batches per run."),
-    _bytes("--batch-bytes", 64 << 10, 1, 1 << 20, "Approximate bytes per batch."),
+    shared.count("--batches", 5000, "Batches per run."),
+    shared.size("--batch-bytes", 64 << 10, 1, 1 << 20, "Approximate bytes per batch."),
     click.option(
         "--flush/--no-flush", default=False, help="Flush before each ack, in the raw loop too."
     ),
-    *_RATES,
+    *shared.RATES,
 )
 def _ingest(data_dir: Path | None, *, flush: bool, **sizes: int) -> Outcome:
     """Measure how fast a broker accepts pre-encoded batches."""
     return of_comparisons(ingest.measure(data_dir, flush=flush, **sizes))
 
 
-@scenario("metrics", _count("--batches", 2000, "Batches per run."), _batch_records, *_RATES)
+@scenario(
+    "metrics",
+    shared.count("--batches", 2000, "Batches per run."),
+    shared.batch_records,
+    *shared.RATES,
+)
 def _metrics(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure what --metrics-listen costs in produce throughput.
 
@@ -423,31 +281,31 @@ def _metrics(data_dir: Path | None, **sizes: int) -> Outcome:
     return of_comparisons(ingest.measure_metrics(data_dir, **sizes))
 
 
-@scenario("kinds", _records(200_000), *_RATES)
+@scenario("kinds", shared.records(200_000), *shared.RATES)
 def _kinds(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure throughput with mixed lengths, text, keys and headers."""
     return of_comparisons(record_shapes.measure(data_dir, **sizes))
 
 
-@scenario("handlers", _records(500_000), _logs, _runs)
+@scenario("handlers", shared.records(500_000), shared.logs, shared.runs)
 def _handlers(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
     """Compare run_batches and run with a loop of poll and ack."""
     return of_comparisons(handlers.measure(data_dir, logs=logs, **sizes))
 
 
-@scenario("sends", _records(300_000), _logs, _runs)
+@scenario("sends", shared.records(300_000), shared.logs, shared.runs)
 def _sends(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
     """Compare send, asyncio, send_many and send_table, for bytes and JSON."""
     return of_comparisons(sends.measure(data_dir, logs=logs, **sizes))
 
 
-@scenario("files", _records(1_000_000), _logs, _runs)
+@scenario("files", shared.records(1_000_000), shared.logs, shared.runs)
 def _files(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
     """Compare produce --job with a plain import, for JSON lines, CSV and Parquet."""
     return of_comparisons(sends.measure_files(data_dir, logs=logs, **sizes))
 
 
-@scenario("keys", _records(200_000), _logs, _runs)
+@scenario("keys", shared.records(200_000), shared.logs, shared.runs)
 def _keys(data_dir: Path | None, logs: Path | None, records: int, runs: int) -> Outcome:
     """Measure what encryption and ACLs cost in throughput.
 
@@ -472,7 +330,7 @@ def _is_given(name: str) -> bool:
 
 @scenario(
     "peers",
-    _records(200_000),
+    shared.records(200_000),
     click.option(
         "--brokers",
         cls=CommaList,
@@ -501,23 +359,23 @@ def _is_given(name: str) -> bool:
         show_default=True,
         help=f"What to measure: any of {', '.join(contest.PARTS)}.",
     ),
-    _option(
+    shared.option(
         "--requests",
         0,
         click.IntRange(min=0),
         "Also send this many single-record requests per run to kafka-listener and kafka-flush. "
         f"With `--only requests`, the default is {_REQUESTS:,}.",
     ),
-    _logs,
+    shared.logs,
     click.option(
         "--bare", is_flag=True, help="Send values of --value-bytes without key or header."
     ),
-    _warm_up,
+    shared.warm_up,
     click.option(
         "--install", is_flag=True, help="Download Kafka and RabbitMQ if they are missing."
     ),
-    *_RATES,
-    _png,
+    *shared.RATES,
+    shared.png,
 )
 def _peers(
     data_dir: Path | None,
@@ -617,14 +475,14 @@ def _broker_tables(brokers: list[entrant.BrokerFigures]) -> list[Table]:
 
 @scenario(
     "requests",
-    _records(5000),
-    _count("--producers", 64, "Producers, each with one request in flight.", 256),
+    shared.records(5000),
+    shared.count("--producers", 64, "Producers, each with one request in flight.", 256),
     click.option(
         "--against",
         type=click.Path(exists=True, dir_okay=False, executable=True, path_type=Path),
         help="The `ringlog` program of another installation, whose broker is measured too.",
     ),
-    _runs,
+    shared.runs,
 )
 def _requests(data_dir: Path | None, against: Path | None, **sizes: int) -> Outcome:
     """Measure single-record requests from many producers.
@@ -637,14 +495,14 @@ def _requests(data_dir: Path | None, against: Path | None, **sizes: int) -> Outc
 
 @scenario(
     "transactions",
-    _option(
+    shared.option(
         "--records", 200_000, click.IntRange(min=0), "Records per run, or 0 to skip the rates."
     ),
-    _count("--transaction-records", 1000, "Records per transaction.", 50_000),
-    _option(
+    shared.count("--transaction-records", 1000, "Records per transaction.", 50_000),
+    shared.option(
         "--aborted", 100_000, click.IntRange(min=0), "Transactions to abort, or 0 to skip that."
     ),
-    *(_logs, _warm_up, _runs),
+    *(shared.logs, shared.warm_up, shared.runs),
 )
 def _transactions(data_dir: Path | None, logs: Path | None, records: int, **sizes: int) -> Outcome:
     """Measure transactions beside a Kafka that flushes, and the cost of aborted ones.
@@ -676,12 +534,12 @@ def _transactions(data_dir: Path | None, logs: Path | None, records: int, **size
 
 @scenario(
     "share-groups",
-    _records(200_000),
-    _count("--consumers", 4, "Share consumers, each in a thread.", 64),
-    _count("--poll-records", 500, "The consumers' max.poll.records.", 10_000),
-    _logs,
-    _warm_up,
-    _runs,
+    shared.records(200_000),
+    shared.count("--consumers", 4, "Share consumers, each in a thread.", 64),
+    shared.count("--poll-records", 500, "The consumers' max.poll.records.", 10_000),
+    shared.logs,
+    shared.warm_up,
+    shared.runs,
 )
 def _share_groups(data_dir: Path | None, logs: Path | None, records: int, **sizes: int) -> Outcome:
     """Measure Kafka's share consumers, beside a Kafka that flushes.
@@ -703,7 +561,11 @@ def _share_groups(data_dir: Path | None, logs: Path | None, records: int, **size
     return Outcome(figures, [*rates.tables, costs.table()], [*rates.notes, *map(str, warm_ups)])
 
 
-@scenario("delivery", _count("--records", 150, "Records for each case."), _partitions(500, 10_000))
+@scenario(
+    "delivery",
+    shared.count("--records", 150, "Records for each case."),
+    shared.partitions(500, 10_000),
+)
 def _delivery(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure what it takes to deliver single records to a group.
 
@@ -713,13 +575,13 @@ def _delivery(data_dir: Path | None, **sizes: int) -> Outcome:
     return of_grids(services.measure_delivery(data_dir, **sizes))
 
 
-@scenario("idle-member", _partitions(3000, 10_000), _seconds(10))
+@scenario("idle-member", shared.partitions(3000, 10_000), shared.seconds(10))
 def _idle_member(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure the CPU use of an idle group member with many partitions, and of its broker."""
     return of_grids(services.measure_idle_member(data_dir, **sizes))
 
 
-@scenario("values", _count("--records", 100_000, "Objects per run with `send`."), _runs)
+@scenario("values", shared.count("--records", 100_000, "Objects per run with `send`."), shared.runs)
 def _values(data_dir: Path | None, **sizes: int) -> Outcome:
     """Compare sending models, dataclasses and structs with encoding them yourself."""
     require_extra("this benchmark", "bench", "pydantic")
@@ -728,8 +590,8 @@ def _values(data_dir: Path | None, **sizes: int) -> Outcome:
 
 @scenario(
     "listing",
-    _count("--topics", 1_000, "Topics in the cluster.", 9_000),
-    _count("--runs", 9, "Listings to take the median of.", 100),
+    shared.count("--topics", 1_000, "Topics in the cluster.", 9_000),
+    shared.count("--runs", 9, "Listings to take the median of.", 100),
 )
 def _listing(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure what a list of all topics costs the broker, for users with and without ACLs."""
@@ -739,8 +601,8 @@ def _listing(data_dir: Path | None, **sizes: int) -> Outcome:
 
 @scenario(
     "schemas",
-    _count("--schemas", 10_000, "Avro schemas, each with its own subject."),
-    _count("--runs", 3, "Starts to take the median of."),
+    shared.count("--schemas", 10_000, "Avro schemas, each with its own subject."),
+    shared.count("--runs", 3, "Starts to take the median of."),
 )
 def _schemas(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure the start time and memory of a schema registry that has many schemas."""
@@ -750,8 +612,12 @@ def _schemas(data_dir: Path | None, **sizes: int) -> Outcome:
 
 @scenario(
     "backup",
-    _count("--megabytes", 100, "Size of the smaller of two backups."),
-    *(_records(200_000), _logs, _count("--runs", 3, "Runs of the producer on each side.")),
+    shared.count("--megabytes", 100, "Size of the smaller of two backups."),
+    *(
+        shared.records(200_000),
+        shared.logs,
+        shared.count("--runs", 3, "Runs of the producer on each side."),
+    ),
 )
 def _backup(data_dir: Path | None, logs: Path | None, records: int, **sizes: int) -> Outcome:
     """Measure uploads, also to a slow store, what they cost a producer, restores and expiry."""
@@ -760,17 +626,42 @@ def _backup(data_dir: Path | None, logs: Path | None, records: int, **sizes: int
 
 
 @scenario(
+    "tiering",
+    shared.count("--megabytes", 1_000, "Size of the smaller of two histories."),
+    click.option(
+        "--store",
+        cls=LastOne,
+        metavar="URL",
+        help="Use this object store, and leave the objects there. Default: a stand-in for S3.",
+    ),
+    *(
+        shared.records(600_000),
+        shared.logs,
+        shared.count("--runs", 3, "Replays and ingests on each side."),
+    ),
+)
+def _tiering(
+    data_dir: Path | None, logs: Path | None, records: int, store: str | None, **sizes: int
+) -> Outcome:
+    """Measure replays from an object store, ingest into a tiered topic, and the broker's memory."""
+    require_extra("this benchmark", "s3", "obstore")
+    return of_grids(
+        tiering.measure(data_dir, rows=samples.real(records, logs), store=store, **sizes)
+    )
+
+
+@scenario(
     "scheduled",
-    _count("--pending", 1_000_000, "Records that stay scheduled."),
-    _count("--rate", 5_000, "Records that are due each second."),
-    *(_count("--seconds", 5, "How long they keep coming."), _logs),
+    shared.count("--pending", 1_000_000, "Records that stay scheduled."),
+    shared.count("--rate", 5_000, "Records that are due each second."),
+    *(shared.count("--seconds", 5, "How long they keep coming."), shared.logs),
 )
 def _scheduled(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
     """Measure the lateness, the rate and the memory of scheduled delivery."""
     return of_grids(scheduled.measure(data_dir, rows=samples.real(10_000, logs), **sizes))
 
 
-@scenario("celery", _records(3_000), _logs, _runs)
+@scenario("celery", shared.records(3_000), shared.logs, shared.runs)
 def _celery(data_dir: Path | None, logs: Path | None, records: int, runs: int) -> Outcome:
     """Compare Celery's tasks per second on ringlog and on Redis. Needs redis-server."""
     require_extra("this benchmark", "bench,celery", "celery", "redis")
@@ -780,7 +671,7 @@ def _celery(data_dir: Path | None, logs: Path | None, records: int, runs: int) -
     return of_comparisons(celery_tasks.measure(data_dir, rows=rows, runs=runs))
 
 
-@scenario("scale", _records(100_000), _partitions(6, 100), _runs)
+@scenario("scale", shared.records(100_000), shared.partitions(6, 100), shared.runs)
 def _scale(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure time and memory at ten times the size.
 
@@ -811,7 +702,7 @@ def _scale(data_dir: Path | None, **sizes: int) -> Outcome:
     return Outcome({"sizes": found}, [Table(with_load_average(title), columns, rows)])
 
 
-@scenario("compaction", _records(1_000_000), _value_bytes)
+@scenario("compaction", shared.records(1_000_000), shared.value_bytes)
 def _compaction(data_dir: Path | None, records: int, value_bytes: int) -> Outcome:
     """Measure the time of a compaction and its effect on producers.
 
@@ -848,11 +739,11 @@ def _compaction(data_dir: Path | None, records: int, value_bytes: int) -> Outcom
 
 @scenario(
     "pubsub",
-    _count("--sends", 150, "Sends per run."),
-    _count(
+    shared.count("--sends", 150, "Sends per run."),
+    shared.count(
         "--consumers", 500, "Consumers, each with its own subscription. Ten share a topic.", 5000
     ),
-    *_RATES,
+    *shared.RATES,
 )
 def _pubsub(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure concurrent sends and the cost of consumers in asyncio pub/sub, beside Redis.
@@ -874,7 +765,7 @@ def _pubsub(data_dir: Path | None, **sizes: int) -> Outcome:
     return Outcome(found, [*rates.tables, costs], rates.notes)
 
 
-@scenario("queue", _records(20_000), *_RATES)
+@scenario("queue", shared.records(20_000), *shared.RATES)
 def _queue(data_dir: Path | None, **sizes: int) -> Outcome:
     """Compare the queue API's put and get with Pulsing's.
 
@@ -885,7 +776,7 @@ def _queue(data_dir: Path | None, **sizes: int) -> Outcome:
     return of_comparisons(queue.measure(data_dir, **sizes))
 
 
-@scenario("batches", _records(1_000_000), *_RATES, _png)
+@scenario("batches", shared.records(1_000_000), *shared.RATES, shared.png)
 def _batches(data_dir: Path | None, **sizes: int) -> Outcome:
     """Chart throughput against batch size."""
     found = batches.measure(data_dir, **sizes)
@@ -893,7 +784,9 @@ def _batches(data_dir: Path | None, **sizes: int) -> Outcome:
     return Outcome({"batch_records": found}, rates.tables, rates.notes, batches.chart(found))
 
 
-@scenario("load", _seconds(3, "Duration of each run at each rate."), *_RATES, _png)
+@scenario(
+    "load", shared.seconds(3, "Duration of each run at each rate."), *shared.RATES, shared.png
+)
 def _load(data_dir: Path | None, **sizes: int) -> Outcome:
     """Chart latency percentiles against load."""
     found = load.measure(data_dir, **sizes)
@@ -911,7 +804,7 @@ def _load(data_dir: Path | None, **sizes: int) -> Outcome:
     return Outcome({"rates": found}, [table], chart=load.chart(found))
 
 
-@scenario("latency", _count("--blocks", 10, "Blocks of records to measure."))
+@scenario("latency", shared.count("--blocks", 10, "Blocks of records to measure."))
 def _latency(data_dir: Path | None, blocks: int) -> Outcome:
     """Measure the latency of a single send().result().
 
@@ -930,7 +823,7 @@ def _latency(data_dir: Path | None, blocks: int) -> Outcome:
     return Outcome(found, [table])
 
 
-@scenario("idle", _partitions(1000, 100_000), _replication_factor, _seconds(30))
+@scenario("idle", shared.partitions(1000, 100_000), shared.replication_factor, shared.seconds(30))
 def _idle(data_dir: Path | None, **sizes: int) -> Outcome:
     """Measure the CPU and memory use of three idle brokers.
 
@@ -950,19 +843,19 @@ def _idle(data_dir: Path | None, **sizes: int) -> Outcome:
 
 @scenario(
     "start",
-    _partitions(100, 100_000),
-    _option(
+    shared.partitions(100, 100_000),
+    shared.option(
         "--megabytes",
         10_000,
         Amount(SIZE, "MB", click.IntRange(min=1)),
         "Total size of all values. Each partition gets at least one record.",
     ),
-    _bytes("--value-bytes", 1000, 1, 1_000_000, "Bytes per value."),
-    _count("--runs", 3, "Restarts of each kind to take the median of."),
+    shared.size("--value-bytes", 1000, 1, 1_000_000, "Bytes per value."),
+    shared.count("--runs", 3, "Restarts of each kind to take the median of."),
     click.option(
         "--cold", is_flag=True, help="Drop the data from the page cache before each start."
     ),
-    _program,
+    shared.program,
 )
 def _start(data_dir: Path | None, program: Path | None, *, cold: bool, **sizes: int) -> Outcome:
     """Measure the start after a clean stop and kill -9, the first write, and the stop."""
@@ -986,7 +879,9 @@ def _start(data_dir: Path | None, program: Path | None, *, cold: bool, **sizes: 
     return Outcome(found, [table])
 
 
-@scenario("recovery", _count("--batches", 200_000, "Batches of the smaller size."), _program)
+@scenario(
+    "recovery", shared.count("--batches", 200_000, "Batches of the smaller size."), shared.program
+)
 def _recovery(data_dir: Path | None, program: Path | None, batches: int) -> Outcome:
     """Measure the start after kill -9 with one-record batches, and with ten times as many."""
     return of_grids(recovery.measure(data_dir, batches=batches, program=program))

@@ -1,0 +1,6 @@
+"""`ringlog bench`. The measurements are in `tools.bench`."""
+
+from ringlog.tools.cli.bench import scenarios
+from ringlog.tools.cli.bench.runner import command
+
+__all__ = ["command", "scenarios"]
