@@ -9,6 +9,7 @@ import time
 import uuid
 from collections.abc import Callable, Sequence
 from contextlib import closing
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any
 
@@ -90,7 +91,7 @@ class _RinglogJobs(_Jobs):
 
     def poll(self) -> float:
         tally = _Tally(self.events)
-        with self._member() as consumer:
+        with self._member(pause_on_outage=True) as consumer:
             while tally.left > 0 and (records := consumer.poll(TIMEOUT_S)):
                 tally.began_s = tally.began_s or time.perf_counter()
                 tally.add([record.value["id"] for record in records])
@@ -102,17 +103,18 @@ class _RinglogJobs(_Jobs):
     def replay(self) -> float:
         tally = _Tally(self.events)
         with Consumer(bootstrap_servers=self.address, value_deserializer="json") as consumer:
-            records = consumer.replay(self.topic)
+            records = consumer.replay(self.topic, datetime.now(UTC) - timedelta(hours=1))
             tally.handle(next(records))
             tally.add([record.value["id"] for record in records])
             return tally.rate()
 
-    def _member(self) -> Consumer[Any]:
+    def _member(self, *, pause_on_outage: bool = False) -> Consumer[Any]:
         return Consumer(
             self.topic,
             group_id=uuid.uuid4().hex,
             bootstrap_servers=self.address,
             value_deserializer="json",
+            pause_on_outage=pause_on_outage,
         )
 
 
