@@ -85,13 +85,13 @@ class _RinglogJobs(_Jobs):
 
     def run(self) -> float:
         tally = _Tally(self.events)
-        with self._member() as consumer:
+        with self._member(pause_on_outage=True) as consumer:
             consumer.run(tally.handle, until_end=True)
             return tally.rate()
 
     def poll(self) -> float:
         tally = _Tally(self.events)
-        with self._member(pause_on_outage=True) as consumer:
+        with self._member() as consumer:
             while tally.left > 0 and (records := consumer.poll(TIMEOUT_S)):
                 tally.began_s = tally.began_s or time.perf_counter()
                 tally.add([record.value["id"] for record in records])
