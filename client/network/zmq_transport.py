@@ -28,7 +28,6 @@ from ringlog.client.network.traffic import Traffic, TransferState
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.runtime.credentials import CURVE_BYTES
 from ringlog.client.runtime.green import call_blocking
-from ringlog.storage.fs.libc import reuse_freed_memory
 from ringlog.storage.portable import HAS_TCP_INFO, tcp_counters
 from ringlog.storage.types import Buffer
 
@@ -95,7 +94,6 @@ class ReceivedFrames:
         """Return the contents of a frame. A small one is copied."""
         if len(frame) < LARGE_BYTES:
             return memoryview(frame.bytes)
-        reuse_freed_memory()
         self._frames.append(frame)
         return memoryview(frame).toreadonly()  # type: ignore[arg-type]  # it is a buffer
 

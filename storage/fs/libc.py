@@ -9,13 +9,11 @@ See preadv2(2). RWF_NOWAIT comes from linux/fs.h and is the same on all architec
 """
 
 import errno
-import functools
 import os
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
 RWF_NOWAIT: Final = 8
-_REUSED_BLOCK_BYTES: Final = 8 << 20
 
 Preadv = Callable[[int, list[memoryview], int, int], int]
 """Signature of `os.preadv`: descriptor, buffers, position, flags."""
@@ -52,21 +50,3 @@ def find_preadv2() -> Preadv | None:
         return count
 
     return preadv
-
-
-@functools.cache
-def reuse_freed_memory() -> None:
-    """Keep glibc from returning the memory of each large buffer to the system.
-
-    A page fault for every 4 KiB costs several times more than copying them. glibc keeps free
-    memory up to twice the size of the largest block that was freed (see M_MMAP_THRESHOLD in
-    mallopt(3)), so this frees one without touching it. Unlike `mallopt`, that overrides nothing
-    that the application has set.
-    """
-    malloc: Any = function("malloc")
-    free = function("free")
-    if malloc is not None and free is not None:
-        import ctypes
-
-        malloc.restype = ctypes.c_void_p
-        free(ctypes.c_void_p(malloc(ctypes.c_size_t(_REUSED_BLOCK_BYTES))))
