@@ -68,5 +68,7 @@ def test_close_ends_a_replay_that_has_fetched_everything(address):
     with Consumer(bootstrap_servers=address) as consumer:
         records = consumer.replay("t")
         next(records)
+    late = []
     with pytest.raises(ClientClosed):
-        list(records)
+        late.extend(records)
+    assert len(late) <= 500
