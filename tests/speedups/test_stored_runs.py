@@ -14,7 +14,7 @@ from ringlog.storage.records.runs import Run, iter_runs
 from ringlog.storage.types import Position
 from ringlog.tools.simulator.disk.crash_images import CrashMode
 from tests.crash.log_harness import CONFIG
-from tests.fixtures.compaction import KeyedLog, batches_of, compact_log
+from tests.fixtures.compaction import KeyedLog, batches_of, compact_log, records_of, run_passes
 from tests.speedups.test_runs import in_python
 from tests.speedups.test_small_batches import single
 from tests.unit.replication.follower_bench import FollowerBench, term_start
@@ -87,6 +87,33 @@ def test_appends_truncation_recovery_and_compaction_agree(seed):
     assert runs == 6
     with in_python():
         assert history(seed) == (states, 0)
+
+
+def log_of_one_key(count):
+    one = KeyedLog(config=dataclasses.replace(CONFIG, segment_size_bytes=60_000))
+    for _ in range(count):
+        one.append([(b"key", b"value")])
+    return one
+
+
+def test_recovery_accepts_a_durable_mark_inside_a_run():
+    one = log_of_one_key(10)
+    log = one.log
+    ((_, run),) = iter_runs(singles(10, 20))
+    log.append(run.data, run, leader_epoch=log.raft_log.last_term, now_ms=1_000)
+    job = log.take_job(flush=True)
+    job.write()
+    job.sync()  # the crash comes before the mark moves
+    for mode in CrashMode:
+        recovered = KeyedLog(one.crashed(mode), log.config).log
+        assert [record.offset for record in records_of(recovered)] == list(range(20))
+
+
+def test_compaction_stops_at_a_target_inside_a_run():
+    log = log_of_one_key(20).log
+    log.set_compaction(log.compaction.advanced(10, 0))
+    run_passes(log)
+    assert [record.offset for record in records_of(log)] == list(range(9, 20))
 
 
 def singles(begin, end):
