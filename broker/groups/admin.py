@@ -24,7 +24,13 @@ from ringlog.broker.groups.state.group import Group, Groups
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.state.membership import Member
 from ringlog.broker.groups.state.settings import altered
-from ringlog.client.errors import GroupNotEmpty, InvalidRequest, StaleTopic, UnknownPartition
+from ringlog.client.errors import (
+    ErrorCode,
+    GroupNotEmpty,
+    InvalidRequest,
+    StaleTopic,
+    UnknownPartition,
+)
 from ringlog.client.group.failures.policy import PAUSE_HINT
 from ringlog.client.group_info import NO_END_HINT, for_group
 from ringlog.client.protocol.group_admin import (
@@ -140,9 +146,17 @@ def describe(
 
 
 def _damage_health(context: CoordinatorContext, rows: Sequence[GroupPartition]) -> Health | None:
-    """Return `stuck` if damage blocks a partition. Members learn of damage from its leader."""
+    """Return `stuck` if damage blocks a partition, or `waiting` if the object store does.
+
+    Members learn of both from the partition's leader.
+    """
     found = (context.ends.damage_at((row.topic_uuid, row.partition), row.committed) for row in rows)
-    return next((Health("stuck", one.cause, one.hint) for one in found if one is not None), None)
+    waits = None
+    for error in filter(None, found):
+        if error.code != ErrorCode.OFFSET_NOT_AVAILABLE:
+            return Health("stuck", error.cause, error.hint)
+        waits = waits or Health("waiting", error.cause, error.hint)
+    return waits
 
 
 def _member_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:

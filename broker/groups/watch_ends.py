@@ -210,6 +210,9 @@ class WatchEndsHandler:
             )
             for found in self._entries_for(watch, partition, changed) if lost else ():
                 found.lost = lost
+        for partition, offset, info in self._partitions.blocked_in_history():
+            for found in self._entries_for(watch, partition, changed):
+                found.lost = (*found.lost, LostRange(offset, offset + 1, info))
         for partition in self._partitions.blocked:
             text = self._partitions.blocked_by(partition)
             for found in self._entries_for(watch, partition, changed) if text else ():

@@ -39,6 +39,8 @@ MAX_READS = 64
 MAX_READ_BYTES = 1 << 20
 """The size of the last read that looks for a record behind a gap."""
 READ_TIMEOUT_MS = 1_000
+_FAILED = -2
+"""In place of a timestamp, if the read failed."""
 
 _Labels = tuple[str, ...]
 
@@ -156,7 +158,7 @@ class GroupSampler:
     def _read_timestamps(
         self, wanted: Sequence[tuple[_Progress, int]], done: Callable[[Mapping[int, int]], None]
     ) -> None:
-        """Pass `done` the timestamp at each offset, by index in `wanted`, or -1 if unknown."""
+        """Pass `done` the timestamp at each offset, by index in `wanted`, or -1 or `_FAILED`."""
         found: dict[int, int] = {}
 
         def read(index: int, offset: int, max_bytes: int, *, uncommitted: bool = False) -> None:
@@ -186,7 +188,10 @@ class GroupSampler:
             if headers and first is None and max_bytes < MAX_READ_BYTES:
                 read(index, headers[-1].next_offset, 1024 * max_bytes)  # as after a transaction
                 return
-            found[index] = -1 if first is None else first.base_timestamp
+            if not isinstance(body, FetchResponse) or body.results[0].error is not None:
+                found[index] = _FAILED
+            else:
+                found[index] = -1 if first is None else first.base_timestamp
             if len(found) == len(wanted):
                 done(found)
 
@@ -215,6 +220,9 @@ class GroupSampler:
             for index, (row, offset) in enumerate(wanted):
                 timestamp_ms = read[index]
                 at = offset if timestamp_ms >= 0 else -1  # so that a failed read is repeated
+                if timestamp_ms == _FAILED:
+                    # An outage of the object store stops the group too, and must not hide its lag.
+                    timestamp_ms = known[row.labels, row.key].timestamp_ms
                 known[row.labels, row.key] = _Oldest(at, timestamp_ms, now_ms)
         ages_ms: dict[_Labels, int] = {}
         for row, offset in oldest:

@@ -7,7 +7,7 @@ A slice serves only offsets that were below the local start when its history was
 change, so a new catalogue does not outdate the cache.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -17,7 +17,7 @@ from ringlog.broker.cluster.context import Context
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.tiering.access import HistoryAccess, unavailable
-from ringlog.client.errors import BrokerError, own_copy
+from ringlog.client.errors import BrokerError, ErrorInfo, own_copy
 from ringlog.copying.history_reader import PartitionHistory, Place, part_with
 from ringlog.copying.packs import Part
 from ringlog.storage.errors import DamagedState
@@ -36,6 +36,7 @@ MIN_SLICE_BYTES = 64 << 10
 IDLE_MS = 30_000
 FAILURE_MS = 500
 """A failed load answers the fetches of its offset for this long."""
+MAX_BLOCKED = 4_096
 
 
 class _Source(NamedTuple):
@@ -77,6 +78,8 @@ class HistoryReads:
         self._loads: dict[tuple[_Source, int] | _Slice, int] = {}
         """When each load began, oldest first: of an offset for a fetch, or of a slice ahead."""
         self._failures: dict[tuple[_Source, int], tuple[int, BrokerError]] = {}
+        self._blocked: dict[tuple[Partition, int], tuple[int, ErrorInfo]] = {}
+        """The time and the error of each offset's last read, if that failed."""
         self._waiting: dict[Partition, None] = {}
         self._is_sweep_due = False
 
@@ -92,16 +95,26 @@ class HistoryReads:
                 data, end = batches_from(part[1], offset, one.end, max_bytes)
                 one.is_finished = end >= min(one.end, one.parts[-1][0].end)
                 self._touch(one)
-                self._read_ahead(one)
+                self._blocked.pop((partition, offset), None)
+                if max_bytes > 1:  # metrics and dead-lettering ask for one batch, and no more
+                    self._read_ahead(one)
                 return ReadResult(data, Offset(end))
         now_ms = self._runtime.monotonic_ms()
         until_ms, error = self._failures.get((source, offset), (0, None))
-        if error is not None and now_ms < until_ms:
-            raise own_copy(error)
-        if now_ms - self._begin_load(source, offset) >= WAIT_MS:
-            raise slow_store(partition)
-        self._waiting[partition] = None
-        return None
+        if error is None or now_ms >= until_ms:
+            if now_ms - self._begin_load(source, offset) < WAIT_MS:
+                self._waiting[partition] = None
+                return None
+            error = slow_store(partition)
+        if len(self._blocked) < MAX_BLOCKED:
+            self._blocked[partition, offset] = (now_ms, error.info())
+            self._sweep_later()
+        raise own_copy(error)
+
+    def blocked(self) -> Iterator[tuple[Partition, int, ErrorInfo]]:
+        """Yield the offsets at which readers have lately been stopped, with their errors."""
+        for (partition, offset), (_, error) in self._blocked.items():
+            yield partition, offset, error
 
     # -- loading ---------------------------------------------------------------------------
 
@@ -207,7 +220,7 @@ class HistoryReads:
         self._cached_bytes -= one.size_bytes
 
     def _sweep_later(self) -> None:
-        if not self._is_sweep_due and (self._by_use or self._failures):
+        if not self._is_sweep_due and (self._by_use or self._failures or self._blocked):
             self._is_sweep_due = True
             self._runtime.call_at(self._runtime.monotonic_ms() + IDLE_MS // 3, self._sweep)
 
@@ -216,6 +229,9 @@ class HistoryReads:
         for one in [one for one in self._by_use if now_ms - one.used_ms >= IDLE_MS]:
             self._remove(one)
         self._failures = {key: one for key, one in self._failures.items() if now_ms < one[0]}
+        self._blocked = {
+            key: one for key, one in self._blocked.items() if now_ms - one[0] < IDLE_MS
+        }
         self._is_sweep_due = False
         self._sweep_later()
 

@@ -27,6 +27,7 @@ class Tiering:
         self.searches = HistorySearches(context.runtime, access)
         self.retention = LocalRetention(context, partitions, access)
         partitions.on_history = self._on_history
+        partitions.blocked_in_history = self.reads.blocked
 
     def on_term(self, partition: Partition) -> None:
         """Release what a closed partition has used."""

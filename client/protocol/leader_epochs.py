@@ -11,6 +11,8 @@ from collections.abc import Sequence
 from ringlog.client.protocol.struct import Int64
 
 NO_EPOCH = -1
+GAP_EPOCH = 0
+"""No leader has this epoch. A gap has it that stands for lost records in a topic's history."""
 
 EpochOffsets = tuple[tuple[Int64, Int64], ...]
 """(leader epoch, offset) pairs in ascending order."""
@@ -26,7 +28,7 @@ def end_of(starts: Sequence[tuple[int, int]], epoch: int) -> int | None:
 
 def has_lost(starts: EpochOffsets, read: EpochOffsets) -> bool:
     """Return True if a log with epoch `starts` lost records in `read` (`EpochsRead.ends`)."""
-    ends = ((end_of(starts, epoch), end) for epoch, end in read)
+    ends = ((end_of(starts, epoch), end) for epoch, end in read if epoch != GAP_EPOCH)
     return any(kept is not None and kept < end for kept, end in ends)
 
 

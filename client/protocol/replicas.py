@@ -128,7 +128,7 @@ class WatchEndsRequest(Message):
 
 
 class LostRange(Message):
-    """Offsets [start, end) that are unreadable until an operator intervenes."""
+    """Offsets [start, end) that are unreadable until an operator acts or the store is back."""
 
     start: Int64
     end: Int64

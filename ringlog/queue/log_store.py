@@ -136,6 +136,8 @@ class LogCursor:
             # An empty poll does not prove that there is nothing to read, so ask the leaders.
             # A call without a time limit promises all records, so it also waits for a transaction.
             while (entries or not wait_s) and len(entries) < limit:
+                if wait_s and self._consumer.health().state != "ok":
+                    break  # a bucket that cannot be read must not hold back the others' records
                 if not await self._is_behind(past_transactions=not wait_s):
                     break
                 await self._poll(entries, offsets, limit, _POLL_S)
