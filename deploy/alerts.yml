@@ -57,7 +57,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Broker {{ $labels.instance }} has no space for records"
-          description: "Free disk space, or lower retention.ms or retention.bytes."
+          description: "Free disk space, or lower retention.ms or retention.bytes. For a tiered topic, lower only local.retention.* and check the object store."
 
       - alert: RinglogDiskStalled
         expr: ringlog_disk_stalled == 1
@@ -73,7 +73,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "At this rate, the disk of broker {{ $labels.instance }} is full within four hours"
-          description: "Free disk space, or lower retention.ms or retention.bytes."
+          description: "Free disk space, or lower retention.ms or retention.bytes. For a tiered topic, lower only local.retention.* and check the object store."
 
       - alert: RinglogDamage
         expr: ringlog_partitions_damaged > 0 or increase(ringlog_damage_found_total[1h]) > 0

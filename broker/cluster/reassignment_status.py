@@ -36,6 +36,7 @@ from ringlog.broker.peers.gossip import Gossip
 from ringlog.broker.peers.replica_states import Key, ReplicaState, ReplicaStatus
 from ringlog.broker.replicas.disk_space import NEW_PARTITION_BYTES
 from ringlog.client.errors import ErrorInfo
+from ringlog.client.protocol.backup import TIERED_SPACE_HINT
 from ringlog.registry.errors import PlanRefused
 from ringlog.registry.interface import Membership
 from ringlog.registry.model import Assignment, RegistryState, TopicInfo
@@ -44,7 +45,7 @@ from ringlog.storage.shell import shell_command
 
 DISK_SPACE_HINT = (
     "free some space on that broker, lower retention.ms or retention.bytes, enlarge "
-    "its disk, or choose another broker"
+    f"its disk, or choose another broker; {TIERED_SPACE_HINT}"
 )
 
 

@@ -206,6 +206,11 @@ class _DamagedRange:
             )
         else:
             hint = f"no replica can copy past these records until you run {delete}; {answer.hint}"
+        if self.partition.first_offset < self.partition.log.log_start:
+            hint += (
+                "; the deletion includes the partition's whole history in the object store, so "
+                "first restore the topic under another name"
+            )
         return PartitionDamaged(answer.cause, hint=hint)
 
     def reader_error(self) -> PartitionDamaged | None:

@@ -18,6 +18,7 @@
 """
 
 from ringlog.client.errors import DiskFull
+from ringlog.client.protocol.backup import TIERED_SPACE_HINT
 from ringlog.storage.errors import DiskFull as StorageFull
 from ringlog.storage.fs.interface import Inodes
 
@@ -158,7 +159,8 @@ class DiskSpace:
                 f"about {self.free_bytes} bytes are free in the broker's data "
                 f"directory, and disk_reserve_bytes is {self.reserve_bytes}",
                 hint="free some space, lower retention.ms or retention.bytes, delete "
-                "records (only whole segments are removed), or lower disk_reserve_bytes",
+                "records (only whole segments are removed), or lower disk_reserve_bytes; "
+                + TIERED_SPACE_HINT,
             )
         # Most file systems have far more inodes than the largest reserve, which is cheap to see.
         known = self._inodes
@@ -190,7 +192,7 @@ class DiskSpace:
             f"consumer groups may not use the last {last_bytes} bytes of "
             "disk_reserve_bytes",
             hint="free some space, delete topics or records, or lower retention.ms or "
-            "retention.bytes",
+            f"retention.bytes; {TIERED_SPACE_HINT}",
         )
 
     def follower_error(self) -> StorageFull | None:

@@ -10,6 +10,8 @@ MAX_DAMAGED = 1_000
 MAX_CAUSE = 400
 """The most characters of a fault in such a report."""
 _SHOWN_RANGES = 3
+TIERED_SPACE_HINT = "for a tiered topic, lower only local.retention.* and check the object store"
+"""Follows advice to lower the retention, which would delete a history before it frees any disk."""
 
 
 def accept_hint(topic: str) -> str:
@@ -54,6 +56,8 @@ class ChangeHistoryRequest(Message):
     """Delete the history below this offset."""
     differs: bool = False
     """Instead, report that the history has other records than the log."""
+    is_pending: bool = False
+    """The log has yet to delete the records below `before_offset`."""
 
 
 class BackupRequest(Message):

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from ringlog.broker.config.tls import DAY_MS, expiry_warning
 from ringlog.client.cluster_info import BrokerInfo, ClusterStatus
+from ringlog.client.protocol.backup import TIERED_SPACE_HINT
 from ringlog.client.protocol.health import WARNING, Problem
 from ringlog.client.protocol.messages import DescribeBrokerResponse
 from ringlog.storage.portable import file_system_warning
@@ -209,13 +210,13 @@ def _space(answer: DescribeBrokerResponse) -> _CheckResult:
             ": produce requests are rejected and replicas fall behind; remove other "
             "programs' files, delete a topic or lower disk_reserve_bytes; retention "
             "and delete-records also help, unless the majority needs a lagging replica "
-            "on this broker"
+            f"on this broker; {TIERED_SPACE_HINT}"
         )
         return "space", Level.WRONG, text
     if answer.free_bytes < answer.reserve_bytes:
         text += (
             ": produce requests are rejected; free some space, or lower retention.ms or "
-            "retention.bytes"
+            f"retention.bytes; {TIERED_SPACE_HINT}"
         )
         return "space", Level.WRONG, text
     if answer.free_bytes < LOW_SPACE_BYTES:

@@ -473,9 +473,10 @@ def drop_oldest_advice(report: PartitionReport, plan: RepairPlan) -> list[str]:
     identity, edge = report.identity, plan.whole_from
     if identity is None or edge is None or is_internal_name(identity.topic):
         return []
+    history = " (in a tiered topic, also the partition's whole history)" if report.log_start else ""
     line = (
         f"OR keep offsets from {edge} on, and lose the "
-        f"{max(0, edge - report.log_start)} records before them: do not repair; start "
+        f"{max(0, edge - report.log_start)} records before them{history}: do not repair; start "
         "the broker and, before any consumer reads, run: "
         + shell_command(
             "ringlog topic delete-records",

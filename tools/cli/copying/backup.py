@@ -1,9 +1,10 @@
 """`ringlog backup`: ask for a checkpoint, and show, check and delete backups."""
 
+import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import Any, ParamSpec, TypeVar
 
 import click
@@ -79,6 +80,14 @@ command.add_command(accept_loss)
 def _status_of(bootstrap_servers: str | None) -> BackupStatus:
     with closing(Client(client_config(bootstrap_servers, "-b"))) as client:
         return ask(client, BackupRequest())
+
+
+def _named_cluster_id(bootstrap_servers: str | None) -> str:
+    """Return the id of the cluster at these addresses, or "" if none are given or none answers."""
+    if bootstrap_servers or os.environ.get("RINGLOG_BOOTSTRAP_SERVERS"):
+        with suppress(RinglogError):
+            return _status_of(bootstrap_servers).cluster_id
+    return ""
 
 
 def _warn(text: str) -> None:
@@ -448,7 +457,7 @@ def delete(
     recent_ms = OVERDUE_INTERVALS * (newest.interval_ms or DEFAULT_INTERVAL_MS)
     is_recent = time.time() * 1000 < newest.time_ms + recent_ms
     is_written = cluster == running.cluster_id and not running.problems  # whatever the clocks say
-    if histories and cluster == running.cluster_id:
+    if histories and cluster == (running.cluster_id or _named_cluster_id(bootstrap_servers)):
         raise ImportRefused(
             f"cluster {cluster} is running, and its histories are the only copy of old records",
             hint="delete its tiered topics instead",
