@@ -34,10 +34,12 @@ class Note(NamedTuple):
     history: HistoryId
 
 
-def retire(archive: Archive, history: HistoryId, checkpoint: int) -> None:
-    """Write a history's retirement note. Raises StoreFailed."""
+def retire(archive: Archive, history: HistoryId, checkpoint: int) -> str:
+    """Write a history's retirement note, and return its key. Raises StoreFailed."""
     topic_uuid, number = history
-    archive.create(f"{_notes_folder(archive)}/{checkpoint:012}-{topic_uuid.hex()}-{number}", b"")
+    key = f"{_notes_folder(archive)}/{checkpoint:012}-{topic_uuid.hex()}-{number}"
+    archive.create(key, b"")
+    return key
 
 
 def notes_in(archive: Archive) -> Iterator[Note]:
@@ -56,11 +58,13 @@ def expire_histories(
 ) -> set[str]:
     """Delete what neither the topics nor the kept checkpoints need. Raises StoreFailed.
 
-    `in_use` are the histories that the registry has. Return the names of the spans of `newest`
-    that lack a pack.
+    `in_use` are the histories that the registry had after `newest` was written. Return the names of
+    the spans of `newest` that lack a pack.
     """
     earliest, latest = _copies(oldest), _copies(newest)
     for note in list(notes_in(archive)):
+        if note.checkpoint > newest.number:
+            continue  # its history may have ended since `in_use` was read
         if note.history in in_use:  # a restored registry has brought the topic back
             archive.delete([note.key], pause)
         elif note.checkpoint <= oldest.number and note.history not in earliest | latest:

@@ -37,7 +37,10 @@ class HistoryRow(msgspec.Struct, frozen=True, array_like=True):
     last_ms: int = -1
     """The highest timestamp in the catalogue."""
     erased: int = 0
-    """A request has deleted the records below this offset, so packs are rewritten without them."""
+    """A request has deleted the records below this offset, so packs are rewritten without them.
+
+    It is raised above `end` only after the log has deleted them too.
+    """
 
 
 class HistoryRecord(msgspec.Struct, frozen=True):
@@ -111,11 +114,14 @@ def after_alteration(
     return record or HistoryRecord(version, "enabled")
 
 
-def after_deletion(record: HistoryRecord, partition: int, before: int) -> HistoryRecord:
-    """Return the record without a partition's offsets below `before`."""
+def after_deletion(
+    record: HistoryRecord, partition: int, before: int, *, is_pending: bool
+) -> HistoryRecord:
+    """Return the record without the offsets below `before`. If `is_pending`, the log has some."""
     rows = [record.row(number) for number in range(max(len(record.rows), partition + 1))]
     row = rows[partition]
-    rows[partition] = replace(row, first=max(row.first, before), erased=max(row.erased, before))
+    erased = min(before, row.end) if is_pending else before
+    rows[partition] = replace(row, first=max(row.first, before), erased=max(row.erased, erased))
     return replace(record, rows=tuple(rows))
 
 

@@ -17,6 +17,7 @@ from ringlog.broker.backup.uploader import Upload, Writer
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.topic_lifecycle import settings_of
 from ringlog.client.errors import RinglogError
+from ringlog.copying.archive import StoreFailed
 from ringlog.copying.catalogues import Catalogues
 from ringlog.copying.formats import Copy, PartitionCopy, Span
 from ringlog.copying.history_expiry import HistoryId, notes_in, retire
@@ -64,7 +65,10 @@ def retire_ended(context: Context, writer: Writer) -> None:
     for topic in ended:
         if topic.history is not None:
             history = (topic.topic_uuid, topic.history.id)
-            retire(archive, history, writer.number)
+            key = retire(archive, history, writer.number)
+            writer.check_mounted()
+            if not archive.has(key):
+                raise StoreFailed(f"the object store has not kept {key}")
             context.registry.change_history(*history, lambda _record: None)
 
 
@@ -171,6 +175,7 @@ class HistoryUpload(Upload):
         rows = list(self._rows(copy))
         change = partial(after_publication, catalogue=copy.catalogue, rows=rows, seen=seen)
         self._context.registry.change_history(*self._id, change)
+        self._record = change(self._record)
 
     # -- first offsets ---------------------------------------------------------------------
 
@@ -178,7 +183,13 @@ class HistoryUpload(Upload):
         rows = list(self.copy.partitions)
         rows += [PartitionCopy()] * (len(bounds) - len(rows))
         for number, one in self._with_firsts(bounds).items():
-            rows[number] = replace(rows[number], start=max(rows[number].start, one.start))
+            start = max(rows[number].start, one.start)
+            published = self._record.row(number)
+            if published.erased > published.end:
+                # The log has started there. If it no longer does, it was replaced, and no batch in
+                # the history shows that. `_is_broken` then keeps the deletion from its new records.
+                start = max(start, published.erased)
+            rows[number] = replace(rows[number], start=start)
         is_only_copy = self.copy.is_only_copy or self._id in self._facts.seen
         self._go_on_from(replace(self.copy, partitions=tuple(rows), is_only_copy=is_only_copy))
 

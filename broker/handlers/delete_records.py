@@ -6,10 +6,13 @@
   advance, because caught-up followers can store it even when they are full.
 - DeleteRecords waits for the transactions in its range, and deletes nothing if one does not end.
 - In a tiered topic, the registry gets the new first offset before the log does. In the other order,
-  a crash could leave offsets that are neither deleted nor stored anywhere.
+  a crash could leave offsets that are neither deleted nor stored anywhere. If the deletion passes
+  the end of the history, the registry is told again afterwards. A log that is later found to start
+  lower has then been replaced, and the deletion must not apply to its new records.
 """
 
 from collections.abc import Callable
+from functools import partial
 
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.groups.internal_topics import reject_internal_name
@@ -63,7 +66,8 @@ class DeleteRecordsHandler:
         timeout_ms = min(request.timeout_ms, MAX_TIMEOUT_MS)
         # A client abandons an attempt after a third of the timeout, and must get the reason first.
         give_up_ms = began_ms + timeout_ms // 4
-        wait = _DeleteWait(self._runtime, partition, reply, began_ms + timeout_ms)
+        deleted = partial(self._confirm, partition, before, reply, began_ms + timeout_ms)
+        wait = _DeleteWait(self._runtime, partition, reply, began_ms + timeout_ms, deleted)
 
         def attempt() -> None:
             try:
@@ -82,10 +86,21 @@ class DeleteRecordsHandler:
                 reply.fail(TransactionUnfinished(cause, hint=BLOCKED_HINT))
             except (BrokerError, StorageError) as error:
                 reply.fail(broker_error(error))
-            if not reply.done:
+            if not reply.done and not wait.is_complete:
                 wait.schedule_check()
 
         attempt()
+
+    def _confirm(self, partition: Partition, before: Offset, reply: Reply, end_ms: int) -> None:
+        """Respond once the registry knows that the log has deleted the records."""
+        if (change := _change_of_history(partition, before)) is None:
+            reply.send(DeleteRecordsResponse(partition.first_offset))
+        elif partition.closed_by is not None:  # its view of the registry no longer changes
+            cause = f"partition {partition.key} was closed during the deletion"
+            reply.fail(RequestTimedOut(cause, hint="it is safe to retry the request"))
+        else:
+            again = partial(self._confirm, partition, before, reply, end_ms)
+            self._ask_controller(change, reply, end_ms, again)
 
     def _ask_controller(
         self, change: ChangeHistoryRequest, reply: Reply, end_ms: int, then: Callable[[], None]
@@ -106,17 +121,32 @@ class DeleteRecordsHandler:
 def _change_of_history(partition: Partition, before: int) -> ChangeHistoryRequest | None:
     """Return the request for a deletion that this broker's view of the registry lacks."""
     record, number = partition.settings.history, partition.key.partition
-    if record is None or before <= record.row(number).erased:
+    if record is None:
         return None
-    return ChangeHistoryRequest(partition.topic_uuid, record.id, number, before)
+    row = record.row(number)
+    is_pending = partition.log.log_start < before
+    if before <= (row.first if is_pending else row.erased):
+        return None
+    return ChangeHistoryRequest(
+        partition.topic_uuid, record.id, number, before, is_pending=is_pending
+    )
 
 
 class _DeleteWait:
     """A DeleteRecords request that waits for the new log start offset to become durable."""
 
-    __slots__ = ("_end_ms", "_partition", "_reply", "_runtime", "_timer")
+    __slots__ = ("_end_ms", "_partition", "_reply", "_runtime", "_then", "_timer", "is_complete")
 
-    def __init__(self, shell: Runtime, partition: Partition, reply: Reply, end_ms: int) -> None:
+    def __init__(
+        self,
+        shell: Runtime,
+        partition: Partition,
+        reply: Reply,
+        end_ms: int,
+        then: Callable[[], None],
+    ) -> None:
+        self.is_complete = False
+        self._then = then
         self._runtime = shell
         self._partition = partition
         self._reply = reply
@@ -124,7 +154,8 @@ class _DeleteWait:
         self._timer: Timer | None = None
 
     def on_complete(self, error: BrokerError | None) -> None:
-        """Respond with the new log start offset, or with `error`."""
+        """Go on with the request, or fail it with `error`."""
+        self.is_complete = True
         if self._timer is not None:
             self._timer.cancel()
         if self._reply.done:
@@ -132,7 +163,7 @@ class _DeleteWait:
         if error is not None:
             self._reply.fail(broker_error_after_start(error))
         else:
-            self._reply.send(DeleteRecordsResponse(self._partition.first_offset))
+            self._then()
 
     def schedule_check(self) -> None:
         """Schedule a check for full disks, which a client-side timeout would not reveal."""

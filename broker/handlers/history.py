@@ -35,7 +35,12 @@ def change_history_handler(
             context.backup.histories.differing.add(topic.topic_uuid)
             reply.send(Done())
             return
-        change = partial(after_deletion, partition=request.partition, before=request.before_offset)
+        change = partial(
+            after_deletion,
+            partition=request.partition,
+            before=request.before_offset,
+            is_pending=request.is_pending,
+        )
         ended = topics.respond_when_done(reply, TIMEOUT_MS, "deleting records of")
         controller.change_history(topic, record.id, change, ended)
 

@@ -1,0 +1,161 @@
+"""A deletion removes all that was asked for, and nothing else."""
+
+import shutil
+import threading
+
+import pytest
+from confluent_kafka import KafkaException
+from confluent_kafka.admin import AdminClient, ConfigResource
+
+from ringlog.client import Admin
+from ringlog.copying.archive import Archive
+from ringlog.copying.expiry import expire
+from tests.backup.conftest import contents, flip
+from tests.backup.workloads import ask
+from tests.fixtures.broker import InProcessBroker
+from tests.fixtures.waiting import until
+from tests.tiering.conftest import (
+    TIERED,
+    alter,
+    create,
+    fill,
+    offload,
+    packs,
+    problems,
+    rounds_until,
+    rows,
+    start,
+    value_of,
+)
+
+
+def test_a_topic_that_is_deleted_during_an_expiry_leaves_the_store(site, monkeypatch):
+    has_begun, may_go_on = threading.Event(), threading.Event()
+
+    def slow_expire(*arguments):
+        has_begun.set()
+        may_go_on.wait(120)
+        return expire(*arguments)
+
+    with start(site, backup_retention_ms=1000) as broker, Admin(broker.address) as admin:
+        create(broker)
+        fill(broker, range(100))
+        offload(broker)
+        monkeypatch.setattr("ringlog.broker.backup.agent.expire", slow_expire)
+        rounds_until(broker, has_begun.is_set)
+        admin.delete_topic("t")
+        rounds_until(broker, lambda: any(site.store.glob("*/history/retired/*")))
+        may_go_on.set()
+        rounds_until(broker, lambda: not any(site.store.glob("*/history/retired/*")))
+        assert not packs(site)
+
+
+def test_a_retirement_note_that_the_store_drops_is_written_again(site, monkeypatch):
+    dropped, store = [], Archive.create
+
+    def dropping(archive, key, data):
+        if "/retired/" in key and not dropped:
+            dropped.append(key)
+        else:
+            store(archive, key, data)
+
+    monkeypatch.setattr(Archive, "create", dropping)
+    with start(site) as broker, Admin(broker.address) as admin:
+        create(broker)
+        admin.delete_topic("t")
+        rounds_until(broker, lambda: dropped)
+        site.now(broker)
+        assert any(site.store.glob("*/history/retired/*"))
+
+
+def test_a_deletion_does_not_apply_to_later_records_that_reuse_its_offsets(site):
+    data, snapshot = site.folder / "source" / "data", site.folder / "snapshot"
+    with start(site) as broker:
+        create(broker, partitions=1)
+        fill(broker, range(100), [0])
+        offload(broker)
+    shutil.copytree(data, snapshot)
+    # Without a store, neither these records nor their deletion reach a catalogue.
+    with InProcessBroker(site.folder / "source") as broker, Admin(broker.address) as admin:
+        fill(broker, range(100, 200), [0], b"old")
+        assert admin.delete_records("t", 0, 200) == 200
+    shutil.copy(data / "registry.json", snapshot)
+    shutil.rmtree(data)
+    snapshot.rename(data)
+    with InProcessBroker(site.folder / "source") as broker:
+        fill(broker, range(100, 300), [0], b"new")
+    with start(site) as broker:
+        _, text = site.run("backup", "accept-loss", "t", "--yes", "-b", broker.address)
+        offload(broker)
+        assert sum(b"<new" in one[4] for one in contents(broker)[0]) == 200
+        assert "to 199, lost or replaced in the log" in text
+
+
+def test_nothing_is_deleted_while_the_store_is_an_older_copy(site):
+    older = site.folder / "older"
+    with start(site) as broker:
+        create(broker, partitions=1)
+        fill(broker, range(100), [0])
+        offload(broker)
+    shutil.copytree(site.store, older)
+    with start(site) as broker:
+        fill(broker, range(100, 200), [0])
+        offload(broker)
+        local_start = rows(broker)[0].local_start
+    shutil.rmtree(site.store)
+    older.rename(site.store)
+    stored, last = packs(site), max(site.store.glob("*/checkpoints/*"))
+    with start(site, backup_retention_ms=1000) as broker:
+        fill(broker, range(200, 300), [0])
+        reset = ("backup", "reset", "--timeout", 0.3, "-b", broker.address)
+        until(lambda: site.run(*reset)[0] and ask(broker.address).checkpoint)
+        rounds_until(broker, lambda: not last.exists())
+        assert "no intact catalogue" in problems(broker)
+        assert (rows(broker)[0].local_start, packs(site)) == (local_start, stored)
+        site.run("restore", "--from", site.url, "--target", broker.address, "--suffix", ".old")
+        assert len(contents(broker, "t.old")[0]) == 100
+
+
+def test_the_history_outlasts_the_repair_of_a_damaged_segment(site):
+    data = site.folder / "source" / "data"
+    with start(site) as broker:
+        create(broker, partitions=1)
+        fill(broker, range(200), [0])
+        offload(broker)
+        alter(broker, {"local.retention.bytes": "-2"})
+        fill(broker, range(200, 400), [0])
+        before = contents(broker)
+        site.now(broker)
+    (segment,) = (one for one in data.rglob("*.log") if value_of(0, 250) in one.read_bytes())
+    flip(segment, value_of(0, 250))
+    with start(site) as broker:
+        alter(broker, TIERED)
+        until(lambda: "t-0 is damaged" in problems(broker))
+    advice = site.run("log", "verify", data, "--repair", "--truncate", "--dry-run")[1]
+    assert "also the partition's whole history" in " ".join(advice.split())
+    code, text = site.run("log", "verify", data, "--repair")
+    assert code == 0, text
+    with start(site) as broker:
+        offload(broker)
+        assert contents(broker) == before
+
+
+def test_the_histories_of_a_cluster_that_answers_are_not_deleted(site):
+    with start(site) as broker:
+        create(broker)
+        fill(broker, range(100))
+        offload(broker)
+        where = ("--from", site.url, "--cluster", ask(broker.address).cluster_id)
+        options = ("--histories", "--force", "--yes", "-b", broker.address)
+        assert "is running" in site.run("backup", "delete", *where, *options)[1]
+        assert len(contents(broker)[0]) == 200
+
+
+@pytest.mark.filterwarnings("ignore:alter_configs has been deprecated")
+def test_replacing_all_settings_does_not_turn_tiering_off(site):
+    with start(site, kafka_listen="127.0.0.1:0") as broker:
+        create(broker, remote_log_delete_on_disable="true")
+        admin = AdminClient({"bootstrap.servers": str(broker.server.kafka_endpoint)})
+        resource = ConfigResource("topic", "t", set_config={"segment.bytes": "32768"})
+        with pytest.raises(KafkaException, match="only in the object store"):
+            admin.alter_configs([resource])[resource].result(60)
