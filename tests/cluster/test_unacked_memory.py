@@ -50,8 +50,10 @@ def read(broker: CliBroker, group_id: str, policy: AckPolicy, mode: str) -> tupl
     ):  # fmt: skip
 
         def is_over() -> bool:
-            for record in consumer.poll(0.2, max_records=1_000):
-                policy(consumer, record)
+            # `until` pauses for 0.1 s between calls, which is too long for each of 500 polls.
+            while records := consumer.poll(0.2, max_records=1_000):
+                for record in records:
+                    policy(consumer, record)
             rows = admin.describe_group(group_id).partitions
             return len(rows) == PARTITIONS and all(
                 row.committed == RECORDS or row.unsettled >= MAX_UNSETTLED for row in rows
