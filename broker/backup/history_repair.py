@@ -15,6 +15,7 @@ from ringlog.broker.backup.uploader import FETCH_BYTES, SpanWriter, Writer, batc
 from ringlog.broker.cluster.context import Context
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.backup import HistoryLoss
+from ringlog.client.protocol.leader_epochs import GAP_EPOCH
 from ringlog.copying.expiry import expiry_interval_ms
 from ringlog.copying.formats import Copy, PartitionCopy, Span
 from ringlog.copying.history_comparison import first_difference
@@ -223,7 +224,7 @@ class Repair:
         for partition, begin, end in lost:
             while partition == number and begin <= offset < min(end, hole.stop):
                 stop = min(end, hole.stop, offset + MAX_GAP)
-                yield gap_batch(offset, stop, 0, lost=True)
+                yield gap_batch(offset, stop, GAP_EPOCH, lost=True)
                 offset = stop
         for data, _ in self._from_log(number, range(offset, hole.stop)):
             yield data

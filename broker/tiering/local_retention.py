@@ -38,6 +38,19 @@ class Backlog:
         self.failure = ""
 
 
+def unfinished_deletion(partition: Partition) -> int:
+    """Return the offset of a deletion that has reached the registry but not the log, or 0.
+
+    It would take effect as the local start passes it. But its records were not all uploaded, so
+    nothing would show if the log has been replaced since, and has other records at those offsets.
+    """
+    record = partition.settings.history
+    if record is None:
+        return 0
+    row = record.row(partition.key.partition)
+    return row.first if row.first > max(row.erased, partition.next_log_start) else 0
+
+
 class LocalRetention:
     """Takes the partitions in turn, one segment at a time. Reactor thread only."""
 
@@ -83,7 +96,7 @@ class LocalRetention:
 
     def _deletable_end(self, partition: Partition) -> int:
         record = partition.settings.history
-        if record is None or record.stage != "active":
+        if record is None or record.stage != "active" or unfinished_deletion(partition):
             return 0
         return min(self._due_end(partition), record.row(partition.key.partition).end)
 

@@ -7,7 +7,7 @@ from ringlog.broker.cluster.context import Context
 from ringlog.broker.replicas.manager import PartitionManager
 from ringlog.broker.replicas.partition import Partition
 from ringlog.broker.tiering.access import HistoryAccess
-from ringlog.broker.tiering.local_retention import Backlog, LocalRetention
+from ringlog.broker.tiering.local_retention import Backlog, LocalRetention, unfinished_deletion
 from ringlog.broker.tiering.reads import HistoryReads
 from ringlog.broker.tiering.searches import HistorySearches
 from ringlog.client.protocol.backup import OVERDUE_INTERVALS
@@ -66,6 +66,11 @@ class Tiering:
         overdue_ms = max(MIN_OVERDUE_MS, OVERDUE_INTERVALS * context.config.backup_interval_ms)
         if backlog.failure or context.runtime.monotonic_ms() - backlog.since_ms < overdue_ms:
             return backlog.failure
+        if before := unfinished_deletion(partition):
+            return (
+                f"deleting the records of {partition.key} below offset {before} was interrupted; "
+                "check that they may go, and repeat it with ringlog topic delete-records"
+            )
         if record is not None and record.stage == "published":
             return "a broker with a replica has not yet seen the topic's history in the registry"
         return "they have not been uploaded and read back"

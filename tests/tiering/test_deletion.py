@@ -7,7 +7,9 @@ import pytest
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import AdminClient, ConfigResource
 
+from ringlog.broker.replicas.partition import Partition
 from ringlog.client import Admin
+from ringlog.client.errors import InvalidRequest
 from ringlog.copying.archive import Archive
 from ringlog.copying.expiry import expire
 from tests.backup.conftest import contents, flip
@@ -159,3 +161,26 @@ def test_replacing_all_settings_does_not_turn_tiering_off(site):
         resource = ConfigResource("topic", "t", set_config={"segment.bytes": "32768"})
         with pytest.raises(KafkaException, match="only in the object store"):
             admin.alter_configs([resource])[resource].result(60)
+
+
+def test_local_retention_does_not_finish_an_interrupted_deletion(site, monkeypatch):
+    monkeypatch.setattr("ringlog.broker.tiering.service.OVERDUE_INTERVALS", 0)
+    monkeypatch.setattr("ringlog.broker.tiering.service.MIN_OVERDUE_MS", 0)
+
+    def interrupted(*_):
+        raise InvalidRequest("interrupted")
+
+    with start(site) as broker, Admin(broker.address) as admin:
+        create(broker, partitions=1)
+        site.now(broker)
+        fill(broker, range(200), [0])
+        with monkeypatch.context() as patch:
+            patch.setattr(Partition, "delete_records", interrupted)
+            with pytest.raises(InvalidRequest):
+                admin.delete_records("t", 0, 100)
+        rounds_until(broker, lambda: "below offset 100 was interrupted" in problems(broker))
+        site.now(broker)
+        assert len(contents(broker)[0]) == 200
+        admin.delete_records("t", 0, 100)
+        offload(broker)
+        assert len(contents(broker)[0]) == 100

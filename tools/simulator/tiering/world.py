@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from ringlog.broker.backup import uploader
+from ringlog.broker.tiering.local_retention import unfinished_deletion
 from ringlog.registry.history import ENABLE
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.history.checker import NO_LIMIT
@@ -139,8 +140,17 @@ class TieredWorld(ClusterWorld):
         model.requested = max(model.requested, before)
         self.admin.delete_records(place, before)
 
+    def _repeat_deletions(self, _: object) -> None:
+        """Do what the status asks of an operator after an interrupted deletion."""
+        for broker in self.brokers.values():
+            for replica in () if broker.core is None else broker.core.tiering.retention.backlogs:
+                if before := unfinished_deletion(replica):
+                    self.admin.delete_records(replica.key, before)
+        self.events.after(REPLAY_US, self._repeat_deletions, None)
+
     def _end_faults(self) -> None:
         super()._end_faults()
+        self._repeat_deletions(None)
         self._until(
             lambda: not any(self._unfinished()),
             RECOVERY_TIMEOUT_US,
@@ -158,7 +168,7 @@ class TieredWorld(ClusterWorld):
                 retention = broker.core.tiering.retention
                 for replica, backlog in retention.backlogs.items():
                     if retention.waiting_bytes(replica):
-                        yield f"{replica.key} keeps its local segments: {backlog}"
+                        yield f"{replica.key} keeps its local segments: {backlog.failure}"
         yield from self.model.pending_work()
 
 
