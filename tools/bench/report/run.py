@@ -75,7 +75,7 @@ STEPS = {
     "listing": Step("listing", "--topics 10 --runs 1"),
     "schemas": Step("schemas", "--schemas 20 --runs 1"),
     "backup": Step("backup", f"{_FEW} --megabytes 1", limit_s=400, takes_logs=True),
-    "tiering": Step("tiering", f"{_FEW} --megabytes 1", limit_s=900, takes_logs=True),
+    "tiering": Step("tiering", f"{_FEW} --megabytes 1", limit_s=1500, takes_logs=True),
     "scheduled": Step("scheduled", "--pending 9 --rate 9 --seconds 1", 400, takes_logs=True),
     "celery": Step("celery --records 2000 --runs 3", _FEW, takes_logs=True),
     "import": Step(

@@ -223,6 +223,11 @@ def _backup(found: Result) -> Iterator[Table]:
     yield _own_grid(found["expiry"])
 
 
+def _tiering(found: Result) -> Iterator[Table]:
+    """Keep the ratios, which are all of speed here."""
+    return (msgspec.convert(found[name], Grid).table() for name in ("replay", "ingest", "memory"))
+
+
 def _mirror(found: Result) -> Iterator[Table]:
     lowest, median, highest = found["ratio"]
     cells = {
@@ -302,6 +307,7 @@ _TABLES: dict[str, Callable[[Result], Iterator[Table | str]]] = {
     "metrics": _metrics,
     "dead-letters": _dead_letters,
     "backup": _backup,
+    "tiering": _tiering,
     "mirror": _mirror,
     "distant-mirror": _mirror,
     "celery": lambda found: iter([_table("", {"Tasks/s": _rates(found)})]),
