@@ -113,6 +113,7 @@ DEFAULT_STEPS = [
         "reads",
         "backlogs",
         "listing",
+        "tiering",
         "mirror",
         "distant-mirror",
     }
