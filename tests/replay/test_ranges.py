@@ -88,7 +88,7 @@ def test_ordered_data_is_searched_once_and_only_the_range_is_read(site, monkeypa
     decoded = count_calls(monkeypatch, record_decoder, "check_batch")
     assert [one.offset for one in consumer.replay("t", at(3), at(5), exact=True)] == [3, 4]
     assert len(decoded) <= 3
-    searched = count_calls(monkeypatch, late_records, "time_bounds")
+    searched = count_calls(monkeypatch, late_records, "oldest_in")
     assert [one.offset for one in consumer.replay("t", at(6), at(8), exact=True)] == [6, 7]
     assert len(searched) <= 3
     assert len(list(consumer.replay("t", at(6), at(8)))) == 2
