@@ -36,10 +36,11 @@ class TieredTarget:
             return "the target has no object_store"
         for broker in self._admin.describe_cluster().brokers:
             found = self._client.call(AtBroker(broker.broker_id), DescribeSiteRequest()).body
-            if (
-                isinstance(found, DescribeSiteResponse)
-                and found.supported_level < TIERED_STORAGE.level
-            ):
+            if not isinstance(found, DescribeSiteResponse):
+                continue
+            if found.site is not None:
+                return "the target is mirrored, and a mirror leaves tiered topics out"
+            if found.supported_level < TIERED_STORAGE.level:
                 return "the target has brokers older than 0.6.0"
         return ""
 

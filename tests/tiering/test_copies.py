@@ -115,3 +115,21 @@ def test_a_mirror_names_the_tiered_topics_that_it_leaves_out(site, tmp_path):
         found = differences_between(pair.first.client, pair.second.client)
         assert any("'t' is left out" in one.text for one in found)
         assert "t" not in pair.second.admin.list_topics()
+
+
+def test_a_tiered_topic_that_is_imported_into_a_mirrored_cluster_is_mirrored(site, tmp_path):
+    with (
+        start(site, kafka_listen="127.0.0.1:0") as broker,
+        Pair(tmp_path, object_store=site.url) as pair,
+    ):
+        create(broker)
+        fill(broker, range(8))
+        make_topic(pair.first.address, "orders", 3)
+        with pair.mirror():
+            pair.wait_for_copy("orders")
+            source = ("--source", broker.server.kafka_endpoint)
+            code, text = site.run("import", "kafka", *source, "--target", pair.first.address)
+            assert code == 0
+            assert "the target is mirrored" in " ".join(text.split())
+            pair.wait_for_copy("t")
+        assert len(pair.second.records("t")) == 16
