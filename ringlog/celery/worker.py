@@ -24,7 +24,7 @@ def prepare_worker(sender: Any, **_: Any) -> None:
     with sender.app.connection_for_read() as connection:
         if _may_use_ringlog(connection):
             Mingle.compatible_transports.add("ringlog")
-            sender.app.steps["consumer"].update({LeaseGuard, NoPrefetch})
+            sender.app.steps["consumer"].update({LeaseGuard, NoPrefetch, ShutdownGuard})
             prepare_for_reload()
 
 
@@ -80,6 +80,36 @@ def _is_not_about_prefetch(line: logging.LogRecord) -> bool:
     """Drop Celery's warning that it ignores the setting on this transport."""
     text = str(line.msg)
     return not (text.startswith("worker_disable_prefetch") and "transport: ringlog" in text)
+
+
+class ShutdownGuard(bootsteps.StartStopStep):
+    """Lets a warm shutdown acknowledge the tasks that the prefork pool has only just started.
+
+    When its consumer stops, Celery flushes the pool, which forgets each task whose start has not
+    been reported yet. A child that has the task runs it all the same. Nobody would acknowledge it,
+    so the next worker would run it again.
+    """
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+    _is_installed = False
+
+    def start(self, parent: Any) -> None:
+        """Run after each connection to the broker."""
+        from celery.concurrency.asynpool import AsynPool  # only workers load it
+
+        children = getattr(parent.pool, "_pool", None)
+        if isinstance(children, AsynPool) and not self._is_installed:
+            self._is_installed = True
+            parent.pool.flush = partial(_flush_unsent, children, parent.controller.blueprint)
+
+
+def _flush_unsent(children: Any, worker: bootsteps.Blueprint) -> None:
+    """Flush the pool. If the worker is stopping, keep the tasks that a child already has."""
+    jobs = children._cache  # noqa: SLF001 the pool has no public list of its tasks
+    sent = {key: job for key, job in jobs.items() if getattr(job, "_write_to", None)}
+    children.flush()
+    if worker.state != bootsteps.RUN:  # otherwise the connection is lost, and with it the leases
+        jobs.update({key: job for key, job in sent.items() if not job.ready()})
 
 
 class LeaseGuard(bootsteps.StartStopStep):

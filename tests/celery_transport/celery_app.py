@@ -2,11 +2,13 @@
 
 import json
 import os
+import signal
 import time
 from pathlib import Path
 
 from celery import Celery
 from celery.signals import task_received, worker_init, worker_ready
+from celery.worker import state
 
 import ringlog.celery  # noqa: F401 registers the transport
 from ringlog.client import Admin, BatchProducer
@@ -63,6 +65,21 @@ if "SHOP_URL" in os.environ:
             app.admin.list_topics()
             app.audit = BatchProducer(os.environ["SHOP_HAS_CLIENTS"], linger_ms=60_000)
             app.audit.send("audit", "started")
+
+    if "SHOP_STOPS_AT_FIRST_TASK" in os.environ:
+
+        @worker_ready.connect
+        def stop_at_first_task(sender, **_):
+            """Get SIGTERM after sending a task to a child, and before reading its answer."""
+            maybe_shutdown = state.maybe_shutdown
+
+            def between_turns_of_the_event_loop():
+                if any(job._write_to for job in sender.pool._pool._cache.values()):
+                    state.maybe_shutdown = maybe_shutdown
+                    signal.raise_signal(signal.SIGTERM)
+                maybe_shutdown()
+
+            state.maybe_shutdown = between_turns_of_the_event_loop
 
     @worker_ready.connect
     def note_ready(sender, **_):

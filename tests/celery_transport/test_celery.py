@@ -133,6 +133,17 @@ def test_a_warm_shutdown_finishes_running_tasks_and_returns_the_prefetched_ones(
     assert [len(shop.runs(f"job{n}")) for n in range(6)] == [1] * 6
 
 
+@pytest.mark.parametrize("task", ["slow", "slow_once"])
+def test_a_task_that_starts_as_a_warm_shutdown_begins_runs_once(shop, task):
+    options = ("-c1", "--without-mingle")
+    shop.send(task, "job", str(shop.folder))
+    with shop.worker("one", *options, SHOP_STOPS_AT_FIRST_TASK="1") as first:
+        assert first.wait(WAIT_TIMEOUT_S) == 0
+    assert len(shop.runs("job")) == 1
+    with shop.app.connection() as connection:
+        assert connection.default_channel.queue_declare("celery", passive=True).message_count == 0
+
+
 def test_revoking_needs_no_worker_and_cancels_a_scheduled_task(shop):
     revoked = [shop.send("mark", "revoked"), shop.send("mark", "revoked", countdown=86_400)]
     for _ in range(2):
