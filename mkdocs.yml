@@ -17,7 +17,8 @@ theme:
   font: false # it would come from another host
   features: [content.code.copy, navigation.footer, navigation.prune, search.highlight]
 markdown_extensions:
-  - pymdownx.highlight
+  - pymdownx.highlight:
+      pygments_lang_class: true # for the style of diagrams
   - pymdownx.superfences
   - toc:
       permalink: true

@@ -6,6 +6,7 @@ import griffe
 
 RAISES = re.compile(r"^Raises:(?:\n .*)+", re.MULTILINE)
 BARE_NAMES = re.compile(r"^(    \w[^:\n]*)\.$", re.MULTILINE)
+CLIENT_METHOD = re.compile(r"(?<=See\s)`((?:Admin|BatchProducer|Consumer)\.[a-z]\w*)`")
 
 
 class Docstrings(griffe.Extension):
@@ -15,4 +16,6 @@ class Docstrings(griffe.Extension):
         """Keep errors that are listed without a description, which the parser would drop."""
         if obj.docstring:
             text = RAISES.sub(lambda found: BARE_NAMES.sub(r"\1:", found[0]), obj.docstring.value)
+            # A search often finds the asyncio method, which only refers to the blocking one.
+            text = CLIENT_METHOD.sub(r"[`\1`][ringlog.client.\1]", text)
             obj.docstring.value = text.replace("::\n\n", ":\n\n")  # Markdown needs no marker

@@ -15,6 +15,7 @@ API = ("client", "pubsub", "queue", "schemas", "envelope", "idempotency", "testi
 API += ("testing.plugin",)
 CODE_OR_LINK = re.compile(r"^ *```.*?^ *```|(?<=\]\()([^)#:\s]+)(?=[)#])", re.MULTILINE | re.DOTALL)
 API_POINTER = re.compile(r"(`ringlog\.[\w.]+`) on \[the site\]\(.*?\)")
+TABLE_CELL = re.compile(r"<td\b.*?</td>")
 SEARCH_BOOSTS = {"guides": 2, "internals": 0.3, "repository": 0.1}
 
 gc.set_threshold(200_000)  # a build keeps the parsed sources, which each full collection would scan
@@ -63,6 +64,11 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Rank the guides first in search results, and link the clients' pages to the API's."""
     page.meta["search"] = {"boost": SEARCH_BOOSTS.get(page.file.src_uri.partition("/")[0], 1)}
     return API_POINTER.sub(r"[\1][]", markdown)
+
+
+def on_page_content(html: str, **_: object) -> str:
+    """Unescape the pipes in a table's code spans, as GitHub does."""
+    return TABLE_CELL.sub(lambda cell: cell[0].replace("\\|", "|"), html)
 
 
 def _uri(path: Path) -> str:

@@ -127,6 +127,16 @@ def test_no_document_has_a_broken_link() -> None:
     )
 
 
+def test_blocks_in_list_items_are_indented_as_the_site_needs() -> None:
+    """With fewer than four spaces, MkDocs ends the list, and runs the later steps together."""
+    shallow = re.compile(r"\n\n {1,3}\S.*|\n {1,3}(?:-|\d+\.) .*")
+    found = []
+    for page in (ROOT / "docs").rglob("*.md"):
+        text = CODE_BLOCK.sub(lambda block: block[0].partition("\n")[0], page.read_text())
+        found += [f"{page.name}: {line.strip()}" for line in shallow.findall(text)]
+    assert_none(found)
+
+
 def test_broken_link_is_detected() -> None:
     assert broken_links("README.md", "[x](docs/nowhere.md)") == ["README.md: docs/nowhere.md"]
 
