@@ -2,6 +2,7 @@
 
 Install the extra `delta`. Start a broker with `ringlog broker`, or set RINGLOG_BOOTSTRAP_SERVERS.
 The program keeps its files in ./pipeline. A second run finds nothing new, and stores nothing twice.
+The first run logs a pause for the outage, and a traceback for each attempt at the bad row.
 """
 
 import json

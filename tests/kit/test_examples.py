@@ -27,9 +27,7 @@ PYTEST = (
 """Runs pytest without this repository's configuration."""
 
 
-@pytest.mark.parametrize("name", sorted(path.name for path in (ROOT / "examples").glob("*.py")))
-def test_example_succeeds_and_prints_its_result(name, broker, tmp_path):
-    (folder := tmp_path / "cwd").mkdir()
+def run_example(name, broker, folder):
     variables = {"RINGLOG_BOOTSTRAP_SERVERS": broker.address, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     done = subprocess.run(
         [sys.executable, *(PYTEST if name.startswith("test_") else ()), ROOT / "examples" / name],
@@ -40,10 +38,20 @@ def test_example_succeeds_and_prints_its_result(name, broker, tmp_path):
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr
+    return done
+
+
+@pytest.mark.parametrize("name", sorted(path.name for path in (ROOT / "examples").glob("*.py")))
+def test_example_succeeds_and_prints_its_result(name, broker, tmp_path):
+    (folder := tmp_path / "cwd").mkdir()
+    done = run_example(name, broker, folder)
     assert done.stdout.strip()
     assert EXPECTED.get(name, "") in done.stdout
     if name == "pipeline.py":
         assert done.stdout.endswith("rows in the Delta table: 200\n")
+        assert "paused after an outage" in done.stderr
+        again = run_example(name, broker, folder)
+        assert again.stdout.endswith("rows in the Delta table: 200\n")
 
 
 def test_the_index_lists_every_example():
