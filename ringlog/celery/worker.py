@@ -105,11 +105,17 @@ class ShutdownGuard(bootsteps.StartStopStep):
 
 def _flush_unsent(children: Any, worker: bootsteps.Blueprint) -> None:
     """Flush the pool. If the worker is stopping, keep the tasks that a child already has."""
+    if worker.state == bootsteps.RUN:  # the connection is lost, and with it the leases
+        children.flush()
+        return
     jobs = children._cache  # noqa: SLF001 the pool has no public list of its tasks
     sent = {key: job for key, job in jobs.items() if getattr(job, "_write_to", None)}
+    for job in sent.values():
+        # A child with only a part of a large task would wait for the rest, and never exit.
+        if (writer := job._writer()) in children._active_writers:  # noqa: SLF001 as above
+            children._flush_writer(job._write_to, writer)  # noqa: SLF001 as above
     children.flush()
-    if worker.state != bootsteps.RUN:  # otherwise the connection is lost, and with it the leases
-        jobs.update({key: job for key, job in sent.items() if not job.ready()})
+    jobs.update({key: job for key, job in sent.items() if not job.ready()})
 
 
 class LeaseGuard(bootsteps.StartStopStep):

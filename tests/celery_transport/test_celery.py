@@ -133,10 +133,10 @@ def test_a_warm_shutdown_finishes_running_tasks_and_returns_the_prefetched_ones(
     assert [len(shop.runs(f"job{n}")) for n in range(6)] == [1] * 6
 
 
-@pytest.mark.parametrize("task", ["slow", "slow_once"])
-def test_a_task_that_starts_as_a_warm_shutdown_begins_runs_once(shop, task):
+@pytest.mark.parametrize(("task", "size"), [("slow", 0), ("slow_once", 0), ("slow", 900_000)])
+def test_a_task_that_starts_as_a_warm_shutdown_begins_runs_once(shop, task, size):
     options = ("-c1", "--without-mingle")
-    shop.send(task, "job", str(shop.folder))
+    shop.send(task, "job", str(shop.folder), headers={"padding": "x" * size})
     with shop.worker("one", *options, SHOP_STOPS_AT_FIRST_TASK="1") as first:
         assert first.wait(WAIT_TIMEOUT_S) == 0
     assert len(shop.runs("job")) == 1
