@@ -68,6 +68,7 @@ class Exporter:
     ) -> None:
         """Open or create the table. Raises InvalidArgument if it does not suit the options."""
         admin.describe_topic(topic)  # a mistyped topic must leave no table
+        self.shows_lag = False
         self.exported = 0
         """The number of rows that this process is known to have committed."""
         self.on_commit: Callable[[], None] = lambda: None
@@ -185,7 +186,9 @@ class Exporter:
         if offsets != self._shown:
             try:
                 self._admin.reset_group(self.group_id, self._topic, offsets, create=True)
+                self.shows_lag = True
             except RinglogError as error:
+                self.shows_lag = False
                 self._warn(f"group {self.group_id!r} does not show this export's lag: {error}")
                 if error.retriable:
                     return

@@ -63,6 +63,19 @@ def test_each_run_appends_only_what_is_new(site):
     assert (rows["_key"][0], list(rows["_headers"][0])) == (b"k", [{"name": "h", "value": b"x"}])
 
 
+def test_progress_names_the_group_only_if_it_shows_the_lag(site):
+    send(site, [0])
+    export(site)
+    assert "shows the lag" in site.err
+    send(site, [1])
+    (group,) = site.admin.list_groups()
+    with site.consumer("t", group_id=group.group_id) as member:
+        until(member.poll)  # a group with a member cannot be reset
+        assert numbers(site) == [0, 1]
+    assert "does not show this export's lag" in site.err
+    assert "shows the lag" not in site.err
+
+
 def test_no_value_is_cast_or_dropped(site):
     first = {"id": 1, "sum": 20, "big": 2**60 + 1, "at": "2024-01-01T00:00:00Z", "in": [{"x": 1}]}
     site.send([first])

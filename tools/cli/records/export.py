@@ -232,9 +232,12 @@ def _to_table(options: _Options, consumer: Consumer, parser: RowParser) -> int:
             parser=parser,
             warn=lambda text: say_rarely(f"warning: {text}"),
         )
-        job.on_commit = lambda: say_rarely(
-            f"committed {job.exported:,} rows; group {job.group_id} shows the lag", "progress"
-        )
+
+        def report_commit() -> None:
+            lag = f"; group {job.group_id} shows the lag" if job.shows_lag else ""
+            say_rarely(f"committed {job.exported:,} rows{lag}", "progress")
+
+        job.on_commit = report_commit
         if options.follow:
             with suppress(KeyboardInterrupt), interruptible():
                 job.follow(options.interval)
