@@ -98,8 +98,8 @@ def test_sends_are_a_sentence_and_shapes_have_a_row_for_each_job():
     half = "(0.5\N{MULTIPLICATION SIGN})"
     assert tables_of("sends", {"json": equal, "bytes": slower}) == [
         (
-            "`send` in `asyncio` and `send_many` are about as fast as `send`, "
-            f"except `send_many` with bytes {half}."
+            "`send` in `asyncio` and `send_many` are mostly as fast as `send`. "
+            f"The speed differs only for `send_many` with bytes {half}."
         )
     ]
     shapes = {"Read": saved_comparison(ringlog=[100] * 3, Kafka=[50] * 3)}

@@ -152,8 +152,9 @@ def _sends(found: Result) -> Iterator[str]:
         if speed != EQUAL
     ]
     names = [f"`{name.replace(', ', '` in `')}`" for name in _speeds(found["json"])]
-    exceptions = f", except {_listed(differences)}" if differences else ""
-    yield f"{_listed(names)} are about as fast as `send`{exceptions}."
+    exceptions = f" The speed differs only for {_listed(differences)}." if differences else ""
+    mostly = "mostly" if differences else "about"
+    yield f"{_listed(names)} are {mostly} as fast as `send`.{exceptions}"
 
 
 def _listed(items: list[str]) -> str:
