@@ -35,8 +35,9 @@ MOVED = {
     "ringlog.tools.console": "ringlog.services.console",
     "ringlog.tools.mirror": "ringlog.services.mirror",
     "ringlog.tools.schema_registry": "ringlog.services.schema_registry",
+    'for module in ("producer", "consumer")': 'for module in ("producer", "record_iterator")',
 }
-"""Private packages that the fixtures of a release import under an earlier name."""
+"""Private modules that the fixtures of a release import under an earlier name."""
 MAY_FAIL = tomllib.loads(Path(__file__).with_name("released_tests.toml").read_text())
 RELEASE = os.environ.get("TEST_RELEASE", list(COMMITS)[-1])
 
