@@ -6,7 +6,14 @@ from pathlib import Path
 import pytest
 
 from ringlog.tools.cli import main
-from tests.compat import level_2_data, level_3_data, level_4_data, level_5_data, sample_data
+from tests.compat import (
+    level_2_data,
+    level_3_data,
+    level_4_data,
+    level_5_data,
+    level_6_data,
+    sample_data,
+)
 from tests.fixtures.broker import InProcessBroker
 
 # The groups in the archives have been empty for longer than the default retention.
@@ -21,6 +28,7 @@ SETTINGS = {"group_offsets_retention_ms": 2**53}
         ("0_3_0", [level_3_data]),
         ("0_4_0", [level_4_data]),
         ("0_5_0", [level_5_data]),
+        ("0_6_0", [level_6_data]),
     ],
 )
 def test_broker_opens_the_data_of_a_release(release, others, tmp_path):
