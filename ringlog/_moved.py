@@ -27,6 +27,7 @@ MOVED = {
     "ringlog.client.replica_messages": "ringlog.client.protocol.replicas",
     "ringlog.client.runtime.arrow_rows": "ringlog.client.tables.arrow_rows",
     "ringlog.client.runtime.pandas_index": "ringlog.client.tables.pandas_index",
+    "ringlog.queue.identity": "ringlog.client.topic_identity",
     "ringlog.registry.ring": "ringlog.registry.placement.ring",
     "ringlog.registry.zookeeper": "ringlog.registry.zookeeper.connection",
     "ringlog.storage.log": "ringlog.storage.log.partition_log",

@@ -18,8 +18,8 @@ import lance
 import pyarrow as pa
 
 from ringlog.client import InvalidArgument
+from ringlog.client.topic_identity import QueueIdentity
 from ringlog.client.topic_info import TopicInfo
-from ringlog.queue.identity import QueueIdentity
 from ringlog.queue.lance_columns import OWN_COLUMNS, convert, extras_of, to_table, widen_schema
 from ringlog.queue.store import Entry
 

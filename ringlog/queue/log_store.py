@@ -15,8 +15,8 @@ from ringlog.client import (
     TopicPartition,
 )
 from ringlog.client.consumer.transaction_wait import TransactionWait
+from ringlog.client.topic_identity import QueueIdentity
 from ringlog.client.topic_info import TopicInfo
-from ringlog.queue.identity import QueueIdentity
 from ringlog.queue.store import Entry, Row, Store
 
 _BATCH_OVERHEAD_BYTES = 128

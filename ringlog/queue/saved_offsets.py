@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 
 from ringlog.client import AsyncDelivery, InvalidArgument, NotAuthorized
 from ringlog.client.protocol.ancestors import SAVED_OFFSETS
-from ringlog.queue.identity import QueueIdentity
+from ringlog.client.topic_identity import QueueIdentity
 from ringlog.queue.log_store import LogStore, encode
 from ringlog.queue.store import Store
 

@@ -12,8 +12,8 @@ from collections.abc import Callable, Container, Mapping
 
 from ringlog.client.errors import RinglogError, some_of
 from ringlog.client.protocol.ancestors import ancestors_of
+from ringlog.client.topic_identity import QueueIdentity
 from ringlog.client.topic_info import TopicInfo
-from ringlog.queue.identity import QueueIdentity
 
 _TOPIC = "ringlog:topic"
 _EFFECTS = {

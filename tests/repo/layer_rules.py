@@ -11,6 +11,9 @@ from collections.abc import Iterator
 
 from tests.repo.source_tree import LAYERS, Source
 
+CLIENT_APIS = ("queue", "pubsub", "schemas", "celery")
+"""The packages in `ringlog/` that are built on the client. Each is a layer of its own."""
+
 MAY_IMPORT = {
     "storage": {"storage"},
     "client": {"client", "storage"},
@@ -18,11 +21,15 @@ MAY_IMPORT = {
     "replication": {"replication", "storage"},
     "copying": {"copying", "client", "registry", "storage"},
     "broker": {*LAYERS},
-    "services": {*LAYERS, "services"},
-    "tools": {*LAYERS, "services", "tools"},
-    "ringlog": {*LAYERS, "services", "tools"},
-    "examples": {"client"},
-    "tests": {*LAYERS, "services", "tools", "tests"},
+    "schemas": {"schemas", "client"},
+    "pubsub": {"pubsub", "schemas", "client"},
+    "celery": {"celery", "client"},
+    "services": {*LAYERS, "schemas", "services"},
+    "tools": {*LAYERS, "schemas", "pubsub", "celery", "services", "tools"},
+    "queue": {"queue", "tools", "client", "storage"},
+    "ringlog": {*LAYERS, *CLIENT_APIS, "services", "tools"},
+    "examples": {"client", *CLIENT_APIS},
+    "tests": {*LAYERS, *CLIENT_APIS, "services", "tools", "tests"},
 }
 
 PACKAGE_ORDER = {
@@ -295,14 +302,18 @@ def _uses(source: Source) -> Iterator[tuple[int, str]]:
 
 def layer_violations(source: Source) -> list[str]:
     """Find imports of a higher or sibling layer, and imports without the `ringlog.` prefix."""
-    allowed = MAY_IMPORT.get(source.folder, set())
+    apis = (one for one in CLIENT_APIS if source.path.startswith(f"ringlog/{one}/"))
+    layer = next(apis, source.folder)
+    allowed = MAY_IMPORT.get(layer, set())
     folders = MAY_IMPORT["tests"]
     found = []
     for line, name in _imports(source):
         parts = name.split(".")
+        if parts[0] in CLIENT_APIS:
+            continue  # Python's `queue`, or Celery itself
         target = parts[1] if parts[0] == "ringlog" and len(parts) > 1 else parts[0]
         if target in folders and target not in allowed:
-            found.append(f"{source.path}:{line}: {source.folder} must not import {target} ({name})")
+            found.append(f"{source.path}:{line}: {layer} must not import {target} ({name})")
         if parts[0] in folders and parts[0] != "tests":
             found.append(f"{source.path}:{line}: import ringlog.{name}; {name} loads a second copy")
     return found

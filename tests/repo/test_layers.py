@@ -82,6 +82,12 @@ PLANTED = [
     (layer_rules.layer_violations, "registry/placement/ring.py", "import ringlog.broker"),
     (layer_rules.layer_violations, "broker/server.py", "from ringlog.tools.cli import main"),
     (layer_rules.layer_violations, "broker/server.py", "from tests.cluster import running"),
+    (layer_rules.layer_violations, "services/delta/table.py", "import ringlog.queue.session"),
+    (layer_rules.layer_violations, "client/record.py", "from ringlog import schemas"),
+    (layer_rules.layer_violations, "ringlog/schemas/wire.py", "import ringlog.pubsub"),
+    (layer_rules.layer_violations, "ringlog/pubsub/avro.py", "import ringlog.celery"),
+    (layer_rules.layer_violations, "ringlog/celery/worker.py", "import ringlog.broker"),
+    (layer_rules.layer_violations, "ringlog/queue/session.py", "import ringlog.services"),
     (layer_rules.layer_violations, "tools/cli/topic.py", "import tests"),
     (
         layer_rules.layer_violations,
