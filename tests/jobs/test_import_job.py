@@ -5,6 +5,7 @@ import pytest
 
 from ringlog.client import (
     Admin,
+    BatchProducer,
     ImportJob,
     InvalidArgument,
     OutcomeUnknown,
@@ -42,6 +43,19 @@ def test_an_unfinished_part_continues(target, new_job):
         assert not job.is_done("monday")
         assert job.is_done("tuesday")
     assert target.values() == [{"id": 7}, *range(20)]
+
+
+def test_an_unfinished_part_with_other_keys_is_refused(target, new_job):
+    def failing():
+        yield from range(14)
+        raise OSError
+
+    with new_job() as job:
+        with pytest.raises(OSError):
+            job.send_many("part", failing(), ["a"] * 20)
+        with pytest.raises(InvalidArgument, match="does not begin"):
+            job.send_many("part", range(20), ["b"] * 20)
+    assert {record.key for record in target.records()} == {b"a"}
 
 
 def test_records_keep_all_their_fields(target, new_job):
@@ -86,6 +100,24 @@ def test_a_failed_transaction_is_repeated_only_if_it_did_not_commit(
         monkeypatch.setattr(Transaction, "__exit__", fail_once)
         assert job.send_many("part", range(10)) == 10
     assert target.values() == list(range(10))
+
+
+def test_positions_that_this_run_did_not_write_fence_it(target, new_job, monkeypatch):
+    end = Transaction.__exit__
+
+    def fail_beside_another_writer(tx, *_):
+        monkeypatch.setattr(Transaction, "__exit__", end)
+        error = OutcomeUnknown("no answer")
+        end(tx, None, error, None)
+        other.send(f"{target.topic}.ringlog-jobs", b"{}", "backfill/other").result()
+        raise error
+
+    with new_job() as job, BatchProducer(target.address) as other:
+        assert not job.is_done("part")
+        monkeypatch.setattr(Transaction, "__exit__", fail_beside_another_writer)
+        with pytest.raises(ProducerFenced):
+            job.send_many("part", range(10))
+    assert target.values() == []
 
 
 def test_no_transaction_is_open_while_the_source_is_read(target, new_job):

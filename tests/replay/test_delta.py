@@ -178,6 +178,23 @@ def test_expired_records_and_a_new_topic_stop_it(site):
     assert numbers(site, "--accept", "recreated") == numbers(site) == [0, 2, 3, 4, 5, 6]
 
 
+def test_following_accepts_only_the_loss_before_its_start(site, monkeypatch):
+    starts = [4]
+
+    def lose_more(_table):
+        if not starts:
+            raise KeyboardInterrupt
+        send(site, [3, 4])
+        site.admin.delete_records("t", 0, starts.pop())
+
+    send(site, [0])
+    export(site)
+    send(site, [1, 2])
+    site.admin.delete_records("t", 0, 2)
+    monkeypatch.setattr(Table, "compact", lose_more)  # the last step of a round
+    assert numbers(site, "--follow", "--interval=0.1s", "--accept=expired", code=3) == [0, 2]
+
+
 def test_a_restore_stops_it_and_costs_no_new_record(site, tmp_path, capfd):
     url = (tmp_path / "store").as_uri()
     with (
