@@ -8,7 +8,6 @@ By default, CPU time is measured for this process and all its descendants. It is
 wall-clock time to other load on the machine.
 """
 
-import gc
 import logging
 import os
 from collections.abc import Callable, Iterator, Sequence
@@ -18,6 +17,7 @@ import msgspec
 
 from ringlog.tools.bench.process_usage import tree_cpu_s
 from ringlog.tools.bench.stats import Spread, ratios, spread
+from ringlog.tools.frozen_heap import frozen_heap
 
 _log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -71,15 +71,12 @@ def in_turns(
     Meanwhile the garbage collector skips the objects that exist already. Scanning the test data
     would cost some clients more than others, and no application has that cost.
     """
-    gc.freeze()
-    try:
+    with frozen_heap():
         for number in range(0 if warm_up else 1, runs + 1):
             _log.info("%s: %s", what, f"run {number} of {runs}" if number else "warm-up")
             begin = number % len(sides)
             for side in (*sides[begin:], *sides[:begin]):
                 yield number > 0, side
-    finally:
-        gc.unfreeze()
 
 
 def compare(

@@ -4,13 +4,13 @@ The cluster has no clients, and its invariants are not checked. Message counts a
 includes the simulated network and disks, and leaves out ZeroMQ, system calls and ZooKeeper.
 """
 
-import gc
 import time
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
 from ringlog.storage.types import Buffer
+from ringlog.tools.frozen_heap import frozen_heap
 from ringlog.tools.simulator.cluster.broker_process import BrokerProcess
 from ringlog.tools.simulator.cluster.options import Options, Topic
 from ringlog.tools.simulator.cluster.process import Process
@@ -103,14 +103,11 @@ class _MeteredWorld(ClusterWorld):
 
     def _cost_of(self, duration_ms: int) -> Cost:
         # A full collection would otherwise charge one broker for the objects of all of them.
-        gc.freeze()
-        self._messages = self._bytes = 0
-        self._cpu_ns.clear()
-        self._last_ns = time.process_time_ns()
-        try:
+        with frozen_heap():
+            self._messages = self._bytes = 0
+            self._cpu_ns.clear()
+            self._last_ns = time.process_time_ns()
             self.events.run_until_ms(self.events.now_ms + duration_ms)
-        finally:
-            gc.unfreeze()
         seconds = duration_ms / 1000
         broker_seconds = seconds * sum(broker.is_up for broker in self.brokers.values())
         return Cost(
