@@ -15,6 +15,12 @@ jobs:
       fail-fast: false
       matrix:
         python: ["3.11", "3.12", "3.13", "3.14"]
+        stages: # together, what .ci/run does
+          - lint types first docs
+          - full --shard 1/4
+          - full --shard 2/4
+          - full --shard 3/4
+          - full --shard 4/4
     steps:
       - uses: actions/checkout@v5
         with:
@@ -23,7 +29,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       # As root, tools/test skips nothing.
-      - run: sudo RINGLOG_PYTHON="$(command -v python)" .ci/run
+      - run: sudo RINGLOG_PYTHON="$(command -v python)" tools/test --keep-going ${{ matrix.stages }}
 
   wheels:
     runs-on: ${{ matrix.runner }}

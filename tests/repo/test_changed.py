@@ -6,15 +6,18 @@ import pytest
 
 from tests.fixtures.software import needs
 from tests.repo.source_tree import ROOT
-from tests.runner.changed import CONVENTIONS, git, main
+from tests.runner.changed import CONVENTIONS, FEATURES, git, main
 
 pytestmark = needs("git")
 
 FILES = {
     "storage/inner.py": "",
     "storage/outer.py": "from ringlog.storage import (\n    inner,\n)",
-    "broker/backup/agent.py": "",
+    "services/mirror/agent.py": "",
+    "tests/mirror/test_round.py": "",
     "docs/sample.md": "",
+    "registry/history.py": "",
+    "tests/tiering/test_expiry.py": "",
     "tests/backup/conftest.py": "",
     "tests/backup/test_round.py": "",
     "tests/test_outer.py": "from ringlog.storage.outer import read",
@@ -49,7 +52,8 @@ def selected(tmp_path, monkeypatch, capsys):
     [
         ("storage/outer.py", "tests/test_outer.py"),
         ("storage/inner.py", "tests/test_outer.py"),
-        ("broker/backup/agent.py", "tests/backup/test_round.py"),
+        ("services/mirror/agent.py", "tests/mirror/test_round.py"),
+        ("registry/history.py", "tests/tiering/test_expiry.py"),
         ("tests/backup/conftest.py", "tests/backup/test_round.py"),
         ("docs/sample.md", "tests/test_page.py"),
         ("tests/test_new.py", "tests/test_new.py"),
@@ -80,5 +84,5 @@ def test_an_unknown_revision_is_an_error(selected):
         selected("mian")
 
 
-def test_the_tests_of_the_conventions_exist():
-    assert [name for name in CONVENTIONS if not (ROOT / name).exists()] == []
+def test_the_listed_tests_exist():
+    assert [name for name in (*CONVENTIONS, *FEATURES) if not (ROOT / name).exists()] == []

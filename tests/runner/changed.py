@@ -1,4 +1,4 @@
-"""Print the test files and folders that `tools/test changed` runs, one on each line.
+"""Print the test files whose slow tests `tools/test changed` runs, one on each line.
 
     python -m tests.runner.changed [REVISION]
 
@@ -20,6 +20,20 @@ CONVENTIONS = (
     "tests/repo/test_printed_commands.py",
     "tests/repo/test_tidy.py",
 )
+FEATURES = {
+    "tests/backup/": r"^copying/|backup|restore",
+    "tests/bulk_sends/": r"^client/(tables/|producer/(bulk|tables))",
+    "tests/celery_transport/": r"celery",
+    "tests/crash/": r"^storage/",
+    "tests/failures/": r"^client/group/",
+    "tests/jobs/": r"^tools/cli/records/(?!consume|export|output)",
+    "tests/kit/": r"^examples/|^ringlog/(testing|envelope|idempotency)|^tools/cli/worker/",
+    "tests/native_transactions/": r"transaction",
+    "tests/replay/": r"replay|export|/tables/|/delta/",
+    "tests/simulation/": r"^replication/|^tools/simulator/",
+    "tests/tiering/": r"^(copying|registry|broker)/.*(histor|tier|catalogue|expiry|backup/)",
+}
+"""The sources that a folder tests through brokers and commands, which no import shows."""
 # Text is searched instead of syntax trees. That is quicker, and also finds `python -m` targets.
 DOTTED_NAME = re.compile(r"\b((?:ringlog|tests)(?:\.\w+)*)(?: import (\([^)]*\)|.*))?")
 
@@ -80,6 +94,8 @@ class Sources:
             found = self.nearest_tests({one for one in readers if one.is_relative_to("tests")})
         if path.parts[0] not in {"tests", "docs"}:
             found |= {test for test in self.tests if is_named_after(test, path)}
+            folders = tuple(one for one in FEATURES if re.search(FEATURES[one], str(path)))
+            found |= {test for test in self.tests if str(test).startswith(folders)}
         return found
 
     def nearest_tests(self, paths):
@@ -94,7 +110,7 @@ class Sources:
 
 def is_named_after(test, source):
     """For `broker/backup/agent.py`: `tests/backup`, and `tests/unit/broker/backup/test_agent*`."""
-    is_feature = test.parts[1] in source.parent.parts and test.parts[1] != "cluster"
+    is_feature = test.parts[1] in source.with_suffix("").parts and test.parts[1] != "cluster"
     return is_feature or str(test).startswith(f"tests/unit/{source.parent}/test_{source.stem}")
 
 
