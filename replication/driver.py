@@ -21,9 +21,9 @@ the partition.
   save, but the messages that were waiting for it are dropped, as the network might drop them.
 - A message is sent only after all state saves requested before it are durable.
 - The replicator is not notified of stored entries while a log reset is not yet durable.
-- The driver is idle when no job or state save is in flight. After a failure it starts no more, so
-  once it is idle the partition's directory can be reused. By then its journaled batches are in
-  their segment, or the journal has taken them over.
+- The driver is idle when no job, state save or removal of deleted segments is in flight. After a
+  failure it starts no more, so once it is idle the partition's directory can be reused. By then its
+  journaled batches are in their segment, or the journal has taken them over.
 
 This corresponds to the caller's side of the `Ready` contract in etcd's raft library. See also
 docs/internals/storage.md, "Write order".
@@ -95,6 +95,13 @@ class Journal(Protocol):
         """Take over journaled batches that the driver will not write to their segment."""
 
 
+class Remover(Protocol):
+    """The broker's queue for removing the files of deleted segments."""
+
+    def add(self, driver: "Driver") -> None:
+        """Run what `take_removal` returns, until that is None."""
+
+
 class Group(Protocol):
     """The driver's interface to the Raft group: the transport and Raft event callbacks."""
 
@@ -158,6 +165,7 @@ class Driver:
         "_idle",
         "_in_flight_bytes",
         "_is_journaling",
+        "_is_removing",
         "_is_tail_adopted",
         "_job",
         "_job_needs_space",
@@ -168,6 +176,7 @@ class Driver:
         "_on_tail_written",
         "_owner",
         "_queued_bytes",
+        "_remover",
         "_replicated_end",
         "_replicator",
         "_reset_in_flight",
@@ -191,6 +200,7 @@ class Driver:
         flushed: bool,
         group: Group,
         journal: Journal | None = None,
+        remover: Remover | None = None,
     ) -> None:
         """Create the driver. Call `attach` and then `start` before using it.
 
@@ -202,7 +212,10 @@ class Driver:
                 False if writing it to the page cache is enough.
             group: The connection to the other replicas.
             journal: The journal for small appends, if the log is on the disk that has it.
+            remover: Without one, the files of a large deletion stay on the disk.
         """
+        self._remover = remover
+        self._is_removing = False
         self._journal = journal
         self._is_journaling = False
         self._is_tail_adopted = False
@@ -264,6 +277,7 @@ class Driver:
     def start(self, now_ms: int) -> None:
         """Start the replicator after recovery. `now_ms` is monotonic time."""
         self.perform(self._replicator.start(now_ms))
+        self._request_removal()
 
     def append(self, batch: Buffer, header: BatchHeader, now_ms: int) -> Offset:
         """Append a validated batch in memory and return its base offset.
@@ -384,6 +398,30 @@ class Driver:
         if on_done is not None:
             on_done()
 
+    def _request_removal(self) -> None:
+        if self._remover is not None and self._log.deleted:
+            self._remover.add(self)
+
+    def take_removal(self) -> Callable[[], None] | None:
+        """Return a call for a worker that removes some deleted segments, if there are any.
+
+        A partition that is closing leaves them, for the next start or for its own removal.
+        """
+        if self._failed or self._idle or not self._log.deleted:
+            return None
+        self._is_removing = True
+        return self._log.deleted.remove_piece
+
+    def on_removed(self, error: Exception | None) -> None:
+        """Handle the end of the call from `take_removal`."""
+        self._is_removing = False
+        if self._failed:
+            self._notify_idle()
+        elif error is None or isinstance(error, DiskFull):
+            self.pump()
+        else:
+            self._fail(error)
+
     def retry(self) -> None:
         """Retry the job and the state save that failed because the disk was full."""
         if self._state_needs_space:
@@ -436,6 +474,7 @@ class Driver:
     def _on_job_done(self, job: LogJob, error: Exception | None) -> None:
         if isinstance(error, DiskFull) and not self._failed:
             self._job_needs_space = True
+            self._request_removal()  # the job's own deletion may free the space that it needs
             if not self._state_needs_space:  # one `retry` call covers both
                 self._require_owner().on_disk_full(error)
             return
@@ -444,6 +483,7 @@ class Driver:
             self._fail(error)
             return
         self._log.on_job_done(job)
+        self._request_removal()
         moved, self._move_in_flight = self._move_in_flight, False
         was_reset, self._reset_in_flight = self._reset_in_flight, False
         self._report_stored()
@@ -605,7 +645,7 @@ class Driver:
             self._log.drop_deleted()
 
     def _notify_idle(self) -> None:
-        if self._job is not None or self._is_journaling or self._saving:
+        if self._job is not None or self._is_journaling or self._saving or self._is_removing:
             return
         if self._log.tail is not None and not self._is_tail_adopted:
             assert self._failed, "only a driver that writes no more is idle with a tail"

@@ -6,6 +6,7 @@ any batches that are no longer cached. Every batch that is not yet written is in
 See docs/internals/storage.md, "Log positions".
 """
 
+from bisect import bisect_right
 from collections.abc import Sequence
 from typing import Final
 
@@ -152,11 +153,9 @@ class RaftView:
             return None
         if self.matches(position, term):
             return position
-        for entry in reversed(self._log.raft_log.entries):
-            begin = Position(entry.offset, entry.n)
-            if begin <= position:
-                return begin
-        return self._log.base
+        entries = self._log.raft_log.entries
+        count = bisect_right(entries, position, key=_begin_of)
+        return _begin_of(entries[count - 1]) if count else self._log.base
 
     # -- changes
 
@@ -243,3 +242,7 @@ class RaftView:
         kept = [entry for entry in own if entry.offset <= end]
         size_bytes = sum(map(len, batches)) + sum(len(entry.body) for entry in kept)
         return Slice(kept, batches, Position(end, begin.own + len(kept)), size_bytes)
+
+
+def _begin_of(entry: ControlEntry) -> Position:
+    return Position(entry.offset, entry.n)

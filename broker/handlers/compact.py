@@ -41,7 +41,7 @@ class CompactHandler:
             self._cleaner.failures.pop(partition.key, None)
         else:
             end = Offset(min(end, request.end_offset))
-        if max(log.segments()[-1].base_offset, log.compaction.target) < end:
+        if max(log.active_base, log.compaction.target) < end:
             partition.close_segment(now_ms)
         due_ms = self._runtime.monotonic_ms() + min(request.max_wait_ms, MAX_WAIT_MS)
         wait = _CompactWait(self._partitions, self._cleaner, partition, reply, end, due_ms)

@@ -142,7 +142,7 @@ class Cleaner:
             self._forced.discard(partition)
             if partition.closed_by is not None or not is_due:
                 continue
-            if log.segments()[-1].base_offset < state.target <= log.end.offset:
+            if log.active_base < state.target <= log.end.offset:
                 partition.close_segment(self._runtime.now_ms())
             is_decided = log.markers is None or partition.stable_end >= state.target
             if is_decided and (planned := CompactionPass.plan(log, self._memory_bytes)):

@@ -7,7 +7,7 @@ implements the same protocols on virtual time.
 - Every callback runs on the reactor thread, and never inside the call that registered it.
 - No method blocks. An operation that needs the disk reports its result through a callback.
 - Each request gets at most one response. A second one fails an assertion.
-- The flush jobs of a partition run one at a time, in submission order.
+- A partition submits its next flush job only after the previous one is done.
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 from ringlog.client.errors import BrokerError
 from ringlog.client.protocol.messages import ApiKey, Message
 from ringlog.storage.fs.interface import File, SyncedFile
+from ringlog.storage.log.write_job import JobKind
 from ringlog.storage.types import Buffer, TopicPartition
 
 if TYPE_CHECKING:
@@ -76,7 +77,11 @@ class Timer(Protocol):
 
 
 class FlushJob(Protocol):
-    """A job for the flusher, such as a `LogJob`. Each method is called once, in this order."""
+    """A job for the flusher, such as a `LogJob`. The methods are called in this order."""
+
+    @property
+    def kind(self) -> JobKind:
+        """How long `write` may take. Only an append is begun and written on the flush thread."""
 
     def begin(self) -> Callable[[], None] | None:
         """Perform any first write that must be flushed before the others, and return that flush."""

@@ -58,7 +58,7 @@ def compact_now(companion: Partition, cleaner: Cleaner, now_ms: int) -> None:
     log = companion.log
     if not companion.is_ready or log.compaction.clean >= log.end.offset:
         return
-    active = log.segments()[-1].base_offset
+    active = log.active_base
     if active <= log.compaction.clean:  # otherwise the closed segments come first
         companion.close_segment(now_ms)
     cleaner.check(companion, force=True)

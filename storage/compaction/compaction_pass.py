@@ -88,8 +88,9 @@ class CompactionPass:
         self._log = log
         self._state, self._config, self._rewrites = log.compaction, log.config, log.rewrites
         self._segments, self._log_start = segments, log.log_start
-        self._epoch_at = log.raft_log.copy().epoch_at
-        self._control_offsets = {entry.offset for entry in log.raft_log.entries}
+        self._epoch_at = log.raft_log.frozen_epoch_at()
+        self._control_entries = log.raft_log.frozen_entries()
+        self._control_offsets: set[Offset] = set()
         self._keys = KeyMap(memory_bytes)
         # The map takes a run whole, so a run must be small beside it.
         self._run_bytes = min(_RUN_BYTES, memory_bytes // ENTRY_BYTES)
@@ -168,6 +169,7 @@ class CompactionPass:
             self._ready[1].discard()
 
     def _compact(self) -> Iterator[None]:
+        self._control_offsets = {entry.offset for entry in self._control_entries()}
         self._end = yield from self._map_keys()
         rows = self._producers.snapshot().expanded().producers
         self._remembered = {batch.base_offset for row in rows for batch in row.batches}

@@ -15,6 +15,7 @@ from typing import Final
 import msgspec
 
 from ringlog.storage.fs.interface import File
+from ringlog.storage.log.deleted_segments import DeletedSegments
 from ringlog.storage.log.producer_replay import PRODUCER_CACHES
 from ringlog.storage.segments.segment import (
     CACHE_SUFFIXES,
@@ -45,6 +46,7 @@ class PartitionDisk:
         "_raft_file",
         "_raft_size",
         "ceiling",
+        "deleted",
         "files",
         "key",
         "last_written",
@@ -57,6 +59,7 @@ class PartitionDisk:
         self.files = files
         self.marks = marks
         self.key = key
+        self.deleted = DeletedSegments(files)
         self.ceiling: OffsetCeiling | None = None
         """Set only for an in-memory partition, whose offsets cannot be recovered from files."""
         self.start: StartState | None = None

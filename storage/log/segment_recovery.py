@@ -13,6 +13,7 @@
 See "Recovery" in docs/internals/storage.md.
 """
 
+from bisect import bisect_right
 from contextlib import closing
 
 import msgspec
@@ -155,7 +156,8 @@ def open_clean_segments(
     """
     start = disk.start
     assert start is not None
-    bases = [base for base in disk.segment_bases() if base >= start.base_offset]
+    all_bases = disk.segment_bases()
+    bases = [base for base in all_bases if base >= start.base_offset]
     if not bases or bases[0] != start.base_offset or bases[-1] != mark.segment_base:
         return None
     segments = []
@@ -174,7 +176,16 @@ def open_clean_segments(
     if active.next_offset != mark.position.offset:
         return None
     table = _clean_producers(disk, mark, raft_log, segments, report)
+    deleted = all_bases[: -len(bases)]
+    _resume_deletion(disk, {base: _file_size(disk, base) for base in deleted})
     return FoundSegments(segments, table)
+
+
+def _resume_deletion(disk: PartitionDisk, sizes: dict[Offset, int]) -> None:
+    """Queue the segments that the last process left below the base."""
+    disk.deleted.add(
+        [Segment(base, created_ms=0, index=None, size_bytes=size) for base, size in sizes.items()]
+    )
 
 
 def _load_trusted(
@@ -409,11 +420,9 @@ def _closed_segments(
     assert disk.start is not None
     files, base = disk.files, disk.start.base_offset
     segments: list[Segment] = []
-    edges = {*sizes, mark.segment_base}
-    if report.others_have:
-        edges.update(disk.cache_bases())
+    edges = sorted({*sizes, mark.segment_base, *(disk.cache_bases() if report.others_have else ())})
     while base < mark.segment_base:
-        limit = min(edge for edge in edges if edge > base)
+        limit = edges[bisect_right(edges, base)]
         segment = _load_trusted(disk, base, limit, report, now_ms) if base in sizes else None
         if segment is None:
             if not report.others_have:
@@ -478,7 +487,9 @@ def truncate_and_rewrite(
     for name in directory.names():
         if name.endswith(COPY_SUFFIX):
             directory.unlink(name)
-    disk.remove_segments(surplus)
+    deleted = [base for base in surplus if base < start.base_offset]
+    disk.remove_segments(surplus[len(deleted) :])
+    _resume_deletion(disk, {base: found.file_sizes.get(base, 0) for base in deleted})
     if found.has_recovery_point:
         directory.unlink(segment_name(active.base_offset, SEAL_SUFFIX))
         directory.unlink(ROLL_SNAPSHOT_NAME)

@@ -7,6 +7,8 @@ simulator runs the same jobs synchronously. A job has three phases:
     sync()     flush the remaining files (or flush `files_to_sync()` elsewhere)
     mark()     advance the durable mark; the job's data may then be acknowledged
 
+A job's `kind` says how long `write()` may take, and so decides which thread runs it.
+
 With `flush.policy` `interval` or `os`, a job may end after `write()`.
 
 Each partition runs one job at a time. After DiskFull, `write()` may be called again and resumes
@@ -17,34 +19,39 @@ The steps implement "Write order" in docs/internals/storage.md.
 """
 
 from collections.abc import Callable, Sequence
+from enum import IntEnum
 from typing import Protocol
 
 import msgspec
 
-from ringlog.storage.errors import DamagedLog, FileMissing, ReadFailed
+from ringlog.storage.errors import DamagedLog
 from ringlog.storage.fs.interface import File
 from ringlog.storage.log.partition_disk import PartitionDisk
-from ringlog.storage.log.producer_replay import (
-    ROLL_SNAPSHOT_NAME,
-    producers_at,
-    replay_producers,
-    save_producers,
-)
+from ringlog.storage.log.producer_replay import ROLL_SNAPSHOT_NAME, producers_at, save_producers
+from ringlog.storage.log.segment_times import SegmentTimes
+from ringlog.storage.log.tail import Tail
 from ringlog.storage.log.truncation import truncation_errors
 from ringlog.storage.segments.rewrite import RewrittenSegment
 from ringlog.storage.segments.scan import EpochAt
 from ringlog.storage.segments.segment import Segment, save_index, save_seal
 from ringlog.storage.state.compaction_state import CompactionState
 from ringlog.storage.state.durable_marks import Mark
-from ringlog.storage.state.producer_state import (
-    SNAPSHOT_NAME,
-    ProducerTable,
-    TableSnapshot,
-)
-from ringlog.storage.state.raft_log import RaftLog
+from ringlog.storage.state.producer_state import SNAPSHOT_NAME, TableSnapshot
+from ringlog.storage.state.raft_log import RaftLog, encode_entries
 from ringlog.storage.state.start_state import StartState, allow_transactions
 from ringlog.storage.state.voters import Members
 from ringlog.storage.types import Buffer, Offset, Position
+
+
+class JobKind(IntEnum):
+    """What the time of a job's `write()` depends on."""
+
+    APPEND = 0
+    """Only the size of the new entries."""
+    HOUSEKEEPING = 1
+    """Also the log's metadata, or the size of a few segments."""
+    REBUILD = 2
+    """The size of the whole log."""
 
 
 class Step(Protocol):
@@ -221,14 +228,33 @@ class Truncate:
             disk.remove_caches(active.base_offset)
             file.truncate(self._mark.position_bytes)
         file.sync()
-        # The producer snapshots may include truncated batches.
-        disk.remove_producers()
+        # The producer snapshots may include truncated batches. That of the last roll does only if
+        # the roll is undone. Without it, the next rebuild would have to read the whole log.
+        disk.files.directory.unlink(SNAPSHOT_NAME)
+        if self._dropped:
+            disk.files.directory.unlink(ROLL_SNAPSHOT_NAME)
         disk.files.directory.sync()
         disk.truncate_control(self._control_size)
 
 
 class MoveLogStart:
-    """A step that advances the log start and removes the segments entirely below it."""
+    """A step that stores a new log start. The base stays where it is."""
+
+    __slots__ = ("_log_start", "start")
+
+    def __init__(self, log_start: Offset) -> None:
+        self._log_start = log_start
+        self.start: StartState | None = None
+
+    def run(self, disk: PartitionDisk) -> None:
+        """Write and flush `start-state`."""
+        assert disk.start is not None
+        self.start = msgspec.structs.replace(disk.start, log_start=self._log_start)
+        disk.save_start(self.start)
+
+
+class MoveBase:
+    """A step that stores a new log start, and deletes the segments entirely below it."""
 
     __slots__ = (
         "_base",
@@ -238,6 +264,7 @@ class MoveLogStart:
         "_log_start",
         "_remaining_entries",
         "_term_before",
+        "producers",
         "start",
     )  # fmt: skip
 
@@ -245,9 +272,9 @@ class MoveLogStart:
         self,
         log_start: Offset,
         *,
-        base: Position,
         dropped: list[Segment],
         configuration: Members | None,
+        producers: Callable[[], TableSnapshot] | None,
         epoch_at: EpochAt,
         raft_log: RaftLog,
     ) -> None:
@@ -255,62 +282,58 @@ class MoveLogStart:
 
         Args:
             log_start: The new first readable offset.
-            base: The start position of the first remaining segment, at or below `log_start`.
-            dropped: The segments below `base`.
-            configuration: The membership at `base`, if a dropped control entry changed it.
+            dropped: The segments below the new base.
+            configuration: The membership at the new base, if a dropped control entry changed it.
+            producers: Returns the producer state at the new base. None while the log is rebuilding
+                its producer state. Only then are the dropped segments read.
             epoch_at: Returns the leader epoch for an offset, including dropped offsets.
-            raft_log: The control entries that remain after trimming to `base`.
+            raft_log: The control entries, already trimmed to the new base.
         """
         self._log_start = log_start
-        self._base = base
+        self._base = raft_log.base
         self._dropped = dropped
         self._configuration = configuration
+        self.producers = producers
         self._epoch_at = epoch_at
-        self._term_before = raft_log.term_before(base)
-        self._remaining_entries = raft_log.copy()
+        self._term_before = raft_log.term_before(raft_log.base)
+        self._remaining_entries = raft_log.frozen_entries()
         self.start: StartState | None = None
 
     def run(self, disk: PartitionDisk) -> None:
-        """Write and flush `start-state`, then remove the segments, then replace `raft-log`."""
+        """Write and flush `start-state`, then give up the segments, then replace `raft-log`."""
+        if self.start is None:  # otherwise this is a retry, which must not need that space again
+            disk.save_start(self._new_start(disk))
+            self.start = disk.start
+            disk.deleted.add(self._dropped)
+        if disk.ceiling is not None:
+            disk.deleted.remove_all()  # an in-memory partition's next batch may need the room
+        disk.replace_control(encode_entries(self._remaining_entries(), seed=disk.files.seed))
+
+    def _new_start(self, disk: PartitionDisk) -> StartState:
         old = disk.start
         assert old is not None
-        if self._dropped and old.base != self._base:
-            members = self._configuration or Members(
-                old.configuration, old.learners, old.generation
-            )
-            self.start = StartState(
-                base_offset=self._base.offset,
-                base_own=self._base.own,
-                term_before=self._term_before,
-                configuration=members.voters,
-                learners=members.learners,
-                generation=members.generation,
-                producers=self._producers_at_base(disk, old),
-                log_start=self._log_start,
-                compaction=old.compaction,
-            )
+        if self.producers is not None:
+            producers = self.producers()
         else:
-            self.start = msgspec.structs.replace(old, log_start=self._log_start)
-        disk.save_start(self.start)
-        if self._dropped:
-            disk.remove_segments([segment.base_offset for segment in self._dropped])
-            for segment in self._dropped:
-                segment.close()
-            disk.replace_control(self._remaining_entries.encode(seed=disk.files.seed))
-
-    def _producers_at_base(self, disk: PartitionDisk, old: StartState) -> TableSnapshot:
-        """Return the producer state at the new base by replaying the dropped segments."""
-        table = ProducerTable()
-        table.restore(old.producers)
-        try:
-            for segment in self._dropped:
-                replay_producers(table, disk.files, segment, self._epoch_at)
-        except (DamagedLog, FileMissing, ReadFailed):
-            # Damage must not block deletion. The latest sequence numbers are unknown, so forget all
-            # producers. Those that have not written since may then use any sequence.
-            table = ProducerTable()
-        table.transactions = old.producers.transactions or None
-        return table.snapshot().compressed()
+            # Damage must not block deletion.
+            producers = producers_at(
+                self._base.offset, disk.files, old, self._dropped, self._epoch_at,
+                is_past_damage=True,
+            )  # fmt: skip
+        # Every transaction below the log start has ended, so this state is empty or unset.
+        producers = msgspec.structs.replace(producers, transactions=old.producers.transactions)
+        members = self._configuration or Members(old.configuration, old.learners, old.generation)
+        return StartState(
+            base_offset=self._base.offset,
+            base_own=self._base.own,
+            term_before=self._term_before,
+            configuration=members.voters,
+            learners=members.learners,
+            generation=members.generation,
+            producers=producers.compressed(),
+            log_start=self._log_start,
+            compaction=old.compaction,
+        )
 
 
 class Reset:
@@ -364,7 +387,7 @@ class ReplaceSegments:
     def run(self, disk: PartitionDisk) -> None:
         """Move the durable mark past the old segments, then install the new one."""
         disk.pin_mark(self._end)
-        self.new.install()
+        self.new.install([segment.base_offset for segment in self._old])
         for segment in self._old:
             segment.close()
 
@@ -397,12 +420,22 @@ def finish_reset(disk: PartitionDisk, active: Segment) -> None:
     assert start.reset_under_way
     disk.set_mark(Mark(start.base, start.base_offset, 0, clean=False))
     disk.forget_dirty()
+    disk.deleted.remove_all()  # the new log may begin lower, and use the names of those segments
     disk.remove_segments(sorted({*disk.segment_bases(), *disk.cache_bases()}))
     disk.remove_producers()
     disk.replace_control(b"")
     active.create_file(disk.files).sync()
     disk.files.directory.sync()
     disk.save_start(msgspec.structs.replace(start, reset_under_way=False))
+
+
+def _kind_of(step: Step) -> JobKind:
+    # `SaveCaches` runs only in a shutdown, when no append waits, and one thread is fastest.
+    if isinstance(step, (WriteBatches, Tail, WriteControlEntries, SegmentTimes, SaveCaches)):
+        return JobKind.APPEND
+    if isinstance(step, MoveBase) and step.producers is None:
+        return JobKind.REBUILD
+    return JobKind.REBUILD if isinstance(step, FindProducers | Reset) else JobKind.HOUSEKEEPING
 
 
 class LogJob:
@@ -428,6 +461,11 @@ class LogJob:
         """The log's truncation count at creation. If it has changed, the job advances nothing."""
         self.flushed = False
         """True once the job's data is flushed and the durable mark is written."""
+
+    @property
+    def kind(self) -> JobKind:
+        """The kind of the slowest step."""
+        return max(map(_kind_of, self.steps), default=JobKind.APPEND)
 
     @property
     def has_control_entries(self) -> bool:

@@ -13,6 +13,7 @@ The caller must first move the log to format 2, and the durable mark into a late
 """
 
 import re
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from ringlog.storage.fs.interface import Directory
@@ -50,13 +51,17 @@ class RewrittenSegment(NamedTuple):
     files: PartitionFiles
     name: str
 
-    def install(self) -> None:
-        """Durably replace the old segments' files. May be repeated after DiskFull."""
+    def install(self, old_bases: Sequence[Offset] = ()) -> None:
+        """Durably replace the old segments' files. May be repeated after DiskFull.
+
+        Without `old_bases`, those files are found by listing the whole directory.
+        """
         directory = self.files.directory
         if directory.exists(self.name + _SEAL):
             directory.rename(self.name + _SEAL, self.name + _SWAP)
             directory.sync()
-        _finish(self.files, self.name)
+        old = [segment_name(base, suffix) for base in old_bases for suffix in SEGMENT_SUFFIXES]
+        _finish(self.files, self.name, sorted(old) or directory.names())
         save_index(self.files, self.segment)
 
     def discard(self) -> None:
@@ -177,12 +182,12 @@ def finish_rewrites(files: PartitionFiles) -> None:
     names = [name for name in files.directory.names() if is_rewrite_file(name)]
     for name in names:
         if name.endswith(_SWAP):
-            _finish(files, name.removesuffix(_SWAP))
+            _finish(files, name.removesuffix(_SWAP), files.directory.names())
     for name in names:
         files.directory.unlink(name)
 
 
-def _finish(files: PartitionFiles, name: str) -> None:
+def _finish(files: PartitionFiles, name: str, candidates: list[str]) -> None:
     """Run steps 3 and 4, unless that was already done or the `-swap` file is damaged."""
     directory = files.directory
     seal = decode_seal(read_cache(directory, name + _SWAP) or b"", seed=files.seed)
@@ -193,7 +198,7 @@ def _finish(files: PartitionFiles, name: str) -> None:
     with files.open_lock:
         if directory.exists(name + _LOG):
             directory.rename(name + _LOG, log_name)
-        for old in directory.names():
+        for old in candidates:
             # Names are padded with zeros, so they sort by base offset.
             is_covered = segment_name(seal.base_offset, "") < old < end_name
             if is_covered and old.endswith(SEGMENT_SUFFIXES) and old != log_name:

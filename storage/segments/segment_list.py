@@ -21,11 +21,12 @@ KEPT_INDEXES: Final = 4
 class SegmentList:
     """The segments of a `PartitionLog`. Workers only receive single segments or a snapshot."""
 
-    __slots__ = ("_bases", "_segments", "_used")
+    __slots__ = ("_bases", "_closed_bytes", "_segments", "_used")
 
     def __init__(self, segments: list[Segment]) -> None:
         self._segments = segments
         self._bases = [segment.base_offset for segment in segments]
+        self._closed_bytes = _size_of(segments[:-1])
         self._used: dict[Offset, Segment] = {}
 
     def __len__(self) -> int:
@@ -42,7 +43,7 @@ class SegmentList:
     @property
     def size_bytes(self) -> int:
         """The total size of all segments."""
-        return sum(segment.size_bytes for segment in self._segments)
+        return self._closed_bytes + _size_of(self._segments[-1:])
 
     def containing(self, offset: Offset) -> Segment:
         """Return the last segment whose base offset is at most `offset`. One must exist."""
@@ -64,6 +65,7 @@ class SegmentList:
         assert not self._segments or segment.base_offset == self.active.next_offset, (
             "segments must be contiguous"
         )
+        self._closed_bytes = self.size_bytes
         self._segments.append(segment)
         self._bases.append(segment.base_offset)
 
@@ -71,6 +73,7 @@ class SegmentList:
         """Remove and return the segments whose base offset is above `offset`."""
         keep = bisect_right(self._bases, offset)
         dropped = self._segments[keep:]
+        self._closed_bytes -= _size_of(self._segments[max(0, keep - 1) : -1])
         del self._segments[keep:], self._bases[keep:]
         return dropped
 
@@ -87,6 +90,7 @@ class SegmentList:
             return False
         assert (new.base_offset, new.next_offset) == (old[0].base_offset, old[-1].next_offset)
         self._segments[place], self._bases[place] = [new], [new.base_offset]
+        self._closed_bytes += new.size_bytes - _size_of(old)
         for segment in old:
             self._used.pop(segment.base_offset, None)
         return True
@@ -95,9 +99,14 @@ class SegmentList:
         """Remove and return all segments before the one that contains `offset`."""
         count = max(0, bisect_right(self._bases, offset) - 1)
         dropped = self._segments[:count]
+        self._closed_bytes -= _size_of(dropped)
         del self._segments[:count], self._bases[:count]
         return dropped
 
     def snapshot(self) -> tuple[Segment, ...]:
         """Return an immutable copy of the list, for use on a worker."""
         return tuple(self._segments)
+
+
+def _size_of(segments: Sequence[Segment]) -> int:
+    return sum(segment.size_bytes for segment in segments)

@@ -8,6 +8,7 @@ exists only in memory: files and Raft messages hold plain rows.
 import struct
 import zlib
 from collections.abc import Iterator, Sequence
+from itertools import chain, takewhile
 from typing import Final, NamedTuple
 
 import msgspec
@@ -47,19 +48,27 @@ class _Block(NamedTuple):
     ids: bytes
     """The ids of the rows that still count. Removing a row leaves `data` as it is."""
     data: bytes
+    stored: int
+    """The number of rows in `data`."""
+    last_offset: Offset
+    """No row has a batch above this offset."""
 
     @classmethod
     def of(cls, rows: Sequence[ProducerSnapshot]) -> "_Block":
         ids = b"".join(_ID.pack(row.producer_id) for row in rows)
-        return cls(ids, zlib.compress(msgspec.msgpack.encode(rows), level=1))
+        data = zlib.compress(msgspec.msgpack.encode(rows), level=1)
+        return cls(ids, data, len(rows), max(row.batches[-1].base_offset for row in rows))
 
     @property
     def size(self) -> int:
         return len(self.ids) // _ID.size
 
     def rows(self) -> list[ProducerSnapshot]:
+        rows = _decode_rows(zlib.decompress(self.data))
+        if self.stored == self.size:
+            return rows
         kept = {producer_id for (producer_id,) in _ID.iter_unpack(self.ids)}
-        return [row for row in _decode_rows(zlib.decompress(self.data)) if row.producer_id in kept]
+        return [row for row in rows if row.producer_id in kept]
 
 
 class IdleProducers:
@@ -75,8 +84,7 @@ class IdleProducers:
         return self._size
 
     def __iter__(self) -> Iterator[ProducerSnapshot]:
-        for block in self._blocks:
-            yield from block.rows()
+        return chain.from_iterable(block.rows() for block in self._blocks)
 
     def __contains__(self, producer_id: ProducerId) -> bool:
         return self._locate(producer_id) is not None
@@ -97,6 +105,11 @@ class IdleProducers:
     def without_oldest(self) -> "IdleProducers":
         """Return a copy without the first row."""
         return self._without_row(0, 0)
+
+    def split(self, offset: Offset) -> tuple["IdleProducers", "IdleProducers"]:
+        """Split before the first block that may have a batch from `offset` on. Decodes no row."""
+        older = list(takewhile(lambda block: block.last_offset < offset, self._blocks))
+        return IdleProducers(older), IdleProducers(self._blocks[len(older) :])
 
     def extended(self, rows: Sequence[ProducerSnapshot]) -> "IdleProducers":
         """Return a copy with more rows at its end.
@@ -126,9 +139,9 @@ class IdleProducers:
 
     def _without_row(self, number: int, index: int) -> "IdleProducers":
         blocks = list(self._blocks)
-        ids, data = blocks[number]
+        ids = blocks[number].ids
         at = index * _ID.size
-        blocks[number] = _Block(ids[:at] + ids[at + _ID.size :], data)
+        blocks[number] = blocks[number]._replace(ids=ids[:at] + ids[at + _ID.size :])
         return IdleProducers(blocks)
 
 

@@ -23,6 +23,7 @@ table has transactions (`storage.state.transaction_state`).
 """
 
 import struct
+from collections.abc import Callable
 from itertools import islice, takewhile
 from typing import Final
 
@@ -77,6 +78,24 @@ class TableSnapshot(msgspec.Struct, frozen=True):
             return self
         idle = (self.idle or NO_IDLE_PRODUCERS).extended(self.producers)
         return TableSnapshot((), self.transactions, idle)
+
+    def below(self, offset: Offset) -> "TableSnapshot":
+        """Return the rows without their batches from `offset` on, and without transactions.
+
+        This stands in for the table at `offset`. It lacks only what later batches have displaced,
+        so applying those batches to it gives this table again.
+        """
+        dead, others = (self.idle or NO_IDLE_PRODUCERS).split(offset)
+        rows = []
+        for row in (*others, *self.producers):
+            if row.batches[-1].base_offset < offset:
+                rows.append(row)
+            elif row.batches[0].base_offset < offset:
+                batches = tuple(one for one in row.batches if one.base_offset < offset)
+                rows.append(msgspec.structs.replace(row, batches=batches))
+        # The shortened rows stay last, even if they are now older than others. Their later
+        # batches move them there anyway.
+        return TableSnapshot(tuple(rows), idle=dead or UNSET)
 
 
 def next_sequence(sequence: int, count: int = 1) -> int:
@@ -310,6 +329,26 @@ class ProducerHistory:
     def snapshot(self) -> TableSnapshot | None:
         """Return a snapshot of the table, or None while it is unknown."""
         return self._table.snapshot() if self.is_known else None
+
+    def below(self, offset: Offset) -> Callable[[], TableSnapshot] | None:
+        """Capture the table for a log that now begins at `offset`, or return None if unknown.
+
+        The returned function does the work, on any thread. It starts from the older snapshot and
+        not from the log end, because the newest batches may yet be truncated.
+        """
+        if not self.is_known:
+            return None
+        older = self._older
+        batches = list(takewhile(lambda noted: noted[1] < offset, self._batches))
+
+        def compute() -> TableSnapshot:
+            table = ProducerTable()
+            table.restore(older.below(offset))
+            for header, base_offset in batches:
+                table.note(header, base_offset)
+            return table.snapshot()
+
+        return compute
 
     def note(self, header: BatchHeader, offset: Offset) -> None:
         """Record a batch that was appended at `offset`."""

@@ -19,7 +19,7 @@ See sections 5.3 and 5.4.1 of the Raft paper, and KIP-101 for the leader epoch h
 
 import struct
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -68,6 +68,15 @@ def encode_entry(entry: ControlEntry, *, seed: int = 0) -> bytes:
     size = _SIZE.pack(len(fields) + len(entry.body))
     crc = crc32c(entry.body, crc32c(fields, crc32c(size, seed)))
     return b"".join((size, _SIZE.pack(crc), fields, entry.body))
+
+
+def encode_entries(entries: Iterable[ControlEntry], *, seed: int) -> bytes:
+    """Return the contents of a `raft-log` file with these entries."""
+    return b"".join([encode_entry(entry, seed=seed) for entry in entries])
+
+
+def _encoded_size(entry: ControlEntry) -> int:
+    return _HEAD.size + _FIELDS.size + len(entry.body)
 
 
 def scan_entries(
@@ -170,14 +179,16 @@ class RaftLog:
 
     Attributes:
         base: The position at which the retained log begins.
+        size_bytes: The size of the entries in `raft-log`.
     """
 
-    __slots__ = ("_columns", "_entries", "base")
+    __slots__ = ("_columns", "_entries", "base", "size_bytes")
 
     def __init__(
         self, base: Position, term_before: LeaderEpoch, entries: Iterable[ControlEntry] = ()
     ) -> None:
         self.base = base
+        self.size_bytes = 0
         self._entries: list[ControlEntry] = []
         self._columns = _Columns(term_before, [], [])
         for entry in entries:
@@ -202,9 +213,25 @@ class RaftLog:
             log.append(entry)
         return log
 
-    def copy(self) -> "RaftLog":
-        """Return an independent copy for use on another thread."""
-        return RaftLog(self.base, self._columns.base_term, self._entries)
+    def frozen_entries(self) -> Callable[[], list[ControlEntry]]:
+        """Return a function that gives any thread the present entries.
+
+        Nothing is copied now. A list of entries only grows, because a removal replaces it.
+        """
+        entries = self._entries
+        count = len(entries)
+        return lambda: entries[:count]
+
+    def frozen_epoch_at(self) -> Callable[[Offset], LeaderEpoch]:
+        """Return an `epoch_at` that ignores all later changes, as `frozen_entries` does."""
+        base_term, offsets, terms = self._columns
+        end = len(offsets)
+
+        def epoch_at(offset: Offset) -> LeaderEpoch:
+            count = bisect_right(offsets, offset, hi=end)
+            return terms[count - 1] if count else base_term
+
+        return epoch_at
 
     @property
     def entries(self) -> Sequence[ControlEntry]:
@@ -236,6 +263,7 @@ class RaftLog:
             f"term {entry.term} is out of order after {self.last_term}"
         )
         self._entries.append(entry)
+        self.size_bytes += _encoded_size(entry)
         terms.append(entry.term)
         offsets.append(entry.offset)
 
@@ -244,6 +272,7 @@ class RaftLog:
         assert own >= self.base.own, f"truncation to {own} is below base {self.base.own}"
         keep = own - self.base.own
         base_term, offsets, terms = self._columns
+        self.size_bytes -= sum(map(_encoded_size, self._entries[keep:]))
         self._entries = self._entries[:keep]
         self._columns = _Columns(base_term, offsets[:keep], terms[:keep])
 
@@ -256,6 +285,7 @@ class RaftLog:
         base_term, offsets, terms = self._columns
         if drop:
             base_term = terms[drop - 1]
+        self.size_bytes -= sum(map(_encoded_size, self._entries[:drop]))
         self._entries = self._entries[drop:]
         self._columns = _Columns(base_term, offsets[drop:], terms[drop:])
         self.base = base
@@ -292,9 +322,9 @@ class RaftLog:
         """Return (epoch, start offset) for the last epoch and each earlier one that has batches."""
         last, offsets, terms = self._columns
         epochs = {self.base.offset: last}
-        for offset, term in zip(offsets, terms, strict=True):
-            if term > last:
-                epochs[offset] = last = term
+        while (place := bisect_right(terms, last)) < len(terms):
+            last = terms[place]
+            epochs[offsets[place]] = last
         return [(epoch, offset) for offset, epoch in epochs.items()]
 
     def term_before(self, position: Position) -> LeaderEpoch:
@@ -346,4 +376,4 @@ class RaftLog:
 
     def encode(self, *, seed: int = 0) -> bytes:
         """Return the contents of a `raft-log` file with the retained entries."""
-        return b"".join([encode_entry(entry, seed=seed) for entry in self._entries])
+        return encode_entries(self._entries, seed=seed)

@@ -44,7 +44,7 @@ class StartState(msgspec.Struct, frozen=True, kw_only=True):
     generation: int = 0
     """Generation of the replica assignment that requested this membership."""
     producers: TableSnapshot = TableSnapshot()
-    """The producer state at the base."""
+    """The producer state at the base. It may lack what the log's later batches displace."""
     log_start: Offset = Offset(0)
     """First readable offset."""
     reset_under_way: bool = False

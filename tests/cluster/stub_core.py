@@ -27,12 +27,15 @@ from ringlog.client.protocol.messages import (
 )
 from ringlog.storage.errors import StorageError
 from ringlog.storage.fs.interface import File
+from ringlog.storage.log.write_job import JobKind
 from ringlog.storage.types import TopicPartition
 from tests.fixtures.broker import InProcessBroker
 
 
 class StubJob:
     """A flush job that raises `failure`, if there is one."""
+
+    kind = JobKind.APPEND
 
     def __init__(self, failure: StorageError | None) -> None:
         self._failure = failure

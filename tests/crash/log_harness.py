@@ -70,6 +70,10 @@ def replay(origin: StartState, entries: Iterable[Entry]) -> TableSnapshot:
     return table.snapshot()
 
 
+def remembered(table):
+    return {(row.producer_id, one) for row in table.expanded().producers for one in row.batches}
+
+
 @dataclass
 class Model:
     """The reference model: the log as a list of entries."""
@@ -375,7 +379,9 @@ def check_version(
     start = log.start_state
     assert start is not None
     assert start.log_start == log.log_start
-    assert start.producers == replay(origin, lower)
+    # The state at the base may lack batches that later ones displace, but it has no wrong ones.
+    assert remembered(start.producers) <= remembered(replay(origin, lower))
+    assert replay(start, kept[len(lower) :]) == replay(origin, kept)
     assert start.term_before == (owns[-1].term if owns else origin.term_before)
     members = [decode_voters(own.body) for own in owns if own.kind is EntryKind.CONFIGURATION]
     actual = (start.configuration, start.learners, start.generation)

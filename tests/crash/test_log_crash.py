@@ -7,7 +7,9 @@ from typing import Any
 
 import pytest
 
+from ringlog.storage.log import deleted_segments
 from ringlog.storage.log.write_job import LogJob
+from ringlog.storage.state.start_state import StartState
 from ringlog.tools.simulator.disk.files import Call, SimulatedCrash, SimulatedDisk
 from tests.crash.log_harness import KILL, LOSE_ALL, POWER_CUT, Harness, check, open_on, random_step
 from tests.fixtures.seeds import seeds
@@ -42,7 +44,9 @@ def recover_and_check(
     _marks, opened = open_on(again)
     second = opened.log
     assert (second.end, second.log_start, second.base) == (first.end, first.log_start, first.base)
+    second.deleted.remove_all()
     check(second, expected, killed=killed)
+    assert min(second.files.directory.names()).startswith(f"{second.base.offset:020}")
 
 
 def crash_in_recovery(
@@ -104,7 +108,7 @@ def run_script(seed: int, steps: int) -> tuple[int, set[str]]:
 
 ALL_STEPS = {
     "WriteControlEntries", "WriteBatches", "Roll", "FindProducers", "Truncate",
-    "MoveLogStart", "Reset",
+    "MoveLogStart", "MoveBase", "Reset",
 }  # fmt: skip
 
 
@@ -133,6 +137,37 @@ def test_crash_at_every_call_of_a_reset(ahead: int) -> None:
     harness.flush()
     cutter.cut()
     assert cutter.cuts > 20
+
+
+@pytest.mark.parametrize("then", ["append", "restart", "reset"])
+def test_crash_at_every_call_of_a_deletion_in_pieces(then, monkeypatch):
+    """The reset begins the log again at the name of a segment that waits for its removal."""
+    monkeypatch.setattr(deleted_segments, "PIECE_BYTES", 1)
+    cutter = CrashInjector(WatchedDisk(), seed=5)
+    harness = cutter.harness
+    harness.start()
+    for producer in (1, 2, 1, None, 2):
+        harness.append(1, producer, 1, 500)
+        harness.append_own()
+    harness.restart_cleanly()
+    cutter.begin()
+    harness.delete_records(4)
+    harness.flush()
+    harness.log.deleted.remove_piece()
+    if then == "restart":
+        harness.restart_cleanly()
+    assert harness.log.deleted
+    if then == "reset":
+        start = StartState(base_offset=2, base_own=9, log_start=2, term_before=harness.term)
+        harness.log.reset(start, now_ms=harness.now_ms)
+        harness.model.reset(start)
+    for _ in range(3):
+        harness.append(1, 2, 1)
+        harness.flush()
+        harness.log.deleted.remove_piece()
+    cutter.cut()
+    assert not harness.log.deleted
+    assert cutter.cuts > 30
 
 
 @seeds()

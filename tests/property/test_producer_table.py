@@ -10,8 +10,14 @@ from hypothesis import event, given
 from hypothesis import strategies as st
 
 from ringlog.storage.errors import ProducerFenced, SequenceError
-from ringlog.storage.records.batch import BatchHeader
-from ringlog.storage.state.producer_state import MAX_SEQUENCE, ProducerTable, decode_snapshot
+from ringlog.storage.records.batch import BatchHeader, read_header
+from ringlog.storage.records.codec import encode_batch
+from ringlog.storage.state.producer_state import (
+    MAX_SEQUENCE,
+    ProducerTable,
+    TableSnapshot,
+    decode_snapshot,
+)
 from ringlog.storage.types import LeaderEpoch, Offset, Position, ProducerId
 
 MAX_PRODUCERS = 3
@@ -195,3 +201,26 @@ def test_restored_snapshot_behaves_like_the_original_table(
                 model.note(header, Offset(number))
     if cut < len(steps):
         assert model.snapshot() == table.snapshot()
+
+
+@given(st.lists(st.tuples(st.integers(0, 4), st.booleans()), max_size=30), st.data())
+def test_the_table_below_an_offset_and_the_later_batches_give_the_table(sends, data):
+    """This includes producers that begin new epochs, and those that are evicted and return."""
+    epochs = [0] * 5
+    headers = []
+    for offset, (producer, is_new_epoch) in enumerate(sends):
+        epochs[producer] += is_new_epoch and offset % 3 == 0
+        sender = {"producer_id": producer, "producer_epoch": epochs[producer]}
+        batch = encode_batch([b""], timestamps=0, base_sequence=offset, **sender)
+        headers.append(read_header(batch))
+
+    def replayed(snapshot, begin, end):
+        table = ProducerTable(MAX_PRODUCERS, remembered=3)
+        table.restore(snapshot)
+        for offset in range(begin, end):
+            table.note(headers[offset], offset)
+        return table.snapshot()
+
+    base = data.draw(st.integers(0, len(sends)))
+    whole = replayed(TableSnapshot(), 0, len(sends))
+    assert replayed(whole.below(base), base, len(sends)) == whole

@@ -75,6 +75,23 @@ def test_readers_stop_at_an_open_transaction(client):
     assert values(client, offset=1) == [b"open", b"behind"]
 
 
+def test_an_aborted_transaction_stays_hidden_when_its_first_segment_is_deleted(tmp_path):
+    with InProcessBroker(tmp_path) as broker, broker.client() as client:
+        client.create_topic("t", config={"segment.bytes": "16384"})
+        producer = RawProducer(client)
+        for _ in range(3):
+            producer.send(bytes(10_000))
+        producer.end(False)
+        client.produce("t", plain(b"kept"))
+    for start in (1, 2):
+        with InProcessBroker(tmp_path) as broker, broker.client() as client:
+            assert client.delete_records("t", start) == start
+            assert values(client, offset=start) == [b"kept"]
+        assert not (tmp_path / "data/t-0" / segment_name(start - 1)).exists()
+        for name in PRODUCER_CACHES:
+            (tmp_path / "data/t-0" / name).unlink(missing_ok=True)
+
+
 def test_a_marker_wakes_a_fetch_that_waits_for_more_bytes_than_it_has(broker, client):
     producer = RawProducer(client)
     producer.send(b"x" * 5_000)

@@ -15,6 +15,7 @@ from ringlog.broker.config.topic import TopicSettings
 from ringlog.broker.replicas.disk_io import RuntimeDisk
 from ringlog.broker.replicas.partition import Partition, Produced
 from ringlog.broker.replicas.raft_group import RaftGroup
+from ringlog.broker.replicas.segment_remover import SegmentRemover
 from ringlog.broker.runtime.error_codes import DAMAGE, broker_error
 from ringlog.broker.runtime.interface import J
 from ringlog.client.errors import BrokerError, BrokerStopping, NotLeader, PartitionDamaged
@@ -164,8 +165,9 @@ class Replica:
         self.group = RaftGroup(self.identity, self.raft, links=node.links, shell=runtime)
         disk = RuntimeDisk(runtime, self.identity, directory)
         self.driver = Driver(
-            self.log, self.raft, disk, flushed=True, group=self.group, journal=node.journal
-        )
+            self.log, self.raft, disk, flushed=True, group=self.group, journal=node.journal,
+            remover=SegmentRemover(runtime),
+        )  # fmt: skip
         self.partition = Partition(
             self.identity.topic_partition, TOPIC_UUID.bytes, log=self.log, driver=self.driver,
             group=self.group, settings=self.topic, listener=self,

@@ -5,9 +5,10 @@ from collections.abc import Callable, Sequence
 
 import pytest
 
-from ringlog.broker.runtime.flusher import Flusher
+from ringlog.broker.runtime.flusher import WRITER_THREADS, Flusher
 from ringlog.storage.errors import DamagedState, DiskFull, LogDirFailed, StorageError
 from ringlog.storage.fs.interface import File
+from ringlog.storage.log.write_job import JobKind
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.simulator.disk.files import Call, SimulatedDisk
 from tests.fixtures.waiting import until
@@ -37,6 +38,8 @@ class WatchedFile:
 
 class WriteJob:
     """A job that appends its text to a file and records each step in `story`."""
+
+    kind = JobKind.APPEND
 
     def __init__(self, bench: "Bench", name: str, text: bytes) -> None:
         self.bench = bench
@@ -390,3 +393,35 @@ def test_a_round_wakes_the_reactor_once_and_survives_a_failing_callback(bench: B
         posted.pop()()
     posted.pop()()
     assert (bench.events, posted) == (["done a", "done c"], [])
+
+
+def test_slow_jobs_hold_up_no_quicker_kind_and_are_not_blamed_on_the_disk(bench):
+    may_end = threading.Event()
+    bench.flusher.start()
+    try:
+        for kind in reversed(JobKind):
+            quick = WriteJob(bench, kind.name, b"x")
+            quick.kind = kind
+            bench.submit(quick)
+            until(lambda: f"done {kind.name}" in bench.events)  # noqa: B023  called at once
+            for number in range(WRITER_THREADS.get(kind, 0)):
+                slow = WriteJob(bench, f"slow-{kind.name}-{number}", b"x")
+                slow.kind = kind
+                slow.write = may_end.wait
+                bench.submit(slow)
+        assert bench.flusher.wait.elapsed_ms() == 0
+    finally:
+        may_end.set()
+        bench.flusher.close()
+    assert sum("done slow" in event for event in bench.events) == sum(WRITER_THREADS.values())
+
+
+@pytest.mark.parametrize(("error", "fatal"), [(DiskFull("x"), []), (LogDirFailed("x"), ["fatal"])])
+def test_a_job_that_fails_on_another_thread_is_not_marked(bench, error, fatal):
+    job = WriteJob(bench, "a", b"x")
+    job.kind = JobKind.HOUSEKEEPING
+    job.write_error = error
+    bench.submit(job)
+    bench.flusher.run_round(wait=True)
+    bench.flusher.close()
+    assert bench.events == ["write a", *fatal, "failed a"]
