@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from ringlog.tools.bench.peers import brokers
 from ringlog.tools.bench.peers.ringlog_driver import RinglogDriver
 from ringlog.tools.cli import main
 
@@ -97,3 +98,13 @@ def test_compaction_shrinks_a_partition_at_two_sizes(bench, monkeypatch):
     for one in sizes:
         assert one["bytes_after"] < one["bytes_before"]
         assert min(one.values()) > 0
+
+
+def test_retention_compares_ingest_with_and_without_deletion(bench, monkeypatch):
+    monkeypatch.setattr(brokers, "DELETING", brokers.DELETING[:1])
+    options = ("--runs", "1", "--records", "50000", "--seconds", "1", "--segment-bytes", "1MiB")
+    rows = json.loads(bench("retention", "--json", runs=options).out)["retention"]["rows"]
+    without, steady = rows.values()
+    assert steady["deleted_share"] > 0
+    assert steady["slowest_ms"] >= steady["p99_ms"] > 0
+    assert steady["rate_ratio"] == pytest.approx(steady["records_per_s"] / without["records_per_s"])

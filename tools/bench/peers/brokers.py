@@ -71,9 +71,9 @@ class Broker(NamedTuple):
 
 
 @contextmanager
-def _ringlog(folder: Path) -> Iterator[Running]:
+def _ringlog(folder: Path, settings: Mapping[str, str] | None = None) -> Iterator[Running]:
     started_at = time.monotonic()
-    with running_process(BrokerProcess(folder)) as broker:
+    with running_process(BrokerProcess(folder, settings=settings)) as broker:
         yield Running(RinglogDriver, broker.address, broker.pid, started_at)
 
 
@@ -311,6 +311,20 @@ TRANSACTIONAL = [BROKERS[name] for name in ("kafka-listener", "kafka-flush", "ri
 """The brokers whose transactions are compared."""
 SHARING = [BROKERS["kafka-listener"], BROKERS["kafka-flush"]]
 """The brokers whose share groups are compared."""
+RETENTION_CHECK_MS = 250
+_RINGLOG_DELETING = {"RINGLOG_RETENTION_CHECK_INTERVAL_MS": str(RETENTION_CHECK_MS)}
+_KAFKA_DELETING = {
+    "log.retention.check.interval.ms": RETENTION_CHECK_MS,
+    "log.initial.task.delay.ms": 0,
+    "log.segment.delete.delay.ms": 0,
+}
+DELETING = [
+    BROKERS["ringlog"]._replace(
+        start=partial(_ringlog, settings=_RINGLOG_DELETING)
+    ),
+    BROKERS["kafka-flush"]._replace(start=partial(_kafka, _FLUSHING | _KAFKA_DELETING)),
+]
+"""The brokers whose retention is compared. They delete a segment as soon as it is due."""
 
 
 def install(brokers: Sequence[Broker]) -> None:

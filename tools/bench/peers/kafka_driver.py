@@ -73,6 +73,13 @@ class KafkaDriver:
         """Return the number of records in a topic."""
         return sum(end.result().offset for end in self._ends(topic, partitions, TIMEOUT_S))
 
+    def count_deleted(self, topic: str) -> int:
+        """Return the number of records that retention has deleted."""
+        earliest = OffsetSpec.earliest()  # type: ignore[no-untyped-call]  # as in `_ends`
+        starts = {TopicPartition(topic, number): earliest for number in range(PARTITIONS)}
+        found = self._admin.list_offsets(starts, request_timeout=TIMEOUT_S)
+        return sum(start.result().offset for start in found.values())
+
     def produce(self, topic: str, rows: Sequence[Row], meter: Meter) -> None:
         """Send all rows and flush."""
         producer = self._batching

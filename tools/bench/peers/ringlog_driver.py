@@ -16,10 +16,17 @@ class RinglogDriver:
         self._address, self._credentials = address, credentials
         self.producer = BatchProducer(address, credentials=credentials)
 
-    def create_topic(self, topic: str, partitions: int = PARTITIONS) -> None:
+    def create_topic(
+        self, topic: str, partitions: int = PARTITIONS, config: dict[str, str] | None = None
+    ) -> None:
         """Create a topic."""
         with Admin(self._address, credentials=self._credentials) as admin:
-            admin.create_topic(topic, partitions, self._replicas)
+            admin.create_topic(topic, partitions, self._replicas, config=config)
+
+    def count_deleted(self, topic: str) -> int:
+        """Return the number of records that retention has deleted."""
+        with Admin(self._address, credentials=self._credentials) as admin:
+            return sum(row.log_start for row in admin.describe_topic(topic).partitions)
 
     def produce(self, topic: str, rows: Sequence[Row], meter: Meter) -> None:
         """Send all rows and flush."""

@@ -86,6 +86,12 @@ STEPS = {
     "share-groups": Step(
         "share-groups --runs 3 --warm-up 10", f"{_FEW} --warm-up 0", limit_s=400, takes_logs=True
     ),
+    "retention": Step(
+        "retention --warm-up 5",
+        "--runs 1 --records 20000 --seconds 1 --segment-bytes 1MiB --warm-up 0",
+        limit_s=400,
+        takes_logs=True,
+    ),
     "keys": Step("keys --runs 5", _FEW, takes_logs=True),
     "metrics": Step("metrics --batches 1000 --runs 5", "--batches 5 --runs 1"),
     "dead-letters": Step("dead-letters --records 20000 --runs 3", _FEW),
@@ -106,6 +112,7 @@ DEFAULT_STEPS = [
         "secured",
         "replicated-requests",
         "recovery",
+        "retention",
         "share-groups",
         "values",
         "sends",

@@ -15,7 +15,7 @@ from ringlog.tools.bench.jobs import backlogs, handlers, listing, tiering
 from ringlog.tools.bench.machine import with_load_average
 from ringlog.tools.bench.outcome import Outcome, Table, of_comparisons, of_grids, spreads
 from ringlog.tools.bench.peers import brokers as peer_brokers
-from ringlog.tools.bench.peers import contest, entrant
+from ringlog.tools.bench.peers import contest, entrant, retention
 from ringlog.tools.bench.peers import pubsub as pubsub_bench
 from ringlog.tools.bench.peers import records as samples
 from ringlog.tools.bench.report import page
@@ -530,6 +530,26 @@ def _transactions(data_dir: Path | None, logs: Path | None, records: int, **size
         figures["aborted"] = grid = aborted.measure(data_dir, rows=rows, aborted=count)
         tables.append(grid.table())
     return Outcome(figures, tables, rates.notes)
+
+
+@scenario(
+    "retention",
+    shared.count("--records", 200_000, "Records between two flushes of the producer."),
+    shared.seconds(5, "Duration of each run."),
+    shared.size("--segment-bytes", 32 << 20, 1 << 20, 1 << 30, "Also a partition's size limit."),
+    shared.logs,
+    shared.warm_up,
+    shared.runs,
+)
+def _retention(data_dir: Path | None, logs: Path | None, records: int, **sizes: int) -> Outcome:
+    """Measure bulk ingest while retention deletes as much, beside a Kafka that flushes.
+
+    Runs with and without retention alternate, while another process times 20 kB sends to a second
+    topic. Kafka is skipped unless `bench peers --install` has downloaded it.
+    """
+    brokers, _ = _present(peer_brokers.DELETING)
+    rows = samples.real(records, logs)
+    return of_grids({"retention": retention.measure(data_dir, brokers, rows, **sizes)})
 
 
 @scenario(
