@@ -58,6 +58,14 @@ class Version:
     """The lowest allowed end after a process kill, which preserves the page cache."""
     lowest_start: Offset
     highest_start: Offset
+    displaced_before: frozenset[int]
+
+    def displaced(self):
+        """Return the offsets of the batches that the producer state has ever forgotten."""
+        offsets = {one.base_offset for _, one in remembered(self.origin.producers)}
+        offsets |= {entry.begin.offset for entry in self.entries if entry.header}
+        offsets -= {one.base_offset for _, one in remembered(replay(self.origin, self.entries))}
+        return self.displaced_before | offsets
 
 
 def replay(origin: StartState, entries: Iterable[Entry]) -> TableSnapshot:
@@ -85,6 +93,7 @@ class Model:
     written: Position = LOG_BEGIN
     log_start: Offset = LOG_BEGIN.offset
     settled_start: Offset = LOG_BEGIN.offset
+    displaced: frozenset[int] = frozenset()
 
     @property
     def end(self) -> Position:
@@ -93,7 +102,7 @@ class Model:
     def version(self) -> Version:
         return Version(
             self.origin, tuple(self.entries), self.acked, self.written, self.settled_start,
-            self.log_start,
+            self.log_start, self.displaced,
         )  # fmt: skip
 
     def versions(self) -> tuple[Version, ...]:
@@ -108,6 +117,7 @@ class Model:
             for old in self.older
         ]
         self.older.append(self.version())
+        self.displaced = self.version().displaced()
         self.entries = [entry for entry in self.entries if entry.end <= position]
 
     def reset(self, start: StartState) -> None:
@@ -302,6 +312,7 @@ class Harness:
             written=end,
             log_start=opened.log.log_start,
             settled_start=opened.log.log_start,
+            displaced=version.displaced(),
         )
         self.term = opened.log.raft_log.last_term
         self.sequences.clear()
@@ -372,16 +383,20 @@ def check_version(
         acked = [entry for entry in current.entries if entry.end <= lowest]
         assert kept[: len(acked)] == acked, "acknowledged entries were replaced"
     origin = version.origin
-    assert log.producers.snapshot() == replay(origin, kept)
     lower = [entry for entry in kept if entry.begin.offset < log.base.offset]
     owns = [entry.own for entry in lower if entry.own is not None]
     assert log.base.own == origin.base_own + len(owns)
     start = log.start_state
     assert start is not None
     assert start.log_start == log.log_start
-    # The state at the base may lack batches that later ones displace, but it has no wrong ones.
     assert remembered(start.producers) <= remembered(replay(origin, lower))
-    assert replay(start, kept[len(lower) :]) == replay(origin, kept)
+    expected = replay(origin, kept)
+    for table in (log.producers.snapshot(), replay(start, kept[len(lower) :])):
+        if table != expected:
+            # A truncation does not bring back a batch that was both displaced and deleted.
+            different = {one.base_offset for _, one in remembered(table) ^ remembered(expected)}
+            assert different <= version.displaced()
+            assert all(offset < log.base.offset for offset in different)
     assert start.term_before == (owns[-1].term if owns else origin.term_before)
     members = [decode_voters(own.body) for own in owns if own.kind is EntryKind.CONFIGURATION]
     actual = (start.configuration, start.learners, start.generation)

@@ -350,10 +350,9 @@ MUTANTS = (
     Mutant(
         "segments are deleted before start-state is stored",
         JOB,
-        "        disk.save_start(self.start)\n        if self._dropped:\n"
-        "            disk.remove_segments([segment.base_offset for segment in self._dropped])\n",
-        "        disk.remove_segments([segment.base_offset for segment in self._dropped])\n"
-        "        disk.save_start(self.start)\n        if self._dropped:\n",
+        "            disk.save_start(self._new_start(disk))\n",
+        "            disk.deleted.add(self._dropped)\n"
+        "            disk.save_start(self._new_start(disk))\n",
         seed=44,
     ),
     Mutant(
@@ -366,15 +365,15 @@ MUTANTS = (
     Mutant(
         "start-state keeps the old producers",
         JOB,
-        "                producers=self._producers_at_base(disk, old),\n",
-        "                producers=old.producers,\n",
+        "            producers=producers.compressed(),\n",
+        "            producers=old.producers,\n",
         seed=19,
     ),
     Mutant(
         "control entries at the base are trimmed with the segments below it",
         LOG,
-        "            self.raft_log.trim(self.raft_log.lowest_at(dropped[-1].next_offset))\n",
-        "            self.raft_log.trim(self.raft_log.highest_at(dropped[-1].next_offset))\n",
+        "        base = self.raft_log.lowest_at(dropped[-1].next_offset)\n",
+        "        base = self.raft_log.highest_at(dropped[-1].next_offset)\n",
         seed=8,
     ),
     Mutant(

@@ -8,7 +8,7 @@
 - CA5: A node that was cut off, or that is not a member, deposes no leader when it reconnects.
 - CA6: A leader that is cut off from the majority steps down, and the others elect a new one. This
   includes replicas whose log was rebuilt in the current term.
-- CA8: All members have the same producer state.
+- CA8: All members have the same producer state, apart from a producer's oldest deleted batches.
 - CA9: The leader of two voters keeps and confirms its leadership while the other is unreachable,
   but accepts no batches. The group continues when the other voter returns.
 - CA10: With broker heartbeats, an idle group falls asleep. The checks of CA5, CA6 and CA9 then
@@ -26,6 +26,7 @@ from typing import TYPE_CHECKING
 
 from ringlog.client.errors import BrokerStopping
 from ringlog.replication.state import RoleName
+from ringlog.storage.log.partition_log import PartitionLog
 from ringlog.storage.records.batch import assign
 from ringlog.storage.records.codec import decode_records
 from ringlog.storage.types import LeaderEpoch
@@ -154,8 +155,7 @@ class LivenessChecker:
             for begin, seen in group.checker.committed.items():
                 if begin >= base and mine.get(begin) != seen:
                     raise Violation("CA2", f"{replica.name} lost the entry at {begin}")
-            expected = self._leader(group).log.producers.snapshot().expanded()
-            if replica.log.producers.snapshot().expanded() != expected:
+            if not _have_same_producers(replica.log, self._leader(group).log):
                 raise Violation(
                     "CA8", f"the producer state of {replica.name} differs from the leader's"
                 )
@@ -282,3 +282,19 @@ def _batches(checker: RaftChecker) -> list[Batch]:
             records = decode_records(head + seen.content)
             found.append((begin.offset, [record.value or b"" for record in records]))
     return found
+
+
+def _have_same_producers(one: PartitionLog, other: PartitionLog) -> bool:
+    """A truncation does not bring back a deleted batch that the truncated ones had displaced."""
+    ours = one.producers.snapshot().expanded()
+    theirs = other.producers.snapshot().expanded()
+    if len(ours.producers) != len(theirs.producers) or ours.transactions != theirs.transactions:
+        return False
+    for mine, yours in zip(ours.producers, theirs.producers, strict=True):
+        if (mine.producer_id, mine.producer_epoch) != (yours.producer_id, yours.producer_epoch):
+            return False
+        short, long = sorted((mine.batches, yours.batches), key=len)
+        missing = long[: -len(short)]
+        if missing + short != long or any(old.base_offset >= one.log_start for old in missing):
+            return False
+    return True
