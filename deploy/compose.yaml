@@ -16,7 +16,8 @@ x-broker: &broker
     context: ..
     dockerfile: deploy/Dockerfile
   depends_on: [zookeeper]
-  restart: on-failure
+  # Unlike on-failure, this also starts the container after a reboot.
+  restart: unless-stopped
   # Longer than stop_timeout_ms, so that a broker can transfer leadership and close its logs.
   stop_grace_period: 30s
   environment:
@@ -58,7 +59,7 @@ services:
     build: *build
     command: console --listen 0.0.0.0:8080 --insecure -b broker1:5555,broker2:5555,broker3:5555
     depends_on: [broker1, broker2, broker3]
-    restart: on-failure
+    restart: unless-stopped
     # It has no login, so only this machine may reach it.
     ports: ["127.0.0.1:8080:8080"]
     # The image's own check is for a broker.
@@ -71,13 +72,14 @@ services:
 
   zookeeper:
     image: zookeeper:3.8
-    restart: on-failure
+    restart: unless-stopped
     environment:
       ZOO_ADMINSERVER_ENABLED: "false"
     volumes: ["zookeeper-data:/data", "zookeeper-log:/datalog"]
 
   prometheus:
     image: prom/prometheus:v2.42.0
+    restart: unless-stopped
     ports: ["127.0.0.1:9090:9090"]
     volumes:
       - ./prometheus.yml:/etc/prometheus/prometheus.yml:ro

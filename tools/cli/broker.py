@@ -2,6 +2,7 @@
 
 import dataclasses
 import json
+import logging
 import os
 import shlex
 from pathlib import Path
@@ -12,9 +13,11 @@ import click
 from ringlog.broker.config.broker import BrokerConfig, ConfigError
 from ringlog.broker.config.instances import for_instance
 from ringlog.broker.config.sources import build_config
+from ringlog.broker.runtime.log_format import JsonFormatter
 from ringlog.broker.server import run
 from ringlog.storage.state.data_directory import IDENTITY_NAME
 from ringlog.tools.cli.output import say
+from ringlog.tools.cli.start_order import wait_for_addresses
 from ringlog.tools.launch.repeated_options import LastOne, LastServers
 
 MAX_CONFIG_BYTES = 1 << 20
@@ -179,7 +182,24 @@ def command(
         _refuse_data_in(Path(default_data_dir, str(instance or "")), config)
         if instance == 1 and not Path(config.data_dir, IDENTITY_NAME).exists():
             _refuse_data_in(Path(shared.data_dir), config)  # the host had a single broker
+    _wait_for_addresses(config)
     return run(config)
+
+
+def _wait_for_addresses(config: BrokerConfig) -> None:
+    def report(text: str) -> None:
+        is_json = config.log_format == "json"
+        say(JsonFormatter(config.broker_id).line(logging.WARNING, text) if is_json else text)
+
+    endpoints = (
+        config.listen_endpoint,
+        config.peer_listen_endpoint if config.zookeeper else None,
+        config.external_listen_endpoint,
+        config.kafka_listen_endpoint,
+        config.kafka_external_listen_endpoint,
+        config.metrics_endpoint,
+    )
+    wait_for_addresses(endpoints, report)
 
 
 def _refuse_data_in(other: Path, config: BrokerConfig) -> None:

@@ -11,6 +11,7 @@ from ringlog.services.console.clients import Clients
 from ringlog.tools.cli.options import bootstrap_option, require_extra, schema_registry_option
 from ringlog.tools.cli.output import without_warnings
 from ringlog.tools.cli.serving import Listening, listen_options
+from ringlog.tools.cli.start_order import wait_for_addresses
 
 
 @click.command(name="console")
@@ -47,6 +48,7 @@ def command(
 
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     log.setLevel(logging.INFO)
+    wait_for_addresses([endpoint])
     with (
         without_warnings(),  # the pages report the cluster's problems
         closing(Clients(bootstrap_servers, credentials="", registry=schema_registry)) as clients,

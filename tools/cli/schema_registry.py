@@ -1,6 +1,8 @@
 """`ringlog schema-registry`: serve a schema registry."""
 
 import logging
+from contextlib import ExitStack
+from functools import partial
 from typing import Any
 
 import click
@@ -8,6 +10,7 @@ import click
 from ringlog.client.protocol.owned_topics import SCHEMAS_TOPIC
 from ringlog.tools.cli.options import bootstrap_option, require_extra
 from ringlog.tools.cli.serving import Listening, listen_options
+from ringlog.tools.cli.start_order import retry_outages, wait_for_addresses
 
 
 @click.command(name="schema-registry")
@@ -42,13 +45,17 @@ def command(
 
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
     log.setLevel(logging.INFO)
-    with serving(
+    wait_for_addresses([endpoint])
+    start = partial(
+        serving,
         bootstrap_servers,
         topic,
         endpoint,
         allowed_hosts=listening.allowed_hosts,
         tls=tls,
         requires_login=not (endpoint.is_loopback or listening.insecure),
-    ) as bound:
+    )
+    with ExitStack() as stack:
+        bound = retry_outages(lambda: stack.enter_context(start()))
         click.echo(f"ringlog schema-registry: {'https' if tls else 'http'}://{bound}")
         listening.wait_forever(log)

@@ -319,9 +319,7 @@ _KAFKA_DELETING = {
     "log.segment.delete.delay.ms": 0,
 }
 DELETING = [
-    BROKERS["ringlog"]._replace(
-        start=partial(_ringlog, settings=_RINGLOG_DELETING)
-    ),
+    BROKERS["ringlog"]._replace(start=partial(_ringlog, settings=_RINGLOG_DELETING)),
     BROKERS["kafka-flush"]._replace(start=partial(_kafka, _FLUSHING | _KAFKA_DELETING)),
 ]
 """The brokers whose retention is compared. They delete a segment as soon as it is due."""

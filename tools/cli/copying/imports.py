@@ -26,6 +26,7 @@ from ringlog.tools.cli.options import (
     require_extra,
 )
 from ringlog.tools.cli.output import print_json, print_table, say
+from ringlog.tools.cli.start_order import retry_outages
 from ringlog.tools.launch.repeated_options import AnyPattern, LastOne, LastServers
 from ringlog.tools.launch.signals import TERMINATION_SIGNALS, interrupted_by
 
@@ -133,7 +134,7 @@ def kafka(
     servers = bootstrap_addresses(source, {}, "--source")
     connect = partial(_connected, servers, source_config, config, patterns, warn)
     schemas = Schemas(url=source_registry, is_left_out=without_schemas, config=config, warn=warn)
-    followed = _follow(connect, schemas) if follow and not dry_run else {}
+    followed = retry_outages(partial(_follow, connect, schemas)) if follow and not dry_run else {}
     with connect(is_patient=False) as (run, written):
         topics, problems = (_dry_run if dry_run else _copy)(run, written, schemas)
         if not topics:

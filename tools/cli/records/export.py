@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -30,6 +31,7 @@ from ringlog.tools.cli.output import say
 from ringlog.tools.cli.records.export_files import COMPRESSORS, STANDARD_OUTPUT, opened
 from ringlog.tools.cli.records.export_folder import folder_warning
 from ringlog.tools.cli.records.export_formats import WRITERS, Export, Layout
+from ringlog.tools.cli.start_order import retry_outages
 from ringlog.tools.launch.signals import interruptible
 
 BUFFER_BYTES = 16 << 20
@@ -208,6 +210,7 @@ def _to_file(options: _Options, form: str, consumer: Consumer, parser: RowParser
 
 def _to_table(options: _Options, consumer: Consumer, parser: RowParser) -> int:
     from ringlog.services.delta import exporter
+    from ringlog.services.delta.table import TableUnavailable
 
     chosen = exporter.Options(
         is_raw=options.raw,
@@ -223,7 +226,8 @@ def _to_table(options: _Options, consumer: Consumer, parser: RowParser) -> int:
             say(text)
 
     with open_admin(options.bootstrap_servers) as admin:
-        job = exporter.Exporter(
+        start = partial(
+            exporter.Exporter,
             options.topic,
             options.place,
             chosen,
@@ -232,6 +236,14 @@ def _to_table(options: _Options, consumer: Consumer, parser: RowParser) -> int:
             parser=parser,
             warn=lambda text: say_rarely(f"warning: {text}"),
         )
+        if not options.follow:
+            job = start()
+        else:
+            try:
+                with interruptible():
+                    job = retry_outages(start, TableUnavailable)
+            except KeyboardInterrupt:
+                return 0
 
         def report_commit() -> None:
             lag = f"; group {job.group_id} shows the lag" if job.shows_lag else ""
