@@ -218,13 +218,14 @@ class Harness:
         end = self.model.end
         offset = max(self.log.base.offset, end.offset + ahead)
         base = Position(Offset(offset), end.own + own)
+        below = [entry for entry in self.model.entries if entry.end.offset <= offset]
         start = StartState(
             base_offset=base.offset,
             base_own=base.own,
             term_before=LeaderEpoch(self.term + 1),
             configuration=("a", "z"),
             learners=("y",),
-            producers=replay(self.model.origin, self.model.entries),
+            producers=replay(self.model.origin, below),
             log_start=Offset(base.offset + inside),
         )
         self.log.reset(start, now_ms=self.now_ms)

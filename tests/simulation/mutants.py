@@ -367,7 +367,7 @@ MUTANTS = (
         JOB,
         "            producers=producers.compressed(),\n",
         "            producers=old.producers,\n",
-        seed=19,
+        seed=42,
     ),
     Mutant(
         "control entries at the base are trimmed with the segments below it",
