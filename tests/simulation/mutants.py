@@ -397,7 +397,7 @@ MUTANTS = (
         "storage/log/segment_recovery.py",
         "            discard_failed_writes(file, mark.bytes_in(base))\n",
         "            pass\n",
-        seed=124,
+        seed=24,
         simulator="journal",
     ),
     Mutant(
@@ -537,7 +537,7 @@ MUTANTS = (
         SCAN,
         "is_confirmed=is_confirmed",
         "is_confirmed=True",
-        seed=1,
+        seed=7,
         simulator="journal",
     ),
     Mutant(
@@ -553,7 +553,7 @@ MUTANTS = (
         JOURNAL,
         "        self._replay.add(entry, batches)\n",
         "        pass\n",
-        seed=1,
+        seed=0,
         simulator="journal",
     ),
 )
