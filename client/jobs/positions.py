@@ -4,6 +4,7 @@ The positions are in the compacted topic `TOPIC.ringlog-jobs`. A key is `JOB/PAR
 `Position` as JSON. They hold no offsets and no topic id, so they stay right in a restored copy.
 """
 
+import json
 import zlib
 from collections import defaultdict
 from collections.abc import Sequence
@@ -20,6 +21,34 @@ from ringlog.storage.shell import shell_command
 _SETTINGS = {"cleanup.policy": "compact", "segment.bytes": 1 << 20}
 
 
+class FileState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What `produce --job` knows of a file. Release 0.6.0 ignores it, and stores none."""
+
+    version: Literal[1] = 1
+    name: str
+    """Its latest name. The part is its first name, with a number if an earlier file had that."""
+    inode: int = 0
+    born_ns: int = 0
+    modified_ns: int = 0
+    head: int | None = None
+    """A CRC-32 of its first row."""
+    options: int | None = None
+    """A CRC-32 of the options with which it was last read."""
+    types: dict[str, str] = {}
+    """The types of the fields that its folders' names gave."""
+    open_bytes: int = 0
+    """The size of the last row, if that was sent without a line ending."""
+    repeated: int = 0
+    """How many such rows have grown later, and were sent again."""
+    copy_of: str = ""
+    copied: int = 0
+    """How many of its rows were sent from the part that it is a copy of."""
+    is_waiting: bool = False
+    """Whether a last row without a line ending was held back."""
+    is_replaced: bool = False
+    """Whether it is gone, and another file has its name."""
+
+
 class Position(msgspec.Struct, frozen=True, kw_only=True):
     """The progress of one part of a job, such as a file."""
 
@@ -34,6 +63,13 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the part had no more rows."""
     stamp: str = ""
     """For a finished file, its size and times. While they stay, it is not read again."""
+    file: FileState | None = None
+
+    @property
+    def bad_rows(self) -> int:
+        """The number of rows that were set aside."""
+        others = self.file.copied - self.file.repeated if self.file else 0
+        return self.rows - self.records - others
 
     def after(self, rows: Sequence[bytes]) -> "Position":
         """Return the position after more rows. It does not depend on how they are grouped."""
@@ -43,6 +79,19 @@ class Position(msgspec.Struct, frozen=True, kw_only=True):
     def has_rows_of(self, other: "Position") -> bool:
         """Return True if both positions follow the same rows."""
         return self.rows == other.rows and (not self.rows or self.checksum == other.checksum)
+
+
+def file_state(part: str, position: Position) -> FileState:
+    """Return `position.file`, or as much of it as release 0.6.0 stored."""
+    if position.file is not None:
+        return position.file
+    _, modified_ns, _, inode = map(int, (position.stamp or "0:0:0:0").split(":"))
+    return FileState(name=part, inode=inode, modified_ns=modified_ns)
+
+
+def value_of(position: Position) -> bytes:
+    """Return a position as JSON. msgspec would refuse a file's name that is not UTF-8."""
+    return json.dumps(msgspec.to_builtins(position), separators=(",", ":")).encode()
 
 
 def key_of(job: str, part: str) -> bytes:
@@ -73,8 +122,8 @@ def read_positions(consumer: Consumer, topic: str) -> dict[str, dict[str, Positi
         job, _, part = key.decode(errors="surrogateescape").partition("/")
         if value is not None and part:
             try:
-                jobs[job][part] = msgspec.json.decode(value, type=Position)
-            except msgspec.DecodeError as error:
+                jobs[job][part] = msgspec.convert(json.loads(value), Position)
+            except (ValueError, RecursionError, msgspec.ValidationError) as error:
                 raise RinglogError(
                     f"cannot read the position {key!r} in {topic + JOBS_SUFFIX}: {error}",
                     hint="upgrade ringlog if a later release wrote it; otherwise send a tombstone "

@@ -2,8 +2,10 @@
 
 import gzip
 import json
+import os
 import shlex
 import shutil
+import time
 from pathlib import Path
 
 import pyarrow as pa
@@ -58,22 +60,69 @@ def test_a_rewritten_file_is_refused_until_it_is_forgotten(target, new):
     assert target.values() == [1, 2, *map(int, new.split()[1:])]
 
 
-@pytest.mark.parametrize("is_rotated", [False, True])
-def test_a_renamed_file_is_not_sent_again(target, is_rotated):
-    target.job(Path(append("in/app.log", "1\n")).parent)
-    Path("in/app.log").rename("in/app-1.log")
-    if is_rotated:
-        append("in/app-1.log", "2\n")
-        append("in/app.log", "3\n")
-    assert "app-1.log was renamed" in target.job("in", code=2)
-    assert target.values() == [1]
-
-
-def test_a_new_file_may_repeat_the_rows_of_a_deleted_one(target):
+def test_a_rewritten_file_does_not_stop_the_others(target):
     target.job(Path(append("in/a.log", "1\n")).parent)
-    Path("in/a.log").rename("in/b.log").write_text("1\n2\n")  # as when an inode is reused
+    Path("in/a.log").write_text("2\n")
+    append("in/b.log", "3\n")
+    assert "--reused-names" in target.job("in", code=2)
+    assert target.values() == [1, 3]
+
+
+def test_a_daily_file_of_the_same_name(target):
+    for text in ("1\n2\n", "1\n3\n", "1\n3\n"):
+        Path("daily").write_text(text)
+        target.job("daily", "--reused-names")
+        assert "sent 0 records" in target.job("daily", "--reused-names")
+    target.job(append("daily", "4\n"), "--reused-names")
+    assert target.values() == [1, 2, 1, 3, 1, 3, 4]
+
+
+def test_a_night_of_bad_rows_fails_once_and_other_options_send_them(target):
+    options = ("in", "--bad-rows", "bad", "--key-field")
+    append("in/a.jsonl", '{"id": 1}\n')
+    target.job(*options, "id")
+    append("in/b.jsonl", '{"key": 2}\n')
+    assert "no row could be sent" in target.job(*options, "id", code=2)
+    target.job(*options, "id")
+    target.job(*options, "wrong", code=2)
+    target.job(*options, "key")
+    assert target.values() == [{"id": 1}, {"key": 2}]
+    assert len(Path("bad").read_text().splitlines()) == 1
+
+
+@pytest.mark.parametrize(
+    ("last", "is_whole"), [("3,4", True), ('3,"a\nb"', True), ("3", False), ('3,"a\nb', False)]
+)
+def test_a_whole_csv_row_waits_for_an_hour(target, last, is_whole):
+    def waiting():
+        summary = target.job("a.csv", "--format", "csv")
+        (part,) = json.loads(target.run("job", "describe", target.topic, "nightly", "--json"))
+        assert ("waiting for a line ending: 1 row" in summary) == part["waiting"]
+        return part["waiting"]
+
+    append("a.csv", f"m,n\n1,2\n{last}")
+    for age_s, expected in ((3500, 1), (3700, 1 - is_whole), (0, 1 - is_whole)):
+        os.utime("a.csv", (time.time() - age_s,) * 2)
+        assert waiting() == expected
+    assert [one.value.decode() for one in target.records()] == ["1,2", *[last] * is_whole]
+
+
+@pytest.mark.parametrize("options", [(), ("--text",)])
+def test_a_crlf_file_may_be_read_at_any_point_of_its_copy(target, options):
+    for piece in ("{", "}", "\r", "\n", "{}", "\r\n{}\r", "\n"):
+        target.job(append("a.jsonl", piece), *options)
+    assert target.values() == [{}] * 3
+
+
+def test_the_field_of_a_folder_keeps_its_type(target):
+    append("in/store=7/zone=north/a.jsonl", "{}\n")
     target.job("in")
-    assert target.values() == [1, 1, 2]
+    shutil.rmtree("in")
+    append("in/store=8/zone=1/a.jsonl", "{}\n")
+    append("in/store=web/zone=1/a.jsonl", "{}\n")
+    assert "--column-type store=string" in target.job("in", "--quiet")
+    found = [(one["store"], one["zone"]) for one in target.values()]
+    assert found == [(7, "north"), (8, "1"), ("web", "1")]
 
 
 def test_a_bad_row_can_be_corrected(target):

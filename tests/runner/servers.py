@@ -17,6 +17,7 @@ from ringlog.tools.launch.zookeeper_install import java_from_apt, zookeeper_from
 from ringlog.tools.launch.zookeeper_server import CACHED_JAVA, CACHED_ZOOKEEPER
 
 PROGRAMS = {
+    "logrotate": ("usr/sbin/logrotate",),
     "mosquitto": ("usr/sbin/mosquitto", "usr/bin/mosquitto_passwd"),
     "mosquitto-clients": ("usr/bin/mosquitto_pub", "usr/bin/mosquitto_sub"),
     "redis-server": ("usr/bin/redis-server",),

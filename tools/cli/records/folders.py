@@ -6,7 +6,7 @@ a folder of text files needs no extra.
 
 import os
 import re
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +17,7 @@ import msgspec
 from ringlog.client.errors import InvalidArgument
 from ringlog.tools.cli.records.cell_types import typed
 
+ROTATION_SUFFIX = re.compile(r"[._-][0-9][0-9._:T-]*$")
 _NULL = "__HIVE_DEFAULT_PARTITION__"
 _TABLE_SUFFIXES = {".parquet", ".parq", ".pq", ".csv", ".tsv", ".json", ".jsonl", ".ndjson"}
 _TABLE_LOGS = {"_delta_log": "Delta Lake", ".hoodie": "Hudi"}
@@ -28,6 +29,10 @@ class PathField(NamedTuple):
     json: bytes
     text: str
     """What a key or a time is made of. It is empty for null."""
+    kind: str
+    """The type of the field in all folders."""
+    fits: bool = True
+    """False if the value is a string, because it does not fit the type of a job's earlier runs."""
 
 
 class InputFile(NamedTuple):
@@ -39,9 +44,14 @@ class InputFile(NamedTuple):
     fields: Mapping[str, PathField]
 
 
+def uncompressed(path: str) -> str:
+    """Return a file's name without the suffix of its compression."""
+    return re.sub(r"(?i)\.(gz|gzip|bz2|xz|zst|zstd)$", "", path)
+
+
 def data_suffix(path: str) -> str:
-    """Return a file name's suffix, without that of its compression."""
-    return Path(re.sub(r"\.(gz|gzip|bz2|xz|zst|zstd)$", "", path.lower())).suffix
+    """Return a file name's suffix, without those of its rotation and compression."""
+    return Path(ROTATION_SUFFIX.sub("", uncompressed(path)).lower()).suffix
 
 
 def field_folders(folder: Path) -> list[str]:
@@ -56,14 +66,22 @@ def named_file(path: str) -> InputFile:
 
 
 def files_in(
-    folder: Path, types: Mapping[str, str], warn: Callable[[str], object]
+    folder: Path,
+    types: Mapping[str, str],
+    warn: Callable[[str], object],
+    earlier: Mapping[str, str],
 ) -> list[InputFile]:
-    """Return a folder's data files in order. Raises InvalidArgument or OSError."""
+    """Return a folder's data files in order. Raises InvalidArgument or OSError.
+
+    A field has the type that the user gave in `types`, or else that of a job's `earlier` runs.
+    """
     paths = list(_walk(folder, ()))
     _check_kinds(paths)
-    texts = [_texts_of(path.relative_to(folder)) for path in paths]
+    texts = [texts_of(path.relative_to(folder)) for path in paths]
     fields = {
-        name: _typed_values(name, {one.get(name) for one in texts}, types.get(name), warn)
+        name: _typed_values(
+            name, {one.get(name) for one in texts}, types.get(name), earlier.get(name), warn
+        )
         for name in dict.fromkeys(name for one in texts for name in one)
     }
     above = field_folders(folder)
@@ -80,7 +98,7 @@ def files_in(
 def _walk(folder: Path, parents: tuple[Path, ...]) -> Iterator[Path]:
     if (real := folder.resolve()) in parents:
         raise InvalidArgument(f"{folder} is a link to a folder above it", hint="remove the link")
-    for path in sorted(folder.iterdir(), key=_order):
+    for path in sorted(folder.iterdir(), key=lambda one: natural_order(one.name)):
         if path.name in _TABLE_LOGS:
             raise InvalidArgument(
                 f"{folder} is a {_TABLE_LOGS[path.name]} table, whose files also hold deleted rows",
@@ -98,10 +116,10 @@ def _walk(folder: Path, parents: tuple[Path, ...]) -> Iterator[Path]:
             )
 
 
-def _order(path: Path) -> tuple[list[str | int], str]:
+def natural_order(name: str) -> tuple[list[str | int], str]:
     """Sort numbers by value, so that `month=2` comes before `month=10`."""
-    pieces = re.split(r"([0-9]+)", path.name)
-    return [int(piece) if at % 2 else piece for at, piece in enumerate(pieces)], path.name
+    pieces = re.split(r"([0-9]+)", name)
+    return [int(piece) if at % 2 else piece for at, piece in enumerate(pieces)], name
 
 
 def _check_kinds(paths: list[Path]) -> None:
@@ -116,7 +134,8 @@ def _check_kinds(paths: list[Path]) -> None:
                 )
 
 
-def _texts_of(path: Path) -> dict[str, str | None]:
+def texts_of(path: Path) -> dict[str, str | None]:
+    """Return the fields in the names of a file's folders."""
     texts = {}
     for part in path.parent.parts:
         if "=" in part:
@@ -129,27 +148,39 @@ def _texts_of(path: Path) -> dict[str, str | None]:
 
 
 def _typed_values(
-    name: str, texts: set[str | None], kind: str | None, warn: Callable[[str], object]
+    name: str,
+    texts: set[str | None],
+    given: str | None,
+    earlier: str | None,
+    warn: Callable[[str], object],
 ) -> dict[str | None, PathField]:
     present = sorted(text for text in texts if text is not None)
-    if kind is None:
-        kind = "int" if all(map(_is_int32, present)) else "string"
-        if kind == "int" and (padded := [text for text in present if text != str(int(text))]):
-            warn(
-                f"the folder {name}={padded[0]} gives the number {int(padded[0])}; to keep the "
-                f"zeros, add --column-type {name}=string"
-            )
-    values: dict[str | None, PathField] = {None: PathField(b"null", "")}
+    kind = given or earlier or inferred_type(present)
+    padded = [text for text in present if _is_int32(text) and text != str(int(text))]
+    if padded and kind == "int" and given is None:
+        warn(
+            f"the folder {name}={padded[0]} gives the number {int(padded[0])}; to keep the "
+            f"zeros, add --column-type {name}=string"
+        )
+    values: dict[str | None, PathField] = {None: PathField(b"null", "", kind)}
     for text in present:
         try:
             value = typed(text, kind)
         except ValueError as error:
+            if given is None:
+                values[text] = PathField(msgspec.json.encode(text), text, kind, fits=False)
+                continue
             problem = f"the folder {name}={text} does not fit --column-type"
             raise InvalidArgument(problem, hint=str(error)) from None
         values[text] = PathField(
-            msgspec.json.encode(value), str(value) if type(value) is int else text
+            msgspec.json.encode(value), str(value) if type(value) is int else text, kind
         )
     return values
+
+
+def inferred_type(texts: Iterable[str]) -> str:
+    """Return the type of a field that has these values."""
+    return "int" if all(map(_is_int32, texts)) else "string"
 
 
 def _is_int32(text: str) -> bool:

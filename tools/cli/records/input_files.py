@@ -6,9 +6,9 @@ import shlex
 import stat
 import sys
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from typing import BinaryIO
 
@@ -35,13 +35,9 @@ class InputFiles:
         self._options = options
         self._current = ""
         self._warned: set[str] = set()
+        self._warn_of_folder = cache(options.warn)  # a job lists its folders again
         self.folders = [one for one in arguments if one not in {STDIN, ""} and Path(one).is_dir()]
-        self.files: list[InputFile] = []
-        for one in self._arguments:
-            if one in self.folders:
-                self.files += files_in(Path(one), options.column_types, options.warn)
-            else:
-                self.files.append(named_file(one))
+        self.files = self.find_files({})
         self.paths = [file.path for file in self.files]
         self._sizes = [_size_of(path) for path in self.paths]
         self._names_files = len(self.paths) > 1 or bool(self.folders)
@@ -54,6 +50,17 @@ class InputFiles:
                 "such as year=2024",
                 hint="add --format csv, or correct the name",
             )
+
+    def find_files(self, earlier_types: Mapping[str, str]) -> list[InputFile]:
+        """Return the files that the arguments stand for now."""
+        types = self._options.column_types
+        files = []
+        for one in self._arguments:
+            if one in self.folders:
+                files += files_in(Path(one), types, self._warn_of_folder, earlier_types)
+            else:
+                files.append(named_file(one))
+        return files
 
     def _warn_of_unused_fields(self) -> None:
         names = dict.fromkeys(

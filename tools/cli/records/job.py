@@ -7,7 +7,7 @@ import click
 
 from ringlog.client import Consumer
 from ringlog.client.errors import InvalidArgument, UnknownTopic
-from ringlog.client.jobs.positions import Position, read_positions
+from ringlog.client.jobs.positions import Position, file_state, read_positions
 from ringlog.client.jobs.writer import JobWriter
 from ringlog.client.protocol.owned_topics import JOBS_SUFFIX
 from ringlog.tools.cli.options import (
@@ -37,7 +37,7 @@ def list_jobs(topic: str, *, as_json: bool, bootstrap_servers: str | None) -> No
             len(parts),
             sum(not one.is_done for one in parts.values()),
             sum(one.records for one in parts.values()),
-            sum(one.rows - one.records for one in parts.values()),
+            sum(one.bad_rows for one in parts.values()),
         )
         for name, parts in sorted(_jobs(topic, bootstrap_servers).items())
     ]
@@ -53,14 +53,15 @@ def describe(topic: str, name: str, *, as_json: bool, bootstrap_servers: str | N
     """Show how far each file or part of a job has come."""
     rows = [
         (
-            part.encode(errors="backslashreplace").decode(),
+            _label(part, one).encode(errors="backslashreplace").decode(),
             one.is_done,
             one.records,
-            one.rows - one.records,
+            one.bad_rows,
+            int(file_state(part, one).is_waiting),
         )
-        for part, one in sorted(_parts(topic, name, bootstrap_servers).items())
+        for part, one in _parts(topic, name, bootstrap_servers).items()
     ]
-    _show(("part", "done", "records", "bad_rows"), rows, as_json=as_json)
+    _show(("part", "done", "records", "bad_rows", "waiting"), sorted(rows), as_json=as_json)
 
 
 @command.command()
@@ -73,7 +74,7 @@ def delete(topic: str, name: str, *, parts: tuple[str, ...], bootstrap_servers: 
 
     Its records stay in TOPIC. A run that is in progress is fenced.
     """
-    known = _parts(topic, name, bootstrap_servers)
+    known = {_label(key, one): key for key, one in _parts(topic, name, bootstrap_servers).items()}
     for part in parts:
         if part not in known:
             raise InvalidArgument(
@@ -83,7 +84,7 @@ def delete(topic: str, name: str, *, parts: tuple[str, ...], bootstrap_servers: 
     with closing(JobWriter(topic, name, bootstrap_servers, settings)) as writer:
         writer.start()
         for one in parts or [None]:
-            writer.delete(one)
+            writer.delete(None if one is None else known[one])
     say(f"deleted {listed(parts)} of job {name}" if parts else f"deleted job {name}")
 
 
@@ -102,6 +103,11 @@ def _parts(topic: str, name: str, servers: str | None) -> dict[str, Position]:
     if name not in (jobs := _jobs(topic, servers)):
         raise InvalidArgument(f"topic {topic!r} has no job {name!r}", hint=f"it has {listed(jobs)}")
     return jobs[name]
+
+
+def _label(part: str, position: Position) -> str:
+    state = file_state(part, position)
+    return f"{part} (replaced)" if state.is_replaced else state.name
 
 
 def _show(columns: Sequence[str], rows: Sequence[Sequence[object]], *, as_json: bool) -> None:

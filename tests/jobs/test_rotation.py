@@ -1,0 +1,159 @@
+"""A job follows its files through renames, rotation, compression, copies and links."""
+
+import gzip
+import json
+import os
+import shutil
+from pathlib import Path
+
+import pytest
+
+from ringlog.client import BatchProducer
+from ringlog.client.jobs.writer import JobWriter
+from tests.jobs.conftest import append
+
+LOG = Path("in/app.log")
+
+
+def move(old, new):
+    """Rename a file, or compress it without keeping its time."""
+    Path(new).parent.mkdir(exist_ok=True)
+    if str(new).endswith(".gz") and not str(old).endswith(".gz"):
+        append(new, gzip.compress(Path(old).read_bytes()))
+        Path(old).unlink()
+    else:
+        Path(old).rename(new)
+
+
+@pytest.mark.parametrize(
+    "name", ["app.log.1", "app.log-20240304.gz", "app.1.log.gz", "old/app.log.1.gz", "saved\udcff"]
+)
+def test_a_rotated_log_continues_before_the_new_one(target, name):
+    target.job(append(LOG, "1\n").parent)
+    move(append(LOG, "2"), f"in/{name}")
+    append(LOG, "1\n3\n")
+    assert "was 'app.log', and continues after its 1 row" in target.job("in")
+    assert "sent 0 records" in target.job("in")
+    assert target.values() == [1, 2, 1, 3]
+
+
+def test_the_first_run_sends_the_oldest_file_first(target):
+    for suffix, text in (("", "4\n"), (".1", "3\n"), (".2", "2\n"), (".10", "1\n")):
+        append(f"in/events.jsonl{suffix}", text)
+    target.job("in")
+    assert target.values() == [1, 2, 3, 4]
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+@pytest.mark.parametrize("name", ["day{}.log", "a.log-2024030{}", "batch.{}", "{}/a", "a-{}.log"])
+def test_a_new_file_may_repeat_the_rows_of_an_earlier_one(target, name, is_deleted):
+    first = append(Path("in", name.format(1)), "1\n")
+    target.job("in")
+    if is_deleted:
+        first.unlink()  # the next file probably gets its inode
+    append(Path("in", name.format(2)), "1\n")
+    target.job("in")
+    assert target.values() == [1, 1]
+
+
+def test_a_csv_header_is_no_match(target):
+    target.job(Path(append("in/a.csv", "n\n")).parent, "--format", "csv")
+    append("in/a.csv.1", "n\n1\n")
+    append("in/a.csv", "2\n")
+    assert "continues" not in target.job("in", "--format", "csv")
+    assert target.values() == [1, 2]
+
+
+@pytest.mark.parametrize("link", [os.link, os.symlink, shutil.copy2])
+def test_a_link_or_a_copy_is_not_sent_again(target, link):
+    target.job(append(LOG, "1\n").parent)
+    link(LOG.absolute(), "in/current")
+    assert "in/current is" in target.job("in")
+    target.job(append(LOG, "2\n").parent)
+    assert target.values() == [1, 2]
+
+
+def test_a_run_in_the_middle_of_a_compression(target):
+    packed = gzip.compress(append(LOG, "1\n2\n").read_bytes())
+    target.job(Path(append("in/app.log.gz", packed[:12])).parent)
+    append("in/app.log.gz", packed[12:])
+    LOG.unlink()
+    target.job("in")
+    assert target.values() == [1, 2]
+
+
+@pytest.mark.parametrize("options", [(), ("--text",)])
+def test_a_log_that_is_truncated_while_it_is_read(target, monkeypatch, options):
+    add = JobWriter.add
+
+    def rotate(writer, step):
+        monkeypatch.setattr(JobWriter, "add", add)
+        shutil.copy(LOG, "in/app.log.1")
+        LOG.write_bytes(bytes(LOG.stat().st_size) + b"30000\n")
+        add(writer, step)
+
+    append(LOG, "".join(f"{n}\n" for n in range(30_000)))
+    monkeypatch.setattr(JobWriter, "add", rotate)
+    target.job("in", *options)
+    assert target.values() == list(range(30_001))
+
+
+def test_a_line_that_is_finished_after_the_rotation_is_sent_whole(target):
+    target.job(append(LOG, "1\n2").parent)
+    move(LOG, "in/app.log.1")
+    target.job("in")
+    move(append("in/app.log.1", "0\n3\n"), "in/app.log.2.gz")
+    assert "has grown since" in target.job("in")
+    assert target.values() == [1, 2, 20, 3]
+    assert json.loads(target.run("job", "describe", target.topic, "nightly", "--json")) == [
+        {"part": "app.log.2.gz", "done": True, "records": 4, "bad_rows": 0, "waiting": 0}
+    ]
+
+
+def test_other_options_do_not_make_a_rotated_log_new(target):
+    target.job(append(LOG, "1\r\n2\r\n").parent)
+    move(LOG, "in/app.log.1.gz")
+    target.job(append(LOG, "3\r\n").parent, "--text", code=2)
+    target.job("in")
+    assert target.values() == [1, 2, 3]
+
+
+def test_a_part_is_forgotten_by_its_latest_name(target):
+    target.job(append(LOG, "1\n").parent)
+    move(LOG, "in/app.log.1")
+    target.job(append(LOG, "2\n").parent)
+    target.run("job", "delete", target.topic, "nightly", "--part", "app.log")
+    target.job("in")
+    assert target.values() == [1, 2, 2]
+
+
+def test_unchanged_and_renamed_files_are_not_read(target, monkeypatch):
+    append("in/other.log", "2\n")
+    target.job(append(LOG, "1\n").parent)
+    move(LOG, "in/app.log.1")
+    monkeypatch.delattr("ringlog.tools.cli.records.input_formats.InputFormat.rows")
+    assert "sent 0 records" in target.job("in")
+
+
+@pytest.mark.parametrize(
+    ("part", "more"),
+    [
+        ("app.log", '"stamp":"4:5:6:7"'),
+        (
+            "first.log#2",
+            (
+                '"stamp":"","file":{"name":"app.log","inode":7,"born_ns":4,"modified_ns":5,'
+                '"head":2212294583,"options":1,"types":{"day":"int"},"is_waiting":true}'
+            ),
+        ),
+    ],
+    ids=["0.6.0", "0.7.0"],
+)
+def test_stored_positions_continue_through_a_rotation(target, part, more):
+    stored = f'{{"version":1,"rows":2,"records":2,"checksum":1776384097,{more}}}'
+    target.produce(append(LOG, "1\n2\n"), "--job", "other")
+    with BatchProducer(target.address) as producer:
+        producer.send(f"{target.topic}.ringlog-jobs", stored, f"nightly/{part}").result()
+    move(append(LOG, "3\n"), "in/app.log.1.gz")
+    target.job(append(LOG, "4\n").parent)
+    assert target.values() == [1, 2, 3, 4]

@@ -1,0 +1,1 @@
+"""`ringlog produce --job`: recognize the files of earlier runs, and send their new rows."""

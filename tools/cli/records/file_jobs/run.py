@@ -1,0 +1,244 @@
+"""One run of a job: send the rows of each file that are not stored yet."""
+
+import dataclasses
+import time
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from itertools import chain
+
+from msgspec.structs import replace
+
+from ringlog.client.errors import InvalidArgument, RinglogError, reworded
+from ringlog.client.jobs.positions import FileState, file_state
+from ringlog.client.jobs.writer import STEP_BYTES, JobWriter, Step
+from ringlog.tools.cli.output import counted, say
+from ringlog.tools.cli.records.bad_rows import BAD_ROWS_HINT, InputRow, JobBadRows
+from ringlog.tools.cli.records.blocks import Block, with_headers
+from ringlog.tools.cli.records.file_jobs.contents import UNREADABLE, Contents, Resumed, resume
+from ringlog.tools.cli.records.file_jobs.field_types import earlier_types, type_warnings
+from ringlog.tools.cli.records.file_jobs.matching import Matching, Task
+from ringlog.tools.cli.records.file_jobs.snapshots import FileChanged, snapshot_of
+from ringlog.tools.cli.records.folders import InputFile
+from ringlog.tools.cli.records.input_files import InputFiles
+from ringlog.tools.cli.records.tombstones import warn_about_tombstones
+
+IDLE_S = 3600
+"""After this long without a change, a whole CSV row needs no line ending."""
+ATTEMPTS = 5
+RETRY_S = 0.2
+
+
+@dataclasses.dataclass(kw_only=True, slots=True)
+class FileJob:
+    """One run over the inputs. The writer has been started."""
+
+    writer: JobWriter
+    inputs: InputFiles
+    bad_rows: JobBadRows | None
+    headers: tuple[tuple[str, bytes], ...]
+    partition: int | None
+    options: int
+    """A checksum of how files are read."""
+    reuses_names: bool
+    report: Callable[[str], object]
+    waiting: int = 0
+    """The number of last rows that were held back."""
+    _has_sent_tombstone: bool = False
+
+    def run(self, on_read: Callable[[int], object]) -> None:
+        """Send and commit everything that is new. Raises RinglogError or OSError."""
+        for _ in range(ATTEMPTS - 1):
+            with suppress(FileChanged, FileNotFoundError):  # the logs are being rotated
+                self._run_once(on_read)
+                return
+            time.sleep(RETRY_S)
+        self._run_once(on_read)
+
+    def _run_once(self, on_read: Callable[[int], object]) -> None:
+        self.waiting = 0
+        files = self.inputs.find_files(earlier_types(self.writer.positions))
+        contents = Contents(self.inputs)
+        matching = Matching(
+            list(map(snapshot_of, files)),
+            dict(self.writer.positions),
+            contents,
+            options=self.options,
+            reuses_names=self.reuses_names,
+        )
+        tasks = matching.tasks()
+        copies = [task for task in tasks if task.original and not task.is_rewritten]
+        others = [task for task in tasks if not (task.original or task.is_rewritten)]
+        pending = [task.file.file for task in others if task.needs_reading]
+        self.inputs.check_starts(pending)
+        for warning in type_warnings(pending):
+            say(f"warning: {warning}")
+        for note in matching.notes:
+            self.report(note)
+        try:
+            # These go first. After a kill, the rotation that explains them would no longer show.
+            for part in matching.replaced:
+                stored = self.writer.positions[part]
+                state = replace(file_state(part, stored), is_replaced=True)
+                self.writer.add(Step(part, replace(stored, file=state)))
+            for task in others:
+                for step in self._steps(task, contents, on_read):
+                    self.writer.add(step)
+        except (RinglogError, OSError):
+            self.writer.commit()  # the rows before a bad one; a failed commit has left no steps
+            raise
+        self.writer.commit()
+        for task in copies:  # only now are their rows stored
+            self._add_copy(task)
+            on_read(task.file.status.st_size)
+        self.writer.commit()
+        self._refuse_rewritten([task for task in tasks if task.is_rewritten])
+
+    def _state(self, task: Task) -> FileState:
+        file = task.file
+        return replace(
+            task.start.file or FileState(name=file.name),
+            name=file.name,
+            inode=file.status.st_ino,
+            born_ns=file.born_ns,
+            modified_ns=file.status.st_mtime_ns,
+            is_replaced=False,
+        )
+
+    def _add_copy(self, task: Task) -> None:
+        original = task.original
+        assert original is not None
+        while original.original is not None:
+            original = original.original
+        if original.is_rewritten:
+            return
+        self.report(f"{task.file.file.path} is a copy of {original.file.file.path}")
+        state = replace(
+            self._state(task), copy_of=original.part, copied=task.start.rows, options=self.options
+        )
+        # If the original is deleted while its last row waits, that row is sent from the copy.
+        is_done = self.writer.positions[original.part].is_done
+        stamp = task.file.stamp if is_done else ""
+        position = replace(task.start, is_done=is_done, stamp=stamp, file=state)
+        self.writer.add(Step(task.part, position))
+
+    def _steps(
+        self, task: Task, contents: Contents, on_read: Callable[[int], object]
+    ) -> Iterator[Step]:
+        file = task.file
+        earlier = file_state(task.part, task.start).name
+        if task.start.rows and earlier != file.name:
+            rows = counted(task.start.rows, "row")
+            self.report(f"{file.file.path} was {earlier!r}, and continues after its {rows}")
+        if not task.needs_reading:
+            on_read(file.status.st_size)
+            if task.start.stamp != file.stamp or earlier != file.name:
+                yield Step(task.part, replace(task.start, stamp=file.stamp, file=self._state(task)))
+            return
+        reader = self.inputs.reader(file.file)
+        reader.may_grow &= not task.is_rotated
+        reader.is_idle = time.time() - file.status.st_mtime >= IDLE_S
+        state = replace(
+            self._state(task),
+            options=self.options,
+            types={name: field.kind for name, field in file.file.fields.items()},
+            is_waiting=False,
+        )
+        with file.open() as stream:
+            try:
+                if resumed := resume(reader, stream, task.start, on_read):
+                    state = replace(state, head=contents.head(file))
+                    yield from self._rest(task, resumed, state)
+                elif contents.head(file) != Contents(self.inputs).head(file):
+                    raise FileChanged(file.file.path)  # it was truncated after it was matched
+                else:
+                    task.is_rewritten = True
+            except UNREADABLE as error:
+                raise reworded(error, about=file.file.path) from None
+
+    def _rest(self, task: Task, resumed: Resumed, state: FileState) -> Iterator[Step]:
+        file = task.file.file
+        position = replace(resumed.position, file=state)
+        if position.rows < task.start.rows:
+            say(
+                f"warning: {file.path}: row {task.start.rows} was sent without a line ending and "
+                "has grown since, so it is sent again"
+            )
+            state = replace(state, repeated=state.repeated + 1)
+        for step in self._new_steps(task.part, file, resumed, replace(state, copy_of="")):
+            position = step.position or position
+            yield step
+        if not resumed.reader.has_held_back:
+            yield Step(task.part, replace(position, is_done=True, stamp=task.file.stamp))
+            return
+        say(
+            f"warning: {file.path}: the last line has no line ending, and waits for one or for the "
+            "file's rotation; if nothing is writing to the files, add --complete-files"
+        )
+        self.waiting += 1
+        state = replace(position.file or state, is_waiting=True)
+        yield Step(task.part, replace(position, file=state))
+
+    def _new_steps(
+        self, part: str, file: InputFile, resumed: Resumed, state: FileState
+    ) -> Iterator[Step]:
+        reader, rows, position, is_parquet = resumed
+        small_blocks = chain.from_iterable(map(_halved, rows.blocks))
+        for block, parsed in chain.from_iterable(map(rows.parse, small_blocks)):
+            first = position.rows
+            if is_parquet:
+                position = replace(position, rows=first + len(block.rows))
+            else:
+                position = position.after(block.rows)
+            open_bytes = len(block.rows[-1]) if reader.has_open_end else 0
+            position = replace(position, file=replace(state, open_bytes=open_bytes))
+            refuse = partial(self._refuse, part, file, Block(block.numbers, block.rows), first)
+            if isinstance(parsed, RinglogError):
+                if self.bad_rows is None:
+                    raise reworded(parsed, hint=f"{parsed.hint}; {BAD_ROWS_HINT}")
+                refuse(0, parsed)
+                yield Step(part, position)
+                continue
+            if not (self._has_sent_tombstone or all(parsed.values)) and None in parsed.values:
+                self._has_sent_tombstone = True
+                warn_about_tombstones()
+            size_bytes = sum(map(len, block.rows))
+            if parsed.values is not block.rows:  # both are held until the commit
+                size_bytes += sum(map(len, filter(None, parsed.values)))
+            records = with_headers(parsed, self.headers)
+            yield Step(part, position, records, size_bytes, self.partition, refuse)
+
+    def _refuse(
+        self, part: str, file: InputFile, block: Block, first: int, index: int, error: RinglogError
+    ) -> None:
+        row = InputRow(file.path, block.numbers[index], block.rows[index])
+        if self.bad_rows is None:
+            hint = f"{error.hint}; {BAD_ROWS_HINT}"
+            raise reworded(error, about=f"{row.path}:{row.number}", hint=hint)
+        self.bad_rows.add_once(row, error, part, first + index)
+
+    def _refuse_rewritten(self, tasks: list[Task]) -> None:
+        errors = list(map(self._rewritten, tasks))
+        for error in errors[:-1]:
+            say(error.cause)
+        if errors:
+            raise errors[-1]
+
+    def _rewritten(self, task: Task) -> InvalidArgument:
+        stored = self.writer.positions[task.part]
+        name = file_state(task.part, stored).name
+        return InvalidArgument(
+            f"{task.file.file.path}: the file was rewritten, or is read with other options: job "
+            f"{self.writer.name!r} has sent {counted(stored.rows, 'row')} of another {name!r}",
+            hint="if it was rotated, name the rotated files too; if each new file has this name, "
+            "add --reused-names; to send all of this one, even rows that are stored, run: "
+            f"{self.writer.delete_command(part=name)}",
+        )
+
+
+def _halved(block: Block) -> Iterator[Block]:
+    if (middle := len(block.rows) // 2) and sum(map(len, block.rows)) > STEP_BYTES:
+        yield from _halved(block.cut(0, middle))
+        yield from _halved(block.cut(middle))
+    else:
+        yield block

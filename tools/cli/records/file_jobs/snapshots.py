@@ -1,0 +1,101 @@
+"""A file as it was when a run listed it. Others may append to it or rotate it meanwhile."""
+
+import dataclasses
+import io
+import os
+import struct
+from pathlib import Path
+from typing import BinaryIO
+
+from ringlog.client.errors import ClientError
+from ringlog.storage.fs import libc
+from ringlog.tools.cli.records.folders import InputFile
+
+_STATX = libc.function("statx")
+_AT_FDCWD = -100
+_STATX_BTIME = 0x800
+_STATX_BYTES = 256
+_MASK_AND_BIRTH = struct.Struct("=I76xqI")
+_COMPARED_BYTES = 256
+
+
+class FileChanged(ClientError):
+    """A file was replaced or truncated after it was listed."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(f"{path} was replaced while it was read", hint="run this again")
+
+
+@dataclasses.dataclass(frozen=True, eq=False, slots=True)
+class Snapshot:
+    """A file and its status."""
+
+    file: InputFile
+    status: os.stat_result
+    born_ns: int
+    """When it was created, or 0 if unknown. A new file often gets a deleted one's inode."""
+
+    @property
+    def name(self) -> str:
+        """Its path below the job's folder."""
+        return self.file.name
+
+    @property
+    def stamp(self) -> str:
+        """Unlike the time of modification, the time of the last change cannot be set back."""
+        status = self.status
+        return f"{status.st_size}:{status.st_mtime_ns}:{status.st_ctime_ns}:{status.st_ino}"
+
+    def open(self) -> BinaryIO:
+        """Return a stream of the listed bytes. This and its `read1` raise FileChanged."""
+        stream = _Stream(self.file.path, self.status.st_size)
+        if not os.path.samestat(os.fstat(stream.fileno()), self.status) or (
+            _born_ns(self.file.path, self.status) != self.born_ns
+        ):
+            stream.close()
+            raise FileChanged(self.file.path)
+        return stream
+
+
+def snapshot_of(file: InputFile) -> Snapshot:
+    """Look at a file without opening it. Raises OSError."""
+    status = Path(file.path).stat()
+    return Snapshot(file, status, _born_ns(file.path, status))
+
+
+class _Stream(io.BufferedReader):
+    """Ends at the listed size, so that a run never gets ahead of a copy that `copytruncate` makes.
+
+    That copy then begins with all the stored rows, and the next run recognizes it.
+    """
+
+    def __init__(self, path: str, size_bytes: int) -> None:
+        super().__init__(io.FileIO(path))
+        self._size_bytes = size_bytes
+        self._last_bytes = b""
+        self._last_at = 0
+
+    def read1(self, size: int = -1, /) -> bytes:
+        left = self._size_bytes - self.tell()
+        if left <= 0:
+            return b""
+        chunk = super().read1(left if size < 0 else min(size, left))
+        # A truncated file may have grown past this place again, and has other bytes before it.
+        before = os.pread(self.fileno(), len(self._last_bytes), self._last_at)
+        if not chunk or before != self._last_bytes:
+            raise FileChanged(self.name)
+        self._last_bytes = chunk[-_COMPARED_BYTES:]
+        self._last_at = self.tell() - len(self._last_bytes)
+        return chunk
+
+
+def _born_ns(path: str, status: os.stat_result) -> int:
+    if _STATX is None:
+        return int(getattr(status, "st_birthtime", 0) * 1e9)
+    import ctypes  # Python can be built without it
+
+    result = ctypes.create_string_buffer(_STATX_BYTES)
+    if _STATX(_AT_FDCWD, os.fsencode(path), 0, _STATX_BTIME, result):
+        return 0
+    mask, seconds, nanoseconds = _MASK_AND_BIRTH.unpack_from(result)
+    return int(seconds * 10**9 + nanoseconds) if mask & _STATX_BTIME else 0
