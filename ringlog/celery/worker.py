@@ -110,12 +110,27 @@ def _flush_unsent(children: Any, worker: bootsteps.Blueprint) -> None:
         return
     jobs = children._cache  # noqa: SLF001 the pool has no public list of its tasks
     sent = {key: job for key, job in jobs.items() if getattr(job, "_write_to", None)}
-    for job in sent.values():
-        # A child with only a part of a large task would wait for the rest, and never exit.
-        if (writer := job._writer()) in children._active_writers:  # noqa: SLF001 as above
-            children._flush_writer(job._write_to, writer)  # noqa: SLF001 as above
+    sent = {key: job for key, job in sent.items() if _finish_sending(children, job)}
     children.flush()
     jobs.update({key: job for key, job in sent.items() if not job.ready()})
+
+
+def _finish_sending(children: Any, job: Any) -> bool:
+    """Write the rest of a large task. Return False if its child has exited without reading it.
+
+    A child with only a part of a task would wait for the rest, and never exit. So would the
+    successor of a recycled child, which inherits its pipe unless the pool is told to replace that.
+    """
+    writer = job._writer()  # noqa: SLF001 the pool has no public interface for this
+    child = job._write_to  # noqa: SLF001 as above
+    if writer not in children._active_writers:  # noqa: SLF001 as above
+        return True
+    children._flush_writer(child, writer)  # noqa: SLF001 as above
+    if child.is_alive():
+        return True
+    writer.close()
+    children.on_partial_read(job, child)
+    return False
 
 
 class LeaseGuard(bootsteps.StartStopStep):

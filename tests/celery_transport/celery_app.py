@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 
 from celery import Celery
-from celery.signals import task_received, worker_init, worker_ready
+from celery.signals import task_received, worker_init, worker_process_shutdown, worker_ready
 from celery.worker import state
 
 import ringlog.celery  # noqa: F401 registers the transport
@@ -80,6 +80,14 @@ if "SHOP_URL" in os.environ:
                 maybe_shutdown()
 
             state.maybe_shutdown = between_turns_of_the_event_loop
+
+    if "SHOP_CHILDREN_LINGER" in os.environ:
+
+        @worker_process_shutdown.connect
+        def linger(**_):
+            (home / "leaving").touch()
+            while not (home / "may-leave").exists():
+                time.sleep(0.05)
 
     @worker_ready.connect
     def note_ready(sender, **_):

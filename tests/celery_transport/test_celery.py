@@ -144,6 +144,24 @@ def test_a_task_that_starts_as_a_warm_shutdown_begins_runs_once(shop, task, size
         assert connection.default_channel.queue_declare("celery", passive=True).message_count == 0
 
 
+@pytest.mark.parametrize("size", [0, 150_000])
+def test_a_warm_shutdown_returns_the_task_of_a_child_that_is_being_recycled(shop, size):
+    for name in ("first", "second"):
+        shop.send("slow", name, str(shop.folder), headers={"padding": "x" * size})
+    options = ("-c1", "--max-tasks-per-child=1", "--without-mingle")
+    with shop.worker("one", *options, SHOP_CHILDREN_LINGER="1") as worker:
+        until((shop.folder / "leaving").exists)
+        time.sleep(0.5)  # the pool begins to send the second task
+        worker.terminate()
+        time.sleep(1)
+        (shop.folder / "may-leave").touch()
+        assert worker.wait(WAIT_TIMEOUT_S) == 0
+    assert len(shop.runs("first")) == 1
+    with shop.app.connection() as connection:
+        waiting = connection.default_channel.queue_declare("celery", passive=True).message_count
+    assert waiting + len(shop.runs("second")) == 1
+
+
 def test_revoking_needs_no_worker_and_cancels_a_scheduled_task(shop):
     revoked = [shop.send("mark", "revoked"), shop.send("mark", "revoked", countdown=86_400)]
     for _ in range(2):
