@@ -7,6 +7,7 @@ So no public method returns one. These classes have its methods, on which progra
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
+from types import AsyncGeneratorType
 from typing import Any, NoReturn, TypeVar
 
 from ringlog.client.aio.waiting import YIELD_INTERVAL_S, clock_s
@@ -16,6 +17,11 @@ T = TypeVar("T")
 
 class GeneratorMethods(AsyncGenerator[T, None]):
     """Derives `asend` and `athrow` from a subclass's `__anext__` and `aclose`."""
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """Satisfy `inspect.isasyncgen`, by which frameworks decide to stream a result."""
+        return AsyncGeneratorType
 
     async def asend(self, _value: None, /) -> T:
         """Return the next item."""
