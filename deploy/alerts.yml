@@ -153,6 +153,16 @@ groups:
   # A Kafka client's group id can be any text, so the commands below quote it for the shell.
   - name: ringlog-groups
     rules:
+      # This fires before a pause reaches the default max_pause_ms of 5 minutes.
+      - alert: RinglogGroupPaused
+        expr: max by (job, group) (ringlog_group_paused_members) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "Consumers of group {{ $labels.group }} have paused because every call of their handler fails"
+          description: >-
+            Run: ringlog group describe -- '{{ reReplaceAll "'" "'\\''" $labels.group }}'
+
       - alert: RinglogGroupLagging
         expr: max by (job, group, topic) (ringlog_group_lag_seconds) > 300
         for: 5m

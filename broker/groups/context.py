@@ -110,6 +110,8 @@ class CoordinatorContext:
         """Applies the ACLs to members. It is set only if the broker requires keys."""
         self.records_deletions: Callable[[], bool] = lambda: False
         """Whether a mirror needs a record of deletions. Raises Busy during a switch."""
+        self.count_paused: Callable[[str], int] = lambda _group_id: 0
+        """Returns how many members of a group have paused after failures."""
         self.is_dropped = False
 
     def ends_for(self, ledger: Ledger) -> Ends | None:

@@ -132,6 +132,7 @@ class GroupCoordinator:
         )
         self._offsets_retention_ms = offsets_retention_ms
         self._handlers: dict[str, GroupHandlers] = {}
+        self.context.count_paused = self._count_paused
         self._expiry: Timer | None = None
         for group_id in context.groups:
             group = context.groups.get(group_id)
@@ -332,6 +333,10 @@ class GroupCoordinator:
     def _handlers_to_write(self, group_id: str, member_id: str) -> GroupHandlers:
         self.context.check_writable(group_id, self.context.groups.get(group_id))
         return self._handlers_for_member(group_id, member_id)
+
+    def _count_paused(self, group_id: str) -> int:
+        handlers = self._handlers.get(group_id)
+        return 0 if handlers is None else len(handlers.heartbeats.paused)
 
     def _handlers_for(self, group_id: str) -> GroupHandlers:
         handlers = self._handlers.get(group_id)

@@ -88,6 +88,7 @@ METRICS = {
     ),
     # Groups
     "group_members": Definition("Members of the group.", ("group",)),
+    "group_paused_members": Definition("Members that have paused after failures.", ("group",)),
     "group_lag_records": Definition("Records from the committed offset to the end.", _GROUP_TOPIC),
     "group_lag_seconds": Definition("Age of the oldest unfinished record.", _GROUP_TOPIC),
     "group_unacked_records": Definition(

@@ -265,6 +265,7 @@ def _group_progress(
 ) -> Iterator[_Progress]:
     """Yield the partitions that `ringlog group describe` lists, and add up their counters."""
     add("group_members", (group_id,), len(group.membership))
+    add("group_paused_members", (group_id,), coordinator.count_paused(group_id))
     topics, subscribed = coordinator.topics(), group.membership.subscribed()
     for name in {*group.first_seen, *group.topic_names()} & topics.keys():
         labels = (group_id, name)

@@ -94,6 +94,15 @@ def test_full_disk(tmp_path):
     assert scrape("disk_full") == (scrape("disk_free_bytes") < 1 << 40)
 
 
+def test_a_paused_member_is_counted_until_it_resumes(broker, listener):
+    make_topic(broker.address, "orders", 1)
+    with member(broker, pause_after_failures=1) as consumer:
+        consumer.nack(*read(consumer, 1))
+        scrape_when(listener, "group_paused_members", 1, group="billing")
+        consumer.ack(*read(consumer, 1))
+        scrape_when(listener, "group_paused_members", 0, group="billing")
+
+
 def test_lag_counts_from_the_oldest_unfinished_record(broker, listener):
     make_topic(broker.address, "orders")
     send_aged(broker, 4000, 3000, 2000, 1000)

@@ -247,6 +247,15 @@ def test_only_unexpected_answers_raise_the_error_alert(programs, tmp_path):
     evaluate_rules(programs, tmp_path, series, promql_expr_test=expected)
 
 
+def test_only_a_long_pause_raises_an_alert(programs, tmp_path):
+    series = {
+        'ringlog_group_paused_members{group="long"}': "0+0x5 1+0x5",
+        'ringlog_group_paused_members{group="short"}': "0+0x8 1+0x2",
+    }
+    expected = firing_by("group", "10m", '{group="long"}')
+    evaluate_rules(programs, tmp_path, series, promql_expr_test=expected)
+
+
 def test_lost_records_are_critical_unless_the_group_is_abandoned(programs, tmp_path):
     members = {"busy": "1+0x1500", "crashed": "1+0x1200 0+0x300", "it's old": "1 0+0x1500"}
     series = {}
