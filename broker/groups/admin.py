@@ -31,7 +31,7 @@ from ringlog.client.errors import (
     StaleTopic,
     UnknownPartition,
 )
-from ringlog.client.group.failures.policy import PAUSE_HINT
+from ringlog.client.group.failures.pause import PAUSE_HINT
 from ringlog.client.group_info import NO_END_HINT, for_group
 from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,

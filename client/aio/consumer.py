@@ -58,6 +58,7 @@ from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.fetch.io_driver import Callback
 from ringlog.client.fetch.requests import COMMITTED_END
 from ringlog.client.group.config import AckPolicy
+from ringlog.client.group.failures.policy import MAX_PAUSE_MS
 from ringlog.client.health import Health
 from ringlog.client.network import shutdown as at_exit
 from ringlog.client.network.engine import monotonic_ms, wall_ms
@@ -174,7 +175,7 @@ class AsyncConsumer(ConsumerCore, Generic[V_co]):
         pause_after_failures: int | None = None,
         pause_counts_retries: bool = True,
         pause_on: Sequence[type[BaseException]] | None = None,
-        max_pause_ms: int = 300_000,
+        max_pause_ms: int = MAX_PAUSE_MS,
         lease_linger_ms: int = 0,
         deserialization_errors: DeserializationErrors = "fail",
         fetch_min_bytes: int = 1,

@@ -83,7 +83,7 @@ class BatchHandler:
         with self._group.changed:
             self._batches.on_failure(reason, monotonic_ms())
             core = self._group.core
-            has_news = core.in_flight.is_urgent or core.pause.why
+            has_news = core.in_flight.is_urgent or core.failures.is_paused
         if has_news:
             self._group.wake()
         return True
@@ -111,7 +111,12 @@ class _BatchScheduler(HandlerScheduler):
         else:
             self._idle += not self.is_over
         is_low = len(self._prefetched) < self._batches.max_records
-        if job is None or is_low or self._core.pause.why or self._core.member.hanging is not None:
+        if (
+            job is None
+            or is_low
+            or self._core.failures.is_paused
+            or self._core.member.hanging is not None
+        ):
             self.changed.notify_all()
         return job
 

@@ -10,7 +10,7 @@ from ringlog.client.consumer.config import DeserializationErrors
 from ringlog.client.consumer.group_operations import Group
 from ringlog.client.errors import DeserializationFailed
 from ringlog.client.fetch.deserializing import DeserializerMonitor
-from ringlog.client.group.failures.causes import OUTAGES, cause_of
+from ringlog.client.group.failures.causes import OUTAGES, cause_of, diagnose
 from ringlog.client.group.failures.policy import Action, FailedCall, Source
 from ringlog.client.network.engine import monotonic_ms
 from ringlog.client.runtime.log_throttle import LogThrottle
@@ -32,21 +32,21 @@ class DeserializerOutages:
     def is_outage(self, error: BaseException | None) -> bool:
         """Return True if a deserializer's exception is for the policy to judge."""
         core = self._group.core
-        is_judged = core.has_batch_handler or core.pause.pause_on is not None
-        return is_judged and cause_of(error, core.pause.pause_on) in OUTAGES
+        is_judged = core.has_batch_handler or core.failures.policy.pause_on is not None
+        return is_judged and cause_of(error, core.failures.policy.pause_on) in OUTAGES
 
     def absorbs(self, error: DeserializationFailed) -> bool:
         """Answer the record of an error that means an outage. Return False if it must be raised."""
         if not self.is_outage(error.__cause__):
             return False
         core, record = self._group.core, error.record
-        cause = cause_of(error.__cause__, core.pause.pause_on)
-        call = FailedCall([record], Source.DESERIALIZER, cause, error.cause)
+        cause, response = diagnose(error.__cause__, core.failures.policy.pause_on)
+        call = FailedCall([record], Source.DESERIALIZER, cause, error.cause, response=response)
         with self._group.changed:
             if not core.in_flight.is_open(record):
                 return True
             now_ms = monotonic_ms()
-            was_paused = core.pause.why
+            was_paused = core.failures.is_paused
             ((_, verdict),) = core.failures.judge([call], now_ms)
             is_last = record.attempt >= (core.member.group_settings.max_attempts or 0)
             if verdict.action is Action.COUNT and is_last:

@@ -374,7 +374,7 @@ class Group:
                         result.ledger is not None and self.core.partitions.get(one.partition) is one
                     ):
                         if result.ledger.committed > one.committed:
-                            self.core.pause.on_success()
+                            self.core.failures.policy.on_success()
                         self.core.marks.touch(one.partition)
                         one.on_committed(row, result.ledger, monotonic_ms())
                         if one.uncommitted_skip.end == skips[one]:  # no thread has sought meanwhile

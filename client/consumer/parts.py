@@ -10,6 +10,7 @@ from ringlog.client.consumer.topic_watcher import TopicWatcher
 from ringlog.client.fetch.fetcher import RESETS, Lost
 from ringlog.client.fetch.io_driver import FetchAgent
 from ringlog.client.group.config import GroupConfig
+from ringlog.client.group.failures.actions import FailureActions
 from ringlog.client.group.failures.policy import FailurePolicy
 from ringlog.client.group.in_flight import InFlightRecords
 from ringlog.client.group.member import GroupCore
@@ -84,12 +85,14 @@ class ConsumerParts:
             reset_ms=LATEST if RESETS[self.config.auto_offset_reset] == LATEST else EARLIEST,
             request_timeout_ms=io_config.request_timeout_ms,
         )
-        core.pause = self.poller.pause = FailurePolicy(
+        policy = FailurePolicy(
             config.pause_after_failures,
             config.max_pause_ms,
             counts_retries=config.pause_counts_retries,
             pause_on=config.outage_classes,
+            pause_on_outage=config.pause_on_outage,
         )
+        core.failures = FailureActions(core, policy)
         core.leases.linger_ms = config.lease_linger_ms
         core.in_flight.configure(
             ack_policy=config.ack_policy,

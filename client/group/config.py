@@ -45,10 +45,12 @@ class GroupConfig:
     records of another.
     """
     pause_on_outage: bool = False
-    """Whether a failure is judged by its exception, so that an outage costs no dead letters.
+    """Whether a failure is judged by its exception, so that the backlog outlasts an outage.
 
     A record whose dependency is unreachable gets its attempts over minutes, and the consumer pauses
-    when several records fail and none succeeds. `run_batches` always does this.
+    when several records fail and none succeeds. Unless you pass `max_pause_ms`, it waits for as
+    long as the outage lasts, and gives up on only a few records. Without this setting,
+    `run_batches` judges failures in the same way, but pauses for at most `max_pause_ms`.
     """
     pause_after_failures: int | None = None
     """How many failures in a row start a pause. The default is 3 where exceptions are judged.
@@ -63,12 +65,15 @@ class GroupConfig:
     point to bad data.
     """
     pause_on: Sequence[type[BaseException]] | None = None
-    """The exception classes that always mean an outage. Any list implies `pause_on_outage`.
+    """The exception classes that always mean an outage. With any list, exceptions are judged.
 
     `ConnectionError` and `TimeoutError` also stand for the errors of the usual libraries.
     """
     max_pause_ms: int = MAX_PAUSE_MS
-    """The longest pause, and the longest time for which a record waits for its dependency."""
+    """The longest pause, and the longest time for which a record waits for its dependency.
+
+    With `pause_on_outage=True`, it ends a pause for good only if you pass it explicitly.
+    """
     lease_linger_ms: int = 0
     """In `shared` mode, the wait after a lease of several records that has emptied the topic.
 

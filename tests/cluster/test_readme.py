@@ -157,7 +157,8 @@ def test_worker_examples_dead_letter_invalid_json_and_leave_on_sigterm(
             ["bash", "-eo", "pipefail", "-c", args], env=environment(address), check=True
         )
         words = [sys.executable, "-W", "error", "-c", code]
-        with subprocess.Popen(words, stdout=subprocess.PIPE, text=True) as worker:
+        shell = environment(address)
+        with subprocess.Popen(words, stdout=subprocess.PIPE, text=True, env=shell) as worker:
             try:
                 assert worker.stdout is not None
                 assert worker.stdout.readline() == "shipped book\n"

@@ -218,7 +218,7 @@ TABLE = {
     ),
     "an outage among ignored events": Row(
         Scenario(25, down(15, refused, only=ORDERS), sent_at_s=lambda number: number // 5 * 3),
-        calls=(34, 55),
+        calls=(34, 56),
         seconds=56,
     ),
     "a named outage among ignored events": Row(

@@ -18,7 +18,6 @@ from tests.property.virtual_loop import VirtualLoop
 from tests.unit.broker.groups.group_broker import GROUP, TOPIC, group_broker, records_of
 
 FORMS = ("run", "async run", "worker", "batches", "async batches", "worker batches")
-PATIENCE_S = 350
 
 
 @dataclass(frozen=True)
@@ -40,6 +39,7 @@ class Scenario:
     """How long a successful call takes."""
     max_wait_ms: int = 100
     partitions: int = 1
+    patience_s: float = 350
 
 
 @contextlib.contextmanager
@@ -67,6 +67,8 @@ def worker_settings(given):
         flag = "--" + name.removesuffix("_ms").removeprefix("group_").replace("_", "-")
         if name == "pause_on" and value:
             flags += (f"{flag}={one.__module__}:{one.__name__}" for one in value)
+        elif name == "pause_on_outage" and value:
+            flags.append(flag)
         elif name.startswith("pause_"):
             others[name] = value
         else:
@@ -77,6 +79,8 @@ def worker_settings(given):
 
 class World:
     """One run of a scenario, and what the handler saw."""
+
+    padding = b""
 
     def __init__(self, loop, scenario):
         self.loop = loop
@@ -152,7 +156,9 @@ class World:
         scenario = self.scenario
         unsent = list(range(scenario.count))
         while len({*self.stored, *self.dead}) < scenario.count and not running.done():
-            assert self.now_s < PATIENCE_S, f"{len(self.stored)} stored, {len(self.dead)} dead"
+            assert self.now_s < scenario.patience_s, (
+                f"{len(self.stored)} stored, {len(self.dead)} dead"
+            )
             due = [one for one in unsent if scenario.sent_at_s(one) <= self.now_s]
             del unsent[: len(due)]
             self._send(due)
@@ -172,7 +178,7 @@ class World:
         for partition in range(partitions):
             if own := [one for one in numbers if one % partitions == partition]:
                 batch = encode_batch(
-                    [b'{"number": %d}' % one for one in own],
+                    [b'{"number": %d}' % one + self.padding for one in own],
                     keys=[b"%d" % (one % keys) if keys else None for one in own],
                     timestamps=self.loop.bench.wall_ms,
                 )

@@ -39,6 +39,12 @@ GROUP_OPTIONS = ("mode", "max_attempts", "retry_order", *GROUP_DURATIONS)
 """The options that are stored with the group."""
 
 
+def _if_given(context: click.Context, option: click.Parameter, value: float) -> float | None:
+    """Leave the default to the consumer, which treats an explicit value differently."""
+    source = context.get_parameter_source(str(option.name))
+    return None if source is click.core.ParameterSource.DEFAULT else value
+
+
 @click.command("worker")
 @click.argument("function")
 @click.option("--topic", "topics", required=True, multiple=True, help="Topic to read. Repeatable.")
@@ -103,7 +109,13 @@ GROUP_OPTIONS = ("mode", "max_attempts", "retry_order", *GROUP_DURATIONS)
     help="An exception that always means an outage, and so uses no attempt. Repeatable.",
 )
 @click.option(
+    "--pause-on-outage",
+    is_flag=True,
+    help="Pause for as long as an outage lasts, unless --max-pause is given.",
+)
+@click.option(
     "--max-pause",
+    callback=_if_given,
     type=Amount(DURATION, "s", FiniteRange(0, 86_400)),
     default=300,
     show_default=True,
@@ -208,22 +220,13 @@ def _worker(options: dict[str, Any]) -> Worker:
         "standby_servers": options["standby_servers"],
         **value_settings(function, options["value_format"], options["schema_registry"]),
         "deserialization_errors": "dead-letter",
-        "max_pause_ms": max(1, round(options["max_pause"] * 1000)),
+        **_pause_settings(options),
     }
     for name in GROUP_DURATIONS:
         if options[name] is not None:
             settings[f"{name}_ms"] = round(options[name] * 1000)
     if settings.get("retry_backoff_ms", 0) > DEFAULT_BACKOFF_MAX_MS:
         settings.setdefault("retry_backoff_max_ms", settings["retry_backoff_ms"])
-    if options["pause_on"] and not options["max_pause"]:
-        raise InvalidArgument(
-            "--pause-on has no effect with --max-pause 0", hint="omit one of them"
-        )
-    if options["max_pause"]:
-        settings |= {
-            "pause_on_outage": True,
-            "pause_on": [load_exception(name) for name in options["pause_on"]],
-        }
     batch_wait_s = BATCH_WAIT_S if options["batch_wait"] is None else options["batch_wait"]
     return Worker(
         function=function,
@@ -239,6 +242,23 @@ def _worker(options: dict[str, Any]) -> Worker:
         restart=restart,
         has_time_limit=options["has_time_limit"],
     )
+
+
+def _pause_settings(options: dict[str, Any]) -> dict[str, Any]:
+    if options["max_pause"] == 0:
+        if options["pause_on"] or options["pause_on_outage"]:
+            flag = "--pause-on" if options["pause_on"] else "--pause-on-outage"
+            raise InvalidArgument(
+                f"{flag} has no effect with --max-pause 0", hint="omit one of them"
+            )
+        return {"max_pause_ms": 1}
+    settings = {
+        "pause_on_outage": options["pause_on_outage"],
+        "pause_on": [load_exception(name) for name in options["pause_on"]],
+    }
+    if options["max_pause"] is not None:
+        settings["max_pause_ms"] = max(1, round(options["max_pause"] * 1000))
+    return settings
 
 
 def _tell_supervisor(descriptor: int | None) -> None:
@@ -274,12 +294,14 @@ def _child_arguments(options: dict[str, Any]) -> list[str]:
     """Return the command line of one child. It inherits `--credentials` in its environment."""
     arguments = [f"--topic={topic}" for topic in options["topics"]]
     arguments += [f"--pause-on={name}" for name in options["pause_on"]]
+    arguments += ["--pause-on-outage"] if options["pause_on_outage"] else []
     arguments += ["--until-end"] if options["until_end"] else []
     arguments += ["--has-time-limit"] if options["has_time_limit"] else []
     special = {
         "function",
         "topics",
         "pause_on",
+        "pause_on_outage",
         "until_end",
         "has_time_limit",
         "processes",

@@ -1,0 +1,177 @@
+"""Compare the failure policies of releases, in generated scenarios on virtual time.
+
+    python -m tests.failures.compare_releases run OUTCOMES.jsonl [PATTERN]
+    python -m tests.failures.compare_releases compare NEW.jsonl OLD.jsonl...
+
+For an earlier release, copy `tests/failures` into its checkout, and use `run` there. `compare`
+prints each scenario in which the first file is clearly worse than one of the others.
+"""
+
+import asyncio
+import contextlib
+import inspect
+import itertools
+import json
+import logging
+import math
+import random
+import re
+import sys
+import urllib.error
+from pathlib import Path
+
+import pytest
+
+from ringlog.client import AsyncConsumer
+from tests.failures.world import Scenario, World
+from tests.property.virtual_loop import VirtualLoop
+from tests.unit.broker.groups.group_broker import GROUP, TOPIC, group_broker, records_of
+
+COUNT = 120
+BATCH = 40
+GIVE_UP_S = 1_200
+ERRORS = {"refused": ConnectionError, "unknown": RuntimeError, "value": ValueError}
+STATUSES = ("404", "422", "429", "503")
+OUTAGES = {  # the number of records, the seconds between two of them, and the outage's seconds
+    "down 2 s": (COUNT, 0, 2),
+    "down 20 s": (COUNT, 0, 20),
+    "down 2 min": (COUNT, 0, 120),
+    "down 12 min": (COUNT, 0, 720),
+    "down 20 s, 1 record": (1, 0, 20),
+    "down 20 s, 5 records": (5, 0, 20),
+    "down 20 s, trickle": (25, 1, 20),
+}
+BAD_RECORDS = {
+    "1 bad": [50],
+    "scattered bad": range(9, COUNT, 20),
+    "6 bad in a row": range(50, 56),
+    "40 bad in a row": range(30, 70),
+    "last 10 bad": range(COUNT - 10, COUNT),
+}
+FAULTS = (*OUTAGES, *BAD_RECORDS, "every fifth down 20 s", "rate limit", "size limit", "flapping")
+SETTINGS = {
+    "default": {},
+    "pause_on_outage": {"pause_on_outage": True},
+    "1 attempt": {"max_attempts": 1},
+    "2 attempts": {"max_attempts": 2, "pause_on_outage": True},
+    "10 ms backoff": {"retry_backoff_ms": 10},
+    "1 min pause": {"max_pause_ms": 60_000},
+    "key order": {"retry_order": "key"},
+    "shared": {"group_mode": "shared"},
+}
+
+
+def scenarios():
+    """Yield each fault with each error and form. The settings and the keys are drawn."""
+    rng = random.Random(1)
+    forms = ("run", "batches", "named batches")
+    for fault, error, form in itertools.product(FAULTS, (*ERRORS, *STATUSES), forms):
+        if fault != "size limit" or form == "batches":
+            yield fault, error, form, rng.choice(list(SETTINGS)), rng.choice((0, 10))
+
+
+class Trial(World):
+    """One scenario, through no more of the client than release 0.5.0 has."""
+
+    def __init__(self, loop, fault, error, form, keys):
+        count, gap_s, self._down_s = OUTAGES.get(fault, (COUNT, 0, 0))
+        scenario = Scenario(
+            count, self._error_of, keys, lambda at: at * gap_s, names_records="named" in form
+        )
+        super().__init__(loop, scenario)
+        self._fault = fault
+        self._error = error
+        self._is_batch = "batches" in form
+        self._size = 0
+
+    def _error_of(self, number, now_s):
+        fails = {
+            "every fifth down 20 s": number % 5 == 0 and now_s < 20,
+            "rate limit": self.stored and now_s < self.stored_s + 1,
+            "size limit": self._size > 12,
+            "flapping": now_s < 20 or (self.stored and now_s < 50),
+        }.get(self._fault, now_s < self._down_s or number in BAD_RECORDS.get(self._fault, ()))
+        if not fails:
+            return None
+        if self._error in ERRORS:
+            return ERRORS[self._error]()
+        return urllib.error.HTTPError("/", int(self._error), "", {}, None)
+
+    async def _handle(self, given):
+        records = given if self._is_batch else [given]
+        self._size = len(records)
+        await asyncio.sleep(0.005)
+        self._store(records, self._is_batch)
+
+    async def outcome(self, settings):
+        known = inspect.signature(AsyncConsumer).parameters
+        settings = {name: value for name, value in settings.items() if name in known}
+        if not self._is_batch:
+            settings |= {"pause_on": [], "pause_after_failures": 3}  # as the worker has
+        settings |= {"bootstrap_servers": "127.0.0.1:1", "value_deserializer": "json"}
+        async with AsyncConsumer(TOPIC, group_id=GROUP, fetch_max_wait_ms=5_000, **settings) as one:
+            work = one.run_batches(self._handle, BATCH) if self._is_batch else one.run(self._handle)
+            running = asyncio.create_task(work)
+            await self._feed()
+        await running
+        return {
+            "healthy dead letters": len(set(self.dead) - set(BAD_RECORDS.get(self._fault, ()))),
+            "calls": self.calls,
+            "out of order": 0 if "group_mode" in settings else len(self.out_of_order),
+            "seconds to store": math.ceil(self.stored_s),
+            "seconds": math.ceil(self.now_s),
+        }
+
+    async def _feed(self):
+        unsent = list(range(self.scenario.count))
+        while len({*self.stored, *self.dead}) < self.scenario.count and self.now_s < GIVE_UP_S:
+            due = [one for one in unsent if self.scenario.sent_at_s(one) <= self.now_s]
+            del unsent[: len(due)]
+            self._send(due)
+            await asyncio.sleep(1 if self.now_s < 30 else 5)
+            letters = records_of(self.loop.bench, f"{TOPIC}.{GROUP}.dlq", 0)
+            self.dead = [json.loads(one.value)["number"] for one in letters]
+
+
+def outcome_of(fault, error, form, settings, keys):
+    loop = VirtualLoop(group_broker(1)[0], random.Random(1))
+    loop.delays_ms = (5,)
+    with pytest.MonkeyPatch.context() as patch, contextlib.closing(loop):
+        loop.install(patch)
+        if bursts := sys.modules.get("ringlog.client.consumer.bursts"):
+            patch.setattr(bursts, "monotonic_ns", lambda: loop.bench.clock_ms * 10**6)
+        trial = Trial(loop, fault, error, form, keys)
+        return loop.run_until_complete(trial.outcome(SETTINGS[settings]))
+
+
+def run(path, pattern=""):
+    logging.disable()
+    with Path(path).open("a") as file:
+        for scenario in scenarios():
+            name = " | ".join(map(str, scenario))
+            if re.search(pattern, name):
+                print(json.dumps([name, outcome_of(*scenario)]), file=file, flush=True)
+
+
+def regressions(new, old):
+    """Return the measures in which `new` is worse. Fewer dead letters outweigh all others."""
+    if saved := old["healthy dead letters"] - new["healthy dead letters"]:
+        return [] if saved > 0 else ["healthy dead letters"]
+    # Jitter and the phase of the probes change calls and times a little.
+    limits = {name: 1.1 * value + 5 for name, value in old.items()}
+    limits["out of order"] = old["out of order"]
+    return [name for name in new if new[name] > limits[name]]
+
+
+def compare(*paths):
+    new, *olds = (dict(map(json.loads, Path(one).read_text().splitlines())) for one in paths)
+    for name, outcome in new.items():
+        others = [old[name] for old in olds]
+        worse = sorted({measure for old in others for measure in regressions(outcome, old)})
+        figures = [f"{one} {outcome[one]} against {[old[one] for old in others]}" for one in worse]
+        if figures:
+            sys.stdout.write(f"{name}: {', '.join(figures)}\n")
+
+
+if __name__ == "__main__":
+    {"run": run, "compare": compare}[sys.argv[1]](*sys.argv[2:])

@@ -1,0 +1,204 @@
+"""Outages that outlast a pause, runs of HTTP errors, and rate limits."""
+
+import email.utils
+import sqlite3
+import time
+import urllib.error
+from contextlib import closing
+
+import httpx
+import pytest
+import redis
+
+from ringlog.client import InvalidArgument
+from ringlog.client.group.failures.causes import Cause, cause_of, diagnose
+from ringlog.client.group.failures.policy import MAX_PAUSE_MS
+from tests.failures.test_scenarios import Declined, always, down, http, refused
+from tests.failures.world import Scenario, World, virtual_loop, worker_settings
+
+WAITS = {"pause_on_outage": True}
+SCALED = WAITS | {"max_pause_ms": type(MAX_PAUSE_MS)(10_000)}
+"""As if the default were 10 s, because each simulated minute costs CPU time."""
+BOTH_FORMS = pytest.mark.parametrize("form", ["async run", "async batches"])
+
+
+def outcome(scenario, form, mode="ordered", kind=World):
+    with virtual_loop(1) as loop:
+        loop.delays_ms = (5,)
+        return kind(loop, scenario).run(form, mode)
+
+
+@pytest.mark.parametrize(
+    ("limit", "down_s"), [(SCALED, 120), pytest.param(WAITS, 3_600, marks=pytest.mark.long)]
+)
+@pytest.mark.parametrize(
+    ("form", "mode", "error", "settings", "most_dead"),
+    [
+        ("run", "ordered", ConnectionError, {}, 0),
+        ("async batches", "ordered", Declined, {}, 0),
+        ("async run", "shared", ConnectionError, {"max_attempts": 2}, 30),
+        ("async run", "ordered", ConnectionError, {"max_attempts": 1}, 80),
+    ],
+)
+def test_an_outage_of_twelve_pauses(form, mode, error, settings, most_dead, limit, down_s):
+    scenario = Scenario(
+        120, down(down_s, error), 10, settings=limit | settings, patience_s=down_s + 150
+    )
+    world = outcome(scenario, form, mode)
+    assert len(world.dead) <= most_dead
+    assert mode == "shared" or world.out_of_order == []
+
+
+def test_a_worker_with_the_flag_outlasts_five_minutes():
+    assert outcome(Scenario(15, down(320), settings=WAITS), "worker").dead == []
+
+
+@pytest.mark.parametrize(
+    ("form", "settings"),
+    [("worker batches", {}), ("async run", WAITS | {"max_pause_ms": 300_000})],
+)
+def test_other_programs_pause_for_five_minutes_and_log_the_setting(form, settings, caplog):
+    world = outcome(Scenario(15, down(3_600), settings=settings), form)
+    assert len(world.dead) == 15
+    assert world.ended_s > 300
+    assert "--pause-on-outage" in caplog.text
+
+
+@BOTH_FORMS
+@pytest.mark.parametrize(("count", "seconds"), [(10, 22), (20, 42)])
+def test_a_run_with_only_dead_webhooks_ends(form, count, seconds):
+    scenario = Scenario(count, always(range(count), refused), settings=SCALED, patience_s=seconds)
+    assert len(outcome(scenario, form).dead) == count
+
+
+@BOTH_FORMS
+def test_a_relapse_after_a_long_outage_is_not_blamed_on_the_probes(form):
+    class Relapsing(World):
+        def _store(self, records, is_batch):
+            if self.stored and self.now_s < 55:
+                raise ConnectionError
+            super()._store(records, is_batch)
+
+    scenario = Scenario(40, down(15), settings=SCALED)
+    assert outcome(scenario, form, kind=Relapsing).dead == []
+
+
+@BOTH_FORMS
+@pytest.mark.parametrize(("status", "count"), [(404, 100), (404, 5), (400, 100)])
+def test_an_unbroken_run_of_http_errors_pauses(form, status, count):
+    assert outcome(Scenario(count, down(20, http(status))), form).dead == []
+
+
+@BOTH_FORMS
+@pytest.mark.parametrize(("status", "count"), [(503, 1), (429, 2), (422, 5)])
+def test_a_test_with_a_tiny_backoff_ends_in_moments(form, status, count):
+    settings = {"retry_backoff_ms": 1}
+    scenario = Scenario(count, down(60, http(status)), settings=settings, patience_s=2)
+    assert len(outcome(scenario, form).dead) == count
+
+
+def rate_limited(period_s, status=429, headers=None):
+    class Limited(World):
+        allowed_s = 0
+
+        def _store(self, records, is_batch):
+            if self.now_s < self.allowed_s:
+                self.calls += 1
+                raise urllib.error.HTTPError("/", status, "", headers or {}, None)
+            self.allowed_s = self.now_s + period_s
+            super()._store(records, is_batch)
+
+    return Limited
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+@pytest.mark.parametrize(
+    ("limit", "calls", "seconds"),
+    [((1,), 10, 6), ((1, 503), 13, 8), ((30,), 42, 135), ((20, 429, {"Retry-After": "20"}), 7, 62)],
+)
+def test_a_rate_limit_does_not_split_batches(limit, calls, seconds, mode):
+    scenario = Scenario(2_000, down(0), keys=10)
+    world = outcome(scenario, "batches", mode, rate_limited(*limit))
+    assert len(world.stored) == 2_000
+    assert world.calls <= calls
+    assert world.stored_s <= seconds
+    assert mode == "shared" or world.out_of_order == []
+
+
+@BOTH_FORMS
+def test_a_bad_row_is_found_under_a_rate_limit(form):
+    world = outcome(Scenario(40, always([13], ValueError)), form, kind=rate_limited(1))
+    assert world.dead == [13]
+    assert world.calls < 250
+
+
+@pytest.mark.parametrize("mode", ["ordered", "shared"])
+@pytest.mark.parametrize(("error", "seconds"), [(TimeoutError, 5), (http(429), 90)])
+def test_a_batch_that_fails_for_its_size_gets_through(error, seconds, mode):
+    class Small(World):
+        def _store(self, records, is_batch):
+            if len(records) > 150:
+                raise error()
+            super()._store(records, is_batch)
+
+    world = outcome(Scenario(1_000, down(0), patience_s=seconds), "async batches", mode, Small)
+    assert sorted(world.stored) == list(range(1_000))
+
+
+def test_retry_after_delays_one_record_and_not_the_others():
+    def busy():
+        return urllib.error.HTTPError("/", 429, "", {"Retry-After": "20"}, None)
+
+    world = outcome(Scenario(5, down(19, busy, only=[1])), "async run")
+    assert world.stored == [0, 2, 3, 4, 1]
+    assert world.calls == 6
+
+
+def test_forms_of_retry_after():
+    def wait_ms(text):
+        response = httpx.Response(503, headers={"retry-after": text})
+        error = httpx.HTTPStatusError("", request=None, response=response)
+        return diagnose(RuntimeError(error), ())[1].retry_after_ms
+
+    assert [wait_ms(one) for one in ("7", "0.5", "-1", "soon", "inf")] == [7_000, 500, 0, 0, 0]
+    assert 500_000 < wait_ms(email.utils.formatdate(time.time() + 600, usegmt=True)) <= 600_001
+
+
+def test_a_database_that_cannot_write_is_unreachable():
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("pragma query_only = on")
+        with pytest.raises(sqlite3.OperationalError) as raised:
+            database.execute("create table orders (id)")
+    full_disk = redis.ResponseError("MISCONF Errors writing to the AOF file")
+    for error in (raised.value, redis.ReadOnlyError(), redis.OutOfMemoryError(), full_disk):
+        assert cause_of(error, ()) is Cause.UNREACHABLE
+    assert cause_of(redis.ResponseError("WRONGTYPE"), ()) is Cause.UNKNOWN
+
+
+def test_a_paused_consumer_decodes_no_more_large_records_than_a_working_one():
+    class Large(World):
+        padding = b" " * 5_000
+        furthest = 0
+
+        def _deserialize(self, data):
+            value = super()._deserialize(data)
+            if self.now_s < 2:
+                self.furthest = max(self.furthest, value["number"])
+            return value
+
+        def _send(self, numbers):
+            for start in range(0, len(numbers), 100):
+                super()._send(numbers[start : start + 100])
+
+        def _store(self, records, is_batch):
+            if self.now_s < 2:
+                raise ConnectionError
+            super()._store(records, is_batch)
+
+    world = outcome(Scenario(1_500, down(0), in_deserializer=True), "async run", kind=Large)
+    assert 0 < world.furthest < 1_000
+
+
+def test_the_workers_flag_needs_a_pause():
+    with pytest.raises(InvalidArgument, match="--pause-on-outage has no effect"):
+        worker_settings(WAITS | {"max_pause_ms": 0})
