@@ -5,7 +5,6 @@ Symbolic links are skipped, so each file appears once.
 """
 
 import ast
-import gc
 import subprocess
 from functools import cache
 from pathlib import Path
@@ -18,6 +17,14 @@ from tests.fixtures.software import require
 ROOT = Path(__file__).resolve().parents[2]
 LAYERS = ("storage", "client", "registry", "replication", "copying", "broker")
 """The product layers. `services`, `tools` and `tests` sit above them."""
+_CHECKED_NODES = {
+    ast.Import,
+    ast.ImportFrom,
+    ast.Attribute,
+    ast.Call,
+    ast.FunctionDef,
+    ast.AsyncFunctionDef,
+}
 
 
 class Source(NamedTuple):
@@ -27,7 +34,7 @@ class Source(NamedTuple):
     text: str
     tree: ast.Module
     nodes: tuple[ast.AST, ...]
-    """All nodes of the tree, collected once and shared by all rules."""
+    """The nodes of `_CHECKED_NODES`, collected once and shared by all rules."""
 
     @property
     def folder(self) -> str:
@@ -38,7 +45,9 @@ class Source(NamedTuple):
 def parse(path: str, text: str) -> Source:
     """Parse `text` into a `Source`. `path` need not exist."""
     tree = ast.parse(text, path)
-    return Source(path, text, tree, tuple(ast.walk(tree)))
+    return Source(
+        path, text, tree, tuple(one for one in ast.walk(tree) if type(one) in _CHECKED_NODES)
+    )
 
 
 def git_lines(*arguments: str) -> list[str]:
@@ -62,22 +71,9 @@ def files() -> tuple[str, ...]:
     return tuple(sorted(kept))
 
 
-@cache
-def sources() -> tuple[Source, ...]:
-    """Return all Python files, parsed."""
-    names = (name for name in files() if name.endswith(".py"))
-    gc.disable()  # collecting while a million live nodes are created takes 80 % of the time
-    try:
-        return tuple(parse(name, (ROOT / name).read_text(encoding="utf-8")) for name in names)
-    finally:
-        gc.freeze()
-        gc.enable()
-
-
-@cache
-def product_sources() -> tuple[Source, ...]:
-    """Return the parsed Python files of the product layers."""
-    return tuple(source for source in sources() if source.folder in LAYERS)
+def python_files() -> list[str]:
+    """Return the paths of all Python files."""
+    return [name for name in files() if name.endswith(".py")]
 
 
 def assert_none(violations: list[str]) -> None:

@@ -173,7 +173,9 @@ def missing_documents(name: str, text: str) -> list[str]:
     """Find Markdown files that a source mentions but that do not exist."""
     return [
         f"{name}: {document}"
-        for document in NAMED_DOCUMENT.findall(text)
+        for line in text.splitlines()
+        if ".md" in line
+        for document in NAMED_DOCUMENT.findall(line)
         if not any((ROOT / folder / document).exists() for folder in (".", "docs/reference"))
     ]
 

@@ -14,20 +14,20 @@ from tests.repo.source_tree import (
     assert_none,
     files,
     parse,
-    product_sources,
-    sources,
+    python_files,
 )
+from tests.repo.violations import violations
 
 Rule = Callable[[Source], list[str]]
 
 
 @pytest.mark.parametrize("rule", layer_rules.RULES, ids=lambda rule: rule.__name__)
 def test_no_source_violates_the_rule(rule: Rule) -> None:
-    assert_none([line for source in sources() for line in rule(source)])
+    assert_none(violations()[rule])
 
 
 def test_product_sources_are_found() -> None:
-    folders = {source.folder for source in product_sources()}
+    folders = {name.partition("/")[0] for name in python_files()}
     assert {"storage", "client", "broker"} <= folders
 
 

@@ -6,18 +6,21 @@ from collections.abc import Callable
 import pytest
 
 from tests.repo import tidy_rules
-from tests.repo.source_tree import Source, assert_none, parse, sources
+from tests.repo.source_tree import Source, assert_none, parse, python_files
+from tests.repo.violations import violations
 
 Rule = Callable[[Source], list[str]]
 
 
 @pytest.mark.parametrize("rule", tidy_rules.RULES, ids=lambda rule: rule.__name__)
 def test_no_source_violates_the_rule(rule: Rule) -> None:
-    assert_none([line for source in sources() for line in rule(source)])
+    assert_none(violations()[rule])
 
 
 def test_no_source_directory_has_too_many_modules():
-    folders = Counter(one.path.rpartition("/")[0] for one in sources() if one.folder != "tests")
+    folders = Counter(
+        one.rpartition("/")[0] for one in python_files() if not one.startswith("tests/")
+    )
     limit = tidy_rules.MAX_FOLDER_MODULES
     assert_none([f"{name}: {count} modules" for name, count in folders.items() if count > limit])
 

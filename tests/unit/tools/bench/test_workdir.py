@@ -31,7 +31,10 @@ def test_every_benchmark_checks_free_space_before_writing(
     monkeypatch.delattr(workdir, "temporary_directory")
     if name in {"idle", "latency"}:  # these write almost nothing
         disk.free = workdir.RESERVED_BYTES - 1
-    error = CliRunner().invoke(command.commands[name], ["--data-dir", str(tmp_path)]).exception
+    options = ["--data-dir", str(tmp_path)]
+    if any("--records" in one.opts for one in command.commands[name].params):
+        options.append("--records=2000")  # some make their records first, to learn their size
+    error = CliRunner().invoke(command.commands[name], options).exception
     assert isinstance(error, RinglogError)
     assert f"{tmp_path} has 541 MB free, and the run needs at least" in error.cause
     assert "--data-dir" in error.hint
