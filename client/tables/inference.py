@@ -5,7 +5,6 @@ If there is none, the column holds each value as JSON text, and a warning says w
 # ruff: noqa: SLF001, ANN401 (a shape is a tree of shapes, and builds types at run time)
 
 import logging
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from decimal import Decimal
@@ -16,7 +15,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from ringlog.client.tables.column_types import JSON_TEXT, NOT_FINITE
+from ringlog.client.tables.column_types import JSON_TEXT
 from ringlog.client.tables.rows import (
     MAX_COLUMNS,
     Decode,
@@ -26,6 +25,7 @@ from ringlog.client.tables.rows import (
     struct_decoder,
     struct_type,
 )
+from ringlog.client.tables.scalars import Scalars
 
 log = logging.getLogger("ringlog.client")
 
@@ -37,22 +37,6 @@ _DECODED_ROWS = 256
 """So few rows stay in the CPU's cache, and are freed before a garbage collection visits them."""
 _CONTAINERS = frozenset({dict, list})
 
-_DATE = r"\d{4}-\d\d-\d\d"
-_TIME = _DATE + r"T\d\d:\d\d:\d\d(?:\.\d{1,9})?"
-_UTC_TIME = _TIME + r"(?:Z|\+00:00)"
-_TIME_TYPES = {
-    pa.date32(): re.compile(_DATE),
-    pa.timestamp("us"): re.compile(_TIME),
-    pa.timestamp("ns"): re.compile(_TIME),
-    pa.timestamp("us", "UTC"): re.compile(_UTC_TIME),
-    pa.timestamp("ns", "UTC"): re.compile(_UTC_TIME),
-}
-"""Times with other offsets stay text, because a column has only one time zone."""
-_INTEGER_TYPES = (
-    (pa.int64(), -(2**63), 2**63),
-    (pa.uint64(), 0, 2**64),
-    (pa.decimal128(38), 1 - 10**38, 10**38),
-)
 _KIND_NAMES = {
     bool: "booleans",
     int: "integers",
@@ -73,11 +57,7 @@ class Shape:
         self._kinds: set[type] = set()
         self._count = 0
         """The number of values that are not null. Only those of rows and integers are kept up."""
-        self._lowest = 0
-        self._highest = 0
-        self._time_types = list(_TIME_TYPES)
-        self._has_text = False
-        """Whether some string is not in `NOT_FINITE`."""
+        self._scalars = Scalars()
         self._fields: dict[str, Shape] = {}
         self._items: Shape | None = None
         self._is_too_large = False
@@ -94,13 +74,9 @@ class Shape:
                 values if len(kinds) == 1 else [one for one in values if type(one) is kind]
             )
             self._count += len(same)
-            if kind is int:
-                self._lowest = min(self._lowest, min(same))  # noqa: PLW3301 unpacking is slower
-                self._highest = max(self._highest, max(same))  # noqa: PLW3301 likewise
-            elif kind is str:
-                self._has_text = self._has_text or not NOT_FINITE.issuperset(same)
-                self._time_types = [one for one in self._time_types if are_times(same, one)]
-            elif kind in {dict, list, tuple} and self._depth == MAX_DEPTH:
+            if kind not in {dict, list, tuple}:
+                self._scalars.add(same)
+            elif self._depth == MAX_DEPTH:
                 self._is_too_large = True
             elif kind is dict and not self._is_too_large:
                 self._add_objects(same)
@@ -170,7 +146,7 @@ class Shape:
         if self._is_too_large:
             return False
         if self._kinds == {str}:
-            return self._has_text and not self._time_types
+            return self._scalars.is_plain_text()
         if self._kinds == {dict}:
             return all(one._is_settled() for one in self._fields.values())
         return self._items._is_settled() if self._items else self._kinds == {bool}
@@ -203,7 +179,7 @@ class Shape:
 
     def is_large_and_optional(self, rows: int) -> bool:
         """Return True for integers beyond a float's, which are in fewer than this many rows."""
-        return self._count < rows and max(-self._lowest, self._highest) > 2**53
+        return self._count < rows and max(-self._scalars.lowest, self._scalars.highest) > 2**53
 
     def width(self) -> int:
         """The number of columns below this field."""
@@ -234,27 +210,6 @@ class Shape:
             return pa.struct(self.fields(f"{path}.")) if self._fields else None
         if kinds == {list}:
             return self._items and pa.list_(self._items.field("item", f"{path}[]"))
-        if kinds == {str}:
-            return next(iter(self._time_types), pa.string())
-        if kinds <= {bool}:
-            return pa.bool_() if kinds else pa.null()
-        return self._number_type() if kinds <= {int, float, str} and not self._has_text else None
-
-    def _number_type(self) -> "pa.DataType | None":
-        if self._kinds != {int}:
-            return pa.float64() if max(-self._lowest, self._highest) <= 2**53 else None
-        for kind, low, end in _INTEGER_TYPES:
-            if low <= self._lowest and self._highest < end:
-                return kind
-        return None
-
-
-def are_times(texts: list[str], kind: pa.DataType) -> bool:
-    """Return True if a type of dates or times holds all of these texts exactly."""
-    if not all(map(_TIME_TYPES[kind].fullmatch, texts)):
-        return False
-    try:
-        pa.array(texts, pa.string()).cast(kind)
-    except pa.ArrowInvalid:  # no such day, or more digits or years than the unit has
-        return False
-    return True
+        if not kinds:
+            return pa.null()
+        return None if kinds & _CONTAINERS else self._scalars.first_type()

@@ -1,85 +1,44 @@
-"""Fits parsed values to a schema that only grows. This module does no I/O.
+"""Grows a table's schema to hold new values. This module does no I/O."""
 
-deltalake casts what it appends, also "007" to 7. So it is given only values that have exactly their
-column's type. Every other value is a *misfit*, which the row keeps as JSON.
-"""
-
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from decimal import Decimal
 from itertools import chain
-from types import NoneType
 from typing import Any
 
 import pyarrow as pa
 from pyarrow import types
 
-from ringlog.client.tables.inference import MAX_DEPTH, MAX_NESTED_COLUMNS, are_times
+from ringlog.client.tables.column_types import NOT_FINITE
+from ringlog.client.tables.inference import MAX_DEPTH, MAX_NESTED_COLUMNS
 from ringlog.client.tables.rows import MAX_COLUMNS, Row
+from ringlog.client.tables.scalars import exact_type
 
-Misfits = dict[int, Any]
-"""What does not fit, by the index of its value. Of an object, only those fields are included."""
 Path = tuple[str, ...]
 """The names that lead to a nested field. An array adds none."""
 
-_TIMES = (pa.date32(), pa.timestamp("us", "UTC"))
-_INTEGERS = {
-    pa.int64(): range(-(2**63), 2**63),
-    pa.decimal128(38): range(1 - 10**38, 10**38),
-    pa.float64(): range(-(2**53), 2**53 + 1),
-}
-_CLASSES: dict[pa.DataType, type] = {pa.string(): str, pa.bool_(): bool, pa.float64(): float}
-_FAMILIES: dict[type, type] = {float: int, Decimal: int, tuple: list}
-
-
-def sift(values: list[Any], kind: pa.DataType) -> tuple[list[Any], Misfits]:
-    """Return the values without their misfits, and the misfits. No value is changed in place."""
-    if types.is_struct(kind):
-        return _sift_objects(values, kind)
-    if _all_fit(values, kind):
-        return values, {}
-    misfits = {index: one for index, one in enumerate(values) if not _all_fit([one], kind)}
-    return [None if index in misfits else one for index, one in enumerate(values)], misfits
-
-
-def _sift_objects(values: list[Any], kind: pa.StructType) -> tuple[list[Any], Misfits]:
-    misfits = {index: one for index, one in enumerate(values) if type(one) not in {dict, NoneType}}
-    kept = [one if type(one) is dict else None for one in values]
-    rows = [one or {} for one in kept]
-    for name in dict.fromkeys(chain.from_iterable(rows)):
-        column = kind.field(name).type if kind.get_field_index(name) >= 0 else pa.null()
-        inner, left = sift([row.get(name) for row in rows], column)
-        for index, value in left.items():
-            if index not in misfits:
-                misfits[index] = {}
-                kept[index] = rows[index] = dict(rows[index])
-            misfits[index][name] = value
-            rows[index][name] = inner[index]
-    return kept, misfits
-
-
-def _all_fit(values: list[Any], kind: pa.DataType) -> bool:
-    classes = set(map(type, values)) - {NoneType}
-    if not classes:
-        return True
-    if types.is_list(kind):  # an array stays whole, so that its items keep their positions
-        items = chain.from_iterable(filter(None, values))
-        return classes <= {list, tuple} and not sift(list(items), kind.value_type)[1]
-    if kind in _TIMES:
-        return classes == {str} and are_times([one for one in values if one is not None], kind)
-    if int in classes:
-        integers = [one for one in values if type(one) is int]
-        exact = _INTEGERS.get(kind, range(0))
-        if min(integers) not in exact or max(integers) not in exact:
-            return False
-    return classes <= {int, _CLASSES.get(kind)}
+UTC_TIME = pa.timestamp("us", "UTC")
+LOCAL_TIME = pa.timestamp("us")
+_TYPES = (
+    pa.bool_(),
+    pa.int64(),
+    pa.decimal128(38),
+    pa.float64(),  # before text, since a column that has had only "NaN" will get numbers
+    pa.date32(),
+    UTC_TIME,
+    LOCAL_TIME,
+    pa.string(),
+)
 
 
 class Growth:
     """Finds the schema that one list of rows calls for."""
 
-    def __init__(self, reserved: Iterable[str], may_widen: Callable[[Path], bool]) -> None:
-        """`may_widen` says whether floats hold all integers that the table has in a field."""
+    def __init__(
+        self, reserved: Iterable[str], may_widen: Callable[[Path], bool], *, has_local_times: bool
+    ) -> None:
+        """`may_widen` says whether a field's integers may become floats."""
+        self._allowed = [one for one in _TYPES if has_local_times or one != LOCAL_TIME]
         self._reserved = set(reserved)
         self._may_widen = may_widen
         self._columns_left = 0
@@ -109,7 +68,7 @@ class Growth:
 
     def _type(self, values: list[Any], kind: pa.DataType, path: Path, depth: int) -> pa.DataType:
         if types.is_null(kind) and depth < MAX_DEPTH:
-            kind = _first_type(values)
+            kind = _first_type(values, self._allowed)
             self._columns_left -= width_of(kind)
         if types.is_struct(kind):
             return self._object_type(
@@ -119,29 +78,36 @@ class Growth:
             items = [item for one in values if type(one) in {list, tuple} for item in one]
             inner = self._type(items, kind.value_type, path, depth + 1)
             return pa.list_(kind.value_field.with_type(inner))
-        if kind == pa.int64() and float in set(map(type, values)):
+        if kind == pa.int64() and set(map(type, values)) != {int} and any(map(_is_float, values)):
             integers = [one for one in values if type(one) is int]
-            if _all_fit(integers, pa.float64()) and self._may_widen(path):
+            if exact_type(integers, [pa.float64()]) and self._may_widen(path):
                 return pa.float64()
         return kind
 
 
-def _first_type(values: list[Any]) -> pa.DataType:
+def _is_float(value: object) -> bool:
+    return type(value) in {float, Decimal} or (type(value) is str and value in NOT_FINITE)
+
+
+def _first_type(values: list[Any], allowed: list[pa.DataType]) -> pa.DataType:
     """Return the type for most of a new field's values. Arrays and objects begin empty."""
-    families = Counter(_FAMILIES.get(type(one), type(one)) for one in values if one is not None)
-    family = max(families, key=families.__getitem__, default=None)
-    candidates: dict[type | None, list[pa.DataType]] = {
-        int: [pa.int64(), pa.decimal128(38)],
-        str: [*_TIMES, pa.string()],
-        bool: [pa.bool_()],
-    }
-    same: list[Any] = [one for one in values if type(one) is family]
+    families = defaultdict(list)
+    for one in values:
+        if one is not None:
+            families[int if _is_float(one) else type(one)].append(one)
+    if not families:
+        return pa.null()
+    if (kind := exact_type(values, allowed)) is not None:
+        return kind
+    family, same = max(families.items(), key=lambda pair: len(pair[1]))
     if family is dict:
         is_map = len(set(chain.from_iterable(same))) > MAX_NESTED_COLUMNS
         return pa.null() if is_map else pa.struct([])
-    if family is list:
+    if family in {list, tuple}:
         return pa.list_(pa.field("element", pa.null()))
-    return next((one for one in candidates.get(family, ()) if _all_fit(same, one)), pa.null())
+    # Numbers begin as integers. The caller widens those, unless a float would round one.
+    same = [one for one in same if not _is_float(one)] or [0]
+    return exact_type(same, allowed) or pa.null()
 
 
 def width_of(kind: pa.DataType) -> int:
@@ -158,3 +124,15 @@ def is_widened(old: pa.DataType, new: pa.DataType) -> bool:
     if types.is_list(old):
         return is_widened(old.value_type, new.value_type)
     return bool(old != new)
+
+
+def has_field(schema: pa.Schema, path: Path) -> bool:
+    """Return True if a table has a nested field."""
+    kind = pa.struct(schema)
+    for name in path:
+        while types.is_list(kind):
+            kind = kind.value_type
+        if kind.get_field_index(name) < 0:
+            return False
+        kind = kind.field(name).type
+    return True

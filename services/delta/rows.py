@@ -2,15 +2,18 @@
 
 from collections.abc import Callable
 from functools import cache
-from typing import cast
+from typing import NamedTuple
 
 import pyarrow as pa
 
 from ringlog.client.consumer.tables.batches import RAW_SCHEMA, FieldTable
+from ringlog.client.errors import InvalidArgument
 from ringlog.client.tables.arrays import to_columns
-from ringlog.client.tables.rows import MAX_WARNINGS, Row, parse_json
+from ringlog.client.tables.rows import MAX_WARNINGS
 from ringlog.client.tables.text import to_json
-from ringlog.services.delta.columns import Growth, Misfits, Path, sift
+from ringlog.services.delta.columns import Growth, Path
+from ringlog.services.delta.declared import Declared, type_at, with_column
+from ringlog.services.delta.misfits import Misfits, sift
 
 DAY = "_day"
 MISFITS = "_misfits"
@@ -40,60 +43,82 @@ def awaits_fields(schema: pa.Schema) -> bool:
     return MISFITS in schema.names and all(name in _OWN for name in schema.names)
 
 
+def with_declared(schema: pa.Schema, given: Declared, suggested: Declared) -> pa.Schema:
+    """Add the columns that are missing. Raises InvalidArgument if one differs from a given type."""
+    kind = pa.struct(schema)
+    for path, added in (*given.items(), *suggested.items()):
+        if path[0].lower() not in _OWN:
+            kind = with_column(kind, path, added)
+    for path, wanted in given.items():
+        if (found := type_at(kind, path)) != wanted:
+            reason = "its name is taken" if found is None else f"the table has it as {found}"
+            raise InvalidArgument(
+                f"column {'.'.join(path)!r} cannot get the type {wanted}: {reason}",
+                hint="omit that --column-type, or export to a new place",
+            )
+    return pa.schema(kind)
+
+
+class _Converted(NamedTuple):
+    rows: pa.RecordBatch
+    fields: pa.StructType
+    lacking: set[str]
+
+
 class RowMaker:
     """Converts the batches of one export."""
 
     def __init__(
-        self, source: FieldTable, fits_floats: Callable[[Path], bool], warn: Callable[[str], None]
+        self, source: FieldTable, can_widen: Callable[[Path], bool], warn: Callable[[str], None]
     ) -> None:
         self._source = source
-        self._fits_floats = fits_floats
+        self._can_widen = can_widen
         self._warn = warn
-        self._too_large: set[Path] = set()
+        self._fixed: set[Path] = set()
         self._warned: set[str] = set()
 
-    def rows(self, batches: list[pa.RecordBatch], schema: pa.Schema) -> pa.Table:
+    def rows(
+        self, batches: list[pa.RecordBatch], schema: pa.Schema, *, has_local_times: bool
+    ) -> pa.Table:
         """Return the rows, with `schema` or one that has grown from it."""
         own = [one for one in schema if one.name in _OWN]
         if RAW_VALUE in schema.names:
             return pa.Table.from_batches([_batch(raw, schema, {}, {}) for raw in batches], schema)
         fields = pa.struct(one for one in schema if one.name not in _OWN)
-        growth = Growth(_OWN, cache(self._may_widen))
+        growth = Growth(_OWN, cache(self._may_widen), has_local_times=has_local_times)
         done = []
         for raw in batches:
-            rows, fields = self._convert(raw, own, fields, growth)
-            done.append(rows)
-        final = pa.schema([*own, *fields])
+            done.append(self._convert(raw, own, fields, growth))
+            fields = done[-1].fields
         for index, raw in enumerate(batches):
-            if done[index].schema != final:
-                done[index], _ = self._convert(raw, own, fields, None)
-            self._warn_of_misfits(done[index])
-        return pa.Table.from_batches(done, final)
+            if done[index].fields != fields:
+                done[index] = self._convert(raw, own, fields, None)
+            self._warn_of_misfits(done[index].lacking)
+        return pa.Table.from_batches([one.rows for one in done], pa.schema([*own, *fields]))
 
     def _convert(
         self, raw: pa.RecordBatch, own: list[pa.Field], fields: pa.StructType, growth: Growth | None
-    ) -> tuple[pa.RecordBatch, pa.StructType]:
+    ) -> _Converted:
         parsed = self._source.parse(raw, is_survey=growth is None)
         rows = list(parsed.values())
-        fitting, misfits = sift(rows, fields)
-        if misfits and growth is not None and (grown := growth.grown(rows, fields)) != fields:
+        sifted = sift(rows, fields)
+        if sifted.misfits and growth and (grown := growth.grown(rows, fields)) != fields:
             fields = grown
-            fitting, misfits = sift(rows, fields)
-        arrays = to_columns(fitting, list(fields), selects=True)
+            sifted = sift(rows, fields)
+        arrays = to_columns(sifted.cells, list(fields), selects=True)
         columns = dict(zip(fields.names, arrays, strict=True))
         kept = raw.take(pa.array(list(parsed), pa.int32())) if len(rows) < len(raw) else raw
-        return _batch(kept, pa.schema([*own, *fields]), columns, misfits), fields
+        batch = _batch(kept, pa.schema([*own, *fields]), columns, sifted.misfits)
+        return _Converted(batch, fields, sifted.lacking)
 
     def _may_widen(self, path: Path) -> bool:
-        if path not in self._too_large and not self._fits_floats(path):
-            self._too_large.add(path)
-        return path not in self._too_large
+        if path not in self._fixed and not self._can_widen(path):
+            self._fixed.add(path)
+        return path not in self._fixed
 
-    def _warn_of_misfits(self, rows: pa.RecordBatch) -> None:
-        for text in rows[MISFITS].drop_null().unique().to_pylist():
-            if len(self._warned) >= MAX_WARNINGS:
-                return
-            for name in cast("Row", parse_json(text.encode())).keys() - self._warned:
+    def _warn_of_misfits(self, names: set[str]) -> None:
+        for name in sorted(names - self._warned):
+            if len(self._warned) < MAX_WARNINGS:
                 self._warned.add(name)
                 self._warn(
                     f"some values in field {name!r} fit no column, and stay as JSON in {MISFITS}"
@@ -109,4 +134,7 @@ def _batch(
     columns[DAY] = raw["timestamp"].cast(pa.timestamp("ms"))
     columns[MISFITS] = pa.array(texts, pa.string())
     columns[RAW_VALUE] = raw["value"]
+    for one in schema:
+        if one.name not in columns:  # the owner has added it to a raw table
+            columns[one.name] = pa.nulls(len(raw), one.type)
     return pa.RecordBatch.from_arrays([columns[one.name] for one in schema], schema=schema)

@@ -21,7 +21,8 @@ from hypothesis import strategies as st
 from ringlog.client import BatchProducer
 from ringlog.client.tables.arrays import to_columns
 from ringlog.services.delta import exporter
-from ringlog.services.delta.columns import Growth, sift
+from ringlog.services.delta.columns import Growth
+from ringlog.services.delta.misfits import sift
 from ringlog.services.delta.table import Table, TableFailed, TableUnavailable, _location
 from ringlog.tools.cli import main
 from ringlog.tools.launch.broker_process import PROGRAM
@@ -111,8 +112,8 @@ def joined(stored, misfit=None):
 def test_the_columns_and_the_misfits_together_are_the_value(batches):
     kind = pa.struct([])
     for rows in batches:
-        kind = Growth([], lambda _: True).grown(rows, kind)
-        fitting, misfits = sift(rows, kind)
+        kind = Growth([], lambda _: True, has_local_times=True).grown(rows, kind)
+        fitting, misfits, _ = sift(rows, kind)
         columns = dict(zip(kind.names, to_columns(fitting, list(kind), selects=True), strict=True))
         for index, row in enumerate(rows):
             stored = {name: column[index].as_py() for name, column in columns.items()}
@@ -181,7 +182,7 @@ def test_expired_records_and_a_new_topic_stop_it(site):
 def test_following_accepts_only_the_loss_before_its_start(site, monkeypatch):
     starts = [4]
 
-    def lose_more(_table):
+    def lose_more(*_):
         if not starts:
             raise KeyboardInterrupt
         send(site, [3, 4])
@@ -222,7 +223,7 @@ def test_raw_values_and_options_that_do_not_fit(site):
 
 
 def test_following_ends_when_the_table_stays_unusable(site, monkeypatch):
-    def damage(_table):
+    def damage(*_):
         (site.folder / "table" / "_delta_log" / f"{2:020}.json").write_text("not JSON")
 
     send(site, [0])

@@ -4,7 +4,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -34,6 +34,9 @@ from ringlog.tools.cli.records.export_formats import WRITERS, Export, Layout
 from ringlog.tools.cli.start_order import retry_outages
 from ringlog.tools.launch.signals import interruptible
 
+if TYPE_CHECKING:
+    from ringlog.services.delta.exporter import Options as TableOptions
+
 BUFFER_BYTES = 16 << 20
 TIMEOUT_MS = 30_000
 BAD_VALUE_HINT = (
@@ -41,7 +44,7 @@ BAD_VALUE_HINT = (
     "or --raw for values that are not JSON"
 )
 _SUFFIXES = {".parquet": "parquet", ".csv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl"}
-_FOR_DELTA = ("follow", "partition_by", "accept", "group_prefix")
+_FOR_DELTA = ("follow", "partition_by", "accept", "group_prefix", "column_type", "avro_types")
 _FOR_FILES = ("since", "until", "require_complete", "schema", "overwrite", "keep_formulas")
 
 
@@ -65,6 +68,8 @@ class _Options(NamedTuple):
     partition_by: str | None
     accept: tuple[str, ...]
     group_prefix: str | None
+    column_type: tuple[str, ...]
+    avro_types: bool
     schema_registry: str | None
     bootstrap_servers: str | None
 
@@ -131,13 +136,25 @@ class _Options(NamedTuple):
 @click.option(
     "--accept",
     multiple=True,
-    type=click.Choice(["expired", "recreated", "restored"]),
+    type=click.Choice(["expired", "recreated", "restored", "rewound", "missing"]),
     help="For Delta: go on after what has stopped the export. Repeatable.",
 )
 @click.option(
     "--group-prefix",
     metavar="TEXT",
     help="For Delta: the start of the id of the group that shows the lag. Default: the topic.",
+)
+@click.option(
+    "--column-type",
+    multiple=True,
+    metavar="NAME=TYPE",
+    help="For Delta: give a new column this type, such as float, timestamp or decimal(10,2). "
+    "Repeatable.",
+)
+@click.option(
+    "--avro-types",
+    is_flag=True,
+    help="For Delta: give new columns the types of the topic's newest Avro schema.",
 )
 @default_schema_registry_option
 @bootstrap_option
@@ -160,7 +177,7 @@ def command(**given: Any) -> int:  # noqa: ANN401  the fields of `_Options`
         _with_schemas(registry) if registry else None,
         skips=options.skip_bad,
         hint=BAD_VALUE_HINT,
-        fields=[name.strip() for text in options.fields for name in text.split(",")],
+        fields=_field_names(options),
         keeps_surrogates=form == "jsonl",
     )
     lost: set[Lost] = set()
@@ -189,6 +206,10 @@ def command(**given: Any) -> int:  # noqa: ANN401  the fields of `_Options`
     return Exit.DAMAGED if lost else Exit.DONE
 
 
+def _field_names(options: _Options) -> list[str]:
+    return [name.strip() for text in options.fields for name in text.split(",")]
+
+
 def _to_file(options: _Options, form: str, consumer: Consumer, parser: RowParser) -> int:
     replay = Replay(
         options.topic,
@@ -212,13 +233,7 @@ def _to_table(options: _Options, consumer: Consumer, parser: RowParser) -> int:
     from ringlog.services.delta import exporter
     from ringlog.services.delta.table import TableUnavailable
 
-    chosen = exporter.Options(
-        is_raw=options.raw,
-        by_day=options.partition_by == "day",
-        include_redriven=options.include_redriven,
-        accepted=options.accept,
-        group_prefix=options.group_prefix,
-    )
+    chosen = _table_options(options)
     throttle = LogThrottle(every_ms=600_000)
 
     def say_rarely(text: str, key: str = "") -> None:
@@ -256,6 +271,31 @@ def _to_table(options: _Options, consumer: Consumer, parser: RowParser) -> int:
         else:
             job.catch_up()
     return job.exported
+
+
+def _table_options(options: _Options) -> "TableOptions":
+    from ringlog.services.delta import declared, exporter
+
+    if options.raw and (options.column_type or options.avro_types):
+        raise InvalidArgument("a table made with --raw has no columns for fields", hint="omit it")
+    fields = _field_names(options)
+
+    def schema_types() -> declared.Declared:
+        if not options.avro_types:
+            return {}
+        if not options.schema_registry:
+            raise InvalidArgument("--avro-types needs --schema-registry", hint="give its URL")
+        return declared.avro_types(options.schema_registry, options.topic, fields)
+
+    return exporter.Options(
+        is_raw=options.raw,
+        by_day=options.partition_by == "day",
+        include_redriven=options.include_redriven,
+        accepted=options.accept,
+        group_prefix=options.group_prefix,
+        column_types=declared.parse_types(options.column_type, fields),
+        schema_types=schema_types,
+    )
 
 
 def _format_of(options: _Options) -> str:

@@ -1,0 +1,207 @@
+"""A Delta table stays right while its owner maintains it, and as it gets old."""
+
+import os
+import shutil
+import time
+import uuid
+from pathlib import Path
+
+import pyarrow as pa
+import pytest
+from deltalake import DeltaTable, write_deltalake
+from pyarrow import parquet
+
+from ringlog.client import BatchProducer
+from ringlog.services.delta.files import Files
+from ringlog.services.delta.rows import first_schema
+from tests.fixtures.waiting import until
+from tests.replay.test_delta import export, numbers, send
+
+
+def owner(site):
+    return DeltaTable(site.folder / "table")
+
+
+def night(site, *values):
+    send(site, values)
+    return numbers(site)
+
+
+def expire_log(site):
+    owner(site).alter.set_table_description("maintained")
+    owner(site).create_checkpoint()
+    for commit in sorted(site.folder.glob("table/_delta_log/*.json"))[:-1]:
+        commit.unlink()
+
+
+@pytest.mark.parametrize(("cause", "kept"), [("rewound", [0, 2, 3]), ("missing", [0, 3])])
+def test_a_restore_that_undoes_an_export_stops_it(site, cause, kept):
+    night(site, 0, 1)
+    owner(site).delete("n = 1")
+    good = owner(site).version()
+    assert night(site, 2) == [0, 2]
+    owner(site).optimize.compact()
+    owner(site).restore(good)
+    send(site, [3])
+    assert numbers(site, code=3) == [0]
+    assert "RESTORE" in site.err
+    assert numbers(site, "--accept", cause) == numbers(site) == kept
+
+
+def test_other_maintenance_stops_nothing(site):
+    night(site, 0, 1)
+    good = owner(site).version()
+    owner(site).delete("n = 0")
+    numbers(site)
+    owner(site).restore(good)
+    assert night(site, 2) == [0, 1, 2]
+    owner(site).optimize.compact()
+    owner(site).delete()
+    owner(site).vacuum(0, dry_run=False, enforce_retention_duration=False)
+    assert night(site, 3) == [3]
+
+
+def test_a_repair_that_drops_rows_stops_it(site):
+    night(site, 0)
+    (lost,) = owner(site).file_uris()
+    night(site, 1)
+    Path(lost).unlink()
+    owner(site).repair()
+    assert numbers(site, code=3) == numbers(site, "--accept=missing") == numbers(site) == [1]
+
+
+def test_without_its_commit_in_the_log_the_rows_decide(site):
+    site.admin.create_topic("t", 2)
+    send(site, [9], partition=1)
+    with BatchProducer(site.address, transactional_id="id") as one, one.transaction() as tx:
+        tx.send("t", b'{"n": 0}', partition=0)
+    numbers(site)
+    expire_log(site)
+    good = owner(site).version()
+    assert night(site, 1) == [0, 1, 9]
+    owner(site).restore(good)
+    expire_log(site)
+    assert numbers(site, code=3) == [0, 9]
+    assert numbers(site, "--accept=rewound") == numbers(site) == [0, 1, 9]
+
+
+def test_only_an_empty_table_is_new(site):
+    night(site, 0)
+    rows = owner(site).to_pyarrow_dataset().to_table()
+    shutil.rmtree(site.folder / "table")
+    write_deltalake(site.folder / "table", rows)
+    send(site, [1])
+    assert numbers(site, code=3) == [0]
+    assert numbers(site, "--accept=rewound") == [0, 1]
+
+
+def test_offsets_that_a_checkpoint_drops_are_found_in_the_log(site):
+    night(site, 0, 1)
+    owner(site).delete("n = 1")
+    owner(site).create_checkpoint()
+    (checkpoint,) = site.folder.glob("table/_delta_log/*.parquet")
+    actions = parquet.read_table(checkpoint)
+    assert all(one["lastUpdated"] for one in actions["txn"].drop_null().to_pylist())
+    parquet.write_table(actions.filter(actions["txn"].is_null()), checkpoint)
+    checkpoint.with_name("_last_checkpoint").unlink()
+    assert night(site, 2) == [0, 2]
+
+
+def test_a_tombstone_that_was_removed_unexported_is_reported(site):
+    def is_purged():
+        site.admin.compact_topic("t")
+        return len(list(site.consumer().replay("t"))) == 1
+
+    site.admin.create_topic("t", config={"cleanup.policy": "compact", "delete.retention.ms": 1})
+    send(site, [0], key="a")
+    export(site)
+    site.send([None], key="a")
+    send(site, [1], key="b")
+    until(is_purged)
+    for warns in (True, False):
+        export(site)
+        assert ("removed tombstones of t-0" in site.err) == warns
+
+
+def test_an_append_only_table_is_not_rewritten(site, monkeypatch):
+    monkeypatch.setattr("ringlog.services.delta.table.SMALL_FILES", 1)
+    night(site, 1)
+    owner(site).alter.set_table_properties({"delta.appendOnly": "true"})
+    send(site, [1.5])
+    assert export(site).select("n", "_misfits").rows() == [(1, None), (None, '{"n":1.5}')]
+
+
+def test_replaced_files_are_deleted_and_no_others(site):
+    night(site, 0, 1)
+    (erased,) = map(Path, owner(site).file_uris())
+    others = [erased.with_name("copy.parquet"), erased.parent / "backup" / erased.name]
+    for path in others:
+        path.parent.mkdir(exist_ok=True)
+        shutil.copy(erased, path)
+    others.append(erased.with_name(f"part-00000-{uuid.uuid4()}-c000.snappy.parquet"))
+    parquet.write_table(pa.table({"n": [1]}), others[-1])
+    for path in (erased, *others):
+        os.utime(path, (1, 1))
+    owner(site).delete("n = 0")
+    export(site)
+    assert erased.exists()
+    owner(site).alter.set_table_properties(
+        {"delta.deletedFileRetentionDuration": "interval 1 milliseconds"}
+    )
+    time.sleep(0.01)
+    owner(site).create_checkpoint()
+    assert numbers(site) == [1]
+    assert [path for path in (erased, *others) if not path.exists()] == [erased]
+
+
+def test_a_file_that_is_restored_during_the_cleanup_stays(site, monkeypatch):
+    expired = Files.expired
+
+    def then_restore(*given):
+        found = expired(*given)
+        assert found
+        owner(site).restore(1)
+        return found
+
+    night(site, 0, 1)
+    owner(site).delete("n = 0")
+    owner(site).alter.set_table_properties(
+        {"delta.deletedFileRetentionDuration": "interval 1 milliseconds"}
+    )
+    monkeypatch.setattr(Files, "expired", then_restore)
+    assert numbers(site) == [0, 1]
+
+
+def test_many_days_are_appended_widened_and_merged(site, monkeypatch):
+    monkeypatch.setattr("ringlog.services.delta.table.OPEN_DAYS", 2)
+    monkeypatch.setattr("ringlog.services.delta.table.SMALL_FILES", 5)
+    times = [1_700_000_000_000 + day * 86_400_000 for day in (2, 0, 1, 0)]
+    sent = []
+    for values in ([1, 2, 3, 4], [5, 6, 7, 8.5], [9, 10, 11, 12]):
+        send(site, values, times=times, headers={"h": "x"})
+        sent += values
+        rows = export(site, "--partition-by=day")
+        assert rows["n"].to_list() == sent
+        assert rows["_day"].equals(rows["_timestamp"].dt.date())
+        assert len(pa.table(owner(site).scan(predicate="n > 1"))) == len(sent) - 1
+    assert len(owner(site).file_uris()) == 3
+
+
+def test_column_mapping_stops_only_a_new_field(site):
+    schema = first_schema(is_raw=False, has_day=False).append(pa.field("n", pa.int64()))
+    mapping = {"delta.columnMapping.mode": "name"}
+    DeltaTable.create(site.folder / "table", schema, configuration=mapping)
+    send(site, [1])
+    site.export("table", "--format=delta")
+    assert pa.table(owner(site).scan())["n"].to_pylist() == [1]
+    site.send([{"new": 1}])
+    site.export("table", "--format=delta", code=1)
+    assert "column mapping" in site.err
+
+
+def test_a_path_that_deltalake_cannot_use_is_refused(site):
+    send(site, [1])
+    for name in ("a%20b", "ünï[1]"):
+        assert not site.export(name, "--format=delta", code=2).exists()
+        assert "path that contains" in site.err
+    site.export("100% a", "--format=delta")
