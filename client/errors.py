@@ -265,7 +265,7 @@ class TransactionUnfinished(BrokerError, wire=ErrorCode.TRANSACTION_UNFINISHED):
 
 
 class UnknownTransaction(BrokerError, wire=ErrorCode.UNKNOWN_TRANSACTION):
-    """The transactional id has never been used on this cluster, or has expired."""
+    """The transactional id has never been used on this cluster, or has been deleted."""
 
 
 class DiskFull(BrokerError, wire=ErrorCode.DISK_FULL, retriable=True):

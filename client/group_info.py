@@ -34,11 +34,15 @@ class GroupListing(msgspec.Struct, frozen=True):
     """The number of members."""
     topics: tuple[str, ...]
     """The topics that the group reads."""
+    is_idle: bool = False
+    """Whether it has had no members for seven days, or for `group_offsets_retention_ms`."""
 
     @classmethod
     def of(cls, row: GroupRow) -> Self:
         """Convert from the wire message."""
-        return cls(row.group_id, row.state, row.group_mode, row.members, tuple(row.topics))
+        return cls(
+            row.group_id, row.state, row.group_mode, row.members, tuple(row.topics), row.is_idle
+        )
 
 
 class GroupMember(msgspec.Struct, frozen=True):

@@ -59,16 +59,20 @@ def setting(
     return dataclasses.field(default=default, metadata={"text": text, "is_path": is_path, **rules})
 
 
+class _Unset(int):
+    """A default that can be told apart from the same number given by an operator."""
+
+
 def type_of(field: "dataclasses.Field[Any]") -> type:
     """Return the type of a setting, which is the type of its default."""
-    return type(field.default)
+    return int if isinstance(field.default, _Unset) else type(field.default)
 
 
 def check_field(field: "dataclasses.Field[Any]", value: object) -> None:
     """Raise ConfigError if `value` is not valid for `field`."""
     expected = type_of(field)
     # Compare exact types: bool is a subclass of int, but `max_topics = true` is a mistake.
-    if type(value) is not expected:
+    if type(value) not in {expected, type(field.default)}:
         raise ConfigError(
             f"{field.name} = {value!r} is {_describe_type(type(value))}; it "
             f"must be {_describe_type(expected)}",
@@ -551,9 +555,10 @@ class BrokerConfig:
         limits=(10, 86_400_000),
     )
     group_offsets_retention_ms: int = setting(
-        604_800_000,
-        "Time to keep a consumer group and its offsets after it becomes empty. Checked "
-        "every 10 minutes.",
+        _Unset(604_800_000),
+        "Time without members after which a consumer group is idle. If you set it, even to the "
+        "default, idle groups are deleted within 10 minutes. Otherwise they "
+        "[keep their offsets](groups.md#idle-groups).",
         limits=(60_000, 2**53),
     )
     max_open_files: int = setting(
@@ -645,6 +650,11 @@ class BrokerConfig:
         """The highest `max.message.bytes` that a topic may have."""
         session_bytes = min(self.max_session_bytes, self.max_session_outbound_bytes)
         return max(self.max_message_bytes, session_bytes // 2)
+
+    @property
+    def deletes_idle_groups(self) -> bool:
+        """Whether `group_offsets_retention_ms` was set."""
+        return not isinstance(self.group_offsets_retention_ms, _Unset)
 
     @property
     def is_secured(self) -> bool:

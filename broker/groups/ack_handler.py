@@ -183,7 +183,7 @@ class AckHandler:
                 self._change(settlement.commands)
                 if settlement.is_refused:
                     raise Busy(
-                        f"{ledger.unsettled_ranges} offset ranges are waiting for the "
+                        f"{ledger.waiting_ranges} offset ranges are waiting for the "
                         f"unfinished record at offset {ledger.committed}, which is the "
                         "limit",
                         hint=f"ack, nack or reject the record at offset {ledger.committed}",

@@ -96,7 +96,7 @@ def list_groups(groups: Groups, heartbeats_of: HeartbeatsOf) -> ListGroupsRespon
     """Return a summary of each group."""
     rows = []
     for group_id in groups:
-        group = groups.get(group_id)
+        group = groups.outline(group_id)
         if group is not None:
             heartbeats = heartbeats_of(group_id)
             state = "empty" if heartbeats is None else heartbeats.reconciler.state
@@ -107,6 +107,7 @@ def list_groups(groups: Groups, heartbeats_of: HeartbeatsOf) -> ListGroupsRespon
                     group.settings.group_mode,
                     len(group.membership),
                     sorted(group.topic_names()),
+                    groups.is_idle(group_id),
                 )
             )
     return ListGroupsResponse(rows)
@@ -238,7 +239,7 @@ def _partition_problem(
         return damage.cause, damage.hint
     if ledger.is_full():
         cause = (
-            f"{ledger.unsettled_ranges} offset ranges are waiting for the unfinished "
+            f"{ledger.waiting_ranges} offset ranges are waiting for the unfinished "
             f"record at offset {ledger.committed}"
         )
         return cause, f"ack, nack or reject the record at offset {ledger.committed}"

@@ -13,23 +13,28 @@ Every state change follows the same order: append it to the group log, apply it 
 """
 
 import random
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Protocol
 
 from ringlog.broker.cluster.context import Silence
 from ringlog.broker.groups.dead_letter_batch import DeadLetters
 from ringlog.broker.groups.dead_letter_writer import DeadLetterWriter
-from ringlog.broker.groups.log import GroupLog
+from ringlog.broker.groups.log import GroupLog, OnDone
 from ringlog.broker.groups.log_ends import Ends, LogEndTracker
 from ringlog.broker.groups.state.assignors import TopicShape
-from ringlog.broker.groups.state.commands import Command, DeletionRecorded
+from ringlog.broker.groups.state.commands import Command, DeletionRecorded, GroupEmptied
 from ringlog.broker.groups.state.group import Group, Groups
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.tracebacks import Tracebacks
 from ringlog.broker.runtime.interface import Reply, Runtime
-from ringlog.client.errors import BrokerError
+from ringlog.client.errors import BrokerError, NotLeader
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.struct import Message
+
+SLICE_ROWS = 2_000
+"""How many partitions a task that visits all groups handles in one turn of the reactor."""
+GROUP_ROWS = 10
+"""The cost of visiting a group itself, in partitions."""
 
 MemberRefusal = Callable[[bytes, str, Iterable[str]], BrokerError | None]
 """Given a member's connection, group and topics, returns why it may not consume them, or None."""
@@ -112,6 +117,8 @@ class CoordinatorContext:
         """Whether a mirror needs a record of deletions. Raises Busy during a switch."""
         self.count_paused: Callable[[str], int] = lambda _group_id: 0
         """Returns how many members of a group have paused after failures."""
+        self.deletes_idle_groups = False
+        """Whether `group_offsets_retention_ms` was set. See `broker.groups.expiry`."""
         self.is_dropped = False
 
     def ends_for(self, ledger: Ledger) -> Ends | None:
@@ -149,9 +156,35 @@ class CoordinatorContext:
 
     def delete(self, group_id: str, commands: Sequence[Command]) -> None:
         """Like `change`, for commands that delete a group or its offsets."""
-        if commands and (group := self.groups.get(group_id)) and self.records_deletions():
+        if commands and (group := self.groups.outline(group_id)) and self.records_deletions():
             commands = [DeletionRecorded(group.is_mirrored), *commands]
         self.change(group_id, commands)
+
+    def restart_idle_time(self, group_id: str) -> None:
+        """Note that a group was used, so that the time until it is idle starts again."""
+        group = self.groups.get(group_id)
+        if group is not None and not group.membership:
+            self.change(group_id, [GroupEmptied(self.log.now_ms())])
+
+    def run_in_slices(self, steps: Iterator[int], on_done: OnDone) -> None:
+        """Run a task that visits many groups, and serve other requests between its slices.
+
+        After each group, the task yields the number of its partitions. Anything can change there.
+        """
+        if self.is_dropped:
+            on_done(NotLeader("the groups have a new coordinator", hint="try again in a moment"))
+            return
+        rows = 0
+        try:
+            for count in steps:
+                rows += GROUP_ROWS + count
+                if rows >= SLICE_ROWS:
+                    self.runtime.post(lambda: self.run_in_slices(steps, on_done))
+                    return
+        except BrokerError as error:
+            on_done(error)
+        else:
+            on_done(None)
 
     def reply_after_commit(self, reply: Reply, body: Message) -> None:
         """Send `body` once everything appended so far has committed."""

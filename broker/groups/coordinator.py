@@ -2,16 +2,15 @@
 
 The coordinator creates and deletes groups, and routes each request to the group's handlers.
 
-A group is created when its first member joins. It is removed when it is deleted, or when it has
-been empty for longer than the offset retention time. A group does not expire while it has pending
-dead letters. Its state for a topic is removed after that topic is deleted. A redrive group does not
-expire while its dead-letter topic exists, or the same dead letters would be redriven again.
+A group is created when its first member joins. `broker.groups.expiry` decides how long it stays
+without members.
 
 After `drop`, the coordinator makes no more changes and no request is left waiting.
 """
 
 import logging
-from collections.abc import Iterator
+
+from msgspec.structs import replace
 
 from ringlog.broker.groups.ack_handler import AckHandler
 from ringlog.broker.groups.admin import (
@@ -24,23 +23,21 @@ from ringlog.broker.groups.admin import (
 from ringlog.broker.groups.context import CoordinatorContext
 from ringlog.broker.groups.dead_letter_batch import DeadLetters
 from ringlog.broker.groups.dead_letter_handler import DeadLetterHandler
+from ringlog.broker.groups.expiry import GroupExpiry
 from ringlog.broker.groups.heartbeats import RETRY_MS, HeartbeatHandler
 from ringlog.broker.groups.offset_commits import OffsetCommitHandler
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import (
+    GroupAltered,
     GroupDeleted,
     GroupEmptied,
     GroupMade,
-    TopicForgotten,
-    TransactionForgotten,
 )
 from ringlog.broker.groups.state.group import Group
 from ringlog.broker.groups.state.settings import AUTO, OFF, Settings, altered
 from ringlog.broker.groups.truncation import TruncationHandler
-from ringlog.broker.replicas.retention_clock import RetentionClock
-from ringlog.broker.runtime.interface import Reply, Timer
-from ringlog.client.admin.dead_letter_topic import REDRIVE_SUFFIX
-from ringlog.client.errors import BrokerError, LimitExceeded, UnknownGroup, UnknownMember
+from ringlog.broker.runtime.interface import Reply
+from ringlog.client.errors import BrokerError, Busy, UnknownGroup, UnknownMember
 from ringlog.client.protocol.group_admin import (
     AlterGroupRequest,
     DeleteGroupRequest,
@@ -63,16 +60,14 @@ from ringlog.client.protocol.messages import Done, Message
 
 _log = logging.getLogger(__name__)
 
-MAX_GROUPS = 10_000
-"""Maximum number of groups in one partition of `__groups`."""
-
-EXPIRY_INTERVAL_MS = 600_000
+IN_USE_MS = 60_000
+"""A request is assumed to use the handlers of a group without members for at most this long."""
 
 
 class GroupHandlers:
     """The request handlers of one group. Their state is not persisted."""
 
-    __slots__ = ("_is_dropped", "acks", "commits", "heartbeats", "truncation")
+    __slots__ = ("_is_dropped", "acks", "commits", "heartbeats", "truncation", "used_ms")
 
     def __init__(self, coordinator: "GroupCoordinator", group_id: str, group: Group) -> None:
         context = coordinator.context
@@ -95,6 +90,7 @@ class GroupHandlers:
             context.dead_letter_writer.start(coordinator.dead_letters, group_id, *key)
 
         self._is_dropped = False
+        self.used_ms = 0
         self.heartbeats = HeartbeatHandler(context, group_id, group, on_ends, park)
         self.truncation = TruncationHandler(context, self.heartbeats, park)
         self.acks = AckHandler(context, self.heartbeats, self.truncation, park)
@@ -114,32 +110,23 @@ class GroupHandlers:
 class GroupCoordinator:
     """Serves the groups of one `__groups` partition. Implements `shards.Coordinator`."""
 
-    def __init__(
-        self,
-        context: CoordinatorContext,
-        retention_clock: RetentionClock,
-        *,
-        offsets_retention_ms: int,
-    ) -> None:
+    def __init__(self, context: CoordinatorContext) -> None:
         """Resume from the replayed state in `context`."""
         self.context = context
-        self._retention_clock = retention_clock
         self.dead_letters = DeadLetterHandler(
             context,
             self._on_dead_letter_finished,
             self._on_dead_letter_failure,
             self._on_read_failed,
         )
-        self._offsets_retention_ms = offsets_retention_ms
         self._handlers: dict[str, GroupHandlers] = {}
         self.context.count_paused = self._count_paused
-        self._expiry: Timer | None = None
-        for group_id in context.groups:
+        for group_id in context.groups.unpacked():
             group = context.groups.get(group_id)
             assert group is not None
             if group.membership.members or any(each.parking for each in group.ledgers.values()):
                 self._handlers_for(group_id).heartbeats.step_later()
-        self._expire_later()
+        self._expiry = GroupExpiry(context, delete=self.delete_group, release=self._release)
 
     # -- members ---------------------------------------------------------------------------
 
@@ -154,9 +141,8 @@ class GroupCoordinator:
             return
         if not is_leaving:
             self.context.check_writable(request.group_id, group, request.topics or ())
-        if request.member_epoch == JOINING and request.settings and group and group.awaits_settings:
-            first = AlterGroupRequest(request.group_id, request.settings)
-            self.context.change(request.group_id, alter(self.context, first, group))
+        if request.member_epoch == JOINING and group is not None:
+            self._adopt_settings(request, group)
         if request.topics:
             self.check_dead_letter_topics(request, group)
         if request.member_epoch == JOINING:
@@ -169,6 +155,20 @@ class GroupCoordinator:
             handlers.heartbeats.leave(request, reply)
         else:
             handlers.heartbeats.heartbeat(request, reply)
+
+    def _adopt_settings(self, request: GroupHeartbeatRequest, group: Group) -> None:
+        """Give a new or idle group the settings that its first member names. Others stay."""
+        is_open = group.awaits_settings or self.context.groups.is_idle(request.group_id)
+        if request.settings and is_open:
+            first = AlterGroupRequest(request.group_id, request.settings)
+            self.context.change(request.group_id, alter(self.context, first, group))
+
+    def adopt_mode(self, group_id: str, mode: str) -> None:
+        """Give an idle group the mode that a joining Kafka client needs."""
+        if self.context.groups.is_idle(group_id):
+            settings = self._group(group_id).settings
+            if settings.group_mode != mode:
+                self.context.change(group_id, [GroupAltered(replace(settings, group_mode=mode))])
 
     def settle(self, request: SettleRequest, reply: Reply) -> None:
         """Handle a member's acks, nacks and rejects."""
@@ -187,7 +187,7 @@ class GroupCoordinator:
     def for_kafka(self, group_id: str, *, create: bool = False) -> GroupHandlers:
         """Return a group's handlers to the Kafka listener. Raises UnknownGroup unless `create`."""
         if create and self.context.groups.get(group_id) is None:
-            self._check_group_count()
+            self._expiry.make_room()
             # It may never get a member, and must expire all the same.
             emptied = GroupEmptied(self.context.log.now_ms())
             self.context.change(group_id, [GroupMade(Settings()), emptied])
@@ -233,6 +233,7 @@ class GroupCoordinator:
         group = self._group(request.group_id)
         self.context.check_writable(request.group_id, group)
         self.context.change(request.group_id, alter(self.context, request, group))
+        self.context.restart_idle_time(request.group_id)
         self._handlers_for(request.group_id).heartbeats.on_altered()
         self.context.reply_after_commit(reply, Done())
 
@@ -244,7 +245,7 @@ class GroupCoordinator:
         """Delete an empty group."""
         group = self._group(request.group_id)
         check_empty(request.group_id, group, "be deleted")
-        self.delete_group(request.group_id)
+        self.delete_group(request.group_id, "a client asked for it")
         self.context.reply_after_commit(reply, Done())
 
     # -- events ----------------------------------------------------------------------------
@@ -259,8 +260,7 @@ class GroupCoordinator:
         """Stop coordinating and fail all waiting requests with `error`."""
         self.context.is_dropped = True
         self.context.dead_letter_writer.drop()
-        if self._expiry is not None:
-            self._expiry.cancel()
+        self._expiry.stop()
         all_handlers, self._handlers = self._handlers, {}
         for handlers in all_handlers.values():
             handlers.drop(error)
@@ -285,16 +285,9 @@ class GroupCoordinator:
 
     # -- groups ----------------------------------------------------------------------------
 
-    def _check_group_count(self) -> None:
-        if len(self.context.groups) >= MAX_GROUPS:
-            raise LimitExceeded(
-                f"this coordinator has reached the limit of {MAX_GROUPS} groups",
-                hint="delete unused groups with ringlog group list and ringlog group delete",
-            )
-
     def _create_group(self, request: GroupHeartbeatRequest) -> None:
-        self._check_group_count()
         settings = altered(Settings(), request.settings)
+        self._expiry.make_room()
         self.context.change(request.group_id, [GroupMade(settings)])
 
     def check_dead_letter_topics(self, request: GroupHeartbeatRequest, group: Group | None) -> None:
@@ -312,6 +305,8 @@ class GroupCoordinator:
             settings = group.settings
             if settings.dead_letter_topic not in {AUTO, OFF}:  # an explicit name serves one topic
                 topics |= group.membership.subscribed(excluding=request.member_id)
+            else:
+                topics -= set(group.topics.values())
         self.context.check_dead_letter_topics(request.group_id, settings.dead_letter_topic, topics)
 
     def _group(self, group_id: str) -> Group:
@@ -344,49 +339,30 @@ class GroupCoordinator:
             handlers = self._handlers[group_id] = GroupHandlers(
                 self, group_id, self._group(group_id)
             )
+        handlers.used_ms = self.context.runtime.monotonic_ms()
         return handlers
+
+    def _release(self, group_id: str) -> bool:
+        """Drop an idle group's handlers. Return False if a request may still be using them."""
+        handlers = self._handlers.get(group_id)
+        if handlers is not None:
+            if self.context.runtime.monotonic_ms() - handlers.used_ms < IN_USE_MS:
+                return False
+            del self._handlers[group_id]
+            handlers.drop(Busy(f"the request to group {group_id!r} took too long", hint="retry"))
+        return True
 
     def _heartbeats_of(self, group_id: str) -> HeartbeatHandler | None:
         handlers = self._handlers.get(group_id)
         return handlers.heartbeats if handlers is not None else None
 
-    def delete_group(self, group_id: str) -> None:
+    def delete_group(self, group_id: str, reason: str) -> None:
         """Delete a group, which must have no members."""
         for ledger in self._group(group_id).held.values():
             ledger.check_not_held()
         self.context.delete(group_id, [GroupDeleted()])
+        _log.info("deleted group %r with its offsets and settings: %s", group_id, reason)
         self.context.dead_letter_writer.forget(group_id)
         handlers = self._handlers.pop(group_id, None)
         if handlers is not None:
             handlers.drop(UnknownGroup(f"group {group_id!r} was deleted"))
-
-    # -- expiry ----------------------------------------------------------------------------
-
-    def _expire_later(self) -> None:
-        runtime = self.context.runtime
-        self._expiry = runtime.call_at(runtime.monotonic_ms() + EXPIRY_INTERVAL_MS, self._expire)
-
-    def _expire(self) -> None:
-        try:
-            for group_id in list(self._expired()):
-                self.delete_group(group_id)
-            for group_id in self.context.groups:
-                left = self._group(group_id).deleted_topics(self.context.is_deleted)
-                self.context.change(group_id, [TopicForgotten(topic_uuid) for topic_uuid in left])
-            for name in self.context.groups.transactions.expired(self._retention_clock.now_ms()):
-                self.context.change(name, [TransactionForgotten()])
-        except BrokerError as error:
-            # Leadership was lost or the log is busy. The next expiry check tries again.
-            _log.debug("postponing group expiry: %s", error)
-        self._expire_later()
-
-    def _expired(self) -> Iterator[str]:
-        oldest_ms = self._retention_clock.now_ms() - self._offsets_retention_ms
-        for group_id in self.context.groups:
-            group = self.context.groups.get(group_id)
-            if group is None or group.empty_since_ms is None or group.empty_since_ms >= oldest_ms:
-                continue
-            is_parking = any(ledger.parking for ledger in group.ledgers.values())
-            has_marks = group_id.endswith(REDRIVE_SUFFIX) and group.ledgers
-            if not is_parking and not has_marks and not group.held:
-                yield group_id

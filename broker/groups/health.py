@@ -116,7 +116,7 @@ def _paused_health(name: str, ledger: Ledger, now_ms: int, ack_timeout_ms: int) 
     """Explain why a partition that tracks too many offset ranges is paused."""
     oldest = ledger.committed
     why = (
-        f"{name} is paused because {ledger.unsettled_ranges} offset ranges are waiting "
+        f"{name} is paused because {ledger.waiting_ranges} offset ranges are waiting "
         f"for the record at offset {oldest}"
     )
     for _, _, retry in ledger.retries.within(oldest, oldest + 1):

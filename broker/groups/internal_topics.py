@@ -48,9 +48,6 @@ from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 HEADER_ALLOWANCE_BYTES = 64 << 10
 """Extra batch size allowed in a dead-letter topic, for the headers added to each record."""
 
-MAX_TOPICS = 1_000
-"""Maximum number of topics that one member may subscribe to."""
-
 GROUPS_REQUEST_ID = b"ringlog groups 3"
 OLD_GROUPS_REQUEST_ID = b"ringlog __groups"
 """Shows that release 0.1.0 or 0.2.0 created `__groups`, so the cluster has been upgraded."""
@@ -143,11 +140,6 @@ def required_topics(
         DeadLetterTopicTaken: An unrelated topic already has a dead-letter topic's name.
     """
     check_group_id(request.group_id)
-    if len(request.topics) > MAX_TOPICS:
-        raise InvalidGroup(
-            f"the request lists {len(request.topics)} topics, but the limit is {MAX_TOPICS}",
-            hint="use several groups",
-        )
     needs = [TopicSpec(GROUPS_TOPIC, GROUP_PARTITIONS, -1, GROUPS_CONFIG, GROUPS_REQUEST_ID)]
     names = []
     for name in request.topics:
@@ -163,8 +155,9 @@ def required_topics(
         names.append(request.dead_letter_topic)
     _check_distinct(request, needs)
     there = {folded_name(name): topic for name, topic in topics.items()}
+    by_uuid = {topic.topic_uuid.hex(): name for name, topic in topics.items()}
     for need in needs:
-        _check_owner(need, there.get(folded_name(need.name)), topics)
+        _check_owner(need, there.get(folded_name(need.name)), by_uuid)
     return needs, names
 
 
@@ -243,8 +236,10 @@ def _check_distinct(request: PrepareGroupRequest, needs: list[TopicSpec]) -> Non
             )
 
 
-def _check_owner(need: TopicSpec, topic: TopicInfo | None, topics: Mapping[str, TopicInfo]) -> None:
+def _check_owner(need: TopicSpec, topic: TopicInfo | None, names: Mapping[str, str]) -> None:
     """Check that `topic`, an existing topic with the same or a colliding name, may be used.
+
+    `names` has the name of each topic, by its UUID in hex.
 
     Raises:
         DeadLetterTopicTaken: The topic has a different owner or spelling.
@@ -256,28 +251,26 @@ def _check_owner(need: TopicSpec, topic: TopicInfo | None, topics: Mapping[str, 
         raise StaleTopic(f"topic {topic.name!r} is being deleted", hint="try again in a moment")
     owner = owner_of(topic)
     wanted = apparent_owner(need.name, need.owner)
-    names = {one.topic_uuid.hex(): name for name, one in topics.items()}
     can_adopt = owner.uuid_hex not in names and owner.topic in {"", names.get(wanted.uuid_hex)}
     is_usable = owner.group_id == wanted.group_id and (
         owner.uuid_hex == wanted.uuid_hex or can_adopt
     )
     if topic.name != need.name or not is_usable:
         whose = (
-            f"holds the dead letters of {_format_owner(owner, topics)}"
+            f"holds the dead letters of {_format_owner(owner, names)}"
             if owner.kind is DEAD_LETTERS
             else "is not a dead-letter topic"
         )
         raise DeadLetterTopicTaken(
-            f"dead letters of {_format_owner(wanted, topics)} would go to {need.name!r}, "
+            f"dead letters of {_format_owner(wanted, names)} would go to {need.name!r}, "
             f"but topic {topic.name!r} {whose}",
             hint="set dead_letter_topic to another name or, if the existing topic is no "
             f"longer needed, run {shell_command('ringlog topic delete', topic.name)}",
         )
 
 
-def _format_owner(owner: Owner, topics: Mapping[str, TopicInfo]) -> str:
+def _format_owner(owner: Owner, names: Mapping[str, str]) -> str:
     """Format a dead-letter topic's owner for an error message."""
-    names = (name for name, topic in topics.items() if topic.topic_uuid.hex() == owner.uuid_hex)
-    name = next(names, None)
+    name = names.get(owner.uuid_hex)
     topic = "a topic that was deleted" if name is None else f"topic {name!r}"
     return f"group {owner.group_id!r} and {topic}"

@@ -17,7 +17,7 @@ one record.
 - A snapshot without its end record is ignored, since the records before it are still in the log.
 - A log whose start offset is above 0 must begin with a snapshot.
 - Reads run on worker threads. The reactor applies about `SLICE_BYTES` at a time, except that a
-  batch or a snapshot is applied whole.
+  batch of commands or a part of a snapshot is applied whole.
 - A command that cannot be applied makes this partition's groups unavailable, but does not crash the
   broker.
 - If the log is damaged, the replay waits for as long as another replica may be able to repair it.
@@ -123,6 +123,8 @@ def _entry(record: Record, size_bytes: int) -> Entry:
 
 
 SLICE_BYTES = 64 << 10
+SLICE_COMMANDS = 2_000
+"""How many commands of a snapshot are applied in one turn of the reactor."""
 
 REPAIR_POLL_MS = 200
 """Interval between read attempts while damaged records are repaired from another replica."""
@@ -133,6 +135,9 @@ class GroupState(Protocol):
 
     def apply(self, group_id: str, command: Command) -> None:
         """Apply a command. The same commands in the same order must give the same state."""
+
+    def restore(self, group_id: str, commands: Sequence[Command]) -> None:
+        """Apply one of the parts that `snapshot_parts` yielded."""
 
     def snapshot_parts(self) -> Iterable[tuple[str, Sequence[Command]]]:
         """Yield (group id, commands) pairs of at most about 1 MiB that rebuild this state."""
@@ -148,6 +153,7 @@ class Replay:
         commands: Number of commands applied since the last snapshot.
         size_bytes: Size of the batches read since the last snapshot.
         snapshot_bytes: Size of the last snapshot.
+        earliest_ms: The wall-clock timestamp of the first record, or 0 if there is none.
         latest_ms: The highest wall-clock timestamp in the log.
     """
 
@@ -167,7 +173,7 @@ class Replay:
             on_done: Called once with None or an error, unless the replay is cancelled.
         """
         self.commands = self.size_bytes = self.snapshot_bytes = 0
-        self.latest_ms = 0
+        self.earliest_ms = self.latest_ms = 0
         self._runtime = shell
         self._partition = partition
         self._state = state
@@ -225,19 +231,28 @@ class Replay:
         elif entries is None:
             self._read()  # the log changed after the read was planned
         else:
-            try:
-                self._apply_entries(entries)
-            except UnreadableCommands as unreadable:
-                self._failed(unreadable)
-                return
-            # An uncaught bug here would crash each broker in turn as it became the leader.
-            except Exception as bug:  # noqa: BLE001
-                _log.exception("replay of partition %s failed", self._partition.key)
-                self._failed(bug)
-                return
+            self._apply_slice(self._apply_entries(entries))
+
+    def _apply_slice(self, slices: Iterator[bool]) -> None:
+        if self._is_cancelled:
+            return
+        try:
+            has_more = next(slices, False)
+        except UnreadableCommands as unreadable:
+            self._failed(unreadable)
+            return
+        # An uncaught bug here would crash each broker in turn as it became the leader.
+        except Exception as bug:  # noqa: BLE001
+            _log.exception("replay of partition %s failed", self._partition.key)
+            self._failed(bug)
+            return
+        if has_more:
+            self._runtime.post(lambda: self._apply_slice(slices))
+        else:
             self._read()
 
-    def _apply_entries(self, entries: list[Entry]) -> None:
+    def _apply_entries(self, entries: list[Entry]) -> Iterator[bool]:
+        """Apply entries, and yield True wherever the reactor should serve others first."""
         if self._offset == self._begin > 0 and entries[0].mark != BEGIN:
             raise UnreadableCommands(f"the log starts at offset {self._begin} without a snapshot")
         for entry in entries:
@@ -247,21 +262,27 @@ class Replay:
                 if self._parts is not None:
                     self._parts.append(entry)
             elif entry.mark == END:
-                self._end_snapshot()
+                yield from self._end_snapshot()
             else:
                 self._parts = None
                 self._apply(entry)
             self.size_bytes += entry.batch_bytes
+            self.earliest_ms = self.earliest_ms or entry.written_ms
             self.latest_ms = max(self.latest_ms, entry.written_ms)
         self._offset = Offset(entries[-1].offset + 1)
 
-    def _end_snapshot(self) -> None:
+    def _end_snapshot(self) -> Iterator[bool]:
         parts, self._parts = self._parts, None
         if parts is None:
             return
         self._state.clear()
+        count = 0
         for entry in parts:
-            self._apply(entry)
+            self._state.restore(entry.group_id, entry.commands)
+            count += len(entry.commands)
+            if count >= SLICE_COMMANDS:
+                count = 0
+                yield True
         self.snapshot_bytes = self.size_bytes - self._snapshot_begin
         self.size_bytes = self.commands = 0
 

@@ -10,7 +10,7 @@ position with `when_committed`, or with `before_reply` if a client is waiting.
 - A snapshot is taken between event-loop iterations, when every appended command has been applied.
   The log start moves to its first record only after its last record has committed.
 - A snapshot waits until the commands since the previous one are at least as large as that one, so
-  snapshots take no more log space than commands do.
+  snapshots take no more log space than commands do. The exception is one every `SNAPSHOT_AGE_MS`.
 - Timestamps in the log never decrease, whatever the brokers' clocks do.
 - If full disks block a commit, waiting replies soon fail with an error that names the disks and
   says that the outcome is unknown. The term continues, so `when_committed` keeps waiting.
@@ -38,6 +38,8 @@ from ringlog.storage.types import Offset, Position
 
 SNAPSHOT_BYTES = 2 << 20
 SNAPSHOT_COMMANDS = 10_000
+SNAPSHOT_AGE_MS = 7 * 86_400_000
+"""A quiet log gets a new segment every week, and only a snapshot lets the old ones go."""
 MAX_UNCOMMITTED_BYTES = 8 << 20
 """Appends are rejected while at least this many bytes are uncommitted."""
 
@@ -98,6 +100,8 @@ class GroupLog:
         self._is_closed = False
         self._replay: Replay | None = None
         self._commands = self._size_bytes = self._last_snapshot_bytes = 0
+        self._earliest_ms = 0
+        """When the first record that a replay needs was written, or 0 if there is none."""
         self._uncommitted_bytes = 0
         self._snapshot_posted = False
         self._set_clock(0)
@@ -117,6 +121,7 @@ class GroupLog:
             if replay is not None and error is None:
                 self._commands, self._size_bytes = replay.commands, replay.size_bytes
                 self._last_snapshot_bytes = replay.snapshot_bytes
+                self._earliest_ms = replay.earliest_ms
                 self._set_clock(replay.latest_ms)
             on_done(error)
 
@@ -203,7 +208,8 @@ class GroupLog:
         now_ms = self.now_ms()
         end = self._append(commands_batch(group_id, commands, now_ms), now_ms)
         self._commands += len(commands)
-        if self._is_snapshot_due() and not self._snapshot_posted:
+        self._earliest_ms = self._earliest_ms or now_ms
+        if self._is_snapshot_due(now_ms) and not self._snapshot_posted:
             self._snapshot_posted = True
             self._runtime.post(self._snapshot)
         self._partition.pump()
@@ -340,7 +346,9 @@ class GroupLog:
 
     # -- snapshots -------------------------------------------------------------------------
 
-    def _is_snapshot_due(self) -> bool:
+    def _is_snapshot_due(self, now_ms: int) -> bool:
+        if now_ms - self._earliest_ms >= SNAPSHOT_AGE_MS:
+            return True
         limits = self._limits
         return self._size_bytes >= self._last_snapshot_bytes and (
             self._size_bytes >= limits.snapshot_bytes or self._commands >= limits.snapshot_commands
@@ -354,6 +362,7 @@ class GroupLog:
         end = self.end
         begin = end.offset
         now_ms = self.now_ms()
+        self._earliest_ms = now_ms
         self._size_bytes = 0
         try:
             for batch in snapshot_batches(self._state.snapshot_parts(), now_ms):

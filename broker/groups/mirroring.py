@@ -18,13 +18,13 @@ from ringlog.broker.groups.state.commands import (
     NATIVE,
     Command,
     GroupAltered,
-    GroupEmptied,
     GroupMade,
     Settled,
 )
-from ringlog.broker.groups.state.group import Group
+from ringlog.broker.groups.state.group import Group, finished_in
 from ringlog.broker.groups.state.settings import Settings, altered
-from ringlog.client.errors import GroupNotEmpty, InvalidGroup, InvalidRequest
+from ringlog.broker.runtime.interface import Reply
+from ringlog.client.errors import BrokerError, GroupNotEmpty, InvalidGroup, InvalidRequest
 from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.client.protocol.leader_epochs import NO_EPOCH
 from ringlog.client.protocol.mirror import ExportGroupsResponse, GroupProgress, ImportGroupsRequest
@@ -33,47 +33,82 @@ MAX_RANGES = 1_000
 """The most acked ranges to copy per partition. Records in later ones are delivered again."""
 
 KEEP_ALIVE_MS = 60_000
-"""How often an imported group, which has no members, restarts its expiry time."""
+"""How often an imported group, which has no members, restarts its idle time."""
 
 
 def export_groups(
-    context: CoordinatorContext, is_mirrored: Callable[[str], object], group_ids: list[str] | None
-) -> ExportGroupsResponse:
-    """Return the progress of a coordinator's groups in the mirrored topics."""
-    rows, imported, topics = list[GroupProgress](), {}, context.topics()
-    transactional = {}
-    for group_id in context.groups if group_ids is None else sorted(set(group_ids)):
-        if (group := context.groups.get(group_id)) is None:
-            continue
-        names = {*group.first_seen, *group.topic_names()} & topics.keys()
-        if group.is_mirrored:
-            imported[group_id] = all(map(is_mirrored, names))
-        count = len(rows)
-        progress = partial(
-            GroupProgress,
-            group_id,
-            group.settings.wire(),
-            share_from_start=group.settings.share_from_start,
-        )
-        for name in filter(is_mirrored, names):
-            for number in range(topics[name].partitions):
-                key = (topics[name].topic_uuid, number)
-                ledger = group.ledger(key)
-                if not ledger.has_offset and not group.is_added_later(name, key):
-                    continue
-                # An explicit commit can pass records whose dead letters are not stored yet.
-                offset = min([max(0, ledger.committed), *ledger.parking.flat()[:1]])
-                settled = ledger.settled.flat()[: 2 * MAX_RANGES]
-                rows.append(progress(name, key[0], number, offset, ledger.metadata, settled))
-        # Without topics, a group may be one that each site runs by itself, such as Kafka Connect's.
-        is_shared = group.is_mirrored or not (group.membership or group.settings == Settings())
-        if len(rows) == count and (any(map(is_mirrored, names)) if names else is_shared):
-            rows.append(progress("", b"", 0, 0, "", []))
-        if group.has_transactions and len(rows) > count:
-            transactional[group_id] = bool(group.held)
-    recorded = context.groups.deletions
-    deleted = {one: recorded[one].was_mirrored for one in group_ids or () if one in recorded}
-    return ExportGroupsResponse(rows, imported, deleted, transactional)
+    context: CoordinatorContext,
+    is_mirrored: Callable[[str], object],
+    group_ids: list[str] | None,
+    reply: Reply,
+) -> None:
+    """Reply with the progress of a coordinator's groups in the mirrored topics.
+
+    Each group is read in one turn of the reactor, after leadership has been confirmed.
+    """
+    rows: list[GroupProgress] = []
+    imported: dict[str, bool] = {}
+    transactional: dict[str, bool] = {}
+
+    def read_groups() -> Iterator[int]:
+        for group_id in context.groups if group_ids is None else sorted(set(group_ids)):
+            if (group := context.groups.outline(group_id)) is None:
+                continue
+            names = {*group.first_seen, *group.topic_names()} & context.topics().keys()
+            if group.is_mirrored:
+                imported[group_id] = all(map(is_mirrored, names))
+            found = _export_group(context, group_id, group, names, is_mirrored)
+            if group.has_transactions and found:
+                transactional[group_id] = bool(group.held)
+            rows.extend(found)
+            yield len(found)
+
+    def on_read(error: BrokerError | None) -> None:
+        if error is not None:
+            reply.fail(error)
+            return
+        recorded = context.groups.deletions
+        deleted = {one: recorded[one].was_mirrored for one in group_ids or () if one in recorded}
+        response = ExportGroupsResponse(rows, imported, deleted, transactional)
+        context.reply_after_commit(reply, response)
+
+    def on_confirmed(error: BrokerError | None) -> None:
+        if error is None:
+            context.run_in_slices(read_groups(), on_read)
+        else:
+            reply.fail(error)
+
+    context.log.confirm(on_confirmed)
+
+
+def _export_group(
+    context: CoordinatorContext,
+    group_id: str,
+    group: Group,
+    names: set[str],
+    is_mirrored: Callable[[str], object],
+) -> list[GroupProgress]:
+    """Return the rows of one group, which reads the topics `names`."""
+    topics = context.topics()
+    finished = context.groups.finished(group_id)
+    progress = partial(
+        GroupProgress,
+        group_id,
+        group.settings.wire(),
+        share_from_start=group.settings.share_from_start,
+    )
+    rows = []
+    for name in filter(is_mirrored, names):
+        for number in range(topics[name].partitions):
+            key = (topics[name].topic_uuid, number)
+            if key in finished or group.is_added_later(name, key):
+                offset, metadata, settled = finished.get(key, (0, "", []))
+                rows.append(progress(name, *key, offset, metadata, settled[: 2 * MAX_RANGES]))
+    # Without topics, a group may be one that each site runs by itself, such as Kafka Connect's.
+    is_shared = group.is_mirrored or not (group.membership or group.settings == Settings())
+    if not rows and (any(map(is_mirrored, names)) if names else is_shared):
+        rows.append(progress("", b"", 0, 0, "", []))
+    return rows
 
 
 def prune_groups(
@@ -92,7 +127,7 @@ def prune_groups(
             for member_id in list(group.membership.members):  # left over from before a switch
                 heartbeats.remove_member(member_id)
         if not kept and not group.membership and all(map(is_mirrored, names)):
-            coordinator.delete_group(group_id)
+            coordinator.delete_group(group_id, "the primary site no longer has it")
             continue
         wanted = set(kept)
         keys = {
@@ -109,14 +144,37 @@ def import_groups(coordinator: GroupCoordinator, request: ImportGroupsRequest) -
     """Store the progress in a request. Progress that is already stored is not logged again."""
     context = coordinator.context
     for row in _known_rows(context, request):
+        if _is_idle_with(context, row):
+            continue
         heartbeats = coordinator.for_kafka(row.group_id, create=True).heartbeats
         group = heartbeats.group
         if group.membership.protocol == NATIVE:
             # They are left over from before a switch, and would delay the switch back.
             for member_id in list(group.membership.members):
                 heartbeats.remove_member(member_id)
-        context.change(row.group_id, _group_changes(group, row, context.log.now_ms()))
-        _store_progress(context, heartbeats, row)
+        context.change(row.group_id, _group_changes(group, row))
+        # A group that makes no progress becomes idle here too, unless that would delete it.
+        has_moved = _store_progress(context, heartbeats, row)
+        if has_moved or context.deletes_idle_groups or not row.topic:
+            _keep_alive(context, row.group_id, group)
+
+
+def _is_idle_with(context: CoordinatorContext, row: GroupProgress) -> bool:
+    """Return True if the row changes nothing in an idle group, which can then stay packed."""
+    groups = context.groups
+    group = groups.outline(row.group_id)
+    if group is None or context.deletes_idle_groups or not groups.is_idle(row.group_id):
+        return False
+    key = (row.topic_uuid, row.partition)
+    ledger = group.ledgers.get(key)  # until the next expiry pass packs the group
+    stored = finished_in(ledger) if ledger else groups.finished(row.group_id).get(key)
+    return stored == (row.offset, row.metadata, row.settled) and not _group_changes(group, row)
+
+
+def _keep_alive(context: CoordinatorContext, group_id: str, group: Group) -> None:
+    since_ms = group.empty_since_ms
+    if since_ms is not None and context.log.now_ms() - since_ms > KEEP_ALIVE_MS:
+        context.restart_idle_time(group_id)
 
 
 def load_group(
@@ -131,7 +189,7 @@ def load_group(
             )
         context.check_writable(row.group_id, context.groups.get(row.group_id), topics)
         heartbeats = coordinator.for_kafka(row.group_id, create=True).heartbeats
-        group, now_ms = heartbeats.group, context.log.now_ms()
+        group = heartbeats.group
         if topics & group.membership.subscribed():
             raise GroupNotEmpty(
                 f"group {row.group_id!r} has members that already read these topics here",
@@ -139,8 +197,7 @@ def load_group(
             )
         if not group.membership and (new := _settings_of(row, group.settings)) != group.settings:
             context.change(row.group_id, [GroupAltered(new)])
-        if group.empty_since_ms is not None and now_ms - group.empty_since_ms > KEEP_ALIVE_MS:
-            context.change(row.group_id, [GroupEmptied(now_ms)])
+        _keep_alive(context, row.group_id, group)
         _store_progress(context, heartbeats, row)
 
 
@@ -161,9 +218,10 @@ def _known_rows(
 
 def _store_progress(
     context: CoordinatorContext, heartbeats: HeartbeatHandler, row: GroupProgress
-) -> None:
+) -> bool:
+    """Store a row's progress, and return True if that changed anything."""
     if (shape := context.topics().get(row.topic)) is None:
-        return
+        return False
     key = (row.topic_uuid, row.partition)
     ledger = heartbeats.group.ledger(key)
     stored = (ledger.committed, ledger.metadata, ledger.settled.flat())
@@ -172,6 +230,8 @@ def _store_progress(
         commands += ledger.commit(row.offset, NO_EPOCH, row.metadata)
         commands += [Settled(*key, row.settled)] if row.settled else []
         heartbeats.change_ledgers(commands, [key])
+        return True
+    return False
 
 
 def _settings_of(row: GroupProgress, defaults: Settings) -> Settings:
@@ -181,12 +241,9 @@ def _settings_of(row: GroupProgress, defaults: Settings) -> Settings:
     return replace(settings, share_from_start=row.share_from_start)
 
 
-def _group_changes(group: Group, row: GroupProgress, now_ms: int) -> list[Command]:
+def _group_changes(group: Group, row: GroupProgress) -> list[Command]:
     # The mode cannot change under Kafka members, which stay until their next heartbeat.
     settings = group.settings if group.membership else _settings_of(row, Settings())
-    commands: list[Command] = []
     if settings != group.settings or not group.is_mirrored:
-        commands.append(GroupMade(settings, is_mirrored=True))
-    if group.empty_since_ms is not None and now_ms - group.empty_since_ms > KEEP_ALIVE_MS:
-        commands.append(GroupEmptied(now_ms))
-    return commands
+        return [GroupMade(settings, is_mirrored=True)]
+    return []

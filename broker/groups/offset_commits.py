@@ -199,6 +199,7 @@ class OffsetCommitHandler:
                 self._truncation.catch_up([key])
                 raise _end_unknown_error(request.topic, row.partition, ends[key])
         commands, keys = reset(self._context, request, self._group, partial(self._epoch_of, ends))
+        self._context.restart_idle_time(self._heartbeats.group_id)
         self._heartbeats.change_ledgers(commands, keys)
         self._context.reply_after_commit(reply, Done())
         self._on_moved(keys)

@@ -83,7 +83,7 @@ class GroupService:
         self.on_coordinator: Callable[[int, GroupCoordinator], None] = lambda *_: None
         """Called with each new coordinator and its `__groups` partition number."""
         self._shards: CoordinatorShards[Groups] = CoordinatorShards(
-            context.runtime, partitions, Groups, self._new_coordinator
+            context.runtime, partitions, lambda: Groups(self._idle_before_ms), self._new_coordinator
         )
 
     def handlers(self) -> Mapping[ApiKey, Handler]:
@@ -116,6 +116,9 @@ class GroupService:
         self._shards.stop(error)
         self._context.internal_client.close()
 
+    def _idle_before_ms(self) -> int:
+        return self._retention_clock.now_ms() - self._context.config.group_offsets_retention_ms
+
     def _new_coordinator(self, number: int, log: GroupLog, groups: Groups) -> GroupCoordinator:
         context = self._context
         coordinator_context = CoordinatorContext(
@@ -134,11 +137,8 @@ class GroupService:
         coordinator_context.records_deletions = lambda: records_deletions(self._site.current())
         if context.authorizer is not None:
             coordinator_context.member_refusal = context.authorizer.member_refusal
-        coordinator = GroupCoordinator(
-            coordinator_context,
-            self._retention_clock,
-            offsets_retention_ms=context.config.group_offsets_retention_ms,
-        )
+        coordinator_context.deletes_idle_groups = context.config.deletes_idle_groups
+        coordinator = GroupCoordinator(coordinator_context)
         self.on_coordinator(number, coordinator)
         return coordinator
 

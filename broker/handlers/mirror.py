@@ -199,8 +199,7 @@ class MirrorHandlers:
         del frames, now_ms
         context = self._coordinator(request.partition).context
         is_included = bool if request.all_topics else self._guard.lineage
-        export = partial(export_groups, context, is_included, request.group_ids)
-        context.reply_to_read(reply, export)
+        export_groups(context, is_included, request.group_ids, reply)
 
     def _import_groups(
         self, request: ImportGroupsRequest, frames: list[memoryview], reply: Reply, now_ms: int

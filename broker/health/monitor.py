@@ -37,6 +37,8 @@ STUCK_MS = 10_000
 """Work that has waited this long is stuck. A failover takes less."""
 LINK_DOWN_MS = 2_000
 """A link that is down for less than this, as while a broker stops, is not reported."""
+INDEX_WAIT_MS = 1_000
+"""An index of scheduled records that is built faster than this is not reported."""
 GROUP_PASSES = 5
 """Groups that were not stuck are checked only in one of this many passes."""
 
@@ -188,12 +190,12 @@ class HealthMonitor:
     def _groups(self) -> Iterator[Problem | None]:
         checks_all = self._passes % GROUP_PASSES == 0
         for coordinator in list(self._coordinators().values()):
-            for group_id in list(coordinator.groups):
+            for group_id in coordinator.groups.unpacked():
                 condition = ("group", group_id)
                 if not checks_all and condition not in self._previous_since_ms:
                     continue
                 yield None
-                group = coordinator.groups.get(group_id)
+                group = coordinator.groups.outline(group_id)
                 if coordinator.is_dropped or group is None or not len(group.membership):
                     continue
                 # A consumer may well start before its topic is created.
@@ -214,6 +216,14 @@ class HealthMonitor:
 
     def _scheduled_records(self) -> Iterator[Problem]:
         for scheduler in filter(None, list(self._schedules.schedulers.values())):
+            indexing = ("index", scheduler.topic)
+            if scheduler.waits_for_index and self._has_lasted(indexing, INDEX_WAIT_MS):
+                text = (
+                    f"any due scheduled records of topic {scheduler.topic} wait while broker "
+                    f"{self._context.broker_id} builds their index; delivery then resumes "
+                    "by itself"
+                )
+                yield problem("scheduled_indexing", text, topic=scheduler.topic)
             # A record may be scheduled for a time in the past, so lateness alone proves nothing.
             is_late = scheduler.is_closed or scheduler.lateness_ms() >= INTERVAL_MS
             if is_late and self._has_lasted(("scheduled", scheduler.topic), STUCK_MS):

@@ -133,9 +133,9 @@ class GroupSampler:
                     yield from _redrive_progress(dlq, coordinator.groups.get(dlq.redrive_group))
             yield None
         for coordinator in coordinators.values():
-            for group_id in list(coordinator.groups):
-                group = coordinator.groups.get(group_id)
-                if group is not None and group_id not in redrive_groups:
+            for group_id in coordinator.groups.unpacked():
+                is_shown = not (group_id in redrive_groups or coordinator.groups.is_idle(group_id))
+                if is_shown and (group := coordinator.groups.get(group_id)) is not None:
                     yield from _group_progress(coordinator, group_id, group, add)
                 yield None
 

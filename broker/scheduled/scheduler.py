@@ -105,6 +105,14 @@ class Scheduler:
         """The number of records in the index."""
         return self._last.pending
 
+    @property
+    def waits_for_index(self) -> bool:
+        """True if nothing can be delivered until the index has caught up with the log.
+
+        `lateness_ms` does not show that while the due records are in the part that is still unread.
+        """
+        return not self.is_closed and self._last.position < self._known_from
+
     def lateness_ms(self) -> int:
         """Return for how long the oldest undelivered record has been due."""
         now_ms, first_ms = self._services.now_ms(), self._last.first_due_ms

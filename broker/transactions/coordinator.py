@@ -10,6 +10,7 @@
   never ahead of its output.
 """
 
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -50,7 +51,7 @@ from ringlog.storage.records.one_group import ONE_GROUP_EPOCH
 T = TypeVar("T")
 
 MAX_IDS = 10_000
-"""The most ids in one partition. Beyond it, ids that are idle for a while are forgotten early."""
+"""The most ids in one partition. Beyond it, the id that has been idle longest is forgotten."""
 
 FINISH_WAIT_MS = 750
 """How long a request waits for markers. Less than a client's shortest request timeout."""
@@ -62,6 +63,8 @@ CATCH_UP_MS = 30_000
 """For this long, a new coordinator may not know a topic that its predecessor knew."""
 
 _ENDING = frozenset({COMMITTING, ABORTING})
+
+_log = logging.getLogger(__name__)
 
 
 class TransactionCoordinator:
@@ -366,7 +369,7 @@ class TransactionCoordinator:
         if (state := self._stored.ids.get(name)) is None:
             raise UnknownTransaction(
                 f"transactional id {name!r} is unknown" if name else "the producer id is unknown",
-                hint="an id expires after 7 idle days, and is not mirrored to another site",
+                hint="an idle id is deleted if there are too many, and no id is mirrored",
             )
         return state
 
@@ -397,13 +400,14 @@ class TransactionCoordinator:
     def _make_room(self) -> None:
         if len(self._stored.ids) < MAX_IDS:
             return
-        idle = self._stored.expired(self.context.log.now_ms(), wire.MAX_TIMEOUT_MS)
-        if not idle:
+        idle = self._stored.idle_longest(self.context.log.now_ms() - wire.MAX_TIMEOUT_MS)
+        if idle is None:
             raise LimitExceeded(
                 f"this coordinator has {MAX_IDS} transactional ids that are all in use",
                 hint="give each producer an id that stays the same when it restarts",
             )
-        self.context.change(idle[0], [TransactionForgotten()])
+        self.context.change(idle, [TransactionForgotten()])
+        _log.info("deleted transactional id %r: it was idle longest of %d", idle, MAX_IDS)
 
     # -- timeouts and mirrored sites -------------------------------------------------------
 

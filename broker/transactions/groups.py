@@ -32,7 +32,7 @@ class GroupHolds:
         self._watched: set[str] = set()
         self._senders: dict[int, int] = {}
         """Connection serials by producer id, the least recently used first."""
-        for group_id in self._context.groups:
+        for group_id in self._context.groups.unpacked():
             if self._transactions_in(group_id):
                 self.watch(group_id)
 

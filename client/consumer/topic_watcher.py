@@ -79,8 +79,6 @@ class TopicWatcher:
         self._core = core
         self._due_ms: int | None = None
         self._is_waiting = False
-        self._requested: object = None
-        """The last subscription sent to the group, which is not repeated if it was refused."""
 
     def tick(self, now_ms: int) -> int | None:
         """Request metadata if it is time, and return the time of the next request."""
@@ -117,12 +115,10 @@ class TopicWatcher:
                 self._agent.subscribed = names
                 self._assign(topics)
             elif self._core.is_joined and names != self._core.member.topics:
-                change = self._core.member.topics, names
-                if change != self._requested:
-                    self._requested = change
-                    self._core.member.join(names)
+                # This repeats a refused change, since its cause may have been removed.
+                self._core.member.join(names, follows_pattern=True)
             elif self._core.is_joined:
-                self._requested = None
+                self._core.member.unread_matches = None
             self._agent.changed.notify_all()
 
     def _assign(self, topics: list[TopicMetadata]) -> None:

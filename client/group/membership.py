@@ -134,6 +134,9 @@ class Member:
     """The last subscription that the coordinator accepted, or None if there has been none."""
     refusal: RinglogError | None = None
     """The error for a refused subscription change. The code that raises it clears it."""
+    unread_matches: RinglogError | None = None
+    """Why the group refuses the topics that now match the pattern, for as long as it does."""
+    _follows_pattern = False
     paused = ""
     """Why the consumer has paused after failures, or empty. Sent with each heartbeat."""
     handlers = 1
@@ -205,8 +208,14 @@ class Member:
 
     # -- Commands ----------------------------------------------------------------------------
 
-    def join(self, topics: Iterable[str]) -> None:
-        """Replace the subscription, joining the group if necessary."""
+    def join(self, topics: Iterable[str], *, follows_pattern: bool = False) -> None:
+        """Replace the subscription, joining the group if necessary.
+
+        `follows_pattern` means that the application has not asked for this change.
+        """
+        self._follows_pattern = follows_pattern
+        if not follows_pattern:
+            self.unread_matches = None
         self.topics = tuple(topics)
         self._has_changes = self._sends_topics = True
         self.failure = None
@@ -371,9 +380,7 @@ class Member:
                 self._finish_leaving()
             return
         if topics is not None:
-            self._accepted = topics
-            if topics != self.topics:  # it may have arrived after its replacement
-                self._has_changes = self._sends_topics = True
+            self._note_accepted(topics)
         if answer.member_epoch < self.epoch:
             return
         self.state = MemberState.IN
@@ -438,7 +445,8 @@ class Member:
             and topics not in {None, self._accepted}
         ):
             if topics == self.topics:
-                self.topics, self.refusal = self._accepted, error
+                self.topics = self._accepted
+                self._note_refusal(error)
             self.last_error = None
             self._has_changes = self._sends_topics = True
             return
@@ -454,6 +462,20 @@ class Member:
         # The failed heartbeat may not have arrived, so send its contents again.
         self._has_changes = True
         self._sends_topics |= number == self._subscription_heartbeat
+
+    def _note_accepted(self, topics: tuple[str, ...]) -> None:
+        if topics != self._accepted:
+            self.unread_matches = None
+        self._accepted = topics
+        if topics != self.topics:  # it may have arrived after its replacement
+            self._has_changes = self._sends_topics = True
+
+    def _note_refusal(self, error: RinglogError) -> None:
+        # A pattern's topics are requested again and again, but the same error is raised only once.
+        if self.unread_matches is None or self.unread_matches.cause != error.cause:
+            self.refusal = error
+        if self._follows_pattern:
+            self.unread_matches = error
 
     def _session_left_ms(self, now_ms: int) -> int:
         """Return the remaining session time by the local clock, or a default before joining."""

@@ -19,6 +19,8 @@ class GroupRow(Message):
     group_mode: str
     members: Int64
     topics: list[str]
+    is_idle: bool = False
+    """Whether it has had no members for `group_offsets_retention_ms`."""
 
 
 class ListGroupsResponse(Message):

@@ -38,6 +38,7 @@ KINDS: Final = {
     "tiering": AT_RISK,
     "mirror": AT_RISK,
     "transaction_open": WARNING,
+    "scheduled_indexing": WARNING,
     "backup_ended": WARNING,
     "certificate": WARNING,
     "listener": WARNING,

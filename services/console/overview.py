@@ -259,7 +259,7 @@ class Monitor:
         topics = self._topic_rows(described, now_s)
         described_groups = _describe_all(
             "group",
-            lambda: [row.group_id for row in admin.list_groups()],
+            lambda: [row.group_id for row in admin.list_groups() if not row.is_idle],
             admin.describe_group,
             gaps,
         )

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from ringlog.client import Admin, AsyncConsumer, TopicPartition
-from ringlog.client.errors import InvalidArgument, InvalidRequest
+from ringlog.client.errors import DeadLetterTopicTaken, InvalidArgument, InvalidRequest
 from tests.fixtures.clients import consumer_of, fill, make_topic, read
 from tests.fixtures.waiting import until
 
@@ -115,3 +115,22 @@ def test_async_constructor_accepts_a_pattern(broker):
 
     make_topic(broker.address, "orders", 1)
     assert asyncio.run(main()).topic == "orders"
+
+
+def test_refused_match_shows_in_the_health_until_its_cause_is_gone(broker, clients):
+    address = broker.address
+    make_topic(address, "eu-1", 1)
+    make_topic(address, "eu-2.billing.dlq")
+    with clients.consumer(address, group_id="billing") as consumer, Admin(address) as admin:
+        consumer.subscribe(pattern=r"eu-\d")
+        read(consumer, 1)
+        make_topic(address, "eu-2", 1)
+        with pytest.raises(DeadLetterTopicTaken):
+            until(lambda: consumer.poll(0.05))
+        assert consumer.poll(0.3) == []  # several refusals later
+        health = consumer.health()
+        assert health.state == "stuck"
+        assert "eu-2.billing.dlq" in health.why
+        admin.delete_topic("eu-2.billing.dlq")
+        assert places(read(consumer, 1)) == [("eu-2", 0, 0)]
+        until(lambda: consumer.health().state == "ok")

@@ -385,6 +385,25 @@ def schedule_a_record_that_its_topic_then_refuses(stage):
     admin.alter_topic("t", {"max.message.bytes": None})
 
 
+@scenario("scheduled_indexing")
+def rebuild_the_index_of_scheduled_records_slowly(stage):
+    apply = Index.apply
+    may_go_on = threading.Event()
+
+    def apply_when_allowed(*arguments):
+        may_go_on.wait(WAIT_TIMEOUT_S)
+        apply(*arguments)
+
+    stage.patch(monitor, "INDEX_WAIT_MS", 100)
+    stage.patch(Index, "apply", apply_when_allowed)
+    stage.patch("ringlog.broker.scheduled.scheduler.MAX_RECENT_IDS", 0)
+    yield stage.start()
+    with BatchProducer(stage.address) as producer:
+        producer.schedule("t", b"due", delay_ms=0).result()
+    yield
+    may_go_on.set()
+
+
 @scenario("transaction_stuck")
 def leave_a_transaction_open(stage, stuck_ms=100):
     stage.patch("ringlog.broker.transactions.leaders.OVERDUE_MS", 50)

@@ -77,7 +77,13 @@ def list_groups(bootstrap_servers: str | None, *, as_json: bool) -> None:
     print_table(
         ("group", "state", "mode", "members", "topics"),
         [
-            (row.group_id, row.state, row.group_mode, row.members, " ".join(row.topics))
+            (
+                row.group_id,
+                "idle" if row.is_idle else row.state,
+                row.group_mode,
+                row.members,
+                " ".join(row.topics),
+            )
             for row in groups
         ],
     )

@@ -9,7 +9,7 @@ mode.
   dead-lettered.
 - A record is dead-lettered only after `max_attempts` failed deliveries or a reject. A record that
   is returned unprocessed is redelivered with the same attempt number.
-- A ledger holds at most about twice `max_unsettled` ranges. Acknowledgements that help the
+- A ledger holds at most about twice `max_unsettled` waiting ranges. Acknowledgements that help the
   committed offset advance are accepted even at that limit.
 """
 
@@ -78,8 +78,8 @@ def settle(
     failed = _checked(ledger, acked, failed)
     taken, is_refused = _new_acks(ledger, acked, high_watermark), False
     failures = _new_failures(ledger, taken, failed, high_watermark)
-    pieces = len(taken) // 2 + sum(len(ranges) // 2 for _, ranges in failures)
-    if ledger.unsettled_ranges + pieces > 2 * ack_context.max_unsettled:
+    pieces = max(len(taken) // 2, sum(len(ranges) // 2 for _, ranges in failures))
+    if ledger.waiting_ranges + pieces > 2 * ack_context.max_unsettled:
         kept = _within_limit(ledger, taken, failures)
         is_refused = kept != (taken, failures)
         taken, failures = kept

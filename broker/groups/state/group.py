@@ -5,7 +5,8 @@ in the same order always give the same state. Commands for an unknown group are 
 `GroupMade` and `DeletionRecorded`.
 """
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache
 
 from ringlog.broker.groups.state.assignors import PartitionKey, TopicShape
 from ringlog.broker.groups.state.commands import (
@@ -34,10 +35,12 @@ from ringlog.broker.groups.state.commands import (
     TransactionChanged,
     TransactionCommand,
     TransactionForgotten,
+    decode_commands,
     encode_commands,
 )
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.broker.groups.state.membership import Membership
+from ringlog.broker.groups.state.packed import Finished, PackedGroup, pack
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.broker.groups.state.transactions import Transactions
 from ringlog.client.protocol.groups import NO_OFFSET
@@ -156,6 +159,15 @@ class Group:
         has_had_members = len(self.membership) > 0 or self.last_protocol is not None
         return not (has_had_members or self.is_mirrored) and self.settings == Settings()
 
+    @property
+    def has_pending_work(self) -> bool:
+        """Whether a dead letter or a transaction will still change the group, without members."""
+        return bool(self.held) or any(ledger.parking for ledger in self.ledgers.values())
+
+    def finished(self) -> Mapping[PartitionKey, Finished]:
+        """Return the progress in each partition that has an offset."""
+        return {key: finished_in(one) for key, one in self.ledgers.items() if one.has_offset}
+
     def apply(self, command: Command) -> None:
         """Apply a command to the group."""
         match command:
@@ -224,39 +236,95 @@ class Group:
 
 
 class Groups:
-    """All groups of one `__groups` partition. Implements `broker.groups.loader.GroupState`."""
+    """All groups of one `__groups` partition. Implements `broker.groups.loader.GroupState`.
 
-    def __init__(self) -> None:
+    Idle groups are kept packed. `get` unpacks one, so code that visits all groups must use
+    `unpacked`, `outline` or `finished` instead.
+    """
+
+    def __init__(self, idle_before_ms: Callable[[], int] = lambda: 0) -> None:
+        """A group is idle if its last member left before the time `idle_before_ms()`."""
+        self._idle_before_ms = idle_before_ms
         self._groups: dict[str, Group] = {}
+        self._packed: dict[str, PackedGroup] = {}
         self.deletions: dict[str, DeletionRecorded] = {}
         """The recorded deletions by group id, oldest first."""
         self.transactions = Transactions()
         """The transactional ids, which have a name space of their own."""
 
     def __len__(self) -> int:
-        return len(self._groups)
+        return len(self._groups) + len(self._packed)
 
     def __iter__(self) -> Iterator[str]:
         """Iterate over the group ids in sorted order."""
-        return iter(sorted(self._groups))
+        return iter(sorted([*self._groups, *self._packed]))
 
     def get(self, group_id: str) -> Group | None:
-        """Return the group, or None if it does not exist."""
+        """Return the group, unpacking it if necessary, or None if it does not exist."""
+        if group_id in self._packed:
+            self._groups[group_id] = _rebuilt(self._packed.pop(group_id).snapshot())
         return self._groups.get(group_id)
+
+    def unpacked(self) -> list[str]:
+        """Return the sorted ids of the groups that are not packed. All others are idle."""
+        return sorted(self._groups)
+
+    def outline(self, group_id: str) -> Group | None:
+        """Return a group only for reading. If it is packed, it lacks its ledgers and idle time."""
+        packed = self._packed.get(group_id)
+        return self._groups.get(group_id) if packed is None else _outline(packed.outline)
+
+    def finished(self, group_id: str) -> Mapping[PartitionKey, Finished]:
+        """Return a group's progress in each partition that has an offset, without unpacking it."""
+        group = self._groups.get(group_id) or self._packed.get(group_id)
+        return {} if group is None else group.finished()
+
+    def is_idle(self, group_id: str) -> bool:
+        """Return True if the group exists and has had no members for a long time."""
+        group = self._groups.get(group_id) or self._packed.get(group_id)
+        since_ms = None if group is None else group.empty_since_ms
+        return since_ms is not None and since_ms < self._idle_before_ms()
+
+    def idle(self) -> list[str]:
+        """Return the ids of the idle groups, beginning with the one that has been idle longest."""
+        before_ms = self._idle_before_ms()
+        every: dict[str, Group | PackedGroup] = {**self._packed, **self._groups}
+        times = {
+            group_id: group.empty_since_ms
+            for group_id, group in every.items()
+            if group.empty_since_ms is not None and group.empty_since_ms < before_ms
+        }
+        return sorted(times, key=times.__getitem__)
+
+    def pack(self, group_id: str) -> None:
+        """Pack a group if it is idle. Nothing may use its `Group` object afterwards."""
+        group = self._groups.get(group_id)
+        if group is not None and (packed := pack(list(group.snapshot()), self._idle_before_ms())):
+            self._packed[group_id] = packed
+            del self._groups[group_id]
+
+    def restore(self, group_id: str, commands: Sequence[Command]) -> None:
+        """Apply a part of a snapshot. An idle group is packed without building its ledgers."""
+        # Only a group's first part has `GroupEmptied`. A further part unpacks the group again.
+        if packed := pack(commands, self._idle_before_ms()):
+            self._packed[group_id] = packed
+            return
+        for command in commands:
+            self.apply(group_id, command)
 
     def apply(self, group_id: str, command: Command) -> None:
         """Apply a command to the group with this id."""
-        group = self._groups.get(group_id)
         if isinstance(command, TransactionCommand):
             self.transactions.apply(group_id, command)
         elif isinstance(command, GroupDeleted):
             self._groups.pop(group_id, None)
+            self._packed.pop(group_id, None)
         elif isinstance(command, DeletionRecorded):
             self.deletions.pop(group_id, None)
             self.deletions[group_id] = command
             if len(self.deletions) > MAX_DELETIONS:
                 del self.deletions[next(iter(self.deletions))]
-        elif group is not None:
+        elif (group := self.get(group_id)) is not None:
             group.apply(command)
         elif isinstance(command, GroupMade):
             self._groups[group_id] = Group(command.settings)
@@ -267,9 +335,13 @@ class Groups:
         yield from [(group_id, [one]) for group_id, one in self.deletions.items()]
         yield from self.transactions.snapshot_parts()
         for group_id in self:
+            group = self._groups.get(group_id) or self._packed[group_id]
+            if isinstance(group, PackedGroup) and group.size_bytes < _PART_BYTES:
+                yield group_id, group.snapshot()
+                continue
             part: list[Command] = []
             size_bytes = 0
-            for command in self._groups[group_id].snapshot():
+            for command in group.snapshot():
                 part.append(command)
                 size_bytes += _COMMAND_BYTES + _variable_bytes(command)
                 if size_bytes >= _PART_BYTES:
@@ -281,8 +353,28 @@ class Groups:
     def clear(self) -> None:
         """Remove all groups."""
         self._groups.clear()
+        self._packed.clear()
         self.deletions.clear()
         self.transactions = Transactions()
+
+
+def finished_in(ledger: Ledger) -> Finished:
+    """Return the records that a copy of the group need not deliver again."""
+    # An explicit commit can pass records whose dead letters are not stored yet.
+    committed = min([ledger.committed, *ledger.parking.flat()[:1]])
+    return Finished(committed, ledger.metadata, ledger.settled.flat())
+
+
+def _rebuilt(snapshot: Iterable[Command]) -> Group:
+    group = Group(Settings())
+    for command in snapshot:
+        group.apply(command)
+    return group
+
+
+@lru_cache(maxsize=64)
+def _outline(encoded: bytes) -> Group:
+    return _rebuilt(decode_commands(encoded))
 
 
 def _variable_bytes(command: Command) -> int:
@@ -294,7 +386,7 @@ def _variable_bytes(command: Command) -> int:
             return _BOUND_BYTES * len(command.others)
         case PartitionsGranted():
             return _BOUND_BYTES * sum(len(row.numbers) for row in command.topics)
-        case MemberJoined() if command.kafka is not None:
+        case MemberJoined():
             return len(encode_commands([command]))
         case _:
             return 0

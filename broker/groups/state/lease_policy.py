@@ -64,7 +64,7 @@ def acquire(  # noqa: PLR0913 most are keywords
         has_failed = (waiting.attempt > 1 for _, _, waiting in ledger.retries)
         if settings.retry_order != "continue" and any(has_failed):
             return []
-        room = max_unsettled - ledger.unsettled_ranges - len(ledger.leases) - leases
+        room = max_unsettled - ledger.waiting_ranges - len(ledger.leases) - leases
         start = _first_ordinary(ledger) if skips_suspects else _first_fresh(ledger)
         return _lease_fresh(ledger, member_id, most, range(start, high_watermark), room)
 

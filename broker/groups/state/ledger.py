@@ -180,7 +180,7 @@ class CopySequence(msgspec.Struct, frozen=True, gc=False):
 
 
 MAX_UNSETTLED = 10_000
-"""Number of ranges above the committed offset at which a partition pauses."""
+"""Number of `Ledger.waiting_ranges` at which a partition pauses."""
 _MAX_OFFSET = 2**62
 _SNAPSHOT_RANGES = 4_096
 """Maximum finished ranges in one snapshot command, which keeps it below 80 KiB."""
@@ -268,9 +268,18 @@ class Ledger:
         """The number of ranges tracked above the committed offset, not counting leases."""
         return len(self.settled) + len(self.retries) + len(self.parking)
 
+    @property
+    def waiting_ranges(self) -> int:
+        """The number of separate ranges of unfinished records that the ledger knows of.
+
+        There is one before each finished range. A retry is usually that same range, so the two
+        counts are not added.
+        """
+        return max(len(self.settled), len(self.retries) + len(self.parking))
+
     def is_full(self, max_unsettled: int = MAX_UNSETTLED) -> bool:
         """Return True if delivery must pause until the oldest records are finished."""
-        return self.unsettled_ranges >= max_unsettled
+        return self.waiting_ranges >= max_unsettled
 
     def is_settled(self, start: int, end: int) -> bool:
         """Return True if every record in the non-empty range [start, end) is finished."""

@@ -9,9 +9,6 @@ from ringlog.broker.groups.state.commands import (
 )
 from ringlog.client.protocol.transactions import UNFINISHED, Participant
 
-EXPIRY_MS = 7 * 86_400_000
-"""An id that has not been used for this long is forgotten."""
-
 _PARTICIPANTS_PER_COMMAND = 1_000
 
 
@@ -41,10 +38,10 @@ class Transactions:
             if command.state in UNFINISHED:
                 self.unfinished[name] = participants
 
-    def expired(self, now_ms: int, after_ms: int = EXPIRY_MS) -> list[str]:
-        """Return the ids that have been idle for `after_ms`."""
-        idle = (name for name, one in self.ids.items() if one.changed_ms + after_ms <= now_ms)
-        return [name for name in idle if name not in self.unfinished]
+    def idle_longest(self, before_ms: int) -> str | None:
+        """Return the id that has been unused for longest, unless it was used after `before_ms`."""
+        name = next((name for name in self.ids if name not in self.unfinished), None)
+        return name if name is not None and self.ids[name].changed_ms <= before_ms else None
 
     def snapshot_parts(self) -> Iterator[tuple[str, Sequence[TransactionCommand]]]:
         """Yield (id, commands) pairs that rebuild this state."""

@@ -91,7 +91,7 @@ async def list_groups(request: kafka.ListGroupsRequest, call: Call) -> kafka.Lis
 
 
 def _listed(coordinator: GroupCoordinator, group_id: str) -> kafka.ListedGroup:
-    group = coordinator.context.groups.get(group_id)
+    group = coordinator.context.groups.outline(group_id)
     assert group is not None
     group_type, kind = _types_of(group)
     if not group.membership:

@@ -53,6 +53,7 @@ async def join_group(request: kafka.JoinGroupRequest, call: Call) -> kafka.JoinG
             heartbeats = handlers_for_member(coordinator, request.group_id).heartbeats
         else:
             _require_readable(call, topics)  # before the group is created
+            coordinator.adopt_mode(request.group_id, "ordered")
             heartbeats = coordinator.for_kafka(request.group_id, create=True).heartbeats
         check_protocol(heartbeats.group, stored)
         group = classic_group(coordinator.context, heartbeats)

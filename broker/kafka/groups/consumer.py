@@ -67,6 +67,7 @@ async def consumer_group_heartbeat(request: Request, call: Call) -> Response:
             member_id = checked_id(member_id) or context.rng.randbytes(16).hex()
             joined = _updated(context, call, request, member_id, _new_member(request, call))
             require_active_site(coordinator, request.group_id, member_id, joined.topics)
+            coordinator.adopt_mode(request.group_id, "ordered")
             heartbeats = coordinator.for_kafka(request.group_id, create=True).heartbeats
             _join(heartbeats, joined)
             return await _exchange(context, heartbeats, call, member_id, JOINING, set())

@@ -58,6 +58,7 @@ def share_group(coordinator: GroupCoordinator, group_id: str, *, create: bool = 
     """Return a shared group. With `create`, a missing or unused group becomes one."""
     if create:
         check_group_id(group_id)  # it becomes part of the dead-letter topic's name
+        coordinator.adopt_mode(group_id, "shared")
     group = coordinator.for_kafka(group_id, create=create).heartbeats.group
     if group.settings.group_mode != "shared":
         if not create or group.membership or group.ledgers:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from ringlog.broker.config.broker import BrokerConfig, ConfigError
+from ringlog.broker.config.broker import BrokerConfig, ConfigError, type_of
 from ringlog.broker.config.endpoint import Endpoint
 from ringlog.client import Consumer
 from ringlog.client.errors import InvalidArgument
@@ -29,7 +29,7 @@ def test_every_setting_has_a_description_and_every_number_has_limits(
     field: "dataclasses.Field[Any]",
 ) -> None:
     assert field.metadata["text"].endswith(".")
-    assert (field.metadata["limits"] is not None) == (type(field.default) is int)
+    assert (field.metadata["limits"] is not None) == (type_of(field) is int)
 
 
 @pytest.mark.parametrize("field", NUMBERS, ids=lambda field: field.name)

@@ -36,6 +36,10 @@ class FakeGroupState:
             assert isinstance(command, MemberJoined)
             self.groups.setdefault(group_id, []).append(command)
 
+    def restore(self, group_id, commands):
+        for command in commands:
+            self.apply(group_id, command)
+
     def snapshot_parts(self) -> Iterator[tuple[str, Sequence[Command]]]:
         for group_id, commands in self.groups.items():
             for first in range(0, len(commands), self.part):

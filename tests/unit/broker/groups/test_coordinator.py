@@ -2,7 +2,7 @@
 
 import pytest
 
-from ringlog.broker.groups.coordinator import EXPIRY_INTERVAL_MS
+from ringlog.broker.groups.expiry import EXPIRY_INTERVAL_MS
 from ringlog.client.errors import BrokerStopping, UnknownGroup
 from ringlog.client.protocol import groups as g
 from ringlog.registry.interface import Membership

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from ringlog.broker.groups.coordinator import EXPIRY_INTERVAL_MS
 from ringlog.broker.groups.dead_letter_writer import INITIAL_BACKOFF_MS, MAX_BACKOFF_MS
+from ringlog.broker.groups.expiry import EXPIRY_INTERVAL_MS
 from ringlog.broker.groups.heartbeats import HEALTH_AGE_MS
 from ringlog.client.errors import Busy, DeadLetterTopicTaken, DiskFull, InvalidGroup, UnknownGroup
 from ringlog.client.protocol import group_admin as ga

@@ -4,7 +4,7 @@ from contextlib import nullcontext
 
 import pytest
 
-from ringlog.broker.groups.coordinator import EXPIRY_INTERVAL_MS
+from ringlog.broker.groups.expiry import EXPIRY_INTERVAL_MS
 from ringlog.broker.groups.heartbeats import MAX_HEARTBEAT_MS
 from ringlog.client.errors import (
     GroupSettingsDiffer,

@@ -3,15 +3,17 @@
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from ringlog.broker.groups.internal_topics import (
     HEADER_ALLOWANCE_BYTES,
-    MAX_TOPICS,
     can_auto_create,
     check_group_id,
     dead_letter_name,
     reject_internal_name,
+    required_topics,
 )
+from ringlog.broker.groups.state.settings import AUTO
 from ringlog.client.errors import (
     BrokerError,
     DeadLetterTopicTaken,
@@ -28,7 +30,7 @@ from ringlog.client.errors import (
 )
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
-from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC
+from ringlog.client.protocol.groups import GROUP_PARTITIONS, GROUPS_TOPIC, PrepareGroupRequest
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, dead_letter_owner
 from ringlog.registry.model import TopicInfo, TopicState
 from tests.unit.broker.cluster_bench import ClusterBench
@@ -221,7 +223,6 @@ def test_unknown_topics_and_invalid_groups_are_rejected(bench: Bench) -> None:
     assert isinstance(refused(bench, "t", group_id="a b"), InvalidGroup)
     assert isinstance(refused(bench, "t", dead_letters="t"), InvalidGroup)
     assert isinstance(refused(bench, GROUPS_TOPIC), InvalidGroup)
-    assert isinstance(refused(bench, *["t"] * (MAX_TOPICS + 1)), InvalidGroup)
 
 
 def test_overlong_dead_letter_topic_name_is_rejected_with_its_length(bench: Bench) -> None:
@@ -447,3 +448,15 @@ def test_broker_outage_neither_blocks_new_topics_nor_lowers_their_replication() 
 def test_negative_timeout_is_rejected(bench: Bench) -> None:
     with pytest.raises(InvalidRequest):
         send(bench, timeout_ms=-1).result(g.PrepareGroupResponse)
+
+
+def test_a_group_can_have_as_many_topics_as_the_cluster() -> None:
+    bench = Bench()
+    bench.create("t", 1)
+    template = bench.registry.view().topics["t"]
+    topics = {
+        f"t{n}": replace(template, name=f"t{n}", topic_uuid=n.to_bytes(16)) for n in range(10_000)
+    }
+    request = PrepareGroupRequest("audit", list(topics), AUTO, 0)
+    _, names = required_topics(request, topics, max_batch_bytes=1 << 20)
+    assert names == [f"{name}.audit.dlq" for name in topics]

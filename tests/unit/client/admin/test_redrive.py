@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from ringlog.broker.groups.coordinator import EXPIRY_INTERVAL_MS
+from ringlog.broker.groups.expiry import EXPIRY_INTERVAL_MS
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.client.errors import (
     BatchTooLarge,

@@ -185,8 +185,8 @@ def test_snapshot_of_many_ranges_is_split() -> None:
 def test_ledger_limit_counts_ranges() -> None:
     steps = LedgerDriver()
     steps.settle([2, 3], nack(4), failure(6, None, REJECT))
-    assert steps.ledger.is_full(3)
-    assert not steps.ledger.is_full(4)
+    assert steps.ledger.is_full(2)
+    assert not steps.ledger.is_full(3)
     assert not steps.ledger.is_full()
 
 
@@ -208,3 +208,13 @@ def test_isolation_ends_when_all_suspects_are_finished() -> None:
     assert steps.ledger.careful_until == 4
     steps.settle([3, 4])
     assert steps.ledger.careful_until == 0
+
+
+def test_ten_thousand_scattered_retries_fit() -> None:
+    steps = LedgerDriver()
+    steps.high_watermark = 20_000
+    for offset in range(0, 20_000, 2):
+        assert not steps.ledger.is_full()
+        steps.settle([offset + 1, offset + 2], nack(offset))
+    assert len(steps.ledger.retries) == 10_000
+    assert steps.ledger.is_full()
