@@ -1,3 +1,5 @@
+"""Tests in which days pass for real brokers."""
+
 import pytest
 
 pytest.register_assert_rewrite("tests.ageing.shop")
