@@ -322,7 +322,10 @@ class Restore:
         topics = defaultdict[str, set[str]](set)
         for row in rows:
             topics[row.group_id].add(row.topic)
-        if running := [name for name, read in topics.items() if self._is_reading(name, read)]:
+        # A backup can have thousands of groups, so only those with members are described.
+        listed = self._target.admin.list_groups() if topics else []
+        live = [one.group_id for one in listed if one.members and one.group_id in topics]
+        if running := [name for name in live if self._is_reading(name, topics[name])]:
             raise _consumers_run(running, "nothing was changed")
         if fewer := [
             one.topic.name for one in items if one.saved.replication_factor > self._brokers

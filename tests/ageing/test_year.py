@@ -23,11 +23,12 @@ DAILY_GROWTH = {
     # The tiered topic's records, and the backup of the other topics that keep theirs.
     "object bytes": 27_000,
     "objects": 3,
+    "bytes read": 27_000 / 7,  # the controller reads them back every week
     # A dead letter a day and a statement a month. Each partition begins a segment a week.
     "bytes of orders.worker.dlq": REPLICAS * 1_000,
     "files of orders.worker.dlq": REPLICAS * 2 * SEGMENT_FILES / 7,
     "bytes of statements": REPLICAS * 15,
-    "files of statements": REPLICAS * SEGMENT_FILES / 30,
+    "files of statements": REPLICAS * SEGMENT_FILES / 28,
     "descriptors": REPLICAS * 2 / 7,  # of those segments, up to `max_open_files`
     # The throwaway groups' offsets, in two snapshots.
     "bytes of __groups": REPLICAS * 2 * 200,
