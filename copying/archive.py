@@ -39,7 +39,9 @@ MAX_CAUSE = 300
 
 T = TypeVar("T")
 
-_PACK = re.compile(r"(?P<span>(?P<number>\d+)-[0-9a-f]+)-(?P<index>\d+)(?P<unfinished>\..*)?")
+_PACK = re.compile(
+    r"(?P<span>(?P<number>\d+)-(?:page)?[0-9a-f]+)-(?P<index>\d+)(?P<unfinished>\..*)?"
+)
 
 
 class StoreFailed(RinglogError):
@@ -64,6 +66,16 @@ class PackName(NamedTuple):
     position: int
     is_finished: bool
     """False for a temporary file in a directory."""
+
+    @property
+    def folder(self) -> str:
+        """The folder of its topic or history."""
+        return self.key.rpartition("/")[0]
+
+    @property
+    def prefix(self) -> str:
+        """The start of the keys of its span."""
+        return f"{self.folder}/{self.span}"
 
 
 @contextmanager
@@ -211,8 +223,10 @@ class Archive:
             self.create(key, formats.encode_checkpoint(key, checkpoint))
 
     def pack(self, topic_uuid: bytes, span: Span, index: int) -> Pack:
-        """Read a pack, or what is left of it."""
+        """Read a pack, or what is left of it. A page in place of a span is a damaged one."""
         key = self.pack_key(topic_uuid, span, index)
+        if span.page is not None:
+            return Pack([], formats.damaged_page(key))
         try:
             return decode_pack(key, self.read(key))
         except Unreadable as error:
@@ -235,16 +249,19 @@ class Archive:
             yield from self._store.under(folder, after)
 
     def history_packs(self, topic_uuid: bytes, history: int) -> Iterator[PackName]:
-        """Yield the packs of a history. `packs` never has these."""
-        return self._packs_in(f"{self.history_folder(topic_uuid, history)}/packs", "")
+        """Yield the packs of a history, in any order. `packs` never has these."""
+        return self._packs_in(
+            self._store.unordered(f"{self.history_folder(topic_uuid, history)}/packs")
+        )
 
     def packs(self, after: str = "", topic_uuid: bytes = b"") -> Iterator[PackName]:
         """Yield the packs of all topics or one, by their keys. Pages are listed on demand."""
-        return self._packs_in(f"{self.cluster_id}/topics/{topic_uuid.hex()}".rstrip("/"), after)
+        folder = f"{self.cluster_id}/topics/{topic_uuid.hex()}".rstrip("/")
+        return self._packs_in(self._store.under(folder, after))
 
-    def _packs_in(self, folder: str, after: str) -> Iterator[PackName]:
+    def _packs_in(self, keys: Iterator[str]) -> Iterator[PackName]:
         with _trying_to("list the packs"):
-            for key in self._store.under(folder, after):
+            for key in keys:
                 if name := _PACK.fullmatch(key.rpartition("/")[2]):
                     yield PackName(
                         key=key,
@@ -301,6 +318,10 @@ class Archive:
     def pack_key(self, topic_uuid: bytes, span: Span, index: int) -> str:
         """Return the key of a pack."""
         return f"{self.span_prefix(topic_uuid, span)}-{index:03}"
+
+    def pack_keys(self, topic_uuid: bytes, span: Span) -> list[str]:
+        """Return the keys of a span's packs, or of a page's copies."""
+        return [self.pack_key(topic_uuid, span, index) for index in range(span.packs)]
 
     def has(self, key: str) -> bool:
         """Return True if an object exists, even if it is corrupt or unreadable."""

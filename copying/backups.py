@@ -7,9 +7,17 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from typing import NamedTuple
 
 from ringlog.copying.archive import Archive
-from ringlog.copying.formats import Checkpoint, Span, TopicBackup, missing, time_of
+from ringlog.copying.formats import (
+    Checkpoint,
+    Span,
+    TopicBackup,
+    damaged_page,
+    missing,
+    time_of,
+)
 from ringlog.copying.missing import Coverage, Missing
 from ringlog.copying.packs import Pack
+from ringlog.copying.span_tree import SpanTree
 from ringlog.copying.target import ImportRefused
 from ringlog.storage.errors import DamagedState
 
@@ -81,6 +89,13 @@ class History:
         self._warn(str(error))
 
 
+def spans_of(archive: Archive, topics: Iterable[TopicBackup]) -> Iterator[tuple[TopicBackup, Span]]:
+    """Yield the spans to restore, each with its topic. Pages are read on demand."""
+    for topic in topics:
+        for span in SpanTree(archive, topic.topic_uuid).walk(topic.spans):
+            yield topic, span
+
+
 def read_packs(
     archive: Archive, spans: Iterable[tuple[TopicBackup, Span]]
 ) -> Iterator[tuple[TopicBackup, int, Future[Pack]]]:
@@ -111,18 +126,35 @@ def verify_packs(
     archive: Archive, topics: Sequence[TopicBackup], on_progress: Callable[[int, int], None]
 ) -> Findings:
     """Read every pack of the topics."""
-    spans = [(topic, span) for topic in topics for span in topic.spans]
     coverages = {topic.name: Coverage(topic, topic.name) for topic in topics}
     found = Findings([], [])
-    done, total = 0, sum(span.size_bytes for _, span in spans)
-    for topic, size_bytes, pack in read_packs(archive, spans):
+    done, total = 0, sum(span.size_bytes for topic in topics for span in topic.spans)
+    for topic, size_bytes, pack in read_packs(archive, spans_of(archive, topics)):
         found.missing.extend(coverages[topic.name].add(pack.result()))
         on_progress(done := done + size_bytes, total)
     for name, coverage in coverages.items():
         found.missing.extend(coverage.finish())
         found.damage.extend((name, error) for error in coverage.damage)
+    known = {error.path for _, error in found.damage}
+    for topic in topics:
+        errors = _damaged_pages(archive, topic)
+        found.damage.extend((topic.name, error) for error in errors if error.path not in known)
     found.missing.sort()
     return found
+
+
+def _damaged_pages(archive: Archive, topic: TopicBackup) -> Iterator[DamagedState]:
+    """Yield an error for each bad copy of a page."""
+    tree = SpanTree(archive, topic.topic_uuid)
+    left = list(topic.spans)
+    while left:
+        if (span := left.pop()).page is not None:
+            left += tree.children(span)
+            for key in archive.pack_keys(topic.topic_uuid, span):
+                try:
+                    archive.check(key)
+                except DamagedState as error:
+                    yield error
 
 
 def absent_packs(archive: Archive, topic: TopicBackup) -> Iterator[DamagedState]:
@@ -132,6 +164,9 @@ def absent_packs(archive: Archive, topic: TopicBackup) -> Iterator[DamagedState]
         if topic.done is not None and topic.done.history:
             packs = archive.history_packs(topic.topic_uuid, topic.done.history)
             listed |= {one.key for one in packs}
-        for span in topic.spans:
-            keys = (archive.pack_key(topic.topic_uuid, span, n) for n in range(span.packs))
-            yield from (missing(key) for key in keys if key not in listed)
+        for _, span in spans_of(archive, [topic]):
+            keys = archive.pack_keys(topic.topic_uuid, span)
+            if span.page is not None:
+                yield damaged_page(keys[0])
+            else:
+                yield from (missing(key) for key in keys if key not in listed)

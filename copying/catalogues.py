@@ -1,8 +1,7 @@
 """The catalogues of a history: numbered objects that each list all its spans at one time.
 
-Each continues the one before it, and a number can be created only once. So they form one chain,
-even if two brokers act as controller or the registry goes back, and a span that one of them drops
-never returns. Like a checkpoint, each has a spare copy.
+A number can be created only once, and each has a spare copy. A copy of the cluster may have written
+some of them, so only the one that the registry names is served (`lineage.py`).
 """
 
 import re
@@ -12,6 +11,7 @@ from contextlib import suppress
 from ringlog.copying import formats
 from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.copying.formats import Copy
+from ringlog.copying.lineage import is_named
 from ringlog.storage.errors import DamagedState
 
 _NAME = re.compile(r"([0-9]{12})(-spare)?")
@@ -24,11 +24,15 @@ class Catalogues:
         self._archive = archive
         self._folder = f"{archive.history_folder(topic_uuid, history)}/catalogues"
 
+    def numbers(self, at_least: int = 0) -> set[int]:
+        """Return the numbers in the store, leaving out those below `at_least`."""
+        keys = self._archive.keys(self._folder, after=self.key(at_least))
+        names = (_NAME.fullmatch(key.rpartition("/")[2]) for key in keys)
+        return {int(name[1]) for name in names if name}
+
     def newest_number(self, at_least: int) -> int:
         """Return the highest number in the store, or `at_least` if that is higher."""
-        keys = self._archive.keys(self._folder, after=self._keys(at_least)[0])
-        names = (_NAME.fullmatch(key.rpartition("/")[2]) for key in keys)
-        return max((int(name[1]) for name in names if name), default=at_least)
+        return max(self.numbers(at_least), default=at_least)
 
     def intact_copies(self, number: int) -> Iterator[Copy]:
         """Yield a catalogue once for each of its two objects that is intact."""
@@ -36,19 +40,15 @@ class Catalogues:
             with suppress(DamagedState):
                 yield formats.decode_catalogue(key, self._archive.read(key))
 
-    def read(self, at_least: int) -> Copy:
-        """Return a catalogue, or the newest if that one has expired or is damaged."""
-        found = next(self.intact_copies(at_least), None)
-        if found is None and (newest := self.newest_number(at_least)) > at_least:
-            found = next(self.intact_copies(newest), None)
-        if found is None:
-            raise self.absent(at_least)
-        return found
+    def find(self, number: int, checksum: str) -> Copy | None:
+        """Return the catalogue with this number and checksum, if the store has it."""
+        copies = self.intact_copies(number)
+        return next((one for one in copies if is_named(one, number, checksum)), None)
 
     def absent(self, number: int) -> StoreFailed:
         """Return the error for a store without a catalogue, which is most likely another store."""
         return StoreFailed(
-            f"the object store has no intact catalogue {self._keys(number)[0]}",
+            f"the object store has no intact catalogue {self.key(number)}",
             hint="mount the store that holds this topic's history, or correct object_store",
         )
 
@@ -64,8 +64,11 @@ class Catalogues:
 
     def keys_below(self, number: int) -> Iterator[str]:
         """Yield the keys of the earlier catalogues."""
-        return (key for key in self._archive.keys(self._folder) if key < self._keys(number)[0])
+        return (key for key in self._archive.keys(self._folder) if key < self.key(number))
+
+    def key(self, number: int) -> str:
+        """Return the key of a catalogue's first copy."""
+        return f"{self._folder}/{number:012}"
 
     def _keys(self, number: int) -> tuple[str, str]:
-        key = f"{self._folder}/{number:012}"
-        return key, f"{key}-spare"
+        return self.key(number), f"{self.key(number)}-spare"

@@ -3,16 +3,19 @@
 Each checkpoint continues the one before it, so a span that one of them drops never returns. A span
 is therefore unused if it is not newer than the oldest checkpoint that is kept, and that one does
 not list it. No other checkpoint needs to be read, and new ones can be written meanwhile.
+The same holds for pages. If a page cannot be read, no pack of its topic is deleted.
 """
 
 from bisect import bisect_right
-from collections.abc import Callable, Container, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import takewhile
 
 from ringlog.copying.archive import Archive, PackName, StoreFailed
 from ringlog.copying.formats import Checkpoint
 from ringlog.copying.history_expiry import HistoryId, expire_histories
+from ringlog.copying.span_tree import Inventory
 from ringlog.copying.stores import PAGE_KEYS
+from ringlog.registry.history import HistoryRecord
 
 MAX_INTERVAL_MS = 86_400_000
 
@@ -27,7 +30,7 @@ def expire(
     newest: Checkpoint,
     before_ms: int,
     pause: Callable[[], None],
-    in_use: Container[HistoryId] = (),
+    in_use: Mapping[HistoryId, HistoryRecord] | None = None,
 ) -> set[str]:
     """Delete what is not needed to restore a time from `before_ms` on. Raises StoreFailed.
 
@@ -36,10 +39,10 @@ def expire(
         newest: A checkpoint that the caller has written.
         before_ms: The start of the retention period, as a `Checkpoint.steady_ms`.
         pause: Called between deletions. It may raise to end the work.
-        in_use: The histories that the registry has.
+        in_use: The histories that the registry had just after `newest` was written.
 
     Returns:
-        The names of the spans of `newest` that lack a pack.
+        The start of the keys of each span or page of `newest` that lacks an object.
     """
 
     def check() -> None:
@@ -57,32 +60,30 @@ def expire(
         keys = (key(one) for one in expired for key in (archive.spare_key, archive.checkpoint_key))
         archive.delete(keys, check)
     lacking = _expire_packs(archive, oldest, newest, check)
-    return lacking | expire_histories(archive, oldest, newest, in_use, check)
+    return lacking | expire_histories(archive, oldest, newest, in_use or {}, check)
 
 
 def _expire_packs(
     archive: Archive, oldest: Checkpoint, newest: Checkpoint, check: Callable[[], None]
 ) -> set[str]:
-    spans = [(uuid, span) for uuid, span in newest.spans() if not span.history]
-    kept = {span.name for _, span in (*oldest.spans(), *newest.spans())}
-    counts = {span.name: 0 for _, span in spans}
-    for _, span in spans:  # an unfinished copy may have more packs of the same span
-        counts[span.name] = max(counts[span.name], span.packs)
+    kept = Inventory(archive)
+    kept.add((uuid, span) for uuid, span in newest.spans() if not span.history)
+    counts = dict(kept.packs)
     lacking = dict(counts)
-    starts = sorted(archive.span_prefix(uuid, span) for uuid, span in spans)
+    kept.add((uuid, span) for uuid, span in oldest.spans() if not span.history)
 
     def is_wanted(pack: PackName) -> bool:
-        return pack.number <= oldest.number or pack.span in counts
+        return pack.number <= oldest.number or pack.prefix in counts
 
     def unused() -> Iterator[str]:
-        for pack in _wanted_packs(archive, is_wanted, starts):
-            if pack.span not in kept:
+        for pack in _wanted_packs(archive, is_wanted, sorted(counts)):
+            if pack.is_finished and pack.position < counts.get(pack.prefix, 0):
+                lacking[pack.prefix] -= 1
+            elif pack.prefix not in kept.packs and pack.folder not in kept.incomplete:
                 yield pack.key
-            elif pack.is_finished and pack.position < counts.get(pack.span, 0):
-                lacking[pack.span] -= 1
 
     archive.delete(unused(), check)
-    return {name for name, count in lacking.items() if count > 0}
+    return {prefix for prefix, count in lacking.items() if count > 0}
 
 
 def _wanted_packs(

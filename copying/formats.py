@@ -8,13 +8,16 @@
         catalogues/<number>[-spare]            a `Copy` that lists them
     <cluster id>/history/retired/              notes of ended histories (`history_expiry.py`)
 
+A pack whose name has `-page` in it is a page of a long list of spans (`span_tree.py`).
+
 Each object begins with `RLBK`, the format, and a CRC-32C of its key and the rest. In a checkpoint
 the rest is compressed MessagePack. `copying/packs.py` describes the rest of a pack.
 
 Format 2 adds tails. Only a checkpoint that has one is written in it, because release 0.3.0 can
 safely ignore the other fields that it does not know. Format 3 is for a checkpoint with an ACL for
 `purge` or `redrive`, which earlier releases cannot decode. Format 4 is for a catalogue, and for a
-checkpoint that has one: earlier releases would look for its packs in the wrong place.
+checkpoint that has one: earlier releases would look for its packs in the wrong place. Format 5 is
+for a page, and for a catalogue or a checkpoint that lists one. It needs feature level 7.
 """
 
 import struct
@@ -35,7 +38,9 @@ from ringlog.storage.types import Buffer
 FIRST_FORMAT = 1
 TAILS_FORMAT = 2
 RIGHTS_FORMAT = 3
-FORMAT = 4
+HISTORY_FORMAT = 4
+FORMAT = 5
+PAGE_MARK = "-page"
 _MAGIC = b"RLBK"
 _HEADER = struct.Struct(">4sHI")
 HEADER_BYTES = _HEADER.size
@@ -46,7 +51,7 @@ ORIGIN = "backup "
 SKIP_HINT = "ringlog restore --skip-damaged restores all that is intact, and lists what is missing"
 
 
-class Share(msgspec.Struct, frozen=True, array_like=True):
+class Share(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a span of a history has of one partition."""
 
     begin: int
@@ -54,6 +59,25 @@ class Share(msgspec.Struct, frozen=True, array_like=True):
     first_ms: int
     """The lowest timestamp of its records."""
     last_ms: int
+
+    def followed_by(self, later: "Share") -> "Share":
+        """Return the total of this share and a later one."""
+        return Share(
+            begin=self.begin,
+            size_bytes=self.size_bytes + later.size_bytes,
+            first_ms=min(self.first_ms, later.first_ms),
+            last_ms=max(self.last_ms, later.last_ms),
+        )
+
+
+class Page(msgspec.Struct, frozen=True, array_like=True):
+    """What a page's entry has in addition to the totals of its spans."""
+
+    height: int
+    """1 if it lists only spans. Always above that of the pages that it lists."""
+    lowest: str
+    """The lowest name of a span below it."""
+    highest: str
 
 
 class Span(msgspec.Struct, frozen=True, array_like=True):
@@ -71,6 +95,17 @@ class Span(msgspec.Struct, frozen=True, array_like=True):
     stored_ms: int = 0
     """When it last got new records, as a `Checkpoint.steady_ms`."""
     shares: dict[int, Share] = {}
+    page: Page | None = None
+    """Set if this is the entry of a page, which has shares also outside a history."""
+
+
+class Branch(msgspec.Struct, frozen=True, array_like=True):
+    """Catalogues with consecutive numbers from one writer, each made from the one before it."""
+
+    writer: str
+    generation: str
+    first: int
+    last: int
 
 
 class PartitionCopy(msgspec.Struct, frozen=True, array_like=True):
@@ -105,6 +140,12 @@ class Copy(msgspec.Struct, frozen=True):
     """The number of the catalogue that this is, or that it continues."""
     is_only_copy: bool = False
     """Whether leaders may have deleted local segments because of it."""
+    lineage: tuple[Branch, ...] = ()
+    """The latest catalogues that led to it, and itself. Release 0.6.0 drops this and the rest."""
+    fork: int = 0
+    """The last of those that was not made from the number before it."""
+    placeholders: dict[str, tuple[int, str]] = {}
+    """The spans that stand in for those of a lost catalogue, with its number and checksum."""
 
     @property
     def first_checkpoint(self) -> int:
@@ -142,7 +183,7 @@ class TopicBackup(msgspec.Struct, frozen=True):
 
     @property
     def spans(self) -> tuple[Span, ...]:
-        """The spans to restore, in order."""
+        """The spans and pages to restore, in order."""
         spans = self.done.spans if self.done else ()
         return (*spans, self.tail.span) if self.tail else spans
 
@@ -162,6 +203,22 @@ class TopicBackup(msgspec.Struct, frozen=True):
     def is_being_restored(self) -> bool:
         """Whether this is only the partial result of a restore into the backed-up cluster."""
         return self.config.get(IMPORT_SOURCE, "").startswith(ORIGIN)
+
+    def with_history_so_far(self) -> "TopicBackup":
+        """Make an unfinished history the copy to restore, unless that would restore less.
+
+        Leaders delete segments that such a history has, so it can be their only copy.
+        """
+        new, old = self.building, self.done
+        if new is None or not new.history:
+            return self
+        is_behind = any(one.end < end for one, end in zip(new.partitions, self.ends, strict=False))
+        if old is not None and old.history == new.history:
+            # Any other difference is a loss that was accepted, or the records of another cluster.
+            is_behind &= (old.generation, old.fork) == (new.generation, new.fork)
+        if is_behind or not new.partitions:
+            return self
+        return msgspec.structs.replace(self, done=new, building=None, tail=None)
 
 
 class Checkpoint(msgspec.Struct, frozen=True):
@@ -192,6 +249,8 @@ class Checkpoint(msgspec.Struct, frozen=True):
     """How far `time_ms` is ahead of `steady_ms`."""
     rising_from: int = 0
     """The first checkpoint since the clock last went back. `time_ms` rises from that one on."""
+    is_upgraded: bool = True
+    """Whether release 0.6.0 or earlier wrote it, or a checkpoint before it."""
 
     @property
     def steady_ms(self) -> int:
@@ -209,7 +268,7 @@ class Checkpoint(msgspec.Struct, frozen=True):
         return self.number - 1 if self.earlier is None else self.earlier
 
     def spans(self) -> Iterator[tuple[bytes, Span]]:
-        """Yield each span that it refers to, with the UUID of its topic."""
+        """Yield each span and page that it lists itself, with the UUID of its topic."""
         for topic in self.topics:
             for span in (*topic.spans, *(topic.building.spans if topic.building else ())):
                 yield topic.topic_uuid, span
@@ -227,6 +286,8 @@ def encode_checkpoint(key: str, checkpoint: Checkpoint) -> bytes:
     if any(rule.operation in DEAD_LETTER_OPERATIONS for rule in checkpoint.access.rules):
         version = RIGHTS_FORMAT
     if any(span.history for _, span in checkpoint.spans()):
+        version = HISTORY_FORMAT
+    if any(span.page for _, span in checkpoint.spans()):
         version = FORMAT
     return seal(key, version, [zlib.compress(msgspec.msgpack.encode(checkpoint))])
 
@@ -238,12 +299,28 @@ def decode_checkpoint(key: str, data: Buffer) -> Checkpoint:
 
 def encode_catalogue(key: str, copy: Copy) -> bytes:
     """Return the object for a catalogue."""
-    return seal(key, FORMAT, [zlib.compress(msgspec.msgpack.encode(copy))])
+    version = FORMAT if any(span.page for span in copy.spans) else HISTORY_FORMAT
+    return seal(key, version, [zlib.compress(msgspec.msgpack.encode(copy))])
 
 
 def decode_catalogue(key: str, data: Buffer) -> Copy:
     """Return the catalogue in an object. Raises DamagedState."""
     return msgspec.msgpack.decode(zlib.decompress(unseal(key, data)), type=Copy)
+
+
+def encode_page(key: str, spans: Sequence[Span]) -> bytes:
+    """Return the object for a page."""
+    return seal(key, FORMAT, [zlib.compress(msgspec.msgpack.encode(spans))])
+
+
+def decode_page(key: str, data: Buffer) -> tuple[Span, ...]:
+    """Return what a page lists. Raises DamagedState."""
+    return msgspec.msgpack.decode(zlib.decompress(unseal(key, data)), type=tuple[Span, ...])
+
+
+def damaged_page(key: str) -> DamagedState:
+    """Return the error for a page of which no copy can be read."""
+    return DamagedState("both copies of this page are missing or corrupt", path=key, hint=SKIP_HINT)
 
 
 def corrupt(key: str) -> DamagedState:

@@ -1,4 +1,4 @@
-"""Reads a partition's batches from a history: catalogue, then span, then a pack's index and bytes.
+"""Reads a partition's batches from a history: catalogue, pages, span, a pack's index and bytes.
 
 Every method blocks. A failure of the store raises StoreFailed, and offsets that only damaged
 objects have raise HistoryDamaged. No read returns less because of either.
@@ -8,16 +8,21 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
+from itertools import takewhile
 from typing import NamedTuple
 
 from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.copying.catalogues import Catalogues
-from ringlog.copying.formats import Copy, Span
+from ringlog.copying.formats import Copy, Span, damaged_page
+from ringlog.copying.lineage import checksum_of
 from ringlog.copying.packs import Extent, Part
+from ringlog.copying.span_tree import PageCache, SpanTree
+from ringlog.registry.history import HistoryRecord
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.records.ranges import batches_from
 
 CACHED_INDEXES = 512
+SPANS_AHEAD = 16
 
 
 class HistoryDamaged(Exception):
@@ -36,24 +41,27 @@ class Place(NamedTuple):
     key: str
     span: Span
     position: int
+    later: Sequence[Span]
+    """The partition's next spans, as far as they are known without reading a page."""
 
 
 class HistoryReader:
-    """Caches catalogues and the indexes of packs, which never change. Thread-safe."""
+    """Caches catalogues, pages and the indexes of packs, which never change. Thread-safe."""
 
     def __init__(self, archive: Archive) -> None:
         self.archive = archive
         self.index = lru_cache(CACHED_INDEXES)(archive.pack_index)
-        self._catalogues: dict[tuple[bytes, int], Copy] = {}
+        self.pages = PageCache()
+        self._catalogues: dict[tuple[bytes, int], tuple[str, Copy]] = {}
 
-    def open(
-        self, topic_uuid: bytes, history: int, catalogue: int, partition: int
-    ) -> "PartitionHistory":
-        """Return a partition's history as this catalogue or a later one lists it."""
-        copy = self._catalogues.get((topic_uuid, history))
-        if copy is None or copy.catalogue < catalogue:
-            copy = Catalogues(self.archive, topic_uuid, history).read(catalogue)
-            self._catalogues[topic_uuid, history] = copy
+    def open(self, topic_uuid: bytes, record: HistoryRecord, partition: int) -> "PartitionHistory":
+        """Return a partition's history as the catalogue that the registry names lists it."""
+        checksum, copy = self._catalogues.get((topic_uuid, record.id), ("", None))
+        if copy is None or (copy.catalogue, checksum) != (record.catalogue, record.checksum):
+            catalogues = Catalogues(self.archive, topic_uuid, record.id)
+            if (copy := catalogues.find(record.catalogue, record.checksum)) is None:
+                raise catalogues.absent(record.catalogue)
+            self._catalogues[topic_uuid, record.id] = (record.checksum, copy)
         return PartitionHistory(self, topic_uuid, copy, partition)
 
     def forget(self, topic_uuid: bytes, history: int) -> None:
@@ -67,7 +75,7 @@ class HistoryReader:
         after its catalogue.
         """
         catalogues = Catalogues(self.archive, topic_uuid, copy.history)
-        if next(catalogues.intact_copies(copy.catalogue), None) is None:
+        if catalogues.find(copy.catalogue, checksum_of(copy)) is None:
             self.forget(topic_uuid, copy.history)
             raise catalogues.absent(copy.catalogue)
 
@@ -75,6 +83,7 @@ class HistoryReader:
 class _Search(NamedTuple):
     """What the indexes of a span say about an offset."""
 
+    span: Span
     offsets: range
     """The offsets around it that no other pack has."""
     places: list[Place]
@@ -88,6 +97,10 @@ class PartitionHistory:
     def __init__(self, reader: HistoryReader, topic_uuid: bytes, copy: Copy, number: int) -> None:
         self.number = number
         self.spans = [span for span in copy.spans if number in span.ends]
+        """The spans and pages at the top of the list."""
+        self.steps = 0
+        """Rises with each page, index and range that has been read."""
+        self._tree = SpanTree(reader.archive, topic_uuid, reader.pages)
         self._reader = reader
         self._archive = reader.archive
         self._topic_uuid = topic_uuid
@@ -106,6 +119,16 @@ class PartitionHistory:
     def confirm(self) -> None:
         """Raise StoreFailed unless the store has the catalogue, which may have been cached."""
         self._reader.confirm(self._topic_uuid, self._copy)
+
+    def children(self, entry: Span) -> list[Span]:
+        """Return the partition's spans and pages in a page."""
+        if children := self._tree.children(entry):
+            self.steps += 1
+            return [span for span in children if self.number in span.ends]
+        self.confirm()
+        key = self._archive.pack_key(self._topic_uuid, entry, 0)
+        offsets = range(entry.shares[self.number].begin, entry.ends[self.number])
+        raise HistoryDamaged(offsets, key, str(damaged_page(key)).removeprefix(f"{key}: "))
 
     def read(self, offset: int, end: int) -> tuple[bytes, int]:
         """Return some batches from `offset` up to `end`, and the offset after them."""
@@ -136,34 +159,44 @@ class PartitionHistory:
         return self._archive.pack_parts(place.key, index, extents) if extents else ()
 
     def after(self, place: Place) -> Iterator[Place]:
-        """Yield the packs that follow one, without reading anything."""
-        first = self._span_number(place.span.ends[self.number] - 1)
-        for number in range(first, len(self.spans)):
-            span = self.spans[number]
-            for position in range(place.position + 1 if number == first else 0, span.packs):
-                yield self._place(span, position)
+        """Yield some of the packs that follow one, without reading anything."""
+        for position in range(place.position + 1, place.span.packs):
+            yield self._place(place.span, position, place.later)
+        for number, span in enumerate(place.later):
+            later = place.later[number + 1 :]
+            for position in range(span.packs):
+                yield self._place(span, position, later)
 
-    def _span_number(self, offset: int) -> int:
-        return bisect_right(self.spans, offset, key=lambda span: span.ends[self.number])
+    def _span_with(self, offset: int) -> tuple[Span, list[Span]]:
+        """Return the span that has an offset, and `Place.later`."""
+        spans = self.spans
+        while True:
+            at = bisect_right(spans, offset, key=lambda span: span.ends[self.number])
+            later = spans[at + 1 : at + 1 + SPANS_AHEAD]
+            if spans[at].page is None:
+                return spans[at], list(takewhile(lambda span: span.page is None, later))
+            spans = self.children(spans[at]) + later
 
-    def _place(self, span: Span, position: int) -> Place:
-        return Place(self._archive.pack_key(self._topic_uuid, span, position), span, position)
+    def _place(self, span: Span, position: int, later: Sequence[Span]) -> Place:
+        key = self._archive.pack_key(self._topic_uuid, span, position)
+        return Place(key, span, position, later)
 
     def _search(self, offset: int) -> _Search:
         """Bisect a span's packs, passing over those that are damaged or lack the partition."""
         self.require(offset, offset + 1)
-        span = self.spans[self._span_number(offset)]
+        span, later = self._span_with(offset)
         begin, end = span.shares[self.number].begin, span.ends[self.number]
         positions = list(range(span.packs))
         damaged: list[Place] = []
         while positions:
             middle = 0 if offset == begin else len(positions) // 2
-            place = self._place(span, positions[middle])
+            place = self._place(span, positions[middle], later)
             try:
                 extents = self._reader.index(place.key).of(self.number)
             except DamagedState:
                 damaged.append(place)
                 extents = []
+            self.steps += 1
             if not extents:
                 del positions[middle]
             elif offset < extents[0].begin:
@@ -173,13 +206,13 @@ class PartitionHistory:
                 begin, positions = extents[-1].end, positions[middle + 1 :]
                 damaged = [one for one in damaged if one.position > place.position]
             else:
-                return _Search(range(extents[0].begin, extents[-1].end), [place], extents)
-        return _Search(range(begin, end), damaged)
+                return _Search(span, range(extents[0].begin, extents[-1].end), [place], extents)
+        return _Search(span, range(begin, end), damaged)
 
     def _salvage(self, offset: int, found: _Search) -> tuple[Place, Sequence[Part]]:
         """Read damaged packs as a restore does, to lose no batch that is still intact."""
         begin, end = found.offsets.start, found.offsets.stop
-        span = self.spans[self._span_number(offset)]
+        span = found.span
         key, cause = f"{self._archive.span_prefix(self._topic_uuid, span)}-*", "no pack has them"
         for place in found.places:
             pack = self._archive.pack(self._topic_uuid, span, place.position)

@@ -4,9 +4,9 @@ Spans and extents have their lowest and highest timestamps, so a search reads fe
 functions block, and raise as `copying.history_reader` describes.
 """
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 
-from ringlog.copying.formats import Share
+from ringlog.copying.formats import Share, Span
 from ringlog.copying.history_reader import PartitionHistory
 from ringlog.copying.packs import Extent
 from ringlog.storage.errors import TooLarge
@@ -20,9 +20,7 @@ Found = tuple[int, int]
 
 def first_from(history: PartitionHistory, offsets: range, time_ms: int) -> Found | None:
     """Return the first record whose timestamp is at least `time_ms`."""
-    for share, in_span in _shares(history, offsets):
-        if share.last_ms < time_ms:
-            continue
+    for in_span in _spans(history, offsets, lambda share: share.last_ms >= time_ms):
         for extent, in_extent in _extents(history, in_span):
             if extent.last_ms < time_ms:
                 continue
@@ -34,10 +32,12 @@ def first_from(history: PartitionHistory, offsets: range, time_ms: int) -> Found
 def largest_from(history: PartitionHistory, offsets: range, time_ms: int) -> Found | None:
     """Return the first record with the largest timestamp, if that is at least `time_ms`."""
     largest_ms = time_ms - 1
+
+    def may_be_larger(share: Share) -> bool:
+        return share.last_ms > largest_ms
+
     # The latest times come first, so that most of the others need no reading.
-    for share, in_span in sorted(_shares(history, offsets), key=lambda one: -one[0].last_ms):
-        if share.last_ms <= largest_ms:
-            break
+    for in_span in _spans(history, offsets, may_be_larger, lambda share: -share.last_ms):
         extents = sorted(_extents(history, in_span), key=lambda one: -one[0].last_ms)
         for extent, in_extent in extents:
             if extent.last_ms > largest_ms:
@@ -48,9 +48,8 @@ def largest_from(history: PartitionHistory, offsets: range, time_ms: int) -> Fou
 
 def end_of_late(history: PartitionHistory, offsets: range, before_ms: int) -> int:
     """Return an offset shortly after the last record that is older than `before_ms`, or -1."""
-    for share, in_span in reversed(list(_shares(history, offsets))):
-        if share.first_ms >= before_ms:
-            continue
+    spans = _spans(history, offsets, lambda one: one.first_ms < before_ms, lambda one: -one.begin)
+    for in_span in spans:
         for extent, in_extent in reversed(list(_extents(history, in_span))):
             if extent.first_ms >= before_ms:
                 continue
@@ -61,14 +60,28 @@ def end_of_late(history: PartitionHistory, offsets: range, before_ms: int) -> in
     return -1
 
 
-def _shares(history: PartitionHistory, offsets: range) -> Iterator[tuple[Share, range]]:
+def _spans(
+    history: PartitionHistory,
+    offsets: range,
+    is_wanted: Callable[[Share], bool],
+    order: Callable[[Share], int] = lambda share: share.begin,
+) -> Iterator[range]:
+    """Yield the offsets of each wanted span. A page is read only if its totals are wanted."""
+
+    def visit(spans: Sequence[Span], within: range) -> Iterator[range]:
+        found = []
+        begin = within.start
+        for span in spans:
+            end = min(within.stop, span.ends[history.number])
+            if begin < end:
+                found.append((span.shares[history.number], span, range(begin, end)))
+                begin = end
+        for share, span, in_span in sorted(found, key=lambda one: order(one[0])):
+            if is_wanted(share):
+                yield from visit(history.children(span), in_span) if span.page else [in_span]
+
     history.require(offsets.start, offsets.stop)
-    begin = offsets.start
-    for span in history.spans:
-        end = min(offsets.stop, span.ends[history.number])
-        if begin < end:
-            yield span.shares[history.number], range(begin, end)
-            begin = end
+    return visit(history.spans, offsets)
 
 
 def _extents(history: PartitionHistory, offsets: range) -> Iterator[tuple[Extent, range]]:

@@ -26,8 +26,8 @@ from ringlog.client.protocol.scheduled import (
     PrepareScheduleRequest,
     PrepareScheduleResponse,
 )
-from ringlog.copying.backups import absent_packs, read_packs
-from ringlog.copying.formats import ORIGIN, Copy, TopicBackup, time_of
+from ringlog.copying.backups import absent_packs, read_packs, spans_of
+from ringlog.copying.formats import ORIGIN, Copy, Span, TopicBackup, time_of
 from ringlog.copying.missing import Coverage, Missing
 from ringlog.copying.packs import Pack
 from ringlog.copying.schemas import check_schemas
@@ -368,16 +368,18 @@ class Restore:
         why = f"topic {item.topic.name!r} on the target was restored from a later checkpoint"
         return self._target.conflict(item.topic) or (why if is_ahead else "")
 
+    def _spans_to_write(self, items: Sequence[_Item]) -> Iterator[tuple[TopicBackup, Span]]:
+        ends = dict(self._target.ends)
+        for item in items:
+            for saved, span in spans_of(self._selection.archive, [item.saved]):
+                if any(ends[item.topic.name, n] < end for n, end in span.ends.items()):
+                    yield saved, span
+
     def _write(self, items: Sequence[_Item], on_progress: Callable[[int, int], None]) -> None:
         target, by_uuid = self._target, {one.saved.topic_uuid: one for one in items}
-        spans = [
-            (saved, span)
-            for saved, _, topic, *_ in items
-            for span in saved.spans
-            if any(target.ends[topic.name, n] < end for n, end in span.ends.items())
-        ]
         coverages = {one.topic.name: self._begin_topic(one) for one in items}
-        done, total = 0, sum(span.size_bytes for _, span in spans)
+        done, total = 0, sum(span.size_bytes for _, span in self._spans_to_write(items))
+        spans = self._spans_to_write(items)
         for saved, size_bytes, pack in read_packs(self._selection.archive, spans):
             item = by_uuid[saved.topic_uuid]
             coverage = coverages[item.topic.name]

@@ -8,7 +8,7 @@ import msgspec
 from ringlog.client.errors import NotAuthorized, UnknownTopic
 from ringlog.client.protocol.owned_topics import SCHEMAS, owner_of
 from ringlog.copying.archive import Archive
-from ringlog.copying.backups import read_packs, verify_packs
+from ringlog.copying.backups import read_packs, spans_of, verify_packs
 from ringlog.copying.formats import TopicBackup
 from ringlog.copying.target import ImportRefused, Target
 from ringlog.storage.records.batch import iter_batches
@@ -130,7 +130,7 @@ def _check_topic(
 
 
 def _batches(archive: Archive, topic: TopicBackup) -> Iterator[Buffer]:
-    for _, _, pack in read_packs(archive, [(topic, span) for span in topic.spans]):
+    for _, _, pack in read_packs(archive, spans_of(archive, [topic])):
         for _, data in pack.result().parts:
             for at, header in iter_batches(data):
                 if not header.is_empty:

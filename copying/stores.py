@@ -50,6 +50,9 @@ class ObjectStore(Protocol):
     def under(self, prefix: str, after: str = "") -> Iterator[str]:
         """Yield the keys below a folder that sort after `after`, in order."""
 
+    def unordered(self, prefix: str) -> Iterator[str]:
+        """Yield the keys in a folder without subfolders, in any order and in little memory."""
+
     def folders(self) -> list[str]:
         """Return the names of the top folders."""
 
@@ -169,6 +172,9 @@ class _Bucket:
                     if key > after and key != previous:
                         yield key
                     previous = key
+
+    def unordered(self, prefix: str) -> Iterator[str]:
+        return self.under(prefix)
 
     def folders(self) -> list[str]:
         with as_os_error():

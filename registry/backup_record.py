@@ -38,3 +38,5 @@ class BackupRecord(msgspec.Struct, frozen=True):
     """The last object that the running pass has read back."""
     checked_ms: int = 0
     """When the last pass ended."""
+    own_writers: tuple[str, ...] = ()
+    """Like `writers`, but a reset neither empties it nor adds another cluster's. Since 0.7.0."""

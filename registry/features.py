@@ -65,6 +65,7 @@ SPREAD_FAILOVER: Final = Feature(5, "vary the order of candidates between partit
 """Stores nothing. A partition uses it if the brokers of all its remaining voters support it."""
 DEAD_LETTER_RIGHTS: Final = Feature(6, "store an ACL for purge or redrive")
 TIERED_STORAGE: Final = Feature(6, "use tiered storage")
+BACKUP_PAGES: Final = Feature(7, "store the backup's lists in pages")
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
     "ringlog.deleted_source=*": DEAD_LETTER_OWNERS,
     "cleanup.policy=*compact*": Feature(2, "use cleanup.policy=compact"),

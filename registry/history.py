@@ -13,7 +13,7 @@ readers past the older records. So no local segment is deleted until the topic's
 A topic that is tiered from its creation starts as `active`. The field names are a stored format.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import Final, Literal
 
 import msgspec
@@ -34,6 +34,7 @@ class HistoryRow(msgspec.Struct, frozen=True, array_like=True):
     end: int = 0
     """The offset after the last one in the catalogue."""
     size_bytes: int = 0
+    """What the listed packs hold of it, including deleted records that are still in them."""
     last_ms: int = -1
     """The highest timestamp in the catalogue."""
     erased: int = 0
@@ -52,6 +53,10 @@ class HistoryRecord(msgspec.Struct, frozen=True):
     catalogue: int = 0
     """The number of the last catalogue that is known to be in the store."""
     rows: tuple[HistoryRow, ...] = ()
+    checksum: str = ""
+    """That catalogue's. A controller of release 0.6.0 drops this and the fields below."""
+    writer: str = ""
+    generation: str = ""
 
     def row(self, partition: int) -> HistoryRow:
         """Return a partition's row. One that has just been added has the defaults."""
@@ -125,15 +130,13 @@ def after_deletion(
     return replace(record, rows=tuple(rows))
 
 
-def after_publication(
-    record: HistoryRecord, catalogue: int, rows: Sequence[HistoryRow], *, seen: int
-) -> HistoryRecord:
+def after_publication(record: HistoryRecord, stored: HistoryRecord, *, seen: int) -> HistoryRecord:
     """Return the record with a stored catalogue. All replicas have seen catalogue `seen`."""
-    if record.stage == "retired" or catalogue < record.catalogue:
+    if record.stage == "retired" or stored.catalogue < record.catalogue:
         return record
     is_active = record.stage == "active" or (record.stage, record.catalogue) == ("published", seen)
     merged = []
-    for number, new in enumerate(rows):
+    for number, new in enumerate(stored.rows):
         old = record.row(number)
         first, erased = max(old.first, new.first), old.erased
         if new.end < old.end:
@@ -142,6 +145,6 @@ def after_publication(
             first, erased = min(first, new.end), min(erased, new.end)
             is_active = False
         merged.append(replace(new, first=first, erased=erased))
-    merged += record.rows[len(rows) :]
+    merged += record.rows[len(stored.rows) :]
     stage: Literal["active", "published"] = "active" if is_active else "published"
-    return HistoryRecord(record.id, stage, catalogue, tuple(merged))
+    return replace(stored, stage=stage, rows=tuple(merged))

@@ -34,10 +34,13 @@ from ringlog.client.protocol.backup import BackupStatus
 from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.copying.expiry import expire, expiry_interval_ms
 from ringlog.copying.formats import Checkpoint
+from ringlog.copying.history_expiry import HistoryId
+from ringlog.copying.span_tree import listed_units
 from ringlog.copying.stores import VERSIONS_NOTE, ObjectStore
 from ringlog.registry.backup_record import BackupRecord
 from ringlog.registry.errors import RegistryError
 from ringlog.registry.features import BACKUP
+from ringlog.registry.history import HistoryRecord
 from ringlog.registry.zookeeper.znodes import BadZnode
 from ringlog.storage.errors import DamagedState, StorageError
 
@@ -79,6 +82,7 @@ class BackupAgent:
         self._renew_before = 0
         """The first checkpoint after the last request to replace all copies."""
         self._steady_origin_ms = 0
+        self._round_note = ""
         self._housekeeper: threading.Thread | None = None
         self._reader: threading.Thread | None = None
         self._round_due_s = self._expiry_due_s = self._read_due_s = 0.0
@@ -169,7 +173,7 @@ class BackupAgent:
         self._state.due_from_ms = self._state.due_from_ms or began_ms
         try:
             self._make_checkpoint(reset_ticket)
-            if not self._last.problems:
+            if not self._state.status.problems:
                 self._state.complete_ticket = ticket
             self._start_housekeeping()
             self._start_reading_back()
@@ -189,7 +193,7 @@ class BackupAgent:
     def _make_checkpoint(self, reset_ticket: int) -> None:
         began_s = self._threads.monotonic_s()
         is_reset = reset_ticket > self._reset_ticket
-        if is_reset or self._writer is None or not self._store_has_last():
+        if is_reset or self._writer is None or not self._store_ends_with_last():
             self._attach(is_reset=is_reset)
             self._reset_ticket = max(self._reset_ticket, reset_ticket)
         assert self._writer is not None
@@ -214,12 +218,27 @@ class BackupAgent:
             replace(self._record, checkpoint=checkpoint.number, complete_ms=checkpoint.complete_ms)
         )
         self._last = checkpoint
-        self._round_due_s = 0 if work.has_backlog else began_s + self._interval_s
-        copies = filter(None, (one.building or one.done for one in checkpoint.topics))
-        self._state.histories.keep_losses(copies)
-        self._report(checkpoint.problems)
+        failures = work.publish(checkpoint)
+        if is_reset or work.has_forked:
+            self._expiry_due_s = 0  # it finds the objects that this store lacks
+        self._round_due_s = 0 if work.has_backlog or failures else began_s + self._interval_s
+        self._round_note = work.note
+        keys = [one.key for one in self._state.damage.copy().values()]
+        listed = listed_units(self._archive, checkpoint, keys, self._writer.pages)
+        self._keep_losses(listed)
+        self._report((*checkpoint.problems, *failures))
+        if self._state.unlisted is not None:
+            self._state.unlisted = frozenset(map(unit_of, keys)) - listed
 
-    def _store_has_last(self) -> bool:
+    def _keep_losses(self, spans: set[str]) -> None:
+        copies = filter(None, (one.building or one.done for one in self._last.topics))
+        generations = {copy.generation for copy in copies if copy.history}
+        topics = {uuid.hex() for uuid, _ in histories_in_use(self._context.registry.view())}
+        self._state.histories.keep_losses(spans | generations | topics)
+
+    def _store_ends_with_last(self) -> bool:
+        if self._archive.has(self._archive.checkpoint_key(self._last.number + 1)):
+            return False
         try:
             return self._archive.checkpoint(self._last.number).writer == self._last.writer
         except DamagedState:
@@ -229,7 +248,7 @@ class BackupAgent:
         """Continue from the store's newest checkpoint. Raises WrongStore before it writes."""
         registry = self._context.registry
         registry.require_feature_level(BACKUP)
-        record = BackupRecord() if is_reset else self._stored_record()
+        record = self._record_after_reset() if is_reset else self._stored_record()
         if self._record is None:
             self._recall(record)
         numbers = list(self._archive.ascending())
@@ -242,15 +261,24 @@ class BackupAgent:
         else:
             check_store(record, numbers, newest)
         self._archive.probe()
-        self._remember(with_writer(record, max(numbers, default=0), newest, self._writer_id))
+        record = with_writer(record, max(numbers, default=0), newest, self._writer_id)
+        self._remember(record)
         self._last = newest
         self._continue_time_of(newest)
         source = Source(self._client)
         self._writer = Writer(
             self._writer_id, self._archive, source, self._context.rng, self._threads
         )
+        self._writer.own_ids = record.own_writers
+        self._writer.check_controller = lambda: self._remember(self._record or record)
         status = self._state.status
         self._report(() if status.stopped_ms else status.problems)
+
+    def _record_after_reset(self) -> BackupRecord:
+        own = [*(self._record.own_writers if self._record else ()), self._writer_id]
+        with suppress(WrongStore):
+            own[:0] = self._stored_record().own_writers
+        return BackupRecord(own_writers=tuple(dict.fromkeys(own)))
 
     def _stored_record(self) -> BackupRecord:
         try:
@@ -300,21 +328,24 @@ class BackupAgent:
             stopped_ms=stopped_ms,
         )
         self._state.units = frozenset([str(last.number), *(one.name for _, one in last.spans())])
+        has_pages = any(span.page for _, span in last.spans())
+        self._state.unlisted = (self._state.unlisted or frozenset()) if has_pages else None
 
     # -- the second thread -----------------------------------------------------------------
 
     def _start_housekeeping(self) -> None:
         if self._housekeeper is None or not self._housekeeper.is_alive():
-            work = partial(self._keep_house, self._last)
+            in_use = histories_in_use(self._context.registry.view())
+            work = partial(self._keep_house, self._last, in_use)
             self._housekeeper = self._threads.start("ringlog-expiry", work)
 
-    def _keep_house(self, newest: Checkpoint) -> None:
+    def _keep_house(self, newest: Checkpoint, in_use: dict[HistoryId, HistoryRecord]) -> None:
         self._state.notes = tuple(self._notes())
         self._forget_expired_damage()
         if self._threads.monotonic_s() < self._expiry_due_s:
             return
         try:
-            self._expire(newest)
+            self._expire(newest, in_use)
             self._state.expiry_error = ""
         except _Interrupted:
             pass
@@ -329,12 +360,14 @@ class BackupAgent:
         """Drop the note on a damaged object a retention period after it was last needed."""
         damage, now_ms = self._state.damage, self.steady_ms()
         for unit, one in damage.copy().items():
-            if unit in self._state.units or one.needed_ms > now_ms:
+            if self._state.is_listed(one.key) or one.needed_ms > now_ms:
                 damage[unit] = replace(one, needed_ms=now_ms)
             elif one.needed_ms + self._config.backup_retention_ms < now_ms:
                 del damage[unit]
 
     def _notes(self) -> Iterator[str]:
+        if self._round_note:
+            yield self._round_note
         if self._store.keeps_versions:
             yield VERSIONS_NOTE
         try:
@@ -348,17 +381,14 @@ class BackupAgent:
                 "gone, its records stay until you run ringlog backup delete"
             )
 
-    def _expire(self, newest: Checkpoint) -> None:
+    def _expire(self, newest: Checkpoint, in_use: dict[HistoryId, HistoryRecord]) -> None:
         before_ms = newest.steady_ms - self._config.backup_retention_ms
-        in_use = histories_in_use(self._context.registry.view())
         lacking = expire(self._archive, newest, before_ms, self._pause, in_use)
         self._expiry_due_s = self._threads.monotonic_s() + self._housekeeping_s
         if lacking:
             self._archive.check_mounted(newest)
-        for topic_uuid, span in newest.spans():
-            if span.name in lacking:
-                key = f"{self._archive.span_prefix(topic_uuid, span)}-*"
-                self._state.add_damage(key, "one of these objects is missing", self.now_ms())
+        for prefix in sorted(lacking):
+            self._state.add_damage(f"{prefix}-*", "one of these objects is missing", self.now_ms())
 
     # -- the third thread ------------------------------------------------------------------
 
@@ -370,7 +400,14 @@ class BackupAgent:
     def _read_back(self) -> None:
         """Make passes until one fails. The next checkpoint then starts this again."""
         state, rate = self._state, self._config.backup_check_bytes_per_second
-        checker = Checker(self._archive, state, rate, pause=self._pause, now_ms=self.now_ms)
+        checker = Checker(
+            self._archive,
+            state,
+            rate,
+            pause=self._pause,
+            now_ms=self.now_ms,
+            history_pass_ms=self._config.history_check_period_ms,
+        )
         try:
             while True:
                 if not state.checked_key:

@@ -9,17 +9,17 @@ timeout, an overloaded server or a missing right: a new copy would not help, and
 make another. The pass then stops at that object, and the cause is a problem until it can go on.
 """
 
+import heapq
 from collections.abc import Callable, Iterator
 
-from ringlog.broker.runtime.backup_state import BackupState
+from ringlog.broker.runtime.backup_state import BackupState, unit_of
 from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.copying.formats import Checkpoint
+from ringlog.copying.span_tree import Inventory, listed_units
 from ringlog.storage.errors import DamagedState
 
 MIN_OBJECT_BYTES = 256 << 10
 """A smaller object counts as this large, so that the rate also limits the requests."""
-HISTORY_PASS_S = 7 * 86_400
-"""The longest pass if the store has the only copy of some records."""
 ATTEMPTS = 3
 RETRY_S = 10
 
@@ -35,6 +35,7 @@ class Checker:
         *,
         pause: Callable[[float], None],
         now_ms: Callable[[], int],
+        history_pass_ms: int = 0,
     ) -> None:
         """`pause` waits for some seconds, and may raise to end the work."""
         self._archive = archive
@@ -42,23 +43,31 @@ class Checker:
         self._bytes_per_second = bytes_per_second
         self._pause = pause
         self._now_ms = now_ms
+        self._history_pass_ms = history_pass_ms
+        """If not 0, the longest pass when the store has the only copy of some records."""
 
     def run_pass(self, newest: Callable[[], Checkpoint]) -> None:
         """Continue the pass to its end. Raises StoreFailed if the store prevents that."""
         state, checkpoint = self._state, newest()
         if not checkpoint.number:
             raise StoreFailed("the backup has stopped")
-        objects = sorted(self._objects(checkpoint))
+        listed = Inventory(self._archive)
+        listed.add(checkpoint.spans())
         rate = self._bytes_per_second
-        if any(span.history for _, span in checkpoint.spans()):
-            total_bytes = sum(max(size_bytes, MIN_OBJECT_BYTES) for _, size_bytes in objects)
-            rate = max(rate, total_bytes // HISTORY_PASS_S)
-        for key, size_bytes in objects:
+        if self._history_pass_ms and any(span.history for _, span in checkpoint.spans()):
+            sizes = (
+                max(listed.sizes[one], n * MIN_OBJECT_BYTES) for one, n in listed.packs.items()
+            )
+            rate = max(rate, sum(sizes) * 1000 // self._history_pass_ms)
+        own = [(self._archive.checkpoint_key(checkpoint.number), 0)]
+        if checkpoint.has_spare:
+            own.append((self._archive.spare_key(checkpoint.number), 0))
+        for key, size_bytes in heapq.merge(own, _objects(listed)):
             if key <= state.checked_key or not state.is_listed(key):
                 continue
             cause = self._fault_of(key, newest)
             # A pack may have been dropped, and have expired, while it was being read.
-            if cause and state.is_listed(key):
+            if cause and self._is_needed(key, newest()):
                 state.add_damage(key, cause, self._now_ms())
             state.checked_key = key
             state.check_error = ""
@@ -66,14 +75,10 @@ class Checker:
         state.checked_key = state.check_error = ""
         state.checked_ms = self._now_ms()
 
-    def _objects(self, checkpoint: Checkpoint) -> Iterator[tuple[str, int]]:
-        """Yield each key with an estimate of the object's size."""
-        yield self._archive.checkpoint_key(checkpoint.number), 0
-        if checkpoint.has_spare:
-            yield self._archive.spare_key(checkpoint.number), 0
-        for topic_uuid, span in checkpoint.spans():
-            for index in range(span.packs):
-                yield self._archive.pack_key(topic_uuid, span, index), span.size_bytes // span.packs
+    def _is_needed(self, key: str, newest: Checkpoint) -> bool:
+        if not self._state.is_listed(key):
+            return False
+        return unit_of(key) in self._state.units or bool(listed_units(self._archive, newest, [key]))
 
     def _fault_of(self, key: str, newest: Callable[[], Checkpoint]) -> str:
         """Return what is wrong with an object while the rest of the store works, or ""."""
@@ -99,3 +104,10 @@ class Checker:
                     raise
             else:
                 return ""
+
+
+def _objects(listed: Inventory) -> Iterator[tuple[str, int]]:
+    """Yield each key in order, with an estimate of the object's size."""
+    for prefix, count in sorted(listed.packs.items()):
+        for key in sorted(f"{prefix}-{index:03}" for index in range(count)):
+            yield key, listed.sizes[prefix] // count

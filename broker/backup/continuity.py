@@ -15,6 +15,7 @@ from ringlog.registry.backup_record import BackupRecord
 
 EARLIER_WRITERS = 8
 """A deposed controller may still finish a checkpoint, so its id is remembered for a while."""
+OWN_WRITERS = 64
 
 
 class WrongStore(RinglogError):
@@ -39,12 +40,13 @@ def check_store(record: BackupRecord, numbers: Sequence[int], newest: Checkpoint
         return
     raise WrongStore(
         f"the backup has stopped: {why}",
-        hint="mount the right store or correct object_store; to start anew in this store, run "
-        "ringlog backup reset",
+        hint="mount the right store or correct object_store, and give a copy of a cluster a store "
+        "of its own; to start anew in this store, run ringlog backup reset",
     )
 
 
 def with_writer(record: BackupRecord, number: int, newest: Checkpoint, writer: str) -> BackupRecord:
     """Return the record with which `writer` continues a store that ends at checkpoint `number`."""
     writers = dict.fromkeys([*record.writers[-EARLIER_WRITERS:], newest.writer, writer])
-    return replace(record, checkpoint=number, writers=tuple(filter(None, writers)))
+    own = tuple(dict.fromkeys([*record.own_writers[-OWN_WRITERS:], writer]))
+    return replace(record, checkpoint=number, writers=tuple(filter(None, writers)), own_writers=own)

@@ -1,27 +1,30 @@
 """The copy of a tiered topic, which is both its backup and its history.
 
-It continues the newest catalogue in the store, and never starts over. A round stores packs, then
-a catalogue, then that catalogue's number in the registry, and last the checkpoint. The next round
-can continue after any of these steps. See `docs/internals/tiered-storage.md`.
+It continues the catalogue that the registry names, and never starts over. A round stores packs and
+pages, then a catalogue, then the checkpoint, and last the catalogue's name in the registry. The
+next round can continue after any of these steps. See `docs/internals/tiered-storage.md`.
 """
 
-from collections.abc import Callable, Container, Iterator, Mapping
-from functools import partial
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from ringlog.broker.backup.history_recovery import Recovery
 from ringlog.broker.backup.history_repair import Repair
 from ringlog.broker.backup.source import Bounds
 from ringlog.broker.backup.uploader import Upload, Writer
 from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.topic_lifecycle import settings_of
 from ringlog.client.errors import RinglogError
+from ringlog.copying import lineage
 from ringlog.copying.archive import StoreFailed
 from ringlog.copying.catalogues import Catalogues
 from ringlog.copying.formats import Copy, PartitionCopy, Span
 from ringlog.copying.history_expiry import HistoryId, notes_in, retire
-from ringlog.registry.history import HistoryRow, after_publication
+from ringlog.copying.history_retention import Retention, expired_ends, stored_bytes
+from ringlog.registry.errors import RegistryRefused
+from ringlog.registry.history import HistoryRecord, HistoryRow, after_publication
 from ringlog.registry.model import RegistryState, TopicInfo
 
 SPANS_PER_RETENTION = 4
@@ -37,10 +40,10 @@ class RoundFacts(NamedTuple):
     """The published catalogues that the brokers of all replicas have seen."""
 
 
-def histories_in_use(state: RegistryState) -> set[HistoryId]:
+def histories_in_use(state: RegistryState) -> dict[HistoryId, HistoryRecord]:
     """Return the histories of the topics that are tiered now."""
     records = ((topic.topic_uuid, topic.live_history) for topic in state.topics.values())
-    return {(topic_uuid, record.id) for topic_uuid, record in records if record is not None}
+    return {(topic_uuid, record.id): record for topic_uuid, record in records if record}
 
 
 def seen_catalogues(context: Context) -> dict[HistoryId, int]:
@@ -77,19 +80,19 @@ class _Replaced(Exception):
 
 
 class HistoryUpload(Upload):
-    """One round's work on a tiered topic. Its copy counts only after `publish`."""
+    """One round's work on a tiered topic. Call `load`, `run`, `finish`, `read_back`, `publish`."""
 
     def __init__(
         self,
         context: Context,
         writer: Writer,
         topic: TopicInfo,
-        saved: Copy | None,
         facts: RoundFacts,
+        may_go_on: Callable[[int], bool],
     ) -> None:
-        """`saved` is the last checkpoint's copy. Raises StoreFailed or RegistryError."""
         assert topic.history is not None
         super().__init__(writer, topic, None, facts.now_ms)
+        self.has_forked = False
         self._context = context
         self._record = topic.history
         self._id = (topic.topic_uuid, topic.history.id)
@@ -102,27 +105,35 @@ class HistoryUpload(Upload):
         """Where retention may move the first offsets to. Empty unless the upload has worked."""
         self._stored: Copy | None = None
         """The newest catalogue, if both its objects are intact."""
-        self._load(saved if saved is not None and saved.history == self._record.id else None)
+        self._publication = topic.history
+        self._repair = Repair(
+            context, writer, topic, self._editor, now_ms=facts.now_ms, may_go_on=may_go_on
+        )
 
-    def _load(self, saved: Copy | None) -> None:
+    def load(self, saved: Copy | None, bounds: Mapping[int, Bounds]) -> None:
+        """Find the catalogue to continue. `saved` is the last checkpoint's copy."""
         record = self._record
+        if saved is not None and saved.history != record.id:
+            saved = None
+        empty = replace(self.copy, history=record.id, is_only_copy=record.stage == "active")
         known = max(record.catalogue, saved.catalogue if saved else 0)
         number = self._catalogues.newest_number(known)
         copies = list(self._catalogues.intact_copies(number)) if number else []
-        if copies:
-            copy = copies[0]
+        copy = copies[0] if copies else saved or empty
+        if copy.catalogue == number and self._is_own(copy):
             self._stored = copy if len(copies) == 2 else None
-        elif saved is not None and saved.catalogue == number:
-            copy = saved
-        elif number:
-            raise self._catalogues.absent(number)
-        else:
-            copy = replace(self.copy, history=record.id, is_only_copy=record.stage == "active")
-        if number > record.catalogue:
-            if copies:
+            self._trimmed = copy.partitions
+            if copies and number > record.catalogue:
                 self._writer.check_mounted()
                 self._catalogues.read_back(copy)
-            self._store_in_registry(copy)
+            # The registry must see an accepted loss before new records raise the ends again.
+            if any(max(p.start, p.end) < record.row(n).end for n, p in enumerate(copy.partitions)):
+                self._publish(copy, self._record_for(copy))
+        else:
+            self.copy = replace(empty, catalogue=number)  # new objects are named by this number
+            copy = self._recovered(empty, saved, bounds)
+            self.has_forked = True
+        self._context.backup.histories.end_recovery(self._topic.topic_uuid)
         if saved is None and copy.spans:
             # The steady time has begun anew, perhaps from a wrong clock. No span gets older.
             shift_ms = self._facts.steady_ms - max(span.stored_ms for span in copy.spans)
@@ -130,17 +141,53 @@ class HistoryUpload(Upload):
             copy = replace(copy, spans=tuple(spans))
         self._go_on_from(replace(copy, complete_ms=saved.complete_ms if saved else 0))
 
+    def _is_own(self, copy: Copy) -> bool:
+        """Return True for the published catalogue, or one that this cluster has made from it."""
+        record = self._record
+        if copy.catalogue == record.catalogue:
+            return lineage.is_named(copy, record.catalogue, record.checksum)
+        return lineage.writer_of(copy) in self._writer.own_ids and lineage.continues(copy, record)
+
+    def _recovered(self, empty: Copy, saved: Copy | None, bounds: Mapping[int, Bounds]) -> Copy:
+        writer = self._writer
+        writer.check_controller()  # to a deposed one, its successor looks like another cluster
+        writer.check_mounted()
+        writer.own_spans.pop(self._topic.topic_uuid, None)
+        self._record = self._record_now()
+        if self._record.catalogue > self.copy.catalogue:
+            raise RinglogError("another catalogue was published during the round")
+        recovery = Recovery(
+            writer,
+            self._editor,
+            self._repair,
+            record=self._record,
+            bounds=bounds,
+            new_span=lambda: self._span_to_extend([]),
+        )
+        copy = recovery.run(empty, saved, self.copy.catalogue)
+        writer.packs.finish()
+        if writer.packs.error is not None:
+            raise writer.packs.error
+        writer.check_mounted()
+        return copy
+
+    def _record_now(self) -> HistoryRecord:
+        topic = self._context.registry.view().topics.get(self._topic.name)
+        record = None if topic is None else topic.live_history
+        if topic is None or record is None or (topic.topic_uuid, record.id) != self._id:
+            raise RinglogError("its tiering has ended during the round")
+        return record
+
     def run(
         self,
         bounds: dict[int, Bounds],
         retention_ms: int,
-        damaged: Container[str],
+        damaged: Collection[str],
         may_go_on: Callable[[int], bool],
     ) -> bool:
         """Do as `Upload.run`, then rewrite spans. Raises RinglogError if a log was replaced."""
         self._note_starts(bounds)
         before = self.copy
-        repair = Repair(self._context, self._writer, self._topic, self._now_ms, may_go_on)
         try:
             if self._topic.topic_uuid in self._context.backup.histories.differing:
                 raise _Replaced
@@ -148,34 +195,61 @@ class HistoryUpload(Upload):
         except _Replaced:
             self._writer.own_spans.pop(self._topic.topic_uuid, None)
             self._go_on_from(before)
-            self._set_copy(repair.without_replaced(before))
+            self._set_copy(self._repair.without_replaced(before))
             return False
         self._context.backup.histories.losses.pop(self.copy.generation, None)
         self._local_starts = {number: one.local_start for number, one in bounds.items()}
-        for copy in repair.rewrite_spans(self.copy, damaged):
+        for copy in self._repair.rewrite_spans(self.copy, damaged):
             self._set_copy(copy)
         return is_complete
 
-    def add_catalogue(self, stored: int) -> None:
-        """Store a catalogue of the packs up to a ticket, if it is new. Raises StoreFailed."""
-        copy = self.copy_up_to(stored)
+    def finish(self, ticket: int, may_use_pages: Callable[[], bool]) -> None:
+        """Also store the copy as a catalogue, if it is new."""
+        super().finish(ticket, may_use_pages)
+        copy = self.copy
+        left = self._tree.listed(copy.spans, copy.placeholders)
+        copy = replace(copy, placeholders={name: copy.placeholders[name] for name in sorted(left)})
         if self._stored is None or _contents(copy) != _contents(self._stored):
-            copy = replace(copy, catalogue=copy.catalogue + 1)
+            copy = lineage.successor(copy, self._writer.id)
             self._catalogues.add(copy)
-        self._go_on_from(copy)
+        self.copy = copy
+        self._publication = self._record_for(copy)
 
-    def publish(self) -> None:
-        """Publish it, after `Writer.check_mounted`. Raises StoreFailed or RegistryError."""
+    def read_back(self) -> None:
+        """Check a new catalogue, after `Writer.check_mounted`. Raises StoreFailed."""
         if self._stored is None or self.copy.catalogue != self._stored.catalogue:
             self._catalogues.read_back(self.copy)
-        self._store_in_registry(self.copy)
 
-    def _store_in_registry(self, copy: Copy) -> None:
+    def publish(self, restorable: Copy | None) -> None:
+        """Name the catalogue in the registry, after the checkpoint. Raises RegistryError.
+
+        Leaders then delete what it has. So it waits while it has more than a restore would get.
+        """
+        ends = dict(enumerate(one.end for one in restorable.partitions)) if restorable else {}
+        if all(one.end <= ends.get(n, 0) for n, one in enumerate(self.copy.partitions)):
+            self._publish(self.copy, self._publication)
+
+    def _publish(self, copy: Copy, stored: HistoryRecord) -> None:
         seen = self._facts.seen.get(self._id, -1) if copy.is_only_copy else -1
-        rows = list(self._rows(copy))
-        change = partial(after_publication, catalogue=copy.catalogue, rows=rows, seen=seen)
+
+        def change(record: HistoryRecord) -> HistoryRecord:
+            # The round's view of the registry may have lacked a write with an unknown outcome.
+            if record.stage != "retired" and not lineage.continues(copy, record):
+                raise RegistryRefused("another catalogue was published during the round")
+            return after_publication(record, stored, seen=seen)
+
         self._context.registry.change_history(*self._id, change)
-        self._record = change(self._record)
+        self._record = after_publication(self._record, stored, seen=seen)
+
+    def _record_for(self, copy: Copy) -> HistoryRecord:
+        return replace(
+            self._record,
+            catalogue=copy.catalogue,
+            rows=tuple(self._rows(copy)),
+            checksum=lineage.checksum_of(copy),
+            writer=lineage.writer_of(copy),
+            generation=copy.generation,
+        )
 
     # -- first offsets ---------------------------------------------------------------------
 
@@ -199,10 +273,7 @@ class HistoryUpload(Upload):
         Until local retention has been allowed, whatever a log lacks was deleted for good. From
         then on only the registry can say so, because a leader may have an old view of it.
         """
-        topic = self._context.registry.view().topics.get(self._topic.name)
-        record = None if topic is None else topic.live_history
-        if topic is None or record is None or (topic.topic_uuid, record.id) != self._id:
-            raise RinglogError("its tiering has ended during the round")
+        record = self._record_now()
         found = {}
         for number, one in bounds.items():
             start = min(one.local_start, one.end)
@@ -214,30 +285,20 @@ class HistoryUpload(Upload):
         return found
 
     def _rows(self, copy: Copy) -> Iterator[HistoryRow]:
+        retention = Retention(
+            self._retention_ms, self._retention_bytes, self._now_ms, self._facts.steady_ms
+        )
+        expired = expired_ends(self._tree, copy, retention)
+        sizes = stored_bytes(copy)
         for number, one in enumerate(copy.partitions):
-            spans = [span for span in copy.spans if span.ends.get(number, 0) > one.start]
-            expired = min(self._expired_below(number, spans), self._local_starts.get(number, 0))
-            first = max(one.start, expired)
-            shares = [span.shares[number] for span in spans if span.ends[number] > first]
+            first = max(one.start, min(expired[number], self._local_starts.get(number, 0)))
+            spans = (span for span in copy.spans if span.ends.get(number, 0) > first)
             yield HistoryRow(
                 first=first,
                 end=max(one.start, one.end),
-                size_bytes=sum(share.size_bytes for share in shares),
-                last_ms=max((share.last_ms for share in shares), default=-1),
+                size_bytes=sizes[number],
+                last_ms=max((span.shares[number].last_ms for span in spans), default=-1),
             )
-
-    def _expired_below(self, number: int, spans: list[Span]) -> int:
-        """Apply `retention.*` to a partition's spans, as the log does to its segments."""
-        end = 0
-        rest_bytes = sum(span.shares[number].size_bytes for span in spans)
-        for span in spans:
-            share = span.shares[number]
-            rest_bytes -= share.size_bytes
-            age_ms = min(self._facts.steady_ms - span.stored_ms, self._now_ms - share.last_ms)
-            if not (0 <= self._retention_ms <= age_ms or 0 <= self._retention_bytes <= rest_bytes):
-                break
-            end = span.ends[number]
-        return end
 
     # -- where a history differs from a backup -----------------------------------------------
 

@@ -1,4 +1,4 @@
-"""Rewrites spans of a history: to heal them, to erase deleted records, or to accept a loss.
+"""Rewrites spans of a history: to heal them, to remove deleted records, or to accept a loss.
 
 The new span has every intact batch of the old one. What is damaged comes from the log, if that
 still has it. Otherwise it is a *loss*, and the span stays as it is until the object is back or an
@@ -6,7 +6,8 @@ operator accepts those offsets. No leader will check the new packs against its l
 back before a catalogue lists it.
 """
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
 
@@ -16,16 +17,28 @@ from ringlog.broker.cluster.context import Context
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.backup import HistoryLoss
 from ringlog.client.protocol.leader_epochs import GAP_EPOCH
+from ringlog.copying.catalogues import Catalogues
 from ringlog.copying.expiry import expiry_interval_ms
-from ringlog.copying.formats import Copy, PartitionCopy, Span
+from ringlog.copying.formats import Copy, PartitionCopy, Span, missing
 from ringlog.copying.history_comparison import first_difference
 from ringlog.copying.history_reader import HistoryDamaged, HistoryReader, PartitionHistory
+from ringlog.copying.history_retention import deleted_bytes
 from ringlog.copying.packs import checked_extent
+from ringlog.copying.span_editor import SpanEditor
+from ringlog.copying.span_tree import may_list
+from ringlog.registry.history import HistoryRecord
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.records.gaps import MAX_GAP, gap_batch
 from ringlog.storage.records.ranges import batches_from
 from ringlog.storage.types import Buffer
+
+WASTEFUL_HISTORY = 1 / 3
+WASTEFUL_SPAN = 1 / 4
+"""If the first share of a history is deleted records, spans with the second share are rewritten.
+
+Even partitions pass a span at about the same time, so it is dropped whole before it comes to that.
+"""
 
 _Hole = tuple[int, int, int]
 """A partition, an offset and the offset at which the hole ends."""
@@ -39,12 +52,16 @@ class Repair:
         context: Context,
         writer: Writer,
         topic: TopicInfo,
+        editor: SpanEditor,
+        *,
         now_ms: int,
         may_go_on: Callable[[int], bool],
     ) -> None:
         self._state = context.backup
         self._erase_after_ms = expiry_interval_ms(context.config.backup_retention_ms)
         self._writer = writer
+        self._editor = editor
+        self._tree = editor.tree
         self._reader = HistoryReader(writer.archive)
         self._topic = topic
         self._now_ms = now_ms
@@ -52,11 +69,27 @@ class Repair:
         self._damage: dict[str, DamagedState] = {}
         """The damaged packs of the span that was read last."""
 
-    def rewrite_spans(self, copy: Copy, damaged: Container[str]) -> Iterator[Copy]:
+    def rewrite_spans(self, copy: Copy, damaged: Collection[str]) -> Iterator[Copy]:
         """Yield the copy after each span that is replaced, for as long as there is time."""
-        for span in copy.spans:
-            must_erase = self._must_erase(copy, span)
+        if damaged:
+            copy = replace(copy, spans=self._editor.renewed(copy.spans, damaged))
+            yield copy
+        damaged = {*damaged, *copy.placeholders}
+        waste_bytes = deleted_bytes(self._tree, copy, copy.spans)
+        is_wasteful = waste_bytes > WASTEFUL_HISTORY * copy.size_bytes
+
+        def enters(entry: Span) -> bool:
+            may_shrink = is_wasteful and any(
+                one.begin < copy.partitions[n].start for n, one in entry.shares.items()
+            )
+            is_due = may_shrink or self._has_erased(copy, entry) or may_list(entry, damaged)
+            return is_due and any(_wanted(copy, entry).values())
+
+        for span in self._tree.walk(copy.spans, enters):
+            must_erase = self._must_shrink(copy, span, is_wasteful=is_wasteful)
             if not (must_erase or span.name in damaged) or self._is_known_loss(span):
+                continue
+            if not any(_wanted(copy, span).values()):  # it is dropped at the end of the round
                 continue
             self._writer.packs.finish()  # the span may have grown in this round
             if self._writer.packs.error is not None:
@@ -68,11 +101,17 @@ class Repair:
             if not self._may_go_on(0):
                 return
 
-    def _must_erase(self, copy: Copy, span: Span) -> bool:
+    def _must_shrink(self, copy: Copy, span: Span, *, is_wasteful: bool) -> bool:
+        # Without this wait, frequent deletions would copy the same span in every round.
+        if span.page is not None or abs(self._now_ms - span.began_ms) < self._erase_after_ms:
+            return False
+        waste_bytes = deleted_bytes(self._tree, copy, (span,)) if is_wasteful else 0
+        return waste_bytes > WASTEFUL_SPAN * span.size_bytes or self._has_erased(copy, span)
+
+    def _has_erased(self, copy: Copy, span: Span) -> bool:
         record = self._topic.history
         assert record is not None
-        # Without this wait, frequent deletions would copy the same span in every round.
-        return abs(self._now_ms - span.began_ms) >= self._erase_after_ms and any(
+        return any(
             share.begin < min(record.row(number).erased, copy.partitions[number].start)
             for number, share in span.shares.items()
         )
@@ -101,8 +140,8 @@ class Repair:
         holes = [(n, one) for n, one in self._pieces(copy, span) if isinstance(one, range)]
         if not self._damage:
             state.damage.pop(span.name, None)
-        elif copy.catalogue:
-            self._reader.confirm(self._topic.topic_uuid, copy)
+        else:
+            self._writer.check_mounted()
         bounds = self._writer.source.bounds(self._topic, sorted({number for number, _ in holes}))
         lost = sorted(
             (number, offsets.start, min(offsets.stop, bounds[number].local_start))
@@ -115,7 +154,10 @@ class Repair:
             return []
         for key, error in self._damage.items():
             state.add_damage(key, str(error).removeprefix(f"{key}: "), self._now_ms)
-        loss = HistoryLoss(span.name, self._topic.name, tuple(lost), tuple(self._damage))
+        objects = tuple(self._damage)
+        if span.name in copy.placeholders:
+            objects = (self._catalogues(copy).key(copy.placeholders[span.name][0]),)
+        loss = HistoryLoss(span.name, self._topic.name, tuple(lost), objects)
         return lost if self._is_accepted(loss) else None
 
     def _is_accepted(self, loss: HistoryLoss) -> bool:
@@ -125,6 +167,47 @@ class Repair:
             loss.id, None
         )  # a client that still waits asks again
         return accepted is not None and all(_is_in(one, accepted.ranges) for one in loss.ranges)
+
+    def _catalogues(self, copy: Copy) -> Catalogues:
+        return Catalogues(self._writer.archive, self._topic.topic_uuid, copy.history)
+
+    # -- what a recovery gives up ------------------------------------------------------------
+
+    def give_up_foreign(
+        self, foreign: Copy, record: HistoryRecord, bounds: Mapping[int, Bounds]
+    ) -> None:
+        """Raise RinglogError if another writer's catalogue has further records, until accepted.
+
+        They may be this cluster's after all, if its data directories have been put back.
+        """
+        lost = []
+        for number, row in enumerate(foreign.partitions):
+            ours = bounds.get(number, Bounds())
+            begin = max(row.start, record.row(number).end, ours.local_start)
+            end = self._same_until(foreign, number, ours._replace(local_start=begin))
+            if end < row.end:
+                lost.append((number, end, row.end))
+        name = f"{self._topic.topic_uuid.hex()}/foreign"
+        loss = HistoryLoss(name, self._topic.name, tuple(lost), is_foreign=True)
+        if lost and not self._is_accepted(loss):
+            raise RinglogError(loss.describe())
+        self._state.histories.accepted[name] = loss  # the recovery may need another consent
+
+    def gives_up_all(self, copy: Copy, bounds: Mapping[int, Bounds]) -> bool:
+        """For a copy of only placeholders, return True if it loses nothing that is not accepted."""
+        lost = tuple(
+            (number, row.start, end)
+            for number, row in enumerate(copy.partitions)
+            if row.start < (end := min(row.end, bounds[number].local_start))
+        )
+        if not lost:
+            return True
+        span = copy.spans[0].name
+        key = self._catalogues(copy).key(copy.placeholders[span][0])
+        loss = HistoryLoss(f"{self._topic.topic_uuid.hex()}/all", self._topic.name, lost, (key,))
+        if is_accepted := self._is_accepted(loss):
+            self._state.histories.accepted[span] = loss
+        return is_accepted
 
     # -- a log that has been replaced --------------------------------------------------------
 
@@ -153,12 +236,21 @@ class Repair:
             raise RinglogError(loss.describe())
         if lost:
             copy = replace(copy, generation=self._writer.new_name(), partitions=tuple(rows))
-        for span in copy.spans:
-            if any(span.ends.get(number, 0) > end for number, end, _ in lost):
-                if (holes := self._accepted_holes(copy, span)) is None:
-                    raise RinglogError(state.histories.losses[span.name].describe())
-                copy = self._rewritten(copy, span, holes)
+            copy = self.cut_off(copy)
         state.histories.differing.discard(self._topic.topic_uuid)
+        return copy
+
+    def cut_off(self, copy: Copy) -> Copy:
+        """Rewrite the spans that go beyond the ends of a copy's partitions."""
+        ends = {number: one.end for number, one in enumerate(copy.partitions)}
+
+        def is_too_long(span: Span) -> bool:
+            return any(end > ends.get(number, 0) for number, end in span.ends.items())
+
+        for span in filter(is_too_long, self._tree.walk(copy.spans, is_too_long)):
+            if (holes := self._accepted_holes(copy, span)) is None:
+                raise RinglogError(self._state.histories.losses[span.name].describe())
+            copy = self._rewritten(copy, span, holes)
         return copy
 
     def _same_until(self, copy: Copy, number: int, bounds: Bounds) -> int:
@@ -190,14 +282,20 @@ class Repair:
             number: replace(share, begin=max(share.begin, copy.partitions[number].start))
             for number, share in new.shares.items()
         }
-        spans = (replace(new, shares=shares) if one is old else one for one in copy.spans)
-        return replace(copy, spans=tuple(one for one in spans if one.packs))
+        spans = self._editor.replaced(copy.spans, old, replace(new, shares=shares))
+        return replace(copy, spans=spans)
 
     def _pieces(self, copy: Copy, span: Span) -> Iterator[tuple[int, bytes | range]]:
         """Yield what the copy needs of a span, by partition: intact batches, and holes."""
         wanted = _wanted(copy, span)
         covered = {number: offsets.start for number, offsets in wanted.items()}
         self._damage = {}
+        if span.name in copy.placeholders:
+            key = self._writer.archive.pack_key(self._topic.topic_uuid, span, 0)
+            self._damage[key] = missing(key)
+            if found := self._catalogues(copy).find(*copy.placeholders[span.name]):
+                yield from self._pieces_in(found, wanted)
+                return
         for position in range(span.packs):
             pack = self._writer.archive.pack(self._topic.topic_uuid, span, position)
             self._may_go_on(span.size_bytes // span.packs)  # half a span is of no use
@@ -217,6 +315,23 @@ class Repair:
         for number, offsets in wanted.items():
             if covered[number] < offsets.stop:
                 yield number, range(covered[number], offsets.stop)
+
+    def _pieces_in(
+        self, found: Copy, wanted: Mapping[int, range]
+    ) -> Iterator[tuple[int, bytes | range]]:
+        """Do as `_pieces`, from a lost catalogue that has been put back."""
+        for number, offsets in wanted.items():
+            history = PartitionHistory(self._reader, self._topic.topic_uuid, found, number)
+            offset = offsets.start
+            while offset < offsets.stop:
+                try:
+                    data, offset = history.read(offset, offsets.stop)
+                except HistoryDamaged as error:
+                    yield number, range(offset, min(error.offsets.stop, offsets.stop))
+                    offset = error.offsets.stop
+                else:
+                    self._may_go_on(len(data))
+                    yield number, data
 
     def _fill(self, number: int, hole: range, lost: list[_Hole]) -> Iterator[Buffer]:
         """Yield batches for a hole. New damage makes the leader's read fail, and leaves no gap."""
@@ -242,7 +357,7 @@ class Repair:
 
 
 def _wanted(copy: Copy, span: Span) -> Mapping[int, range]:
-    rows = copy.partitions
+    rows = defaultdict(PartitionCopy, enumerate(copy.partitions))
     return {
         number: range(
             max(span.shares[number].begin, rows[number].start), min(end, rows[number].end)

@@ -111,11 +111,7 @@ def _for_history(parts: Sequence[tuple[Extent, Buffer]]) -> list[tuple[Extent, B
 def _shares_after(span: Span, extents: Sequence[Extent]) -> dict[int, Share]:
     shares = dict(span.shares)
     for one in extents:
-        before = shares.get(one.partition) or Share(one.begin, 0, one.first_ms, one.last_ms)
-        shares[one.partition] = Share(
-            begin=before.begin,
-            size_bytes=before.size_bytes + one.size_bytes,
-            first_ms=min(before.first_ms, one.first_ms),
-            last_ms=max(before.last_ms, one.last_ms),
-        )
+        share = Share(one.begin, one.size_bytes, one.first_ms, one.last_ms)
+        before = shares.get(one.partition)
+        shares[one.partition] = share if before is None else before.followed_by(share)
     return shares

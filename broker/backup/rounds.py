@@ -6,6 +6,7 @@ topic stays as it was in the last checkpoint. A round with any problem is not *c
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Protocol
 
 from msgspec.structs import replace
@@ -24,8 +25,8 @@ from ringlog.client.protocol.mirror import GroupProgress
 from ringlog.copying.archive import StoreFailed
 from ringlog.copying.consistency import End, Key, Requirements, is_met
 from ringlog.copying.formats import Checkpoint, Tail, TopicBackup
-from ringlog.registry.errors import FeatureRefused, RegistryError
-from ringlog.registry.features import BACKUP_TAILS
+from ringlog.registry.errors import FeatureRefused, RegistryError, TopicMissing
+from ringlog.registry.features import BACKUP_PAGES, BACKUP_TAILS
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.errors import CorruptBatch
 
@@ -64,6 +65,8 @@ class Round:
     def __init__(self, context: Context, writer: Writer, last: Checkpoint, pace: Pace) -> None:
         self.has_backlog = False
         """Whether the next round should follow at once, as when a topic has used up its time."""
+        self.note = ""
+        """Why long lists are still stored whole."""
         self._context = context
         self._writer = writer
         self._last = last
@@ -73,6 +76,8 @@ class Round:
         self._steady_ms = pace.steady_ms()
         self._facts = RoundFacts(self._now_ms, self._steady_ms, seen_catalogues(context))
         self._problems: list[str] = []
+        self._histories: dict[str, HistoryUpload] = {}
+        self._is_upgraded = bool(last.number) and last.is_upgraded
 
     def run(self, renew_before: int) -> Checkpoint:
         """Return the checkpoint. Copies from before checkpoint `renew_before` are made anew."""
@@ -87,7 +92,7 @@ class Round:
         stored = self._writer.finish_round()
         if error := self._writer.packs.error:
             self._problems.insert(0, "; ".join(filter(None, (error.cause, error.hint))))
-        self._publish_histories(cut, turns, stored)
+        self._finish_uploads(cut, turns, stored)
         topics, groups = self._consistent_state(cut, turns, stored)
         access = registry.view().access
         if access.error:
@@ -110,7 +115,26 @@ class Round:
             has_spare=True,
             skew_ms=self._now_ms - self._steady_ms,
             rising_from=self._writer.number if has_gone_back else self._last.rising_from,
+            is_upgraded=self._is_upgraded,
         )
+
+    @property
+    def has_forked(self) -> bool:
+        """Whether a history was recovered, so that its objects may not all be in the store."""
+        return any(upload.has_forked for upload in self._histories.values())
+
+    def publish(self, checkpoint: Checkpoint) -> tuple[str, ...]:
+        """Publish the histories once the checkpoint is stored, and return what has failed."""
+        self._problems = []
+        for topic in checkpoint.topics:
+            try:
+                if topic.name in self._histories:
+                    self._histories[topic.name].publish(topic.done)
+            except TopicMissing:
+                continue
+            except RegistryError as error:
+                self._note(topic.name, error)
+        return tuple(self._problems[:MAX_PROBLEMS])
 
     # -- copying ---------------------------------------------------------------------------
 
@@ -124,8 +148,10 @@ class Round:
                 break
             topic = cut.topics[name]
             try:
-                turns[name] = _Turn(self._new_upload(topic, renew_before))
-                self._copy_topic(topic, cut.bounds[name], turns[name])
+                may_go_on = self._pace.allowance()
+                upload = self._new_upload(topic, cut.bounds[name], renew_before, may_go_on)
+                turns[name] = _Turn(upload)
+                self._copy_topic(topic, cut.bounds[name], turns[name], may_go_on)
             except (RinglogError, RegistryError, CorruptBatch) as error:
                 if error is not self._writer.packs.error:  # `run` reports that once
                     self._note(name, error)
@@ -133,43 +159,81 @@ class Round:
                 turns[name].ticket = self._writer.packs.ticket
         return turns
 
-    def _new_upload(self, topic: TopicInfo, renew_before: int) -> Upload:
+    def _new_upload(
+        self,
+        topic: TopicInfo,
+        bounds: dict[int, Bounds],
+        renew_before: int,
+        may_go_on: Callable[[int], bool],
+    ) -> Upload:
         before = self._unchanged(topic)
         copy = before.building or before.done
         if topic.live_history is not None:
-            return HistoryUpload(self._context, self._writer, topic, copy, self._facts)
+            upload = HistoryUpload(self._context, self._writer, topic, self._facts, may_go_on)
+            upload.load(copy, bounds)
+            return upload
         if copy is not None and (copy.history or copy.first_checkpoint < renew_before):
             copy = None
         return Upload(self._writer, topic, copy, self._now_ms)
 
-    def _publish_histories(self, cut: Cut, turns: dict[str, _Turn], stored: int) -> None:
-        if any(isinstance(turn.upload, HistoryUpload) for turn in turns.values()):
-            self._for_each_history(cut, turns, lambda upload: upload.add_catalogue(stored))
-            self._writer.check_mounted()
-            self._for_each_history(cut, turns, HistoryUpload.publish)
+    def _finish_uploads(self, cut: Cut, turns: dict[str, _Turn], stored: int) -> None:
+        """Store the pages and catalogues. A topic for which that fails loses its turn."""
 
-    def _for_each_history(
-        self, cut: Cut, turns: dict[str, _Turn], step: Callable[[HistoryUpload], None]
-    ) -> None:
-        """A checkpoint may list only what is published, so a topic that fails loses its turn."""
+        def drop(name: str, error: StoreFailed) -> None:
+            # Packs that nothing lists may have taken the next keys of its span.
+            self._writer.own_spans.pop(cut.topics[name].topic_uuid, None)
+            self._histories.pop(name, None)
+            self._note(name, error)
+            del turns[name]
+
         for name, turn in list(turns.items()):
             if isinstance(turn.upload, HistoryUpload):
-                try:
-                    step(turn.upload)
-                except (StoreFailed, RegistryError) as error:
-                    # Packs that no catalogue lists may have taken the next keys of its span.
-                    self._writer.own_spans.pop(cut.topics[name].topic_uuid, None)
-                    self._note(name, error)
-                    del turns[name]
+                self._histories[name] = turn.upload
+            try:
+                turn.upload.finish(stored, lambda: self._may_use_pages)
+            except StoreFailed as error:
+                drop(name, error)
+        if self._histories:
+            self._writer.check_mounted()
+        for name, upload in list(self._histories.items()):
+            try:
+                upload.read_back()
+            except StoreFailed as error:
+                drop(name, error)
+
+    @cached_property
+    def _may_use_pages(self) -> bool:
+        """Raise the feature level for pages, unless that would end the rollback of an upgrade."""
+        registry = self._context.registry
+        if registry.membership().feature_level >= BACKUP_PAGES.level:
+            return True
+        cost = "each round stores the whole list of spans again"
+        if self._is_upgraded and not self._context.config.auto_raise_feature_level:
+            self.note = f"{cost}; once you are sure of the upgrade, set auto_raise_feature_level"
+            return False
+        try:
+            registry.require_feature_level(BACKUP_PAGES)
+        except FeatureRefused as error:
+            self.note = f"{cost}: {error}"
+            return False
+        return True
 
     def _note(self, name: str, error: Exception) -> None:
         hint = f"; {error.hint}" if isinstance(error, StoreFailed) and error.hint else ""
         self._problems.append(f"topic {name!r}: {getattr(error, 'cause', error)}{hint}")
 
-    def _copy_topic(self, topic: TopicInfo, bounds: dict[int, Bounds], turn: _Turn) -> None:
-        may_go_on = self._pace.allowance()
+    def _copy_topic(
+        self,
+        topic: TopicInfo,
+        bounds: dict[int, Bounds],
+        turn: _Turn,
+        may_go_on: Callable[[int], bool],
+    ) -> None:
+        folder = f"/{topic.topic_uuid.hex()}"
+        damage = self._context.backup.damage.copy()
+        damaged = {unit for unit, one in damage.items() if folder in one.key}
         retention_ms = self._context.config.backup_retention_ms
-        if not turn.upload.run(bounds, retention_ms, self._context.backup.damage, may_go_on):
+        if not turn.upload.run(bounds, retention_ms, damaged, may_go_on):
             self._retry(f"topic {topic.name!r} is still being copied")
             return
         turn.has_stable_part = True
@@ -228,7 +292,9 @@ class Round:
             if is_stored and has_results and not is_too_new:
                 saved[name] = self._advanced(saved[name], turn)
             else:
-                saved[name] = replace(saved[name], building=turn.upload.copy_up_to(stored))
+                saved[name] = replace(saved[name], building=turn.upload.copy)
+            if needs == {}:
+                saved[name] = saved[name].with_history_so_far()
         return tuple(saved.values()), tuple(self._groups(cut.groups, requirements, copied))
 
     def _unchanged(self, topic: TopicInfo) -> TopicBackup:

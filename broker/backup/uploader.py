@@ -14,7 +14,7 @@ new generation, which starts from the log start, if:
 import logging
 import zlib
 from collections import deque
-from collections.abc import Callable, Container, Mapping
+from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from random import Random
 
@@ -24,9 +24,11 @@ from ringlog.broker.backup.pack_queue import PackQueue
 from ringlog.broker.backup.source import Bounds, Source
 from ringlog.broker.backup.threads import Threads
 from ringlog.broker.config.topic import max_batch_bytes_of
+from ringlog.copying import span_editor
 from ringlog.copying.archive import Archive
 from ringlog.copying.formats import Checkpoint, Copy, PartitionCopy, Span
 from ringlog.copying.packs import Extent, checked_extent
+from ringlog.copying.span_tree import PageCache, SpanTree, may_list
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.records.batch import BatchHeader, read_header
 from ringlog.storage.records.gaps import clip_gap
@@ -50,6 +52,11 @@ class Writer:
         self, writer_id: str, archive: Archive, source: Source, rng: Random, threads: Threads
     ) -> None:
         self.id = writer_id
+        self.own_ids: Collection[str] = ()
+        """The ids of this cluster's latest writers."""
+        self.check_controller: Callable[[], None] = lambda: None
+        """Writes to the registry, which fails if this broker is no longer the controller."""
+        self.pages = PageCache()
         self.packs = PackQueue(archive, threads, self.check_mounted)
         self.source = source
         self.number = 0
@@ -133,6 +140,12 @@ class Upload:
         """Each state of `copy`, with the ticket of the last pack that it needs."""
         self._writer = writer
         self._topic = topic
+        self._tree = SpanTree(writer.archive, topic.topic_uuid, writer.pages)
+        self._editor = span_editor.SpanEditor(
+            self._tree, lambda: writer.new_span(self.copy, now_ms).name
+        )
+        self._trimmed = self.copy.partitions
+        """The pages list no span that is wholly below these starts."""
         self._now_ms = now_ms
         self._read = list(self.copy.partitions)
         self._parts: list[tuple[Extent, Buffer]] = []
@@ -145,7 +158,7 @@ class Upload:
         self,
         bounds: dict[int, Bounds],
         retention_ms: int,
-        damaged: Container[str],
+        damaged: Collection[str],
         may_go_on: Callable[[int], bool],
     ) -> bool:
         """Copy up to `bounds`, and return True if the copy is then complete.
@@ -185,9 +198,19 @@ class Upload:
             self.copy = replace(self.copy, first_bytes=first_bytes)
         return not due
 
-    def copy_up_to(self, ticket: int) -> Copy:
-        """Return the latest state of the copy that needs no pack after `ticket`."""
-        return next(copy for needed, copy in reversed(self._versions) if needed <= ticket)
+    def finish(self, ticket: int, may_use_pages: Callable[[], bool]) -> None:
+        """Make `copy` ready to be stored, with the packs up to a ticket. Raises StoreFailed."""
+        if self._versions[-1][0] > ticket:
+            self.copy = next(copy for needed, copy in reversed(self._versions) if needed <= ticket)
+        spans = self._editor.trimmed(self.copy.spans, self._trimmed, self.copy.partitions)
+        if len(spans) > span_editor.HEAD_ENTRIES and may_use_pages():
+            spans = self._editor.folded(spans)
+        self._editor.read_back(self._writer.check_mounted)
+        self.copy = replace(self.copy, spans=spans)
+        # Expiry relies on this: a span that a stored list does not end with never grows again.
+        own_spans = self._writer.own_spans
+        if not spans or spans[-1].name != own_spans.get(self._topic.topic_uuid):
+            own_spans.pop(self._topic.topic_uuid, None)
 
     def _bounds_now(self, numbers: list[int]) -> dict[int, Bounds]:
         return self._writer.source.bounds(self._topic, numbers)
@@ -199,12 +222,15 @@ class Upload:
     def _heal(
         self,
         bounds: Mapping[int, Bounds],
-        damaged: Container[str],
+        damaged: Collection[str],
         may_go_on: Callable[[int], bool],
     ) -> bool:
         """Replace the damaged spans. Return False if the next round must go on with that."""
+        if not damaged:
+            return True
         covered = {number: one.start for number, one in bounds.items()}
-        for span in self.copy.spans:
+        self._set_copy(replace(self.copy, spans=self._editor.renewed(self.copy.spans, damaged)))
+        for span in self._tree.walk(self.copy.spans, lambda entry: may_list(entry, damaged)):
             ranges = {n: range(covered[n], end) for n, end in span.ends.items() if covered[n] < end}
             covered |= {number: offsets.stop for number, offsets in ranges.items()}
             if span.name not in damaged:
@@ -219,7 +245,7 @@ class Upload:
                 return False
             if healed is None:
                 return False
-            spans = tuple(healed if one is span else one for one in self.copy.spans)
+            spans = self._editor.replaced(self.copy.spans, span, healed)
             self._set_copy(replace(self.copy, spans=spans))
             if not may_go_on(0):
                 return False

@@ -376,8 +376,16 @@ class BrokerConfig:
         MIB,
         "Rate at which the controller reads the backup back to find damaged objects. It reads "
         "each about once a day, or less often if this rate does not allow that. 0 turns it off. "
-        "With tiered topics, the rate rises as needed to read everything within a week.",
+        "With tiered topics, the rate rises as needed to read everything within "
+        "`history_check_period_ms`.",
         limits=(0, 2**40),
+    )
+    history_check_period_ms: int = setting(
+        7 * 86_400_000,
+        "Longest time in which the controller reads a backup with tiered topics back once. A "
+        "longer time downloads less, and finds damage later. With 0, "
+        "`backup_check_bytes_per_second` is never exceeded.",
+        limits=(0, 3650 * 86_400_000),
     )
     history_cache_bytes: int = setting(
         128 * MIB,
@@ -516,7 +524,8 @@ class BrokerConfig:
     auto_raise_feature_level: bool = setting(
         False,  # noqa: FBT003  the default of a boolean field
         "Let a backlog of dead letters raise the feature level to 3, so that they are copied in "
-        "batches. Needed only after an upgrade, where it rules out a rollback.",
+        "batches, and a long backup raise it to 7, so that its lists are stored in pages. "
+        "Needed only after an upgrade, where it rules out a rollback.",
     )
     default_partitions: int = setting(
         1, "Number of partitions of an automatically created topic.", limits=(1, 10_000)

@@ -7,7 +7,7 @@ lower than its own. Times could not tell that, because the clock may step betwee
 import itertools
 import logging
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 
 from ringlog.client.protocol.backup import (
     OVERDUE_INTERVALS,
@@ -15,7 +15,6 @@ from ringlog.client.protocol.backup import (
     BackupStatus,
     HistoryLoss,
 )
-from ringlog.copying.formats import Copy
 from ringlog.registry.backup_record import Damage
 
 MAX_SHOWN = 20
@@ -35,21 +34,24 @@ class HistoryState:
 
     def __init__(self) -> None:
         self.losses: dict[str, HistoryLoss] = {}
-        """What tiered topics have lost, by the damaged span or the replaced generation."""
+        """What tiered topics have lost, by damaged span, replaced generation or `UUID/cause`."""
         self.accepted: dict[str, HistoryLoss] = {}
         self.differing: set[bytes] = set()
         """The UUIDs of the topics whose history a leader has found to differ from its log."""
         self.version_seen: Callable[[int], int] = lambda _broker_id: -1
         """Returns the registry version that a broker has announced."""
 
-    def keep_losses(self, copies: Iterable[Copy]) -> None:
-        """Forget the losses that are not in these copies, because they are final or deleted."""
-        ids = set()
-        for copy in copies:
-            if copy.history:
-                ids |= {copy.generation, *(span.name for span in copy.spans)}
-        self.losses = {key: one for key, one in self.losses.items() if key in ids}
-        self.accepted = {key: one for key, one in self.accepted.copy().items() if key in ids}
+    def keep_losses(self, ids: Container[str]) -> None:
+        """Forget the losses of other spans, generations and topics: they are final or deleted."""
+        self._keep(lambda key: key.partition("/")[0] in ids)
+
+    def end_recovery(self, topic_uuid: bytes) -> None:
+        """Forget the losses that have kept a topic's history from being continued."""
+        self._keep(lambda key: not key.startswith(f"{topic_uuid.hex()}/"))
+
+    def _keep(self, is_kept: Callable[[str], bool]) -> None:
+        self.losses = {key: one for key, one in self.losses.items() if is_kept(key)}
+        self.accepted = {key: one for key, one in self.accepted.copy().items() if is_kept(key)}
 
 
 class BackupState:
@@ -79,6 +81,8 @@ class BackupState:
 
         self.units: frozenset[str] = frozenset()
         """The newest checkpoint's number and spans, as `unit_of` names them."""
+        self.unlisted: frozenset[str] | None = None
+        """If it has pages, the damaged units that they do not list. They may list any other."""
         self.damage: dict[str, Damage] = {}
         """The first damaged object that was found in each unit."""
         self.checked_key = ""
@@ -123,8 +127,9 @@ class BackupState:
             return next(self.tickets), reset_ticket
 
     def is_listed(self, key: str) -> bool:
-        """Return True if the newest checkpoint needs an object."""
-        return unit_of(key) in self.units
+        """Return True if the newest checkpoint needs an object, or its pages may list it."""
+        unit, unlisted = unit_of(key), self.unlisted
+        return unit in self.units or (unlisted is not None and "-" in unit and unit not in unlisted)
 
     def add_damage(self, key: str, cause: str, now_ms: int) -> None:
         """Note a damaged object, and ask for a round that replaces it."""

@@ -67,7 +67,7 @@ class HistoryAccess:
             absent = StoreFailed("it has no object_store", hint="give every broker the same one")
             self._runtime.post(lambda: done(None, absent))
         else:
-            where = (partition.topic_uuid, record.id, record.catalogue, partition.key.partition)
+            where = (partition.topic_uuid, record, partition.key.partition)
             self._store.run(lambda: job(reader.open(*where)), done)
 
     def forget(self, topic_uuid: bytes, history: int) -> None:

@@ -28,6 +28,8 @@ class HistoryLoss(Message):
     """Each has a partition, the first offset, and the offset after the last."""
     objects: tuple[str, ...] = ()
     """The damaged objects. Empty if the log has lost these records, and reuses their offsets."""
+    is_foreign: bool = False
+    """Whether they are in a catalogue that the cluster does not remember writing."""
 
     def describe(self) -> str:
         """Return what is lost, why, and the next step."""
@@ -35,7 +37,15 @@ class HistoryLoss(Message):
         where = ", ".join(f"{begin} to {end - 1} of {self.topic}-{n}" for n, begin, end in shown)
         if len(self.ranges) > len(shown):
             where += f", and {len(self.ranges) - len(shown)} more ranges,"
-        if self.objects:
+        if self.is_foreign:
+            why = (
+                "were stored by a copy of this cluster, or before its data was put back, so the "
+                "topic is no longer uploaded; its own records are not affected; if you need the "
+                "others, save them with ringlog restore --suffix, and then"
+            )
+        elif self.objects and "/catalogues/" in self.objects[0]:
+            why = f"are not in the object store; put back {self.objects[0]} and its packs, or"
+        elif self.objects:
             more = f" and {len(self.objects) - 1} more" if len(self.objects) > 1 else ""
             why = f"are damaged in the object store; put back {self.objects[0]}{more}, or"
         else:

@@ -70,6 +70,12 @@ class ObjectFolder:
             elif key > after:
                 yield key
 
+    def unordered(self, prefix: str) -> Iterator[str]:
+        """Yield the keys in a folder without subfolders, in any order and in little memory."""
+        with suppress(FileNotFoundError), os.scandir(self._root / prefix) as entries:
+            for entry in entries:
+                yield f"{prefix}/{entry.name}"
+
     def folders(self) -> list[str]:
         """Return the names of the top folders."""
         return [path.name for path in self._root.iterdir() if path.is_dir()]

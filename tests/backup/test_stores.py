@@ -157,7 +157,7 @@ def test_expiry_keeps_what_the_remaining_checkpoints_need(site, monkeypatch, wid
         newest = Checkpoint(number, number, topics=(TopicBackup("t", b"t", 0, {}, copy),))
         archive.add_checkpoint(newest)
     (site.store / archive.checkpoint_key(7)).write_bytes(b"corrupt")
-    assert expire(archive, newest, 7, lambda: None) == {spans[11].name}
+    assert expire(archive, newest, 7, lambda: None) == {archive.span_prefix(b"t", spans[11])}
     assert list(archive.ascending()) == list(range(6, 13))
     assert {one.number for one in archive.packs()} == spans.keys() - {2, 3, 4, 11}
 

@@ -44,16 +44,16 @@ MUTANTS = {
     ): "TS5",
     Mutant(
         "retention trusts the wall clock",
-        "broker/backup/history.py",
-        "min(self._facts.steady_ms - span.stored_ms, self._now_ms - share.last_ms)",
-        "self._now_ms - share.last_ms",
+        "copying/history_retention.py",
+        "min(retention.steady_ms - span.stored_ms, retention.now_ms - share.last_ms)",
+        "retention.now_ms - share.last_ms",
         seed=546,
     ): "TS2",
     Mutant(
         "a search by time passes over a span",
         "copying/history_search.py",
-        "if share.last_ms < time_ms:",
-        "if share.first_ms < time_ms:",
+        "share.last_ms >= time_ms",
+        "share.first_ms >= time_ms",
         seed=6,
     ): "TS6",
     Mutant(
@@ -63,6 +63,13 @@ MUTANTS = {
         "number = known",
         seed=215,
     ): "TS7",
+    Mutant(
+        "the newest catalogue wins, whoever wrote it",
+        "broker/backup/history.py",
+        "if copy.catalogue == number and self._is_own(copy):",
+        "if copy.catalogue == number:",
+        seed=6,
+    ): ("TS1", "TS2"),
 }
 
 
@@ -76,7 +83,7 @@ def test_invariants_hold():
     """Further seeds run only if these no longer include every kind of fault and read."""
     wanted = {*TIERING_FAULTS, "step-kill hits", "depose hits", "delete-records", "retention"}
     wanted |= {"tiered later", "expired pack", "remote fetch", "remote search", "members gone"}
-    wanted.add("unknown publication")
+    wanted |= {"unknown publication", "page", "placeholder", "backup reset"}
     for seed in (6, 17, 661, *range(18, 60)):
         wanted -= set(+Counter(run_or_fail(seed).counts))
         if not wanted:

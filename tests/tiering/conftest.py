@@ -40,6 +40,8 @@ def small_packs(monkeypatch):
     monkeypatch.setattr("ringlog.broker.backup.uploader.PACK_BYTES", 30_000)
     monkeypatch.setattr("ringlog.broker.backup.uploader.FETCH_BYTES", 2_000)
     monkeypatch.setattr("ringlog.broker.backup.uploader.SPAN_PACKS", 4)
+    monkeypatch.setattr("ringlog.copying.span_editor.PAGE_ENTRIES", 3)
+    monkeypatch.setattr("ringlog.copying.span_editor.HEAD_ENTRIES", 2)
 
 
 def start(site, **settings):
@@ -108,11 +110,26 @@ def packs(site, text=b""):
     found = []
     for path in sorted(site.store.glob("*/history/*/packs/*")):
         try:
-            if text in path.read_bytes():
+            if "-page" not in path.name and text in path.read_bytes():
                 found.append(path)
         except FileNotFoundError:
             continue
     return found
+
+
+def pages(site):
+    patterns = ("*/history/*/packs/*-page*-00?", "*/topics/*/*-page*-00?")
+    return sorted(path for pattern in patterns for path in site.store.glob(pattern))
+
+
+def expire_all(site, broker):
+    """Wait for a whole expiry that keeps none of the checkpoints so far."""
+    last = next_checkpoint(broker.address).checkpoint
+    for _ in range(2):  # the next expiry begins only when this one has ended
+        rounds_until(
+            broker, lambda last=last: not any(site.store.glob(f"*/checkpoints/{last:012}"))
+        )
+        last = int(min(site.store.glob("*/checkpoints/*")).name) + 1
 
 
 def fetch(broker, offset, partition=0):

@@ -25,7 +25,6 @@ from tests.tiering.conftest import (
     packs,
     problems,
     rounds_until,
-    rows,
     start,
     value_of,
 )
@@ -91,31 +90,6 @@ def test_a_deletion_does_not_apply_to_later_records_that_reuse_its_offsets(site)
         offload(broker)
         assert sum(b"<new" in one[4] for one in contents(broker)[0]) == 200
         assert "to 199, lost or replaced in the log" in text
-
-
-def test_nothing_is_deleted_while_the_store_is_an_older_copy(site):
-    older = site.folder / "older"
-    with start(site) as broker:
-        create(broker, partitions=1)
-        fill(broker, range(100), [0])
-        offload(broker)
-    shutil.copytree(site.store, older)
-    with start(site) as broker:
-        fill(broker, range(100, 200), [0])
-        offload(broker)
-        local_start = rows(broker)[0].local_start
-    shutil.rmtree(site.store)
-    older.rename(site.store)
-    stored, last = packs(site), max(site.store.glob("*/checkpoints/*"))
-    with start(site, backup_retention_ms=1000) as broker:
-        fill(broker, range(200, 300), [0])
-        reset = ("backup", "reset", "--timeout", 0.3, "-b", broker.address)
-        until(lambda: site.run(*reset)[0] and ask(broker.address).checkpoint)
-        rounds_until(broker, lambda: not last.exists())
-        assert "no intact catalogue" in problems(broker)
-        assert (rows(broker)[0].local_start, packs(site)) == (local_start, stored)
-        site.run("restore", "--from", site.url, "--target", broker.address, "--suffix", ".old")
-        assert len(contents(broker, "t.old")[0]) == 100
 
 
 def test_the_history_outlasts_the_repair_of_a_damaged_segment(site):

@@ -11,7 +11,7 @@ from click.core import ParameterSource
 from ringlog import speedups
 from ringlog._extras import install_packages_command
 from ringlog.client.runtime.units import SIZE
-from ringlog.tools.bench.jobs import backlogs, handlers, listing, tiering
+from ringlog.tools.bench.jobs import backlogs, handlers, history_age, listing, tiering
 from ringlog.tools.bench.machine import with_load_average
 from ringlog.tools.bench.outcome import Outcome, Table, of_comparisons, of_grids, spreads
 from ringlog.tools.bench.peers import brokers as peer_brokers
@@ -668,6 +668,19 @@ def _tiering(
     return of_grids(
         tiering.measure(data_dir, rows=samples.real(records, logs), store=store, **sizes)
     )
+
+
+@scenario(
+    "history",
+    shared.count("--gigabytes", 10_000, "Size of the old history, which is synthetic."),
+    shared.count("--partitions", 48, "Partitions of the topic."),
+    shared.count("--runs", 10, "Rounds in each history."),
+    shared.records(2_400),
+    shared.logs,
+)
+def _history(data_dir: Path | None, logs: Path | None, records: int, **sizes: int) -> Outcome:
+    """Compare an upload and a segment's deletion in a young and an old tiered topic."""
+    return of_grids(history_age.measure(data_dir, rows=samples.real(records, logs), **sizes))
 
 
 @scenario(

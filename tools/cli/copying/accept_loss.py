@@ -38,6 +38,8 @@ def accept_loss(
             )
         for loss in losses:
             why = "damaged in the object store" if loss.objects else "lost or replaced in the log"
+            if loss.is_foreign:
+                why = "stored by a copy of this cluster, or before its data was put back"
             for number, begin, end in loss.ranges:
                 say(f"{topic}-{number}: offsets {begin} to {end - 1}, {why}")
         ranges = [one for loss in losses for one in loss.ranges]

@@ -112,6 +112,9 @@ class _Store:
         keys = self._reach(f"list {prefix}").listing(f"{prefix}/")
         yield from (key for key in keys if key > after)
 
+    def unordered(self, prefix: str) -> Iterator[str]:
+        return self.under(prefix)
+
     def folders(self) -> list[str]:
         return sorted({key.partition("/")[0] for key in self._reach("list").listing("")})
 

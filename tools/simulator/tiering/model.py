@@ -3,11 +3,11 @@
 It shares only the decoding of objects with the brokers, and sees objects without the damage that
 will be undone. It enforces these rules:
 
-- TS1: Every batch from the first offset to the local start is in the store, both by the published
-  catalogue and by the newest one.
+- TS1: Every batch from the first offset to the local start is in the store, by the published
+  catalogue. Unless someone else has changed the store, the newest checkpoint restores it too.
 - TS2: Only `delete_records` and `retention.*`, by the true time and size, move the first offset.
 - TS3: The registry's catalogue number, first offsets and ends never decrease.
-- TS4: No pack is deleted while the newest catalogue or a checkpoint in the store lists it.
+- TS4: No pack or page is deleted while the published catalogue or a stored checkpoint lists it.
 """
 
 from collections.abc import Iterator
@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 
 from ringlog.copying import formats
 from ringlog.copying.formats import Copy, Span
+from ringlog.copying.lineage import checksum_of
 from ringlog.copying.packs import decode_pack
 from ringlog.registry.history import HistoryRecord
 from ringlog.replication.entries import decode_log_start
@@ -54,28 +55,29 @@ class HistoryModel:
         self._world = world
         self._counts = world.checker.counts
         self._packs: dict[str, set[tuple[int, bytes]]] = {}
-        """The partitions and batches of each pack. Like the next two, by the end of the key."""
+        """The partitions and batches of each pack. By the end of the key."""
+        self._pages: dict[str, tuple[Span, ...]] = {}
         self._catalogues: dict[str, Copy] = {}
+        """All that were ever stored, by their checksums."""
+        self._restorable = Copy("", 0)
         self._checkpoints: dict[str, set[str]] = {}
 
     def check(self) -> None:
         """Take in what has changed. Raises Violation."""
         if any([self._follow_logs(), self._follow_registry(), self._follow_store()]):
-            published = self._catalogue(self.record.catalogue)
-            newest = self._newest()
-            self._check_coverage(newest)
-            if published is not None and published != newest:
-                self._check_coverage(published)
+            self._check_coverage(self._published())
+            if not self._counts["second-writer"] + self._counts["older-store"]:
+                self._check_coverage(self._restorable)
 
     def pending_work(self) -> Iterator[str]:
         """Yield what is still to be uploaded or deleted."""
         for number, one in enumerate(self.partitions):
             if self.record.stage != "active" or self.record.row(number).end < one.end:
                 yield f"partition {number} ends at {one.end}, but the registry has {self.record}"
-        newest = self._newest()
-        spans = {span.name for span in newest.spans}
+        published = self._published()
+        spans = {name.rpartition("-")[0] for name in self._pack_names(*published.spans)}
         for name in self._packs:
-            if name.rpartition("-")[0] not in spans and int(name[:12]) <= newest.catalogue:
+            if name.rpartition("-")[0] not in spans and int(name[:12]) <= published.catalogue:
                 yield f"the unused pack {name} is not deleted"
 
     def _follow_logs(self) -> bool:
@@ -141,42 +143,55 @@ class HistoryModel:
 
     def _on_created(self, key: str, data: bytes) -> None:
         *_, folder, name = key.split("/")
-        if folder == "packs":
+        if folder == "packs" and formats.PAGE_MARK in name:
+            self._pages[name.rpartition("-")[0]] = formats.decode_page(key, data)
+            self._packs[name] = set()
+            self._counts["page"] += 1
+        elif folder == "packs":
             parts = decode_pack(key, data).parts
             self._packs[name] = {
                 (extent.partition, batch) for extent, run in parts for batch in split_batches(run)
             }
         elif folder == "catalogues":
-            self._catalogues[name] = formats.decode_catalogue(key, data)
+            copy = formats.decode_catalogue(key, data)
+            self._catalogues[checksum_of(copy)] = copy
+            self._counts["placeholder"] += bool(copy.placeholders)
         # A late write can bring back a number that has expired, with packs that are gone.
         elif folder == "checkpoints" and name > max(self._checkpoints, default=""):
-            spans = formats.decode_checkpoint(key, data).spans()
-            self._checkpoints[name] = _pack_names(*(span for _, span in spans))
+            checkpoint = formats.decode_checkpoint(key, data)
+            self._checkpoints[name] = self._pack_names(*(span for _, span in checkpoint.spans()))
+            for topic in checkpoint.topics:
+                if topic.name == TOPIC and topic.done is not None:
+                    self._restorable = topic.done
 
     def _on_deleted(self, key: str) -> None:
         *_, folder, name = key.split("/")
         if folder == "packs":
             self._packs.pop(name, None)
             self._counts["expired pack"] += 1
-            if name in _pack_names(*self._newest().spans):
-                raise Violation("TS4", f"{key} was deleted, but the newest catalogue lists it")
+            if name in self._needed_by(self._published()):
+                raise Violation("TS4", f"{key} was deleted, but the published catalogue lists it")
             for number, names in self._checkpoints.items():
                 if name in names:
                     raise Violation("TS4", f"{key} was deleted, but checkpoint {number} lists it")
-        elif folder == "catalogues":
-            self._catalogues.pop(name, None)
         elif folder == "checkpoints":
             self._checkpoints.pop(name, None)
 
-    def _catalogue(self, number: int) -> Copy | None:
-        return self._catalogues.get(f"{number:012}") or self._catalogues.get(f"{number:012}-spare")
+    def _published(self) -> Copy:
+        return self._catalogues.get(self.record.checksum, Copy("", 0))
 
-    def _newest(self) -> Copy:
-        number = max((one.catalogue for one in self._catalogues.values()), default=0)
-        return self._catalogue(number) or Copy("", 0)
+    def _pack_names(self, *spans: Span) -> set[str]:
+        names = {f"{span.name}-{index:03}" for span in spans for index in range(span.packs)}
+        return names.union(*(self._pack_names(*self._pages.get(one.name, ())) for one in spans))
+
+    def _needed_by(self, catalogue: Copy) -> set[str]:
+        """Include the packs of the catalogues that its placeholders wait for."""
+        lost = {checksum for _, checksum in catalogue.placeholders.values()}
+        names = self._pack_names(*catalogue.spans)
+        return names.union(*(self._needed_by(self._catalogues[one]) for one in lost))
 
     def _check_coverage(self, catalogue: Copy) -> None:
-        names = _pack_names(*catalogue.spans)
+        names = self._needed_by(catalogue)
         stored = {batch for name in names for batch in self._packs.get(name, ())}
         for number, one in enumerate(self.partitions):
             for batch, header in one.batches.items():
@@ -193,7 +208,3 @@ class HistoryModel:
 def split_batches(data: Buffer) -> list[bytes]:
     """Return each of some adjacent batches."""
     return [bytes(data[at : at + header.size_bytes]) for at, header in iter_batches(data)]
-
-
-def _pack_names(*spans: Span) -> set[str]:
-    return {f"{span.name}-{index:03}" for span in spans for index in range(span.packs)}

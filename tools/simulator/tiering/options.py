@@ -17,6 +17,7 @@ DAY_MS: Final = 86_400_000
 TIERING_FAULTS: Final = (
     "step-kill", "depose", "unmount", "failed-write", "lost-reply", "late-write", "lost-pack",
     "store-down", "store-hang", "missing-object", "corrupt-object", "stale-view", "clock-jump",
+    "second-writer", "older-store",
 )  # fmt: skip
 
 _LEFT_OUT = ("flip", "wall-clock")
@@ -43,6 +44,8 @@ def draw_tiered_options(seed: int, without: Collection[str] = ()) -> Options:
     for kind in (*TIERING_FAULTS, "delete-records", "transfer"):
         if rng.random() < 0.4:
             troubles[kind] = rng.choice((2_000, 5_000, 10_000))
+    if troubles.keys() & {"second-writer", "older-store"}:
+        troubles.pop("unmount", None)  # an operator resets the backup only in a mounted store
     settings = {
         "object_store": "file:///simulated",
         "backup_interval_ms": 1_000,

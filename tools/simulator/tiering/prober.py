@@ -70,8 +70,12 @@ class Prober:
     def _check_error(self, place: str, error: Exception) -> None:
         self._counts[f"fetch {type(error).__name__}"] += 1
         # A share can be mounted again between the read of a pack and that of its catalogue.
-        may_be_damaged = self._counts["unmount hits"] or any(
-            key.rpartition("-")[0] in str(error) for key in self._world.tiering_faults.damaged
+        may_be_damaged = (
+            self._counts["unmount hits"]
+            or self._counts["older-store"]
+            or any(
+                key.rpartition("-")[0] in str(error) for key in self._world.tiering_faults.damaged
+            )
         )
         is_false_alarm = isinstance(error, PartitionDamaged) and not may_be_damaged
         if is_false_alarm or isinstance(error, OffsetOutOfRange):

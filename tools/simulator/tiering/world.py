@@ -2,7 +2,7 @@
 
 Besides the rules of `cluster.world`, `model` and `prober`, a run can report:
 
-- TS7: After the faults, and without an operator, something is still not uploaded, not deleted from
+- TS7: After the faults, with no loss accepted, something is still not uploaded, not deleted from
   the disks or the store, or reported as a problem.
 """
 
@@ -14,6 +14,7 @@ from functools import partial
 
 from ringlog.broker.backup import uploader
 from ringlog.broker.tiering.local_retention import unfinished_deletion
+from ringlog.copying import span_editor
 from ringlog.registry.history import ENABLE
 from ringlog.storage.types import TopicPartition
 from ringlog.tools.history.checker import NO_LIMIT
@@ -29,6 +30,7 @@ from ringlog.tools.simulator.tiering.model import HistoryModel
 from ringlog.tools.simulator.tiering.options import TOPIC, draw_tiered_options
 from ringlog.tools.simulator.tiering.prober import Prober
 from ringlog.tools.simulator.tiering.store import Bucket
+from ringlog.tools.simulator.tiering.store_changes import StoreChanges
 
 ENABLE_US = 3_000_000
 REPLAY_US = 5_000_000
@@ -114,7 +116,7 @@ class TieredWorld(ClusterWorld):
         self.events.after(self.stream("enable").randrange(ENABLE_US), self._enable, None)
         self.events.after(REPLAY_US, self._replay, 1)
         kinds = self.tiering_faults.kinds | {"delete-records": self._delete_records}
-        self.faults = FaultInjector(self, kinds)
+        self.faults = FaultInjector(self, kinds | StoreChanges(self).kinds)
 
     def _enable(self, _: object) -> None:
         if self.topics[TOPIC].history is None:
@@ -196,12 +198,16 @@ class _LoggedBugs(logging.Handler):
 
 @contextmanager
 def _small_packs() -> Iterator[None]:
-    """Temporarily make packs and spans so small that a short run has many."""
+    """Temporarily make packs, spans and pages so small that a short run has many."""
     kept = uploader.PACK_BYTES, uploader.FETCH_BYTES, uploader.SPAN_PACKS
     uploader.PACK_BYTES = 1_500
     uploader.FETCH_BYTES = 250
     uploader.SPAN_PACKS = 3
+    entries = span_editor.PAGE_ENTRIES, span_editor.HEAD_ENTRIES
+    span_editor.PAGE_ENTRIES = 3
+    span_editor.HEAD_ENTRIES = 2
     try:
         yield
     finally:
         uploader.PACK_BYTES, uploader.FETCH_BYTES, uploader.SPAN_PACKS = kept
+        span_editor.PAGE_ENTRIES, span_editor.HEAD_ENTRIES = entries

@@ -1,0 +1,199 @@
+"""A cluster continues only its own history, and an older store loses only what it lacks."""
+
+import shutil
+import time
+
+import pytest
+
+from ringlog.broker.tiering.reads import FAILURE_MS
+from ringlog.client.errors import PartitionDamaged
+from ringlog.copying.archive import Archive, StoreFailed
+from tests.backup.conftest import contents
+from tests.backup.workloads import ask, next_checkpoint
+from tests.fixtures.broker import InProcessBroker
+from tests.tiering.conftest import (
+    alter,
+    create,
+    expire_all,
+    fetch,
+    fill,
+    offload,
+    packs,
+    problems,
+    rounds_until,
+    rows,
+    start,
+    value_of,
+)
+
+
+@pytest.fixture
+def records(site):
+    """The contents of a stopped broker's topic, which is mostly in the store."""
+    with start(site) as broker:
+        create(broker)
+        fill(broker, range(300))
+        offload(broker)
+        return contents(broker)
+
+
+def staging(site, **settings):
+    folder = shutil.copytree(site.folder / "source", site.folder / "staging")
+    return InProcessBroker(
+        folder, object_store=site.url, retention_check_interval_ms=50, **settings
+    )
+
+
+def reset(site, broker):
+    code, text = site.run("backup", "reset", "--timeout", 60, "-b", broker.address)
+    return code, " ".join(text.split())
+
+
+def accept(site, broker):
+    code, text = site.run("backup", "accept-loss", "t", "--yes", "-b", broker.address)
+    assert code == 0, text
+    time.sleep(FAILURE_MS / 1000)
+    return text
+
+
+def test_the_retention_of_a_copy_deletes_nothing_from_the_original(site, records):
+    with staging(site) as copy:
+        alter(copy, {"retention.ms": "1"})
+        rounds_until(copy, lambda: all(row.log_start == 300 for row in rows(copy)))
+        site.now(copy)
+    with start(site, backup_retention_ms=1000) as broker:
+        assert contents(broker) == records
+        assert reset(site, broker)[0] == 0
+        expire_all(site, broker)
+    with start(site) as broker, site.target() as target:
+        site.restore(target)
+        assert contents(broker) == contents(target) == records
+
+
+@pytest.mark.parametrize("expires", [False, True])
+def test_the_records_of_a_copy_are_listed_and_never_served(site, records, expires):
+    with staging(site, backup_retention_ms=1000 if expires else 10**8) as copy:
+        fill(copy, range(300, 400), word=b"staging")
+        offload(copy)
+        if expires:
+            expire_all(site, copy)
+    with start(site, backup_retention_ms=1000) as broker:
+        fill(broker, range(300, 440))
+        code, text = reset(site, broker)
+        assert (code, "offsets 300 to 399 of t-0" in text) == (3, True)
+        expire_all(site, broker)
+        assert "gave up 200 offsets" in accept(site, broker)
+        offload(broker)
+        rounds_until(broker, lambda: not packs(site, b"<staging"))
+        found = [one[4] for one in contents(broker)[0]]
+        assert found == [value_of(p, n) for p in (0, 1) for n in range(440)]
+
+
+def test_what_a_copy_has_deleted_from_the_store_is_reported(site, records):
+    with staging(site, backup_retention_ms=1000) as copy:
+        alter(copy, {"retention.ms": "1"})
+        rounds_until(copy, lambda: not packs(site))
+    with start(site) as broker:
+        assert reset(site, broker)[0] == 3
+        assert "offsets 0 to " in problems(broker)
+        with pytest.raises(PartitionDamaged):
+            fetch(broker, 0)
+
+
+def test_a_registry_that_went_back_takes_up_the_history_that_the_logs_rely_on(site, records):
+    data = site.folder / "source" / "data"
+    old = {name: (data / name).read_bytes() for name in ("registry.json", "backup.json")}
+    with start(site) as broker:
+        fill(broker, range(300, 500))
+        offload(broker)
+        before = contents(broker)
+    for name, text in old.items():
+        (data / name).write_bytes(text)
+    with start(site) as broker:
+        assert reset(site, broker)[0] == 0
+        assert contents(broker) == before
+
+
+def go_back(site, config):
+    """Upload more records, and then put back the earlier store. Return the topic's contents."""
+    older = shutil.copytree(site.store, site.folder / "older")
+    with start(site) as broker:
+        alter(broker, config)
+        fill(broker, range(300, 500))
+        site.now(broker)
+        if config["local.retention.bytes"] != "-2":
+            offload(broker)
+        before = contents(broker)
+    site.store.rename(site.folder / "newer")
+    older.rename(site.store)
+    return before
+
+
+def test_an_older_store_gets_the_difference_from_the_disks(site, records):
+    before = go_back(site, {"local.retention.bytes": "-2"})
+    with start(site) as broker, site.target() as target:
+        assert reset(site, broker)[0] == 0
+        site.restore(target)
+        assert contents(broker) == contents(target) == before
+
+
+@pytest.mark.parametrize("is_put_back", [False, True])
+def test_what_only_a_newer_store_had_is_ordinary_damage(site, records, is_put_back):
+    before = go_back(site, {"local.retention.bytes": "20000"})[0]
+    with start(site, backup_retention_ms=1000) as broker:
+        end = rows(broker)[0].local_start
+        code, text = reset(site, broker)
+        assert (code, f"offsets 300 to {end - 1} of t-0" in text) == (3, True)
+        assert value_of(0, 299) in fetch(broker, 299)
+        with pytest.raises(PartitionDamaged, match=f"300 to {end - 1}"):
+            fetch(broker, 300)
+        if is_put_back:
+            (newer,) = site.folder.glob("newer/*/history/*")
+            (folder,) = site.store.glob("*/history/*")
+            for part in ("packs", "catalogues"):
+                expire_all(site, broker)
+                shutil.copytree(newer / part, folder / part, dirs_exist_ok=True)
+            rounds_until(broker, lambda: not ask(broker.address).losses)
+        else:
+            accept(site, broker)
+            before = [one for one in before if not 300 <= one[1] < end]
+        expire_all(site, broker)
+        assert not site.now(broker)["problems"]
+        assert contents(broker)[0] == before
+
+
+def test_a_history_goes_on_in_an_empty_store_once_its_loss_is_accepted(site, records):
+    shutil.rmtree(site.store)
+    with start(site) as broker:
+        end = rows(broker)[0].local_start
+        assert reset(site, broker)[0] == 3
+        assert f"gave up {2 * end} offsets" in accept(site, broker)
+        assert not site.now(broker)["problems"]
+        assert packs(site, value_of(0, end))
+
+
+def test_nothing_is_published_before_a_checkpoint_has_it(site, records, monkeypatch):
+    def refuse(*_):
+        raise StoreFailed("no checkpoints")
+
+    monkeypatch.setattr(Archive, "add_checkpoint", refuse)
+    with start(site) as broker:
+        stored = rows(broker)[0].remote_bytes
+        fill(broker, range(300, 400))
+        while not packs(site, value_of(0, 399)):
+            site.run("backup", "now", "--timeout", 1, "-b", broker.address)
+        assert (rows(broker)[0].remote_bytes, rows(broker)[0].local_start <= 300) == (stored, True)
+
+
+def test_an_upload_that_is_behind_can_be_restored(site, monkeypatch):
+    with start(site) as broker:
+        create(broker, partitions=1, local_retention_bytes=0)
+        site.now(broker)
+        fill(broker, range(2000), [0])
+        allowance = "ringlog.broker.backup.agent.BackupAgent.allowance"
+        monkeypatch.setattr(allowance, lambda _: lambda _bytes: False)
+        next_checkpoint(broker.address)
+        offloaded = rounds_until(broker, lambda: rows(broker)[0].local_start)
+    with site.target() as target:
+        assert "not complete" in site.restore(target, code=1)
+        assert len(contents(target)[0]) >= offloaded
