@@ -5,10 +5,10 @@ objects have raise HistoryDamaged. No read returns less because of either.
 """
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from itertools import takewhile
+from itertools import accumulate, takewhile
 from typing import NamedTuple
 
 from ringlog.copying.archive import Archive, StoreFailed
@@ -98,8 +98,8 @@ class PartitionHistory:
         self.number = number
         self.spans = [span for span in copy.spans if number in span.ends]
         """The spans and pages at the top of the list."""
-        self.steps = 0
-        """Rises with each page, index and range that has been read."""
+        self.on_read: Callable[[], None] = lambda: None
+        """Called after each page and index that has been read."""
         self._tree = SpanTree(reader.archive, topic_uuid, reader.pages)
         self._reader = reader
         self._archive = reader.archive
@@ -123,7 +123,7 @@ class PartitionHistory:
     def children(self, entry: Span) -> list[Span]:
         """Return the partition's spans and pages in a page."""
         if children := self._tree.children(entry):
-            self.steps += 1
+            self.on_read()
             return [span for span in children if self.number in span.ends]
         self.confirm()
         key = self._archive.pack_key(self._topic_uuid, entry, 0)
@@ -151,6 +151,22 @@ class PartitionHistory:
             with suppress(DamagedState):
                 return found.places[0], self.parts_of(found.places[0], found.offsets.stop)
         return self._salvage(offset, found)
+
+    def parts_from(self, offset: int, max_bytes: int) -> tuple[Place, Sequence[Part], bool]:
+        """Do as `parts_at`, but from the offset's extent on, and within a size if that fits.
+
+        Also return whether these are the partition's last extents in the pack.
+        """
+        found = self._search(offset)
+        if rest := [one for one in found.extents if offset < one.end]:
+            sizes = list(accumulate(one.size_bytes for one in rest))
+            count = max(1, bisect_right(sizes, max_bytes))
+            place = found.places[0]
+            with suppress(DamagedState):
+                index = self._reader.index(place.key)
+                parts = self._archive.pack_parts(place.key, index, rest[:count])
+                return place, parts, count == len(rest)
+        return *self._salvage(offset, found), True
 
     def parts_of(self, place: Place, end: int) -> Sequence[Part]:
         """Return the partition's extents in a pack that begin below `end`. Raises DamagedState."""
@@ -196,7 +212,7 @@ class PartitionHistory:
             except DamagedState:
                 damaged.append(place)
                 extents = []
-            self.steps += 1
+            self.on_read()
             if not extents:
                 del positions[middle]
             elif offset < extents[0].begin:

@@ -1,8 +1,14 @@
-"""Restores topics, groups and users from checkpoints. It only reads the backup."""
+"""Restores topics, groups and users from checkpoints. It only reads the backup.
+
+A history can take days to copy, so a restore has *stages*: first all other topics, and then each
+tiered topic with those that belong to it. A stage's topics get their records, then their groups'
+progress, and are then opened to producers.
+"""
 
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from msgspec.structs import astuple, replace
@@ -13,6 +19,7 @@ from ringlog.client.errors import (
     UnknownGroup,
     UnknownTopic,
     UserExists,
+    some_of,
 )
 from ringlog.client.network.requests import AT_CONTROLLER
 from ringlog.client.protocol import access as a
@@ -20,8 +27,14 @@ from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol.ancestors import Ancestor, ancestors_of
 from ringlog.client.protocol.chunking import chunk_slices
-from ringlog.client.protocol.mirror import IMPORT_SOURCE, GroupProgress, lineage_of
-from ringlog.client.protocol.owned_topics import DEAD_LETTERS, ORDINARY, SCHEMAS, owner_of
+from ringlog.client.protocol.mirror import IMPORT_FINISHED, IMPORT_SOURCE, GroupProgress, lineage_of
+from ringlog.client.protocol.owned_topics import (
+    COPIED_DEAD_LETTERS,
+    DEAD_LETTERS,
+    ORDINARY,
+    SCHEMAS,
+    owner_of,
+)
 from ringlog.client.protocol.scheduled import (
     PrepareScheduleRequest,
     PrepareScheduleResponse,
@@ -34,7 +47,8 @@ from ringlog.copying.schemas import check_schemas
 from ringlog.copying.selection import Chosen, Selection, sources_in
 from ringlog.copying.target import TIMEOUT_MS, Batch, Chunk, ImportRefused, Key, Target, Topic
 from ringlog.copying.tiered_target import untiered_warning
-from ringlog.registry.access import Rule
+from ringlog.registry.access import Operation, Resource, Rule
+from ringlog.registry.features import DEAD_LETTER_COPIES
 from ringlog.registry.history import ENABLE, is_tiered
 from ringlog.storage.log.committed_view import committed_view
 from ringlog.storage.log.read import ReadResult
@@ -108,10 +122,19 @@ class Restore:
         self._target = target
         self._choice = choice
         self._warn = warn
+        self._rules_to_add: list[Rule] | None = None
         self._is_whole = selection.pattern is None and not choice.suffix
         self._brokers = len(target.admin.describe_cluster().brokers)
         if not choice.suffix:
             selection.add_followers()
+        self._is_resumed = any(
+            target.unfinished_origin(name + choice.suffix).startswith(
+                ORIGIN + saved.topic_uuid.hex()
+            )
+            for name, (saved, *_) in selection.topics.items()
+            if is_tiered(saved.config)
+        )
+        """Whether an earlier run has left a tiered topic unfinished."""
         self._items = list(self._find_items())
         self._unrestored_schemas: list[TopicBackup] = []
         if choice.with_schemas and any(owner_of(i.saved).kind is not SCHEMAS for i in self._items):
@@ -139,6 +162,12 @@ class Restore:
         """Return the name of each topic on the target, by its name in the backup."""
         return {one.saved.name: one.topic.name for one in self._items}
 
+    def guard_of(self, name: str) -> dict[str, str]:
+        """Return the setting that keeps the copy of a backed-up topic closed, if it gets one."""
+        item = next(one for one in self._items if one.saved.name == name)
+        value = item.topic.config.get(COPIED_DEAD_LETTERS)
+        return {COPIED_DEAD_LETTERS: value} if value else {}
+
     def check(self) -> None:
         """Raise ImportRefused if the plan is in doubt, or the target is not ready for it."""
         selection = self._selection
@@ -158,7 +187,8 @@ class Restore:
                 "and may hold part of a transaction"
             )
         self._target.max_batch_bytes()  # refuses brokers that are too old
-        self._check_target(self._items, self._rows)
+        left = [one for one in self._items if not self._is_finished(one)]
+        self._check_target(left, self._rows_of(left))
         for registry in self._unrestored_schemas:
             topics = [one.saved for one in self._items]
             check_schemas(selection.archive, registry, topics, self._target)
@@ -169,34 +199,119 @@ class Restore:
         A topic in which an earlier run has left gaps is a problem too, as it would be for `run`.
         """
         for one in self._items:
-            if one.topic.origin.endswith(_WITH_GAPS):
-                self.problems.append(f"an earlier restore has left gaps in {one.topic.name!r}")
-                self.is_damaged = True
+            self._note_earlier_gaps(one)
             for error in absent_packs(self._selection.archive, one.saved):
                 self.problems.append(f"topic {one.saved.name!r}: {error}")
                 self.is_damaged = True
 
-    def run(self, on_progress: Callable[[int, int], None]) -> None:
+    def run(
+        self,
+        on_progress: Callable[[int, int], None],
+        on_stage: Callable[[str], None] = lambda _text: None,
+    ) -> None:
         """After `check`, restore and open the topics to producers. Raises ImportRefused."""
-        self._open(self._items)
+        left = []
+        for item in self._items:
+            if self._is_finished(item):
+                self._note_earlier_gaps(item)
+            else:
+                left.append(item)
+        self._open(left)
         if self._is_whole:
             self._add_denials()
-        self._write(self._items, on_progress)
-        self._warn_of_size_limits()
-        for item in self._items:
+        total_bytes = sum(span.size_bytes for _, span in self._spans_to_write(left))
+        done_bytes = 0
+
+        def advance(size_bytes: int) -> None:
+            nonlocal done_bytes
+            done_bytes += size_bytes
+            on_progress(done_bytes, total_bytes)
+
+        is_first = len(left) == len(self._items)
+        settings = [row for row in self._rows if not row.topic_uuid and is_first]
+        stages = self._stages(left)
+        for number, stage in enumerate(stages):
+            later = [item for one in stages[number + 1 :] for item in one]
+            waiting = {row.group_id for row in self._rows_of(later)}
+            self._write(stage, advance)
+            self._finish(stage, [*settings, *self._rows_of(stage)], waiting)
+            settings = []
+            if later:
+                on_stage(self._stage_notice(stage, later, waiting))
+
+    def _stages(self, items: Sequence[_Item]) -> list[list[_Item]]:
+        """Return the topics in the order in which they open. Smaller histories come first."""
+        sources = sources_in([one.saved for one in self._items])
+        sizes = {
+            one.saved.name: one.copy.size_bytes for one in items if is_tiered(one.saved.config)
+        }
+        families = defaultdict[str, list[_Item]](list)
+        for item in items:
+            owners = [item.saved.name]
+            while owners[-1] in sources and sources[owners[-1]].name not in owners:
+                owners.append(sources[owners[-1]].name)
+            families[owners[-1]].append(item)
+        live: list[_Item] = []
+        tiered = []
+        for family in families.values():
+            is_needed_by_all = any(owner_of(one.saved).kind is SCHEMAS for one in family)
+            if is_needed_by_all or not any(one.saved.name in sizes for one in family):
+                live += family
+            else:
+                tiered.append(family)
+        tiered.sort(key=lambda family: sum(sizes.get(one.saved.name, 0) for one in family))
+        return [live, *tiered] if live or not tiered else tiered
+
+    def _rows_of(self, items: Sequence[_Item]) -> list[GroupProgress]:
+        by_uuid = {one.saved.topic_uuid: one for one in items}
+        rows = (row for row in self._rows if row.topic_uuid in by_uuid)
+        return [_past_offset_gap(row, by_uuid[row.topic_uuid]) for row in rows]
+
+    def _finish(self, items: list[_Item], rows: list[GroupProgress], waiting: set[str]) -> None:
+        """Open written topics. The groups in `waiting` have progress in a later stage."""
+        self._warn_of_size_limits(items)
+        for item in items:
             self._leave_offset_gap(item)
-        items = {one.saved.topic_uuid: one for one in self._items}
-        rows = [_past_offset_gap(row, items.get(row.topic_uuid)) for row in self._rows]
         refused = self._target.write_groups(rows)
         if self._is_whole:  # only now, or a waiting consumer would start without its progress
-            self._add_users()
+            self._add_users(waiting)
         if running := [name for name, why in refused.items() if isinstance(why, GroupNotEmpty)]:
             # Once a producer has written, no later run could give these groups their progress.
             raise _consumers_run(running, "the topics stay closed to producers")
         self.problems += [f"a group was left out: {error.cause}" for error in refused.values()]
         self._rows = [row for row in self._rows if row.group_id not in refused]
-        self.problems += self._target.record_ancestors(self._warn)
-        self._target.finish()
+        # A tiered topic comes last, because the next run knows by it that this one was interrupted.
+        names = [one.topic.name for one in sorted(items, key=lambda i: is_tiered(i.saved.config))]
+        self.problems += self._target.record_ancestors(self._warn, names)
+        self._target.finish(names)
+
+    def _stage_notice(self, opened: list[_Item], later: list[_Item], waiting: set[str]) -> str:
+        selection = self._selection
+        text = f"open to clients: {some_of([one.topic.name for one in opened])}; "
+        text += f"still closed: {some_of([one.topic.name for one in later])}; "
+        if waiting:
+            text += f"keep these groups stopped: {', '.join(sorted(waiting))}; "
+        return (
+            f"{text}if this is interrupted, run it again with --cluster "
+            f"{selection.archive.cluster_id} --at {time_of(selection.checkpoint.time_ms)}"
+        )
+
+    def _is_finished(self, item: _Item) -> bool:
+        """Return True if the interrupted run has opened a topic, which clients may since use."""
+        name = item.topic.name
+        if not self._is_resumed or self._target.unfinished_origin(name):
+            return False
+        if self._target.origin_of(name) != item.topic.origin:
+            return False
+        # The origin is the same for a later checkpoint, which has more records.
+        config = self._target.admin.describe_topic(name).config
+        total = sum(end + item.offset_gap for end in item.saved.ends)
+        return config[IMPORT_FINISHED].endswith(f" {total}")
+
+    def _note_earlier_gaps(self, item: _Item) -> None:
+        if item.topic.origin.endswith(_WITH_GAPS):
+            self.problems.append(f"an earlier restore has left gaps in {item.topic.name!r}")
+            self.is_damaged = True
 
     def _find_items(self) -> Iterator[_Item]:
         chosen = self._selection.topics
@@ -242,7 +357,7 @@ class Restore:
 
     def _stays_as_it_is(self, follower: Chosen, item: _Item) -> bool:
         """Return True if the target already has a topic that would come along with its owner."""
-        if not (why := self._target.conflict(item.topic)):
+        if self._is_finished(item) or not (why := self._target.conflict(item.topic)):
             return False
         found = self._target.admin.describe_topic(item.topic.name)
         if found.topic_uuid != follower.saved.topic_uuid:  # else it has outlived its owner
@@ -266,7 +381,7 @@ class Restore:
         self, saved: TopicBackup, copy: Copy, source: TopicBackup | None, choice: Choice
     ) -> _Item:
         own = {k: v for k, v in saved.config.items() if not k.startswith(("import.", "ringlog."))}
-        config = {**own, **choice.config}
+        config = {**own, **self._guard(saved), **choice.config}
         if (
             is_tiered(own)
             and ENABLE not in choice.config
@@ -306,6 +421,22 @@ class Restore:
             topic = topic._replace(dead_letters_of=(owning, owner.group_id))
         source_name = source.name if source and kind.is_made_by_broker else ""
         return _Item(saved, copy, topic, source_name, gap)
+
+    def _guard(self, saved: TopicBackup) -> dict[str, str]:
+        """Return the setting that keeps a copy of dead letters as closed as the original."""
+        value = saved.config.get(COPIED_DEAD_LETTERS)
+        owner = owner_of(saved)
+        if owner.kind is DEAD_LETTERS and self._choice.suffix:
+            topics = self._selection.topics[saved.name].checkpoint.topics
+            names = (one.name for one in topics if one.topic_uuid.hex() == owner.uuid_hex)
+            value = f"{saved.name}:{next(names, owner.topic)}:{owner.group_id}"
+        if value and not self._target.supports(DEAD_LETTER_COPIES):
+            self._warn(
+                f"the target has brokers older than 0.7.0, so the copy of {saved.name!r} follows "
+                "only the ACLs for its own name"
+            )
+            return {}
+        return {COPIED_DEAD_LETTERS: value} if value else {}
 
     def _check_target(self, items: Sequence[_Item], rows: Sequence[GroupProgress]) -> None:
         """Refuse a target that is not ready, before anything is changed."""
@@ -375,10 +506,9 @@ class Restore:
                 if any(ends[item.topic.name, n] < end for n, end in span.ends.items()):
                     yield saved, span
 
-    def _write(self, items: Sequence[_Item], on_progress: Callable[[int, int], None]) -> None:
+    def _write(self, items: Sequence[_Item], advance: Callable[[int], None]) -> None:
         target, by_uuid = self._target, {one.saved.topic_uuid: one for one in items}
         coverages = {one.topic.name: self._begin_topic(one) for one in items}
-        done, total = 0, sum(span.size_bytes for _, span in self._spans_to_write(items))
         spans = self._spans_to_write(items)
         for saved, size_bytes, pack in read_packs(self._selection.archive, spans):
             item = by_uuid[saved.topic_uuid]
@@ -386,7 +516,7 @@ class Restore:
             holes = coverage.add(pack.result())
             self._give_up(item, holes, coverage)
             target.write(_with_gaps(self._chunks(item, pack.result()), holes))
-            on_progress(done := done + size_bytes, total)
+            advance(size_bytes)
         for item in items:
             coverage = coverages[item.topic.name]
             holes = coverage.finish()
@@ -411,8 +541,8 @@ class Restore:
         ends = enumerate(item.saved.ends)
         self._target.write({(name, n): Chunk([], end + item.offset_gap) for n, end in ends})
 
-    def _warn_of_size_limits(self) -> None:
-        for item in self._items:
+    def _warn_of_size_limits(self, items: Sequence[_Item]) -> None:
+        for item in items:
             config = item.topic.config
             if "retention.bytes" not in config or "compact" in (config.get("cleanup.policy") or ""):
                 continue
@@ -501,18 +631,33 @@ class Restore:
             same = set(filter(self._add_user, present))
             self._add_rules([rule for rule in denials if rule.user in same])
 
-    def _add_users(self) -> None:
-        """Add the users with their ACLs. One that differs on the target is left as it is."""
-        access = self._selection.checkpoint.access
-        added = set(filter(self._add_user, access.users))
-        self.problems += [
-            f"user {name!r} differs on the target, and keeps its keys and ACLs there"
-            for name in access.users
-            if name not in added
-        ]
-        # The denials come first, so that no user ever has more rights than it had.
-        rules = sorted(access.rules, key=lambda rule: rule.effect == "allow")
-        self._add_rules([rule for rule in rules if rule.user in added])
+    def _add_users(self, waiting: set[str]) -> None:
+        """Add the users with their ACLs. One that differs on the target is left as it is.
+
+        A rule that allows only groups in `waiting` is left for a later call, so that their
+        consumers cannot start before they have their progress.
+        """
+        if self._rules_to_add is None:
+            access = self._selection.checkpoint.access
+            added = set(filter(self._add_user, access.users))
+            self.problems += [
+                f"user {name!r} differs on the target, and keeps its keys and ACLs there"
+                for name in access.users
+                if name not in added
+            ]
+            # The denials come first, so that no user ever has more rights than it had.
+            rules = sorted(access.rules, key=lambda rule: rule.effect == "allow")
+            self._rules_to_add = [rule for rule in rules if rule.user in added]
+        ready = {row.group_id for row in self._rows} - waiting
+
+        def must_wait(rule: Rule) -> bool:
+            allows = partial(rule.applies, Operation.READ, Resource.GROUP)
+            return (
+                rule.effect == "allow" and any(map(allows, waiting)) and not any(map(allows, ready))
+            )
+
+        self._add_rules([rule for rule in self._rules_to_add if not must_wait(rule)])
+        self._rules_to_add = list(filter(must_wait, self._rules_to_add))
 
     def _add_user(self, name: str) -> bool:
         """Return False if the target has another user of this name."""
@@ -552,9 +697,9 @@ def _gap_mark(saved: TopicBackup, gap: int) -> str:
     return f" (skips {gap} after {sum(saved.ends)})"
 
 
-def _past_offset_gap(row: GroupProgress, item: _Item | None) -> GroupProgress:
+def _past_offset_gap(row: GroupProgress, item: _Item) -> GroupProgress:
     """Move a group that has read all records over the gap, which would otherwise count as lag."""
-    if item is None or not item.offset_gap or row.partition >= len(item.copy.partitions):
+    if not item.offset_gap or row.partition >= len(item.copy.partitions):
         return row
     end = item.saved.ends[row.partition]
     return replace(row, offset=end + item.offset_gap, settled=[]) if row.offset >= end else row

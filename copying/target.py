@@ -11,7 +11,7 @@ Call `open`, then `write`, `trim` and `write_groups` as often as needed, and at 
 
 from bisect import bisect_right
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import accumulate
 from typing import NamedTuple, Self
@@ -31,7 +31,14 @@ from ringlog.client.errors import (
 from ringlog.client.network.engine import RequestSpec
 from ringlog.client.network.io_thread import Client
 from ringlog.client.network.partition_read import batches_in, read_within_quota
-from ringlog.client.network.requests import ANY_BROKER, AT_CONTROLLER, AtLeader, Response, Route
+from ringlog.client.network.requests import (
+    ANY_BROKER,
+    AT_CONTROLLER,
+    AtBroker,
+    AtLeader,
+    Response,
+    Route,
+)
 from ringlog.client.protocol import groups as g
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import mirror as mi
@@ -46,6 +53,7 @@ from ringlog.client.protocol.owned_topics import owner_of
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.copying.consistency import cut_off
 from ringlog.copying.tiered_target import TieredTarget
+from ringlog.registry.features import Feature
 from ringlog.storage.records.gaps import MAX_GAP, gap_batch
 from ringlog.storage.records.runs import iter_runs
 from ringlog.storage.types import Buffer
@@ -135,6 +143,16 @@ class Target:
         if limit := found.expect(mi.DescribeSiteResponse).max_topic_batch_bytes:
             return limit
         raise ImportRefused("the target's brokers are too old to import", hint="upgrade them")
+
+    def supports(self, feature: Feature) -> bool:
+        """Return False if a running broker is too old for a feature."""
+        brokers = self.admin.describe_cluster().brokers
+        found = (self.call(AtBroker(one.broker_id), mi.DescribeSiteRequest()) for one in brokers)
+        return all(
+            one.body.supported_level >= feature.level
+            for one in found
+            if isinstance(one.body, mi.DescribeSiteResponse)
+        )
 
     def conflict(self, topic: Topic) -> str:
         """Return why the target's topic of that name cannot take the import, or ""."""
@@ -231,6 +249,12 @@ class Target:
         except UnknownTopic:
             return ""
         return config.get(mi.IMPORT_SOURCE) or config.get(mi.IMPORT_FINISHED, "").rpartition(" ")[0]
+
+    def unfinished_origin(self, name: str) -> str:
+        """Return the origin of the import that keeps a topic closed to producers, or ""."""
+        with suppress(UnknownTopic, NotAuthorized):
+            return self.admin.describe_topic(name).config.get(mi.IMPORT_SOURCE, "")
+        return ""
 
     def change_origin(self, name: str, origin: str) -> None:
         """Give an open topic another origin, which a later import must name to continue it."""
@@ -363,13 +387,16 @@ class Target:
         rows = response.expect(g.FetchCommittedResponse).partitions
         return {(row.topic, row.partition): row.offset for row in rows}
 
-    def record_ancestors(self, warn: Callable[[str], None]) -> list[str]:
+    def record_ancestors(
+        self, warn: Callable[[str], None], names: Collection[str] | None = None
+    ) -> list[str]:
         """Let the readers and datasets of queues recognise the copies. Call it before `finish`.
 
         Returns:
             A problem for each queue with named readers, if the brokers are too old for this.
         """
-        for name, topic in self.topics.items():
+        topics = {name: self.topics[name] for name in (self.topics if names is None else names)}
+        for name, topic in topics.items():
             if not topic.ancestors:
                 continue
             ends = tuple(self.ends[name, number] for number in range(topic.partitions))
@@ -383,17 +410,20 @@ class Target:
                 return [
                     f"the named readers of {queue!r} would start again; upgrade the target's "
                     "brokers, and run this again before anything writes to it"
-                    for queue in sorted(queues & self.topics.keys())
+                    for queue in sorted(queues & topics.keys())
                 ]
         return []
 
-    def finish(self) -> None:
-        """Let producers write to the open topics."""
-        for name, topic in self.topics.items():
+    def finish(self, names: Collection[str] | None = None) -> None:
+        """Let producers write to the open topics, or to some of them."""
+        for name in list(self.topics if names is None else names):
+            topic = self.topics[name]
             total = sum(self.ends[name, number] for number in range(topic.partitions))
             marks = {mi.IMPORT_SOURCE: None, mi.IMPORT_FINISHED: f"{topic.origin} {total}"}
             self.admin.alter_topic(name, marks)
-        self.topics, self.ends = {}, {}
+            del self.topics[name]
+            for number in range(topic.partitions):
+                del self.ends[name, number]
 
     def call(self, route: Route, request: m.Message) -> Response:
         """Send any other request."""

@@ -125,6 +125,15 @@ groups:
         annotations:
           summary: "The backup has had no complete checkpoint for three intervals"
           description: "Run ringlog backup status, which gives the reason."
+      - alert: RinglogTieringBehind
+        expr: >-
+          max by (job, topic) (ringlog_history_waiting_seconds) > on (job) group_left
+          3 * max by (job) (ringlog_backup_interval_seconds)
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "Segments of {{ $labels.topic }} stay on disk past their local retention"
+          description: "Run ringlog cluster status, which gives the reason."
       - alert: RinglogReplicasNotMoving
         expr: max by (job) (ringlog_healing_stuck + ringlog_stuck_moves) > 0
         for: 10m

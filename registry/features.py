@@ -65,6 +65,7 @@ SPREAD_FAILOVER: Final = Feature(5, "vary the order of candidates between partit
 """Stores nothing. A partition uses it if the brokers of all its remaining voters support it."""
 DEAD_LETTER_RIGHTS: Final = Feature(6, "store an ACL for purge or redrive")
 TIERED_STORAGE: Final = Feature(6, "use tiered storage")
+DEAD_LETTER_COPIES: Final = Feature(7, "keep a renamed copy of dead letters closed")
 BACKUP_PAGES: Final = Feature(7, "store the backup's lists in pages")
 TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as name=value
     "ringlog.deleted_source=*": DEAD_LETTER_OWNERS,
@@ -80,6 +81,7 @@ TOPIC_FEATURES: Final = {  # by a shell pattern for a topic setting, written as 
     **{f"segment.ms={'?' * n}": Feature(3, "set segment.ms below 1000") for n in (1, 2, 3)},
     "ringlog.scheduled_for=*": Feature(3, "schedule records"),
     "import.ancestors=*": Feature(4, "record the original of a restored or imported topic"),
+    "import.dead_letters=*": DEAD_LETTER_COPIES,
     "import.*": Feature(3, "import topics"),
     **{
         f"{names}=*": Feature(3, f"set {names}")

@@ -25,13 +25,14 @@ from ringlog.client.errors import InvalidConfig
 from ringlog.client.protocol.ancestors import IMPORT_ANCESTORS, ancestors_of
 from ringlog.client.protocol.framing import MAX_FRAME_BYTES
 from ringlog.client.protocol.mirror import IMPORT_FINISHED, IMPORT_SOURCE, MIRROR_SETTINGS
-from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE
+from ringlog.client.protocol.owned_topics import COPIED_DEAD_LETTERS, DEAD_LETTER_OF, DELETED_SOURCE
 from ringlog.client.protocol.scheduled import SCHEDULED_FOR
 from ringlog.client.runtime.units import parse_integer
 from ringlog.registry.errors import BadTiering
 from ringlog.registry.history import HistoryRecord, check_tiering, is_tiered, local_limit
 from ringlog.storage.log.config import CompactionConfig, FlushPolicy, LogConfig
 from ringlog.storage.records.batch import DEFAULT_MAX_FUTURE_MS
+from ringlog.storage.types import MAX_TOPIC_NAME_LENGTH
 
 Value = TypeVar("Value", str, str | None)
 
@@ -223,6 +224,12 @@ SETTINGS: dict[str, Setting] = {
     IMPORT_ANCESTORS: Setting(
         "",
         "Set by a restore or an import, so that the queue API recognises the copy of a queue.",
+        kind="import",
+    ),
+    COPIED_DEAD_LETTERS: Setting(
+        "",
+        "Set by `restore --suffix` on a copy of dead letters. Only users who may read the original "
+        "can read or change the copy.",
         kind="import",
     ),
     "compression.type": _no_effect(
@@ -487,12 +494,23 @@ def _unknown(name: str) -> InvalidConfig:
     return InvalidConfig(cause, hint=f"{start} settings: {', '.join(IMPLEMENTED)}")
 
 
+def _checked_original(value: str) -> str:
+    parts = value.split(":")
+    if len(parts) != 3 or max(map(len, parts)) > MAX_TOPIC_NAME_LENGTH:
+        raise InvalidConfig(
+            f"{COPIED_DEAD_LETTERS} must be TOPIC:SOURCE:GROUP", hint="remove the setting"
+        )
+    return value
+
+
 def _canonical(name: str, setting: Setting, value: str) -> str:
     if setting.kind == "refused" and value != setting.default:
         raise InvalidConfig(
             f"{name}={value[:_MAX_TEXT]} is not supported. {setting.text.replace('`', '')[:-1]}",
             hint="remove the setting",
         )
+    if name == COPIED_DEAD_LETTERS and value:
+        return _checked_original(value)
     if name == IMPORT_ANCESTORS:
         try:
             ancestors_of({name: value})

@@ -6,7 +6,7 @@ from ringlog.broker.cluster.context import Context
 from ringlog.broker.cluster.routing import Routing
 from ringlog.broker.runtime.backup_state import BackupState
 from ringlog.broker.runtime.interface import Handler, Reply
-from ringlog.client.errors import InvalidConfig, InvalidRequest
+from ringlog.client.errors import InvalidConfig, InvalidRequest, some_of
 from ringlog.client.protocol.backup import MAX_DAMAGED, BackupRequest, BackupStatus
 
 MAX_TEXT = 600
@@ -38,7 +38,7 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
             replace(
                 status,
                 problems=tuple(filter(None, problems)),
-                notes=(*state.notes, *state.damaged(listed=False)),
+                notes=(*state.notes, *state.damaged(listed=False), *_needs_of_store(context)),
                 damaged=damaged,
                 losses=tuple(state.histories.losses.copy().values()),
                 checked_ms=state.checked_ms,
@@ -68,6 +68,14 @@ def _progress_of(request: BackupRequest, state: BackupState, now_ms: int) -> Bac
         state.wanted_ticket = next(state.tickets)
         state.wake()
     return status
+
+
+def _needs_of_store(context: Context) -> list[str]:
+    """On a controller without a store, return a note if topics still have records in one."""
+    topics = () if context.config.object_store else context.registry.view().topics.values()
+    if names := sorted(topic.name for topic in topics if topic.live_history):
+        return [f"keep the store: it has the only copy of the old records of {some_of(names)}"]
+    return []
 
 
 def _turn_off(context: Context) -> None:

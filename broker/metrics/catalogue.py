@@ -86,6 +86,7 @@ METRICS = {
     "history_waiting_bytes": Definition(
         "Bytes of those partitions that are past their local retention, but still on disk.", _TOPIC
     ),
+    "history_waiting_seconds": Definition("How long the oldest of those bytes has waited.", _TOPIC),
     # Groups
     "group_members": Definition("Members of the group.", ("group",)),
     "group_paused_members": Definition("Members that have paused after failures.", ("group",)),

@@ -44,7 +44,7 @@ def _topics(core: BrokerCore, behind: list[_Behind]) -> Iterator[Sample | None]:
     """Yield the samples of the local replicas, and add those with slow followers to `behind`."""
     hosted = led = damaged = 0
     for topic in list(core.partitions.topics.values()):
-        records = size_bytes = remote_bytes = waiting_bytes = 0
+        records = size_bytes = remote_bytes = waiting_bytes = waited_ms = 0
         for slot in list(topic.slots.values()):
             hosted += 1
             damaged += isinstance(slot.failure, PartitionDamaged)
@@ -56,6 +56,7 @@ def _topics(core: BrokerCore, behind: list[_Behind]) -> Iterator[Sample | None]:
                 if (history := partition.settings.history) is not None:
                     remote_bytes += history.row(partition.key.partition).size_bytes
                     waiting_bytes += core.tiering.retention.waiting_bytes(partition)
+                    waited_ms = max(waited_ms, core.tiering.retention.waited_ms(partition))
                 if followers := _slow_followers(slot, partition):
                     behind.append(_Behind(partition, followers, partition.high_watermark))
             yield None
@@ -68,6 +69,7 @@ def _topics(core: BrokerCore, behind: list[_Behind]) -> Iterator[Sample | None]:
         if topic.settings.history is not None:
             yield Sample("history_bytes", remote_bytes, labels)
             yield Sample("history_waiting_bytes", waiting_bytes, labels)
+            yield Sample("history_waiting_seconds", waited_ms / 1000, labels)
     yield Sample("partitions_hosted", hosted)
     yield Sample("partitions_led", led)
     yield Sample("partitions_damaged", damaged + len(core.partitions.damage_handler.unrepaired()))

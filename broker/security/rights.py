@@ -5,6 +5,7 @@
 - An operation on a dead-letter topic needs the same right on its source topic, and the right to
   read (or, to describe it, describe) its group. That also holds after the source was deleted. If
   the source's name is unknown, the operation needs the right to alter the cluster.
+- A renamed copy of dead letters follows its name, and also needs the right to read the original.
 - The group that tracks a redrive follows the group whose dead letters it redrives.
 - Internal topics need the right to alter the cluster, except that everyone may describe `__groups`
   to find a coordinator.
@@ -27,7 +28,9 @@ from ringlog.client.admin.dead_letter_topic import (
 from ringlog.client.protocol.groups import GROUPS_TOPIC
 from ringlog.client.protocol.mirror import SITE_SETTING, SITE_TOPIC, Site
 from ringlog.client.protocol.owned_topics import (
+    COPIED_DEAD_LETTERS,
     DEAD_LETTER_OF,
+    DEAD_LETTERS,
     SCHEMAS,
     Acls,
     Owner,
@@ -94,7 +97,8 @@ class Rights:
         is_group_denied = rules.matcher("deny", operation, Resource.GROUP)
 
         def has_right(name: str) -> bool:
-            if (topic := topics.get(name)) is not None and is_plain_name(name):
+            topic = topics.get(name)
+            if topic and is_plain_name(name) and COPIED_DEAD_LETTERS not in topic.config:
                 if DEAD_LETTER_OF not in topic.config:
                     return is_allowed(name) and not is_denied(name)
                 uuid_hex, _, group_id = topic.config[DEAD_LETTER_OF].partition(":")
@@ -148,7 +152,25 @@ class Rights:
             is_allowed = may_use_transactional_id(own, self._rules.is_given_id, operation, name)
         else:
             is_allowed = self._is_allowed(user, need)
-        return None if is_allowed else need
+        return self._missing_for_copy(user, need) if is_allowed else need
+
+    def _missing_for_copy(self, user: str, asked: Need) -> Need | None:
+        """For a copy of dead letters, return the right that reading the original would lack."""
+        operation = asked.operation
+        topic = self._topics.get(asked.name) if asked.resource is Resource.TOPIC else None
+        original = "" if topic is None else topic.config.get(COPIED_DEAD_LETTERS)
+        if not original or operation in {Operation.DESCRIBE, Operation.CREATE}:
+            return None
+        # Altering the topic could remove the setting. An administrator could grant itself anything.
+        is_admin = self.missing(user, Need(Operation.ALTER, Resource.CLUSTER)) is None
+        if is_admin and operation is not Operation.READ:
+            return None
+        name, source, group_id = original.split(":")
+        need = Need(Operation.READ, Resource.TOPIC, name)
+        if self._is_denied(user, need):
+            return need
+        owner = Owner(DEAD_LETTERS, topic=source, group_id=group_id)
+        return self._missing_for_dead_letters(user, need, owner)
 
     def _missing_for_redrives(self, user: str, need: Need) -> Need | None:
         """Follow the redriven group. A long id is cut and hashed, so look for it in the rules."""

@@ -17,7 +17,7 @@ T = TypeVar("T")
 MAX_RUNNING = 4
 MAX_QUEUED = 20_000
 STALLED_MS = 4_000
-"""If no search ends for this long, all fail. A retry finds the indexes that were read meanwhile."""
+"""If the store answers no search for this long, all fail. A retry finds the indexes cached."""
 
 
 class _Search(NamedTuple):
@@ -35,6 +35,8 @@ class HistorySearches:
         self._queued: deque[_Search] = deque()
         self._running: list[_Search] = []
         self._timer: Timer | None = None
+        self._has_progressed = False
+        """Set by the searches' threads."""
 
     def run(self, partition: Partition, job: Callable[[PartitionHistory], T]) -> Pending[T]:
         """Queue a function of `copying.history_search`. Awaiting it can raise BrokerError."""
@@ -49,10 +51,20 @@ class HistorySearches:
         while self._queued and len(self._running) < MAX_RUNNING:
             search = self._queued.popleft()
             self._running.append(search)
-            self._access.run(search.partition, search.job, partial(self._done, search))
+            self._access.run(
+                search.partition, partial(self._search, search), partial(self._done, search)
+            )
         if self._running and self._timer is None:
+            self._has_progressed = False
             due_ms = self._runtime.monotonic_ms() + STALLED_MS
             self._timer = self._runtime.call_at(due_ms, self._give_up)
+
+    def _search(self, search: _Search, history: PartitionHistory) -> object:
+        def note_progress() -> None:
+            self._has_progressed = True
+
+        history.on_read = note_progress
+        return search.job(history)
 
     def _done(self, search: _Search, found: object, error: Exception | None) -> None:
         self._running.remove(search)
@@ -64,6 +76,9 @@ class HistorySearches:
 
     def _give_up(self) -> None:
         self._timer = None
+        if self._has_progressed:
+            self._advance()
+            return
         searches = [*self._running, *self._queued]
         self._queued.clear()
         for search in searches:

@@ -10,6 +10,7 @@ from ringlog.broker.tiering.access import HistoryAccess
 from ringlog.broker.tiering.local_retention import Backlog, LocalRetention, unfinished_deletion
 from ringlog.broker.tiering.reads import HistoryReads
 from ringlog.broker.tiering.searches import HistorySearches
+from ringlog.client.errors import some_of
 from ringlog.client.protocol.backup import OVERDUE_INTERVALS
 from ringlog.client.protocol.health import Problem, problem
 
@@ -42,6 +43,13 @@ class Tiering:
     def problems(self) -> Iterator[Problem]:
         """Yield what keeps this broker from reading histories or from deleting segments."""
         me = self._context.broker_id
+        topics = () if self._context.store else self._partitions.topics.values()
+        if names := sorted(one.name for one in topics if one.settings.history and one.slots):
+            text = (
+                f"broker {me} has no object_store, but a store has the only copy of the old "
+                f"records of {some_of(names)}; give every broker that setting"
+            )
+            yield problem("tiering", text, broker_id=me)
         if trouble := next(self._access.troubles(), None):
             text = f"broker {me} cannot read old records from the object store: {trouble}"
             yield problem("tiering", text, broker_id=me)
@@ -64,7 +72,7 @@ class Tiering:
     def _obstacle(self, partition: Partition, backlog: Backlog) -> str:
         context, record = self._context, partition.settings.history
         overdue_ms = max(MIN_OVERDUE_MS, OVERDUE_INTERVALS * context.config.backup_interval_ms)
-        if backlog.failure or context.runtime.monotonic_ms() - backlog.since_ms < overdue_ms:
+        if backlog.failure or self.retention.waited_ms(partition) < overdue_ms:
             return backlog.failure
         if before := unfinished_deletion(partition):
             return (
@@ -73,4 +81,6 @@ class Tiering:
             )
         if record is not None and record.stage == "published":
             return "a broker with a replica has not yet seen the topic's history in the registry"
+        if self.retention.is_comparing(partition):
+            return "they are uploaded, but reading them back from the store is behind"
         return "they have not been uploaded and read back"

@@ -17,6 +17,11 @@ DELETED_SOURCE = "ringlog.deleted_source"
 """Setting of a dead-letter topic that holds the name of its source topic once that is deleted."""
 DEAD_LETTER_OWNER = "ringlog.dead_letter_owner"
 """`<source topic>:<group id>`, or empty. Kafka's DescribeConfigs returns it only on request."""
+COPIED_DEAD_LETTERS = "import.dead_letters"
+"""Setting of a renamed copy of dead letters: `<original>:<its source topic>:<its group id>`.
+
+The copy is an ordinary topic, so that no redrive takes it for the group's own dead letters.
+"""
 DEAD_LETTER_SUFFIX = ".dlq"
 CHUNKS_SUFFIX = "..chunks"
 DEAD_CHUNKS_SUFFIX = "..dead-chunks"

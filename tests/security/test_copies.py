@@ -126,6 +126,10 @@ def test_a_new_name_is_announced_for_exactly_the_users_that_it_lets_in(source, t
     site.restore(target, "--suffix", ".old")
     gained = readers(target, source.users, NAMES, ".old") - readers(source, source.users, NAMES)
     assert gained
+    assert not {name for _, name in gained} & set(DEAD_LETTERS)
+    assert readers(target, source.users, DEAD_LETTERS, ".old")
+    with target.admin(source.admin_key) as admin:
+        assert not owned_topics.owner_of(admin.describe_topic("kept.g.dlq.old")).group_id
     assert set(re.findall(r"user '(\w+)' will be able", text)) == {user for user, _ in gained}
 
 

@@ -68,7 +68,7 @@ MUTANTS = {
         "broker/backup/history.py",
         "if copy.catalogue == number and self._is_own(copy):",
         "if copy.catalogue == number:",
-        seed=6,
+        seed=17,
     ): ("TS1", "TS2"),
 }
 
@@ -84,7 +84,7 @@ def test_invariants_hold():
     wanted = {*TIERING_FAULTS, "step-kill hits", "depose hits", "delete-records", "retention"}
     wanted |= {"tiered later", "expired pack", "remote fetch", "remote search", "members gone"}
     wanted |= {"unknown publication", "page", "placeholder", "backup reset"}
-    for seed in (6, 17, 661, *range(18, 60)):
+    for seed in (19, 17, 661, *range(60)):
         wanted -= set(+Counter(run_or_fail(seed).counts))
         if not wanted:
             return

@@ -20,6 +20,7 @@ from ringlog.tools.cli.output import (
     say,
 )
 from ringlog.tools.cli.plan import change_replication_factor, raise_all_replication_factors
+from ringlog.tools.cli.retention_change import alter_and_estimate
 
 
 @click.group(name="topic")
@@ -223,8 +224,7 @@ def alter(
         changes[setting] = None
     with open_admin(bootstrap_servers) as admin:
         if changes:  # first, because more replicas may need another flush.policy
-            admin.alter_topic(name, changes)
-            say(f"altered {name}")
+            alter_and_estimate(admin, name, changes, bootstrap_servers)
         if replication_factor is None:
             return Exit.DONE
         return change_replication_factor(

@@ -5,6 +5,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
+from datetime import timedelta
 from typing import Any, ParamSpec, TypeVar
 
 import click
@@ -185,6 +186,8 @@ def off(bootstrap_servers: str | None, *, as_json: bool) -> None:
                     hint="see ringlog cluster status, and try again",
                 )
             time.sleep(POLL_S)
+    for text in found.notes:
+        _warn(text)
     if as_json:
         print_json({"cluster_id": found.cluster_id, "is_off": True})
     else:
@@ -251,13 +254,16 @@ def checkpoint_options(function: Callable[P, R]) -> Callable[P, R]:
 @contextmanager
 def progress_of(verb: str) -> Iterator[Callable[[int, int], None]]:
     """Yield a function that takes bytes done and in all. It draws a bar, or prints a few lines."""
-    due_s = time.monotonic() + PROGRESS_INTERVAL_S
+    began_s = time.monotonic()
+    due_s = began_s + PROGRESS_INTERVAL_S
 
     def print_line(done: int, total: int) -> None:
         nonlocal due_s
-        if time.monotonic() >= due_s:
+        if done and time.monotonic() >= due_s:
             due_s = time.monotonic() + PROGRESS_INTERVAL_S
-            say(f"{verb}: {done / 1e6:,.0f} of {total / 1e6:,.0f} MB")
+            left_s = (time.monotonic() - began_s) * (total - done) / done
+            left = timedelta(seconds=round(min(left_s, 1e9)))
+            say(f"{verb}: {done / 1e6:,.0f} of {total / 1e6:,.0f} MB, about {left} left")
 
     with bar_on_demand(verb) as draw:
         yield draw if sys.stderr.isatty() else print_line

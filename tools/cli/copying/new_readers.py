@@ -28,7 +28,9 @@ def warnings_about_readers(selection: Selection, restore: Restore, target: Targe
     names = restore.new_names()
     originals |= {name: selection.topics[name].saved for name in names}
     renamed = {  # these lose their owners
-        new: replace(originals[old], name=new, topic_uuid=b"", config={})
+        new: replace(
+            originals[old], name=new, topic_uuid=new.encode(), config=restore.guard_of(old)
+        )
         for old, new in names.items()
         if new != old
     }

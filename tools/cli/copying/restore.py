@@ -93,7 +93,7 @@ def command(  # noqa: PLR0913  one for each option
 
     Without --topics, users and ACLs are restored too. The target may have any number of brokers. A
     topic that holds other records is never changed. Run the same command again to continue after an
-    interruption.
+    interruption. Tiered topics are copied last, and the others open without waiting for them.
 
     Exit codes: 0 everything is back; 1 a part is missing or out of date; 3 refused; 6 an object is
     missing or corrupt.
@@ -139,7 +139,7 @@ def _run(restore: Restore, *, dry_run: bool) -> None:
         restore.find_absent_packs()
     else:
         with progress_of("restoring") as on_progress:
-            restore.run(on_progress)
+            restore.run(on_progress, say)
     for text in restore.problems[known:]:
         say(f"problem: {text}")
 
