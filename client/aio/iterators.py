@@ -18,7 +18,7 @@ T = TypeVar("T")
 class GeneratorMethods(AsyncGenerator[T, None]):
     """Derives `asend` and `athrow` from a subclass's `__anext__` and `aclose`."""
 
-    @property  # type: ignore[misc]
+    @property  # type: ignore[misc]  # object declares it as writable
     def __class__(self) -> type:
         """Satisfy `inspect.isasyncgen`, by which frameworks decide to stream a result."""
         return AsyncGeneratorType

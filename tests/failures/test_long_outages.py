@@ -126,8 +126,9 @@ def test_a_rate_limit_does_not_split_batches(limit, calls, seconds, mode):
 
 
 @BOTH_FORMS
-def test_a_bad_row_is_found_under_a_rate_limit(form):
-    world = outcome(Scenario(40, always([13], ValueError)), form, kind=rate_limited(1))
+@pytest.mark.parametrize("status", [429, 503])
+def test_a_bad_row_is_found_under_a_rate_limit(form, status):
+    world = outcome(Scenario(40, always([13], ValueError)), form, kind=rate_limited(1, status))
     assert world.dead == [13]
     assert world.calls < 250
 

@@ -15,6 +15,8 @@ Under `run`, the same repeats keep a rate limit from making good records look ba
 
 import enum
 
+MAX_FUTILE_PAUSES = 2
+"""A run of bad records starts a pause every few records, and must not be repeated in each."""
 PART_REPEATS = 2
 THROTTLED_REPEATS = 5
 """With the default backoff, these take 12.5 s."""
@@ -46,7 +48,8 @@ class Repeats:
         self.does_waiting_help: bool | None = None
         """True once a repeat has succeeded. False if none did, but other calls need no wait."""
         self._until_ms = 0
-        self._were_in_vain = False
+        self._futile_pauses = 0
+        """In how many pauses in a row all the repeats have failed."""
         self._failed_probes = 0
         self._needed_probes = 1
         """How many probes it took to end the last pause."""
@@ -56,7 +59,7 @@ class Repeats:
         self.ends_in_split = step in {Step.BATCH_AGAIN, Step.PART}
         self._until_ms = now_ms + MAX_REPEATING_MS
         self._failed_probes = 0
-        if step is Step.NONE:
+        if step is Step.NONE or (step is Step.RECORD and self._futile_pauses >= MAX_FUTILE_PAUSES):
             self.left = 0
         elif step is Step.PART:
             self.left = PART_REPEATS
@@ -72,16 +75,16 @@ class Repeats:
         self._failed_probes += 1
         if self.left:
             self.left = self.left - 1 if next_ms < self._until_ms else 0
-            self._were_in_vain = not self.left
+            self._futile_pauses += not self.left
 
     def on_probe_succeeded(self) -> None:
         """Note the success that ends a pause."""
         self._needed_probes = self._failed_probes + 1
         if self.left:
             self.does_waiting_help = True
-            self._were_in_vain = False
+            self._futile_pauses = 0
 
     def on_success_without_wait(self) -> None:
         """Note that a call has succeeded straight after another one failed."""
-        if self._were_in_vain:
+        if self._futile_pauses:
             self.does_waiting_help = False
