@@ -64,7 +64,7 @@ def spark(tmp_path_factory):
 
 
 @pytest.fixture
-def sql(spark, site):  # noqa: F811
+def sql(spark, site):  # noqa: F811 the imported fixture
     def sql(statement):
         spark.stdin.write(statement.format(f"delta.`{site.folder}/table`") + "\n")
         line = next(line for line in spark.stdout if line.startswith("rows "))
@@ -74,7 +74,7 @@ def sql(spark, site):  # noqa: F811
 
 
 @pytest.fixture
-def night(site, sql):  # noqa: F811
+def night(site, sql):  # noqa: F811 the imported fixture
     def night(numbers, *options, code=0, **fields):
         times = [1_700_000_000_000 + n * 86_400_000 for n in numbers]
         site.send([{"n": n, **fields} for n in numbers], times=times)
