@@ -1,5 +1,6 @@
 """MkDocs hooks that make a site of pages which are written to be read in the repository."""
 
+import ast
 import gc
 import os
 import re
@@ -11,12 +12,13 @@ from mkdocs.structure.pages import Page
 
 DOCS = Path(__file__).resolve().parents[1]
 ROOT = DOCS.parent
-API = ("client", "pubsub", "queue", "schemas", "envelope", "idempotency", "testing")
+CLIENTS = ("BatchProducer", "Consumer", "Admin")
+API = ("pubsub", "queue", "schemas", "envelope", "idempotency", "testing")
 API += ("testing.plugin",)
 CODE_OR_LINK = re.compile(r"^ *```.*?^ *```|(?<=\]\()([^)#:\s]+)(?=[)#])", re.MULTILINE | re.DOTALL)
 API_POINTER = re.compile(r"(`ringlog\.[\w.]+`) on \[the site\]\(.*?\)")
 TABLE_CELL = re.compile(r"<td\b.*?</td>")
-SEARCH_BOOSTS = {"guides": 2, "internals": 0.3, "repository": 0.1}
+SEARCH_BOOSTS = {"guides": 2, "operations": 2, "api": 0.2, "internals": 0.3, "repository": 0.1}
 
 gc.set_threshold(200_000)  # a build keeps the parsed sources, which each full collection would scan
 
@@ -32,7 +34,7 @@ def on_config(config: MkDocsConfig) -> None:
         config.nav.append({title: [page for page in pages if page not in listed]})
         listed.update(pages)
     config.nav.insert(0, "README.md")
-    config.nav.insert(-1, {"Python API": [f"api/{name}.md" for name in API]})
+    config.nav.insert(-1, {"Python API": [f"api/{name}.md" for name in _api_pages()]})
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
@@ -55,20 +57,38 @@ def on_files(files: Files, config: MkDocsConfig) -> None:
     while pending:
         file, source = pending.pop()
         file.content_string = CODE_OR_LINK.sub(relink, file.content_string)
-    for name in API:
-        text = f"# ringlog.{name}\n\n::: ringlog.{name}\n"
+    for name, text in _api_pages().items():
         files.append(File.generated(config, f"api/{name}.md", content=text))
 
 
 def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     """Rank the guides first in search results, and link the clients' pages to the API's."""
     page.meta["search"] = {"boost": SEARCH_BOOSTS.get(page.file.src_uri.partition("/")[0], 1)}
+    if page.file.name == "protocol":
+        page.meta["search"] = {"exclude": True}
     return API_POINTER.sub(r"[\1][]", markdown)
 
 
 def on_page_content(html: str, **_: object) -> str:
     """Unescape the pipes in a table's code spans, as GitHub does."""
     return TABLE_CELL.sub(lambda cell: cell[0].replace("\\|", "|"), html)
+
+
+def _api_pages() -> dict[str, str]:
+    """Return a page for each client, their other types, their errors, and each other module."""
+    source = (ROOT / "client/__init__.py").read_text()
+    exported = ast.literal_eval(re.findall(r"__all__ = (\[.*?\])", source, re.DOTALL)[0])
+    errors = re.findall(r"^class (\w+)", (ROOT / "client/errors.py").read_text(), re.MULTILINE)
+    groups = {name: [name] for one in CLIENTS for name in (one, f"Async{one}")}
+    groups["Types"] = [name for name in exported if name not in {*groups, *errors}]
+    groups["Errors"] = [name for name in exported if name in errors]
+    pages = {}
+    for title, names in groups.items():
+        # All errors inherit the same members, which their base class shows.
+        options = f"{{show_root_heading: true, inherited_members: {title != 'Errors'}}}"
+        entries = (f"::: ringlog.client.{name}\n    options: {options}\n" for name in names)
+        pages[title.lower()] = "\n".join([f"# {title}\n", *entries])
+    return pages | {name: f"# ringlog.{name}\n\n::: ringlog.{name}\n" for name in API}
 
 
 def _uri(path: Path) -> str:

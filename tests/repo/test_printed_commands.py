@@ -9,7 +9,7 @@ import click
 import pytest
 
 from ringlog.broker.config import BrokerConfig
-from tests.repo.source_tree import ROOT, assert_none, files
+from tests.repo.source_tree import ROOT, assert_none, files, python_files
 from tests.repo.test_commands import ALL
 
 PAGES = [name for name in files() if name.endswith(".md") and name != "CHANGELOG.md"]
@@ -60,6 +60,39 @@ def test_printed_commands_and_options_exist() -> None:
 )
 def test_unknown_command_or_option_is_detected(page: str, unknown: str) -> None:
     assert [unknown_parts(one) for one in printed_commands(page)] == [[unknown]]
+
+
+def test_commands_in_hints_and_messages_exist() -> None:
+    first = "|".join(path[0] for path in ALL if len(path) == 1)
+    hint = re.compile(rf"(?:`|run:? |Example: |command\(f?\")ringlog ((?:{first})\b[^`\"|;,:)\n]*)")
+    sources = [name for name in python_files() if not name.startswith("tests/")]
+    printed = [(name, one) for name in sources for one in hint.findall((ROOT / name).read_text())]
+    assert len(printed) > 100
+    assert_none(
+        [f"{name}: {part} in ringlog {one}" for name, one in printed for part in unknown_parts(one)]
+    )
+
+
+def missing_options(arguments: str) -> list[str]:
+    """Find the required options that a command lacks, unless it only names an option or two."""
+    words = arguments.replace("=", " ").split()
+    path = max((one for one in ALL if list(one) == words[: len(one)]), key=len)
+    if "..." in words or all(word.startswith("-") for word in words[len(path) :]):
+        return []
+    required = [one for one in ALL[path].params if isinstance(one, click.Option) and one.required]
+    return [one.opts[0] for one in required if not one.envvar and set(one.opts).isdisjoint(words)]
+
+
+def test_printed_commands_have_their_required_options() -> None:
+    assert "--from" in missing_options("restore --topics events")
+    printed = [(name, one) for name in PAGES for one in printed_commands((ROOT / name).read_text())]
+    assert_none(
+        [
+            f"{name}: ringlog {one} lacks {lack}"
+            for name, one in printed
+            for lack in missing_options(one)
+        ]
+    )
 
 
 def test_settings_of_the_production_checklist_exist() -> None:

@@ -24,14 +24,26 @@ stopped when it exits.
 | 4 | No broker is reachable. |
 | 5 | The outcome is unknown: the operation may or may not have happened. |
 | 6 | Damaged data was found. |
-| 129, 130, 143 | Interrupted by SIGHUP (a closed terminal), Ctrl-C or SIGTERM. |"""
+| 129, 130, 143 | Interrupted by SIGHUP (a closed terminal), Ctrl-C or SIGTERM. |
+
+These options mean the same in every command that lists them:
+"""
+_SHARED = ("--bootstrap-servers", "--credentials", "--json")
+_LEFT_TO_HELP = ("ringlog bench", "ringlog simulate", "ringlog soak")
+_TABLE = ("| option | meaning |", "|---|---|")
 
 
 def commands_page() -> str:
     """Return the page as Markdown."""
-    lines = [_HEAD]
-    for words, command in each_command(cli, "ringlog"):
-        lines += ["", *_command(words, command)]
+    commands = dict(each_command(cli, "ringlog"))
+    usual = _options(commands["ringlog topic list"])
+    shared = {_row(one): one.opts[0] for one in usual if one.opts[-1] in _SHARED}
+    lines = [_HEAD, *_TABLE, *shared]
+    for words, command in commands.items():
+        if words in _LEFT_TO_HELP:
+            lines += [*_description(words, command), "", f"See `{words} --help`."]
+        elif not words.startswith(_LEFT_TO_HELP):
+            lines += [*_description(words, command), *_option_lines(command, shared)]
     return "\n".join(lines) + "\n"
 
 
@@ -46,7 +58,7 @@ def each_command(command: click.Command, words: str) -> Iterator[tuple[str, clic
             yield from each_command(found, f"{words} {name}")
 
 
-def _command(words: str, command: click.Command) -> list[str]:
+def _description(words: str, command: click.Command) -> list[str]:
     arguments = [
         (parameter.name or "").upper() + ("..." if parameter.nargs < 0 else "")
         for parameter in command.params
@@ -54,23 +66,31 @@ def _command(words: str, command: click.Command) -> list[str]:
     ]
     # Remove click's "do not rewrap" marker.
     text = inspect.cleandoc(command.help or "").replace("\b\n", "")
-    lines = [f"## {' '.join([words, *arguments])}", "", text]
-    options = [
-        option
-        for option in command.params
-        if isinstance(option, click.Option) and not option.hidden
-    ]
-    if options:
-        lines += ["", "| option | meaning |", "|---|---|"]
-    for option in options:
-        names = ", ".join(f"`{name}`" for name in [*option.opts, *option.secondary_opts])
-        meaning = " ".join((option.help or "").split())
-        if not option.is_flag:
-            names += f" `{_value(option)}`"
-        if option.show_default is True:
-            meaning += f" Default: {option.default}."
-        lines.append("| " + " | ".join(one.replace("|", r"\|") for one in (names, meaning)) + " |")
+    return ["", f"## {' '.join([words, *arguments])}", "", text]
+
+
+def _options(command: click.Command) -> list[click.Option]:
+    return [one for one in command.params if isinstance(one, click.Option) and not one.hidden]
+
+
+def _option_lines(command: click.Command, shared: dict[str, str]) -> list[str]:
+    rows = list(map(_row, _options(command)))
+    lines = []
+    if own := [row for row in rows if row not in shared]:
+        lines += ["", *_TABLE, *own]
+    if names := [f"`{shared[row]}`" for row in rows if row in shared]:
+        lines += ["", f"Shared options: {', '.join(names)}."]
     return lines
+
+
+def _row(option: click.Option) -> str:
+    names = ", ".join(f"`{name}`" for name in [*option.opts, *option.secondary_opts])
+    meaning = " ".join((option.help or "").split())
+    if not option.is_flag:
+        names += f" `{_value(option)}`"
+    if option.show_default is True:
+        meaning += f" Default: {option.default}."
+    return "| " + " | ".join(one.replace("|", r"\|") for one in (names, meaning)) + " |"
 
 
 def _value(option: click.Option) -> str:
