@@ -163,7 +163,6 @@ def test_missing_pyarrow_is_explained():
 
 def test_guide_works_as_printed(broker, stored, capsys):
     guide = (ROOT / "docs/guides/ingest.md").read_text()
-    make_topic(broker.address, "history")
     exec("\n".join(re.findall(r"```py(?:thon)?\n(.*?)```", guide, re.DOTALL)), {})
     assert "stopped after 1000 records" in capsys.readouterr().out
     assert len(stored("readings")) == 4001
