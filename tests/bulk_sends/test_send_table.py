@@ -13,7 +13,6 @@ import pytest
 from ringlog.client import AsyncBatchProducer, BatchProducer, InvalidArgument
 from ringlog.client.tracing import AsyncTracedProducer, TracedProducer
 from ringlog.testing import LocalCluster
-from tests.fixtures.clients import make_topic
 from tests.fixtures.paths import ROOT
 from tests.fixtures.waiting import until
 

@@ -3,13 +3,17 @@
 import gzip
 import json
 import os
+import shlex
 import shutil
+import time
 from pathlib import Path
 
 import pytest
 
 from ringlog.client import BatchProducer
 from ringlog.client.jobs.writer import JobWriter
+from ringlog.tools.cli.records.file_jobs.snapshots import snapshot_of
+from ringlog.tools.cli.records.folders import named_file
 from tests.jobs.conftest import append
 
 LOG = Path("in/app.log")
@@ -157,3 +161,76 @@ def test_stored_positions_continue_through_a_rotation(target, part, more):
     move(append(LOG, "3\n"), "in/app.log.1.gz")
     target.job(append(LOG, "4\n").parent)
     assert target.values() == [1, 2, 3, 4]
+
+
+def test_files_that_were_written_together_are_not_the_same(target):
+    names = [append(name, "1\n") for name in ("north", "south")]
+    for name in names:
+        os.utime(name, ns=(0, Path("south").stat().st_mtime_ns))
+        if not snapshot_of(named_file(name)).born_ns:
+            pytest.skip("the file system keeps no time of creation")
+        target.job(name)
+    assert target.values() == [1, 1]
+
+
+@pytest.mark.parametrize("suffix", ["", ".gz"])
+def test_a_truncated_log_may_get_the_same_lines_every_day(target, suffix):
+    target.job(append(LOG, "1\n").parent)
+    for day in (1, 2):
+        move(shutil.copy(LOG, "copy"), f"{LOG}-2024030{day}{suffix}")
+        time.sleep(0.02)  # the times of files advance in ticks
+        LOG.write_text("1\n")
+        target.job("in")
+    assert target.values() == [1, 1, 1]
+
+
+def test_the_log_of_a_numbered_worker_is_not_rotated(target):
+    append(LOG, "")
+    time.sleep(0.02)
+    append("in/app-1.log", "2")
+    target.job(append(LOG, "1\n").parent)
+    append("in/app-1.log", "0\n")
+    target.job("in")
+    assert target.values() == [1, 20]
+
+
+def test_a_log_that_was_edited_and_then_rotated_is_refused(target):
+    target.job(append(LOG, "1\n2\n3\n").parent)
+    LOG.write_text("1\n3\n")
+    move(LOG, "in/app.log.1")
+    assert "app.log.1: the file was rewritten" in target.job(append(LOG, "4\n").parent, code=2)
+    move("in/app.log.1", "in/app.log.2.gz")
+    move(LOG, "in/app.log.1")
+    text = target.job(append(LOG, "5\n").parent, code=2)
+    assert target.values() == [1, 2, 3, 4, 5]
+    target.run(*shlex.split(text.partition("run: ringlog ")[2]))
+    target.job("in")
+    assert target.values() == [1, 2, 3, 4, 5, 1, 3]
+
+
+@pytest.mark.parametrize("rotate", [move, shutil.copy])
+def test_logs_with_the_same_first_line_and_a_skipped_night(target, rotate):
+    append(LOG, "0\n1\n")
+    for day in range(2, 7):
+        if day != 4:
+            target.job("in")
+        if day > 2:
+            move("in/app.log.1", "in/app.log.2")
+        rotate(LOG, "in/app.log.1")
+        LOG.write_text(f"0\n{day}\n")
+    target.job("in")
+    assert target.values() == [value for day in range(1, 7) for value in (0, day)]
+
+
+def test_a_waiting_row_is_not_lost_in_silence(target):
+    target.job(append("daily", "1\n2"), "--reused-names")
+    move(append("next", "3\n"), "daily")
+    assert "before all its rows were sent" in target.job("daily", "--reused-names", "--quiet")
+    assert "warning" not in target.job("daily", "--reused-names")
+
+
+def test_a_daily_file_may_repeat_one_whose_last_row_waited(target):
+    for text in ("1\n2", "1\n3\n"):
+        move(append("next", text), "daily")
+        target.job("daily", "--reused-names")
+    assert target.values() == [1, 1, 3]

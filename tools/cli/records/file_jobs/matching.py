@@ -6,7 +6,7 @@ that is killed never leaves one half moved.
 """
 
 import dataclasses
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterator, Mapping
 from itertools import count
 from pathlib import Path
@@ -14,9 +14,11 @@ from pathlib import Path
 from ringlog.client.jobs.positions import Position, file_state
 from ringlog.tools.cli.records.file_jobs import names
 from ringlog.tools.cli.records.file_jobs.contents import UNREADABLE, Contents
-from ringlog.tools.cli.records.file_jobs.signs import Sign, Signs, is_same_time
+from ringlog.tools.cli.records.file_jobs.signs import Sign, Signs, has_copied_time
 from ringlog.tools.cli.records.file_jobs.snapshots import Snapshot
 from ringlog.tools.cli.records.folders import uncompressed
+
+_HOUR_NS = 3600 * 10**9
 
 
 @dataclasses.dataclass(slots=True)
@@ -50,6 +52,8 @@ class Matching:
         self.notes: list[str] = []
         self.replaced: list[str] = []
         """The parts whose files are gone, and whose names other files have taken."""
+        self.edited: list[Task] = []
+        """The rewritten files that have been rotated too. Their positions must follow them."""
         self._positions = positions
         self._contents = contents
         self._options = options
@@ -63,8 +67,14 @@ class Matching:
         times = {name: file.status.st_mtime_ns for name, file in by_name.items()}
         self._tasks = {name: Task(by_name[name]) for name in names.oldest_first(times, self._logs)}
         changed = self._match_unchanged()
-        self._match_changed(changed)
-        self._find_copies(changed)
+        if changed:
+            logs = {
+                name: log for name, log in self._logs.items() if self._tasks[name].needs_reading
+            }
+            signs = Signs(dict(self._unmatched), self._present, logs)
+            self._match_changed(changed, signs, rotated=set(logs.values()))
+            self._find_copies(changed)
+            self._find_edited_logs(changed, signs)
         self._judge_taken_names(changed)
         self._add_parts(changed)
         for task in changed:
@@ -105,18 +115,13 @@ class Matching:
                 self._assign(task, part, is_whole=True)
         return [task for task in self._tasks.values() if task.needs_reading]
 
-    def _match_changed(self, changed: list[Task]) -> None:
+    def _match_changed(self, changed: list[Task], signs: Signs, rotated: set[str]) -> None:
         """Match the longest positions first, since many logs begin with the same few lines."""
-        if not changed:
-            return
-        logs = {name: base for name, base in self._logs.items() if self._tasks[name].needs_reading}
-        signs = Signs(dict(self._unmatched), self._present, logs)
         candidates = [
             (-self._positions[part].rows, sign, _is_compressed(task), order, part)
             for order, task in enumerate(changed)
             for part, sign in signs.of(task.file).items()
         ]
-        rotated = set(logs.values())
         for _, sign, _, order, part in sorted(candidates):
             task = changed[order]
             if not task.part and part in self._unmatched:
@@ -129,13 +134,15 @@ class Matching:
         has_name = state.name == file.name
         has_size = stored.stamp.startswith(f"{file.status.st_size}:")
         has_time = state.modified_ns == file.status.st_mtime_ns
+        was_read_to_end = stored.is_done or state.is_waiting
         if sign is Sign.INODE and has_size and has_time and not has_name:
             self._assign(task, part, is_whole=True)  # it was only renamed
         elif not stored.rows:
             if sign is Sign.INODE:
                 self._assign(task, part)
-        elif self._reuses_names and has_name and stored.is_done and not has_time:
-            if sign is Sign.INODE and not has_size and self._begins_with(task, part):
+        elif self._reuses_names and has_name and was_read_to_end and not has_time:
+            is_in_place = state.inode == file.status.st_ino and state.born_ns in {0, file.born_ns}
+            if is_in_place and not has_size and self._begins_with(task, part):
                 self._assign(task, part)
         elif sign is Sign.INODE and has_name and not was_rotated and self._has_head(task, part):
             # Nothing else can be this file, so its rows are compared only once, as it is sent.
@@ -204,13 +211,49 @@ class Matching:
         if log and Path(log.file.name).name in file.name:
             # A rotated log is older than the file that has its name now, and a copy is not.
             is_younger = log.file.born_ns <= min(modified_ns, file.born_ns)
-            if is_younger:
+            if is_younger and not self._was_refilled(log.file, file):
                 yield log
-        # Files that are written together can share a time, but a copy got it after its creation.
-        if modified_ns < (file.born_ns or file.status.st_ctime_ns) and modified_ns % 10**9:
+        if has_copied_time(file):
             for other in known.get(modified_ns, ()):
-                if is_same_time(file, other.file.name, modified_ns):
+                if names.fields_of(file.name) == names.fields_of(other.file.name):
                     yield other
+
+    def _was_refilled(self, log: Snapshot, copy: Snapshot) -> bool:
+        """Return True if a log was written to after it was copied, and yet has no more rows.
+
+        It was truncated then, and any equal rows are new ones.
+        """
+        if log.status.st_mtime_ns <= copy.status.st_ctime_ns:
+            return False
+        try:
+            shared = self._contents.as_copy(log, copy)
+            return shared is not None and shared.rows > 0
+        except UNREADABLE:
+            return False  # it is reported when the file is sent
+
+    def _find_edited_logs(self, changed: list[Task], signs: Signs) -> None:
+        """Find the rotated logs that have the first row of a position, but not all its rows.
+
+        They would pass for new ones. A first row that other files have too proves nothing.
+        """
+        new = [task for task in changed if not (task.part or task.original)]
+        stored_heads = Counter(state.head for state in self._states.values())
+        new_heads = Counter(self._contents.head(task.file) for task in new)
+        for task in new:
+            name = task.file.name
+            head = self._contents.head(task.file)
+            if name not in self._logs or stored_heads[head] != 1 or new_heads[head] != 1:
+                continue
+            for part, sign in signs.of(task.file).items():
+                state = self._unmatched.get(part)
+                if state is None or state.is_replaced or state.name not in self._present:
+                    continue
+                # Each rotation gives a name such as `app.log.1` to another file.
+                is_reused = sign is Sign.NAME and names.counter(name, self._logs[name]) is not None
+                if not is_reused and self._has_head(task, part):
+                    self._assign(task, part)
+                    task.is_rewritten = True
+                    self.edited.append(task)
 
     def _judge_taken_names(self, changed: list[Task]) -> None:
         """Decide on each position that no file continues, although a file has its name."""
@@ -263,7 +306,13 @@ class Matching:
         if earlier != name and (name in self._logs or earlier in self._tasks):
             return True
         log = self._tasks.get(self._logs.get(name, ""))
-        return log is not None and log.file.status.st_mtime_ns >= task.file.status.st_mtime_ns
+        if log is None:
+            return False
+        modified_ns = task.file.status.st_mtime_ns
+        if Path(log.file.name).name in name or log.file.born_ns >= modified_ns:
+            return log.file.status.st_mtime_ns >= modified_ns
+        # A file such as `app-2.log` may have a writer of its own.
+        return log.file.status.st_mtime_ns >= modified_ns + _HOUR_NS
 
 
 def _is_compressed(task: Task) -> bool:

@@ -80,7 +80,15 @@ class FileJob:
             for part in matching.replaced:
                 stored = self.writer.positions[part]
                 state = replace(file_state(part, stored), is_replaced=True)
+                if stored.records and not stored.is_done:
+                    say(
+                        f"warning: {state.name} was replaced before all its rows were sent; if "
+                        "the files end without a line ending, add --complete-files"
+                    )
                 self.writer.add(Step(part, replace(stored, file=state)))
+            for task in matching.edited:
+                position = replace(task.start, stamp="", file=self._state(task))
+                self.writer.add(Step(task.part, position))
             for task in others:
                 for step in self._steps(task, contents, on_read):
                     self.writer.add(step)

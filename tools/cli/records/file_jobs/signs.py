@@ -24,13 +24,14 @@ class Sign(enum.IntEnum):
     NAME_OF_A_ROTATED_LOG = enum.auto()
 
 
-def is_same_time(file: Snapshot, name: str, modified_ns: int) -> bool:
-    """Compare times of modification. Whole seconds do not count: unpacked files share them."""
-    return (
-        file.status.st_mtime_ns == modified_ns
-        and modified_ns % 10**9 != 0
-        and names.fields_of(file.name) == names.fields_of(name)
-    )
+def has_copied_time(file: Snapshot) -> bool:
+    """Return True if a file's time of modification can show what it was made from.
+
+    Unpacked files share whole seconds, and files that are written together can share any time.
+    Only a copy has a time from before its creation.
+    """
+    modified_ns = file.status.st_mtime_ns
+    return modified_ns % 10**9 != 0 and modified_ns < (file.born_ns or file.status.st_ctime_ns)
 
 
 class Signs:
@@ -64,9 +65,9 @@ class Signs:
         for part, state in self._find("inode", file.status.st_ino):
             if self._is_same_inode(file, state):
                 yield part, Sign.INODE
-        if file.status.st_mtime_ns % 10**9:
+        if has_copied_time(file):
             for part, state in self._find("time", file.status.st_mtime_ns):
-                if is_same_time(file, state.name, state.modified_ns):
+                if names.fields_of(file.name) == names.fields_of(state.name):
                     yield part, Sign.TIME
         for part, state in self._with_related_names(file.name):
             if state.name != file.name:
