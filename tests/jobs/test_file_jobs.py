@@ -60,10 +60,11 @@ def test_a_rewritten_file_is_refused_until_it_is_forgotten(target, new):
     assert target.values() == [1, 2, *map(int, new.split()[1:])]
 
 
-def test_a_rewritten_file_does_not_stop_the_others(target):
-    target.job(Path(append("in/a.log", "1\n")).parent)
-    Path("in/a.log").write_text("2\n")
-    append("in/b.log", "3\n")
+@pytest.mark.parametrize("other", ["b.jsonl", "a-2024.jsonl"])
+def test_a_rewritten_file_does_not_stop_the_others(target, other):
+    target.job(Path(append("in/a.jsonl", "1\n")).parent)
+    Path("in/a.jsonl").write_text("2\n")
+    append(f"in/{other}", "3\n")
     assert "--reused-names" in target.job("in", code=2)
     assert target.values() == [1, 3]
 

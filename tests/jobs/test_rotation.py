@@ -234,3 +234,13 @@ def test_a_daily_file_may_repeat_one_whose_last_row_waited(target):
         move(append("next", text), "daily")
         target.job("daily", "--reused-names")
     assert target.values() == [1, 1, 3]
+
+
+@pytest.mark.parametrize(
+    ("name", "modified_ns"), [("{}.jsonl", 10**18), ("store={}/a.jsonl", 10**18 + 1)]
+)
+def test_unpacked_files_may_share_their_time_and_rows(target, name, modified_ns):
+    for store in ("north", "south"):
+        os.utime(append(f"in/{name.format(store)}", "{}\n"), ns=(0, modified_ns))
+        target.job("in")
+    assert len(target.values()) == 2

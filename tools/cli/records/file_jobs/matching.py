@@ -255,17 +255,26 @@ class Matching:
                     task.is_rewritten = True
                     self.edited.append(task)
 
-    def _judge_taken_names(self, changed: list[Task]) -> None:
-        """Decide on each position that no file continues, although a file has its name."""
+    def _arrivals(self, changed: list[Task]) -> defaultdict[str, set[str]]:
+        """Return the names of the new and renamed files of each log."""
         arrivals = defaultdict(set)
         for task in changed:
             name = task.file.name
             if not task.part or self._states[task.part].name != name:
                 arrivals[self._logs.get(name, name)].add(name)
+        return arrivals
+
+    def _judge_taken_names(self, changed: list[Task]) -> None:
+        """Decide on each position that no file continues, although a file has its name."""
+        arrivals = self._arrivals(changed)
         for part, state in list(self._unmatched.items()):
             if state.is_replaced or (holder := self._tasks.get(state.name)) is None:
                 continue
-            arrived = arrivals[self._logs.get(state.name, state.name)]
+            base = self._logs.get(state.name, state.name)
+            arrived = arrivals[base]
+            if state.options == self._options:
+                arrived = {name for name in arrived if names.shows_rotation(name, base)}
+                arrived.add(state.name)
             if holder.part or holder.original:
                 self.replaced.append(part)
             elif not self._has_records(part):

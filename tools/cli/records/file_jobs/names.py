@@ -39,6 +39,12 @@ def counter(name: str, base: str) -> int | None:
     return None if found is None else int(found[1])
 
 
+def shows_rotation(name: str, base: str) -> bool:
+    """Return False for a name such as `sales-2024.csv`, which people give to files too."""
+    is_added_at_end = PurePosixPath(base).name in name
+    return is_added_at_end or base.endswith(".log") or counter(name, base) is not None
+
+
 def fields_of(name: str) -> list[str]:
     """Return the `name=value` folders. Equal rows below different ones are different records."""
     return [folder for folder in name.split("/")[:-1] if "=" in folder]
