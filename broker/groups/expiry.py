@@ -8,8 +8,10 @@ that started afresh could skip the records that arrive before it returns.
 Two limits bound the groups that never return. In both, those that have been idle longest go first.
 
 - A new group replaces an idle one at `MAX_GROUPS`.
-- Only `MAX_OVERTAKEN` idle groups are kept whose position retention has passed. They can neither
+- Only `MAX_OVERTAKEN` idle groups are kept whose positions retention has passed. They can neither
   continue where they stopped nor repeat a record, but backups and mirrors copy them in every round.
+  This spares groups with settings of their own. A pub/sub subscription is one, and by default it
+  would start afresh at the end of its topic.
 
 A group never expires while it has pending dead letters or a transaction. A redrive group does not
 expire while its dead-letter topic exists, or the same dead letters would be redriven again.
@@ -19,6 +21,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping
 
 from ringlog.broker.groups.context import CoordinatorContext
+from ringlog.broker.groups.log_ends import Ends
 from ringlog.broker.groups.state.assignors import PartitionKey
 from ringlog.broker.groups.state.commands import GroupEmptied, TopicForgotten
 from ringlog.broker.groups.state.group import Group
@@ -92,7 +95,7 @@ class GroupExpiry:
                 self._visit(group_id, group)
                 yield len(group.ledgers) + len(group.topics)
         if len(self._groups.idle()) > MAX_OVERTAKEN:
-            self._look_up_log_starts(topics)
+            self._look_up_ends(topics)
 
     def _visit(self, group_id: str, group: Group) -> None:
         context = self._context
@@ -128,7 +131,7 @@ class GroupExpiry:
 
     # -- groups that retention has overtaken -----------------------------------------------
 
-    def _look_up_log_starts(self, names: set[str]) -> None:
+    def _look_up_ends(self, names: set[str]) -> None:
         context = self._context
         topics = context.topics()
         asked = {
@@ -138,16 +141,18 @@ class GroupExpiry:
         }
 
         def on_known() -> None:
-            starts = {key: ends.log_start for key in asked if (ends := context.ends.known(key))}
-            context.run_in_slices(self._limit_overtaken(starts), _log_failure)
+            ends = {key: known for key in asked if (known := context.ends.known(key))}
+            context.run_in_slices(self._limit_overtaken(ends), _log_failure)
 
         context.ends.when_known(asked, on_known)
 
-    def _limit_overtaken(self, log_starts: Mapping[PartitionKey, int]) -> Iterator[int]:
+    def _limit_overtaken(self, ends: Mapping[PartitionKey, Ends]) -> Iterator[int]:
         count = 0
         for group_id in reversed(self._groups.idle()):
             finished = self._groups.finished(group_id)
-            if self._may_expire(group_id) and _is_overtaken(finished, log_starts):
+            group = self._groups.outline(group_id)
+            has_defaults = group is not None and group.settings == Settings()
+            if has_defaults and self._may_expire(group_id) and _is_overtaken(finished, ends):
                 count += 1
                 if count > MAX_OVERTAKEN:
                     reason = (
@@ -159,13 +164,18 @@ class GroupExpiry:
 
 
 def _is_overtaken(
-    finished: Mapping[PartitionKey, Finished], log_starts: Mapping[PartitionKey, int]
+    finished: Mapping[PartitionKey, Finished], ends: Mapping[PartitionKey, Ends]
 ) -> bool:
-    """Return True if all records that a group has finished are gone, and some unread ones too."""
+    """Return True if a group has lost unread records, and no offset of it is still of use."""
     for key, row in finished.items():
-        if key not in log_starts or max([row.committed, *row.settled[-1:]]) > log_starts[key]:
+        if key not in ends:
             return False
-    return any(row.committed < log_starts[key] for key, row in finished.items())
+        log_start, high_watermark = ends[key]
+        would_repeat = max([row.committed, *row.settled[-1:]]) > log_start
+        can_continue = log_start <= row.committed < high_watermark
+        if would_repeat or can_continue:
+            return False
+    return any(row.committed < ends[key].log_start for key, row in finished.items())
 
 
 def _log_failure(error: BrokerError | None) -> None:

@@ -1,13 +1,19 @@
 """Clients of each kind come back to a real broker after a month."""
 
 import time
+from dataclasses import dataclass
 
+import kombu
 import pytest
 
+import ringlog.celery  # noqa: F401  registers the transport
+from ringlog.broker.groups import expiry
 from ringlog.client import Admin, BatchProducer
+from ringlog.pubsub import get_pubsub
 from tests.ageing.moved_clock import Calendar
 from tests.ageing.shop import DAY_MS, read_all
 from tests.fixtures.clients import consumer_of, fill, read
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 from tests.kafka.members import ConsumerMember, await_coordinator, commit, offsets
 from tests.kafka.wire import KafkaBroker
 
@@ -64,6 +70,49 @@ def test_a_kafka_consumer_continues_an_idle_group_of_any_mode(broker, calendar):
     with broker.wire() as wire:
         assert ConsumerMember(wire, "a").join().error_code == 0
         assert offsets(wire) == {0: 2}
+
+
+@dataclass
+class Order:
+    number: int
+
+
+def test_a_subscription_that_lost_messages_gets_the_others(broker, calendar, monkeypatch):
+    """A new subscription would start at the end, so it must not go with the throwaway groups."""
+    monkeypatch.setattr(expiry, "MAX_OVERTAKEN", 0)
+    with get_pubsub(ringlog_bootstrap_servers=broker.address) as pubsub:
+        name = pubsub.map_topic("orders")
+        pubsub.create_consumer("orders", "billing", Order).close()
+        producer = pubsub.create_producer("orders", Order)
+        producer.send(Order(0))
+        read_all(broker.address, name, "throwaway")
+        producer.send(Order(1))
+        producer.send(Order(2))
+    with Admin(broker.address) as admin:
+        admin.alter_topic(name, {"retention.ms": 365 * DAY_MS})
+        admin.delete_records(name, 0, 2)
+    calendar.go_to(30)
+    with Admin(broker.address) as admin:
+        until(lambda: "throwaway" not in {group.group_id for group in admin.list_groups()})
+    assert is_idle(broker)
+    with get_pubsub(ringlog_bootstrap_servers=broker.address) as pubsub:
+        consumer = pubsub.create_consumer("orders", "billing", Order)
+        assert consumer.receive(timeout_millis=int(WAIT_TIMEOUT_S * 1000)).value() == Order(2)
+
+
+def test_a_celery_queue_repeats_no_finished_task(broker, calendar):
+    url = f"ringlog://{broker.address}"
+    with kombu.Connection(url) as connection, connection.SimpleQueue("jobs") as queue:
+        queue.put("unfinished")
+        queue.put("finished")
+        queue.get(timeout=WAIT_TIMEOUT_S)
+        queue.get(timeout=WAIT_TIMEOUT_S).ack()
+    calendar.go_to(30)
+    assert is_idle(broker)
+    with kombu.Connection(url) as connection, connection.SimpleQueue("jobs") as queue:
+        queue.put("new")
+        tasks = {queue.get(timeout=WAIT_TIMEOUT_S).payload for _ in range(2)}
+    assert tasks == {"unfinished", "new"}
 
 
 def test_a_running_transactional_producer_commits(broker, calendar):

@@ -155,6 +155,20 @@ def test_only_the_newest_groups_that_retention_has_overtaken_stay(monkeypatch):
     assert set(idleness(bench)) == {caught_up, newer}
 
 
+def test_an_overtaken_group_stays_if_it_can_continue_in_another_partition(monkeypatch):
+    monkeypatch.setattr(expiry, "MAX_OVERTAKEN", 0)
+    bench, _, topic_uuid = start(2)
+    fill(bench, 10, partition=1)
+    visit(bench)
+    for partition, expected in ((0, {GROUP: True}), (1, {})):
+        request = m.DeleteRecordsRequest(TOPIC, topic_uuid, partition, 5, 10_000)
+        bench.send(m.ApiKey.DELETE_RECORDS, request)
+        bench.settle()
+        pass_days(bench, 8)
+        pass_days(bench, 1)
+        assert idleness(bench) == expected
+
+
 def test_a_mirrored_group_is_idle_until_its_progress_changes():
     bench, _, _ = start()
     visit(bench, offset=5)
