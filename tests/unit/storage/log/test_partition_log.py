@@ -5,6 +5,7 @@ import random
 
 import pytest
 
+from ringlog.client.producer.config import MAX_IN_FLIGHT
 from ringlog.storage.errors import OffsetOutOfRange
 from ringlog.storage.log.config import LogConfig
 from ringlog.storage.log.producer_replay import ROLL_SNAPSHOT_NAME
@@ -261,3 +262,23 @@ def test_deep_truncation_above_a_damaged_segment_only_loses_producer_state() -> 
     assert _knows_producers(harness)
     stored = replay(harness.model.origin, harness.model.entries)
     assert harness.log.producers.snapshot() == stored
+
+
+@pytest.mark.parametrize("restart", [False, True])
+def test_a_retry_is_recognised_after_a_deletion_and_a_truncation_of_all_later_batches(restart):
+    """A producer that still waits for a batch has sent less than a window of later ones."""
+    harness = started()
+    for _ in range(MAX_IN_FLIGHT):
+        harness.append(1, 1, 1, padding=500)
+    first = next(entry for entry in harness.model.entries if entry.header)
+    if restart:  # the deletion then starts from the producer state at the log end
+        harness.restart_cleanly()
+    harness.delete_records(first.end.offset)
+    harness.flush()
+    assert harness.log.base == first.end
+    harness.truncate(first.end)
+    harness.flush()
+    assert harness.log.producers.check(first.header) == 0
+    assert [row.batches[-1].base_offset for row in harness.log.producers.snapshot().producers] == [
+        0
+    ]
