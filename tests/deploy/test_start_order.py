@@ -11,6 +11,7 @@ import pytest
 import yaml
 
 from ringlog.client import Admin, BatchProducer
+from ringlog.tools.cli import main, start_order
 from ringlog.tools.launch.ports import HOST, free_port
 from tests.deploy.containers import DEPLOY
 from tests.fixtures.broker import InProcessBroker
@@ -59,6 +60,13 @@ def test_services_wait_for_the_brokers_except_at_a_terminal(tmp_path):
         with InProcessBroker(tmp_path, listen=address):
             wait_for("committed 1 row", export.stderr)
             wait_for("http://", registry.stdout)
+
+
+def test_a_script_gets_the_exit_code_for_brokers_that_never_come(tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(start_order, "OUTAGE_TIMEOUT_S", 0.1)
+    address = f"{HOST}:{free_port()}"
+    assert main(["export", "t", str(tmp_path), "--format=delta", "--follow", "-b", address]) == 4
+    assert address in capsys.readouterr().err
 
 
 def test_a_broker_waits_for_its_address_except_at_a_terminal(tmp_path):

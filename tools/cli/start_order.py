@@ -20,16 +20,27 @@ T = TypeVar("T")
 RETRY_S = 1.0
 ADDRESS_TIMEOUT_S = 30
 """The wait for an address is limited, so that `systemctl start` and scripts report a wrong one."""
+OUTAGE_TIMEOUT_S = 300
+"""So is the wait for the brokers, because scripts rely on the exit code for unreachable ones."""
+RUNNING_S = 120
+"""A call that fails after this long, as a following import can, has met a new outage."""
 
 
 def retry_outages(start: Callable[[], T], *outages: type[RinglogError]) -> T:
-    """Call `start` until it raises no retriable error and none of `outages`, and say why."""
+    """Call `start` again for a while if it raises a retriable error or one of `outages`."""
     reported = set()
+    deadline_s = time.monotonic() + OUTAGE_TIMEOUT_S
     while True:
+        began_s = time.monotonic()
         try:
             return start()
         except RinglogError as error:
             if _is_at_terminal() or not (error.retriable or isinstance(error, outages)):
+                raise
+            now_s = time.monotonic()
+            if now_s - began_s >= RUNNING_S:
+                deadline_s = now_s + OUTAGE_TIMEOUT_S
+            elif now_s >= deadline_s:
                 raise
             if type(error) not in reported:
                 reported.add(type(error))
