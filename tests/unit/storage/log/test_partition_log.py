@@ -282,3 +282,21 @@ def test_a_retry_is_recognised_after_a_deletion_and_a_truncation_of_all_later_ba
     assert [row.batches[-1].base_offset for row in harness.log.producers.snapshot().producers] == [
         0
     ]
+
+
+def test_the_snapshot_of_an_undone_roll_is_not_used():
+    """Otherwise the retry of a truncated batch would be acknowledged without being stored."""
+    harness = started()
+    begin = harness.log.end
+    for _ in range(2):
+        harness.append(1, 1, 1, padding=500)
+    harness.flush()
+    assert bases(harness) == [0, 1]
+    harness.truncate(begin)
+    for _ in range(3):
+        harness.append(1, 2, 1)
+    harness.restart_cleanly()
+    assert bases(harness) == [0]
+    harness.truncate(harness.model.edges()[-2])  # this rebuilds the state from the files
+    harness.flush()
+    assert harness.log.producers.snapshot() == replay(harness.model.origin, harness.model.entries)
