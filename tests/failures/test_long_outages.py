@@ -36,8 +36,9 @@ def outcome(scenario, form, mode="ordered", kind=World):
     [
         ("run", "ordered", ConnectionError, {}, 0),
         ("async batches", "ordered", Declined, {}, 0),
-        ("async run", "shared", ConnectionError, {"max_attempts": 2}, 30),
-        ("async run", "ordered", ConnectionError, {"max_attempts": 1}, 80),
+        ("async run", "ordered", http(404), {}, 50),
+        ("async run", "shared", ConnectionError, {"max_attempts": 2}, 40),
+        ("async run", "ordered", ConnectionError, {"max_attempts": 1}, 90),
     ],
 )
 def test_an_outage_of_twelve_pauses(form, mode, error, settings, most_dead, limit, down_s):
@@ -72,6 +73,27 @@ def test_a_run_with_only_dead_webhooks_ends(form, count, seconds):
 
 
 @BOTH_FORMS
+def test_a_long_run_of_dead_webhooks_is_passed_at_a_steady_rate(form):
+    """With one key, no probe can reach the good records. Doubling pauses would take 1,023 s."""
+    settings = WAITS | {"max_pause_ms": type(MAX_PAUSE_MS)(1_000)}
+    scenario = Scenario(105, always(range(100), refused), 1, settings=settings, patience_s=90)
+    assert outcome(scenario, form).stored == list(range(100, 105))
+
+
+@BOTH_FORMS
+@pytest.mark.parametrize("status", [400, 409, 422])
+def test_a_few_invalid_records_at_the_end_get_their_quick_attempts(form, status):
+    scenario = Scenario(20, always(range(10, 20), http(status)), settings=WAITS, patience_s=8)
+    assert outcome(scenario, form).dead == list(range(10, 20))
+
+
+@BOTH_FORMS
+def test_dozens_of_missing_pages_get_only_one_pause(form):
+    scenario = Scenario(40, always(range(40), http(404)), settings=SCALED, patience_s=22)
+    assert len(outcome(scenario, form).dead) == 40
+
+
+@BOTH_FORMS
 def test_a_relapse_after_a_long_outage_is_not_blamed_on_the_probes(form):
     class Relapsing(World):
         def _store(self, records, is_batch):
@@ -84,7 +106,7 @@ def test_a_relapse_after_a_long_outage_is_not_blamed_on_the_probes(form):
 
 
 @BOTH_FORMS
-@pytest.mark.parametrize(("status", "count"), [(404, 100), (404, 5), (400, 100)])
+@pytest.mark.parametrize(("status", "count"), [(404, 100), (404, 5), (400, 100), (422, 11)])
 def test_an_unbroken_run_of_http_errors_pauses(form, status, count):
     assert outcome(Scenario(count, down(20, http(status))), form).dead == []
 
@@ -153,6 +175,17 @@ def test_retry_after_delays_one_record_and_not_the_others():
     world = outcome(Scenario(5, down(19, busy, only=[1])), "async run")
     assert world.stored == [0, 2, 3, 4, 1]
     assert world.calls == 6
+
+
+@BOTH_FORMS
+@pytest.mark.parametrize("header", ["86400", "0", "Wed, 21 Oct 2015 07:28:00 GMT"])
+def test_an_extreme_retry_after_neither_hangs_nor_spins(form, header):
+    def busy():
+        return urllib.error.HTTPError("/", 503, "", {"Retry-After": header}, None)
+
+    world = outcome(Scenario(20, down(5, busy), settings=SCALED, patience_s=20), form)
+    assert world.dead == []
+    assert world.calls < 30
 
 
 def test_forms_of_retry_after():
