@@ -147,6 +147,11 @@ def test_a_rate_limit_does_not_split_batches(limit, calls, seconds, mode):
     assert mode == "shared" or world.out_of_order == []
 
 
+def test_the_first_probes_after_a_429_are_the_whole_batch():
+    world = outcome(Scenario(20, down(10, http(429))), "async batches")
+    assert world.failures == dict.fromkeys(range(20), world.calls - 1)
+
+
 @BOTH_FORMS
 @pytest.mark.parametrize("status", [429, 503])
 def test_a_bad_row_is_found_under_a_rate_limit(form, status):
