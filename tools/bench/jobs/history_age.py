@@ -48,6 +48,7 @@ _WAIT_S = 900
 _CONFIG = {"remote.storage.enable": "true", "retention.ms": "3650d", "local.retention.bytes": "0"}
 _SETTINGS = {
     "RINGLOG_BACKUP_INTERVAL_MS": "3600000",
+    "RINGLOG_JOURNAL_BYTES": "0",  # its writes in the background would hide those of a round
     "RINGLOG_BACKUP_CHECK_BYTES_PER_SECOND": "0",
     "RINGLOG_RETENTION_CHECK_INTERVAL_MS": "500",
 }
