@@ -12,7 +12,7 @@ from ringlog.broker.tiering.reads import HistoryReads
 from ringlog.broker.tiering.searches import HistorySearches
 from ringlog.client.errors import some_of
 from ringlog.client.protocol.backup import OVERDUE_INTERVALS
-from ringlog.client.protocol.health import Problem, problem
+from ringlog.client.protocol.health import STUCK, Problem, problem
 
 MIN_OVERDUE_MS = 10_000
 
@@ -49,7 +49,7 @@ class Tiering:
                 f"broker {me} has no object_store, but a store has the only copy of the old "
                 f"records of {some_of(names)}; give every broker that setting"
             )
-            yield problem("tiering", text, broker_id=me)
+            yield Problem("tiering", STUCK, text, me, "", -1)  # no retry can read those records
         if trouble := next(self._access.troubles(), None):
             text = f"broker {me} cannot read old records from the object store: {trouble}"
             yield problem("tiering", text, broker_id=me)

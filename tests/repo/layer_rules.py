@@ -230,6 +230,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     "broker/runtime/backup_state.py": ("threading", "orders requests and the backup's rounds"),
     "copying/archive.py": ("time", "waits between the attempts to read an object"),
     "copying/backups.py": ("concurrent", "downloads several packs at once"),
+    "copying/span_tree.py": ("threading", "the threads that read a history share its pages"),
     "broker/network/reactor.py": ("*", "the event loop"),
     "broker/peers/link.py": ("*", "connects to a peer, with DNS on a separate thread"),
     "broker/network/connections.py": ("*", "closes TCP connections that ZeroMQ cannot close"),

@@ -20,7 +20,7 @@ from ringlog.tools.cli.output import (
     say,
 )
 from ringlog.tools.cli.plan import change_replication_factor, raise_all_replication_factors
-from ringlog.tools.cli.retention_change import alter_and_estimate
+from ringlog.tools.cli.records.retention_change import alter_and_estimate
 
 
 @click.group(name="topic")

@@ -39,7 +39,7 @@ def _notice(before: TopicInfo, after: TopicInfo, servers: str | None) -> str:
     """Return what a topic's new settings delete of its earlier contents, or "" if none is lower."""
     lowered = {}
     for name in LIMITS:
-        old, new = int(before.config[name]), int(after.config[name])
+        old, new = int(before.config.get(name, -1)), int(after.config.get(name, -1))
         if new >= 0 and not 0 <= old <= new:
             lowered[name] = new
     if not lowered or "delete" not in after.config.get("cleanup.policy", "delete"):
