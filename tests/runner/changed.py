@@ -21,11 +21,13 @@ CONVENTIONS = (
     "tests/repo/test_tidy.py",
 )
 FEATURES = {
+    "tests/ageing/": r"retention|expiry|idle",
     "tests/backup/": r"^copying/|backup|restore",
     "tests/bulk_sends/": r"^client/(tables/|producer/(bulk|tables))",
     "tests/celery_transport/": r"celery",
     "tests/crash/": r"^storage/",
     "tests/failures/": r"^client/group/",
+    "tests/features/": r"^client/(admin|aio|consumer|fetch|producer)/",
     "tests/jobs/": r"^tools/cli/records/(?!consume|export|output)",
     "tests/kit/": r"^examples/|^ringlog/(testing|envelope|idempotency)|^tools/cli/worker/",
     "tests/native_transactions/": r"transaction",
@@ -103,6 +105,8 @@ class Sources:
         reached = set(paths)
         while True:
             users = {user for path in reached for user in self.users[module_name(path)]} - reached
+            # Nearly every test imports a package such as `ringlog.client`, which only re-exports.
+            users = {user for user in users if user.name != "__init__.py"}
             reached |= users
             if not users or reached & self.tests:
                 return reached & self.tests
