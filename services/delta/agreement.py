@@ -55,9 +55,12 @@ def _compared_with_rows(
     partitions = []
     for number, name in offset_names(topic, logs, table.stored).items():
         log = logs[number]
-        absent = range(max(ends.get(number, 0), log.start), min(table.stored(name) or 0, log.stop))
-        if absent and has_records(number, absent):
-            rewound[name] = absent.start
+        end, exported = ends.get(number, 0), table.stored(name) or 0
+        absent = range(max(end, log.start), min(exported, log.stop))
+        # A RESTORE may also have removed rows whose records the topic no longer has.
+        is_lost = table.origin.restored_at is not None and end < min(exported, log.start)
+        if is_lost or (absent and has_records(number, absent)):
+            rewound[name] = end if is_lost else absent.start
             partitions.append(f"{topic.name}-{number}")
     text = f"the table lacks the last exported rows of {some_of(partitions)}"
     if (

@@ -117,6 +117,12 @@ def width_of(kind: pa.DataType) -> int:
     return 0 if types.is_null(kind) else 1
 
 
+def holds_local_times(kind: pa.DataType) -> bool:
+    """Return True if a type has times without a zone, at any depth."""
+    inner = (kind.field(number).type for number in range(kind.num_fields))
+    return kind == LOCAL_TIME or any(map(holds_local_times, inner))
+
+
 def is_widened(old: pa.DataType, new: pa.DataType) -> bool:
     """Return True if a field of `old` has another type in `new`, which may have more fields."""
     if types.is_struct(old):

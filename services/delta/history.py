@@ -44,6 +44,15 @@ def origin_of(newest: int, read: Callable[[int], Actions | None]) -> Origin:
     return found
 
 
+def position_in(actions: Actions) -> dict[str, int]:
+    """Return the whole position in an export's commit.
+
+    It is empty for a commit of 0.6.0, which has only the offsets that changed, and no time.
+    """
+    transactions = [one["txn"] for one in actions if "txn" in one]
+    return {one["appId"]: one["version"] for one in transactions if one.get("lastUpdated")}
+
+
 def _changed_files(actions: Actions) -> set[tuple[str, str]]:
     files = [one[kind] for one in actions for kind in ("add", "remove") if kind in one]
     return {

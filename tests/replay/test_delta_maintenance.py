@@ -1,21 +1,29 @@
 """A Delta table stays right while its owner maintains it, and as it gets old."""
 
 import os
+import re
 import shutil
 import time
 import uuid
+from datetime import date
 from pathlib import Path
 
 import pyarrow as pa
 import pytest
 from deltalake import DeltaTable, write_deltalake
+from deltalake.fs import DeltaStorageHandler
 from pyarrow import parquet
 
 from ringlog.client import BatchProducer
 from ringlog.services.delta.files import Files
 from ringlog.services.delta.rows import first_schema
+from ringlog.services.delta.table import _location
+from tests.fixtures.seaweedfs import s3_bucket
 from tests.fixtures.waiting import until
 from tests.replay.test_delta import export, numbers, send
+
+DAYS = [1_700_000_000_000 + day * 86_400_000 for day in range(3)]
+RETENTION = "delta.deletedFileRetentionDuration"
 
 
 def owner(site):
@@ -25,6 +33,11 @@ def owner(site):
 def night(site, *values):
     send(site, values)
     return numbers(site)
+
+
+def edit_log(site, pattern, replacement):
+    for commit in site.folder.glob("table/_delta_log/*.json"):
+        commit.write_text(re.sub(pattern, replacement, commit.read_text()))
 
 
 def expire_log(site):
@@ -104,6 +117,7 @@ def test_offsets_that_a_checkpoint_drops_are_found_in_the_log(site):
     assert all(one["lastUpdated"] for one in actions["txn"].drop_null().to_pylist())
     parquet.write_table(actions.filter(actions["txn"].is_null()), checkpoint)
     checkpoint.with_name("_last_checkpoint").unlink()
+    edit_log(site, r'"lastUpdated":\d+', '"lastUpdated":null')  # as 0.6.0 wrote them
     assert night(site, 2) == [0, 2]
 
 
@@ -205,3 +219,77 @@ def test_a_path_that_deltalake_cannot_use_is_refused(site):
         assert not site.export(name, "--format=delta", code=2).exists()
         assert "path that contains" in site.err
     site.export("100% a", "--format=delta")
+
+
+@pytest.mark.peers
+def test_many_days_a_restore_and_the_cleanup_on_s3(site, tmp_path, monkeypatch):
+    def exported(*words, code=0):
+        site.run("export", "t", place, "--format=delta", "--partition-by=day", *words, code=code)
+        return sorted(pa.table(table().scan())["n"].to_pylist())
+
+    def table():
+        uri, options = _location(place)
+        return DeltaTable(uri, storage_options=options)
+
+    monkeypatch.setattr("ringlog.services.delta.table.OPEN_DAYS", 2)
+    with s3_bucket(tmp_path / "s3", monkeypatch) as place:
+        send(site, [1, 2, 3], times=DAYS)
+        assert exported() == [1, 2, 3]
+        good = table().version()
+        send(site, [4.5], times=DAYS)
+        assert exported() == [1, 2, 3, 4.5]
+        table().restore(good)
+        assert exported(code=3) == [1, 2, 3]
+        assert exported("--accept=rewound") == [1, 2, 3, 4.5]
+        table().alter.set_table_properties({RETENTION: "interval 1 milliseconds"})
+        table().create_checkpoint()
+        assert table().vacuum(full=True)
+        assert exported() == [1, 2, 3, 4.5]
+        assert not table().vacuum(full=True)
+        files = Files(*_location(place))
+        assert files.commit(999) is None
+        large = pa.table({"_day": [date(2024, 1, 1)], "n": [os.urandom(12 << 20)]})
+        (added,) = files.write_days(large)  # in a multipart upload
+        with DeltaStorageHandler(*_location(place)).open_input_file(added.path) as file:
+            assert parquet.read_table(pa.BufferReader(file.read()))["n"].equals(large["n"])
+
+
+def test_a_retention_in_sparks_form_deletes_nothing_early(site):
+    night(site, 0, 1)
+    owner(site).delete("n = 0")
+    settings = {RETENTION: "90 days", "delta.logRetentionDuration": "INTERVAL 90 DAYS"}
+    owner(site).alter.set_table_properties(settings | {"delta.checkpointInterval": "1"})
+    then_s = int(time.time()) - 40 * 86_400
+    edit_log(site, r'"deletionTimestamp":\d+', f'"deletionTimestamp":{then_s * 1000}')
+    for path in site.folder.rglob("*"):
+        os.utime(path, (then_s, then_s))
+    assert night(site, 2) == [1, 2]
+    assert all(name in site.err for name in settings)
+    assert len(pa.table(DeltaTable(site.folder / "table", version=1).scan())) == 2
+
+
+def test_offsets_outlast_the_retention_of_transactions(site):
+    night(site, 0)
+    owner(site).delete()
+    owner(site).alter.set_table_properties(
+        {"delta.setTransactionRetentionDuration": "interval 1 milliseconds"}
+    )
+    assert night(site, 1) == [1]
+    assert night(site, 2) == [1, 2]
+
+
+def test_many_days_are_widened_together_with_a_first_local_time(site, monkeypatch):
+    monkeypatch.setattr("ringlog.services.delta.table.OPEN_DAYS", 2)
+    send(site, [1, 2, 3], times=DAYS)
+    export(site, "--partition-by=day")
+    send(site, [4.5])
+    assert numbers(site, "--column-type=a.b=timestamp_ntz") == [1, 2, 3, 4.5]
+
+
+def test_a_restore_stops_it_also_if_the_records_have_expired(site):
+    night(site, 0, 1)
+    site.admin.delete_records("t", 0, 2)
+    owner(site).restore(0)
+    send(site, [2])
+    export(site, code=3)
+    assert numbers(site, "--accept=missing") == [2]
