@@ -49,11 +49,7 @@ class Files:
             buffer = pa.BufferOutputStream()
             parquet.write_table(part, buffer, compression="zstd", store_schema=False)
             data = buffer.getvalue()
-            # The store takes only bytes, and pyarrow passes those only from a buffer of its own.
-            with pa.BufferedOutputStream(
-                self._store.open_output_stream(path), len(data) + 1
-            ) as file:
-                file.write(data)
+            self._put(path, data)
             stats = {"numRecords": len(part), "minValues": {}, "maxValues": {}, "nullCount": {}}
             added.append(
                 AddAction(
@@ -66,6 +62,19 @@ class Files:
                 )
             )
         return added
+
+    def _put(self, path: str, data: pa.Buffer) -> None:
+        # The store takes only bytes, and pyarrow passes those only from a buffer of its own.
+        buffered = pa.BufferedOutputStream(self._store.open_output_stream(path), len(data) + 1)
+        buffered.write(data)
+        try:
+            file = buffered.detach()
+        except OSError:
+            # Closing fails with "Upload aborted", which must not hide a cause such as a full disk.
+            with suppress(OSError):
+                buffered.close()
+            raise
+        file.close()
 
     def expired(self, table: DeltaTable) -> list[str]:
         """Return the table's own files that no version within its retention needs.

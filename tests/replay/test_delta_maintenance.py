@@ -3,6 +3,8 @@
 import os
 import re
 import shutil
+import subprocess
+import sys
 import time
 import uuid
 from datetime import date
@@ -293,3 +295,16 @@ def test_a_restore_stops_it_also_if_the_records_have_expired(site):
     send(site, [2])
     export(site, code=3)
     assert numbers(site, "--accept=missing") == [2]
+
+
+def test_a_large_day_that_cannot_be_written_names_the_cause(tmp_path):
+    script = """
+import os, resource, sys, pyarrow
+from ringlog.services.delta.files import Files
+resource.setrlimit(resource.RLIMIT_FSIZE, (5000, 5000))
+rows = pyarrow.table({"_day": ["2024-01-01"], "n": [os.urandom(12 << 20)]})
+Files(sys.argv[1], {}).write_days(rows)
+"""
+    command = [sys.executable, "-Bc", script, tmp_path]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert "File too large" in done.stderr.splitlines()[-1]
