@@ -48,7 +48,7 @@ class HistoryRecord(msgspec.Struct, frozen=True):
     """Where a topic's history is, and which offsets it has."""
 
     id: int
-    """The registry version at which tiering was turned on. It is part of the objects' keys."""
+    """Chosen each time that tiering is turned on. It is part of the objects' keys."""
     stage: Literal["enabled", "published", "active", "retired"]
     catalogue: int = 0
     """The number of the last catalogue that is known to be in the store."""
@@ -105,7 +105,7 @@ def check_tiering(config: Mapping[str, str], *, was_tiered: bool = False) -> Non
 
 
 def after_alteration(
-    record: HistoryRecord | None, config: Mapping[str, str], version: int
+    record: HistoryRecord | None, config: Mapping[str, str], new_id: int
 ) -> HistoryRecord | None:
     """Return the record of a topic that gets these settings. Raises BadTiering."""
     check_tiering(config, was_tiered=record is not None and record.stage != "retired")
@@ -116,7 +116,7 @@ def after_alteration(
             "the topic's previous history is not yet marked for deletion in the object store",
             hint="run ringlog backup now, and try again",
         )
-    return record or HistoryRecord(version, "enabled")
+    return record or HistoryRecord(new_id, "enabled")
 
 
 def after_deletion(

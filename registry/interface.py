@@ -111,7 +111,7 @@ class Registry(Protocol):
         """Mark a topic and any added partitions as online, once all their replicas are durable."""
 
     def alter_topic(
-        self, name: str, topic_uuid: bytes, changes: Mapping[str, str | None]
+        self, name: str, topic_uuid: bytes, changes: Mapping[str, str | None], now_ms: int = 0
     ) -> TopicInfo:
         """Update topic settings that the caller has validated. A None value removes a setting."""
 

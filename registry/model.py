@@ -279,9 +279,16 @@ def set_online(state: RegistryState, name: str, topic_uuid: bytes) -> RegistrySt
 
 
 def alter_topic(
-    state: RegistryState, name: str, topic_uuid: bytes, changes: Mapping[str, str | None]
+    state: RegistryState,
+    name: str,
+    topic_uuid: bytes,
+    changes: Mapping[str, str | None],
+    now_ms: int = 0,
 ) -> RegistryState:
     """Update topic settings. A None value removes a setting.
+
+    `now_ms` goes into the id of a new history. A copy of the cluster has the same UUIDs and
+    versions, so the two would otherwise share a history if each turned tiering on.
 
     Raises:
         TopicMissing, TopicReplaced: The topic does not exist or has a different UUID.
@@ -289,7 +296,7 @@ def alter_topic(
     topic = _require_live_topic(state, name, topic_uuid)
     config = {key: value for key, value in topic.config.items() if key not in changes}
     config.update((key, value) for key, value in changes.items() if value is not None)
-    history = after_alteration(topic.history, config, state.version + 1)
+    history = after_alteration(topic.history, config, state.version + 1 + now_ms)
     return _replaced(state, msgspec.structs.replace(topic, config=config, history=history))
 
 

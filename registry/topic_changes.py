@@ -56,11 +56,11 @@ class TopicChanges(ABC):
         return self._topic(name, lambda state: model.set_online(state, name, topic_uuid))
 
     def alter_topic(
-        self, name: str, topic_uuid: bytes, changes: Mapping[str, str | None]
+        self, name: str, topic_uuid: bytes, changes: Mapping[str, str | None], now_ms: int = 0
     ) -> TopicInfo:
         """Update topic settings. A None value removes a setting."""
         return self._configure(
-            name, changes, lambda state: model.alter_topic(state, name, topic_uuid, changes)
+            name, changes, lambda state: model.alter_topic(state, name, topic_uuid, changes, now_ms)
         )
 
     def update_setting(self, name: str, setting: str, update: Callable[[str], str]) -> TopicInfo:

@@ -122,7 +122,7 @@ class HistoryUpload(Upload):
         copy = copies[0] if copies else saved or empty
         if copy.catalogue == number and self._is_own(copy):
             self._stored = copy if len(copies) == 2 else None
-            self._trimmed = copy.partitions
+            self._trimmed = tuple(self._trimmed_starts(copy))
             if copies and number > record.catalogue:
                 self._writer.check_mounted()
                 self._catalogues.read_back(copy)
@@ -140,6 +140,17 @@ class HistoryUpload(Upload):
             spans = (replace(span, stored_ms=span.stored_ms + shift_ms) for span in copy.spans)
             copy = replace(copy, spans=tuple(spans))
         self._go_on_from(replace(copy, complete_ms=saved.complete_ms if saved else 0))
+
+    def _trimmed_starts(self, copy: Copy) -> Iterator[PartitionCopy]:
+        """Yield the starts up to which a stored list need not be trimmed again.
+
+        A page that could not be read has kept its deleted spans. So a partition is trimmed from
+        offset 0 for as long as the list has records that a request has deleted.
+        """
+        for number, one in enumerate(copy.partitions):
+            erased = self._record.row(number).erased
+            shares = (span.shares[number] for span in copy.spans if number in span.shares)
+            yield PartitionCopy() if any(share.begin < erased for share in shares) else one
 
     def _is_own(self, copy: Copy) -> bool:
         """Return True for the published catalogue, or one that this cluster has made from it."""

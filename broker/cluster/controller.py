@@ -204,7 +204,8 @@ class Controller:
             else:
                 self._complete_when_seen(topic, ended)
 
-        self._change(lambda: self._registry.alter_topic(name, b"", changes), altered)
+        now_ms = self._runtime.now_ms()
+        self._change(lambda: self._registry.alter_topic(name, b"", changes, now_ms), altered)
 
     def change_history(
         self, topic: TopicInfo, history: int, change: HistoryChange, ended: OnComplete

@@ -6,6 +6,7 @@ import time
 import pytest
 
 from ringlog.broker.tiering.reads import FAILURE_MS
+from ringlog.client import Admin
 from ringlog.client.errors import PartitionDamaged
 from ringlog.copying.archive import Archive, StoreFailed
 from tests.backup.conftest import contents
@@ -197,3 +198,34 @@ def test_an_upload_that_is_behind_can_be_restored(site, monkeypatch):
     with site.target() as target:
         assert "not complete" in site.restore(target, code=1)
         assert len(contents(target)[0]) >= offloaded
+
+
+def test_tiering_that_a_copy_turned_on_first_is_another_history(site):
+    with start(site) as broker:
+        create(broker, partitions=1, remote_storage_enable="false")
+        fill(broker, range(100), [0])
+        site.now(broker)
+    with staging(site) as copy:
+        alter(copy, {"remote.storage.enable": "true"})
+        fill(copy, range(100, 200), [0], word=b"staging")
+        offload(copy)
+    with start(site) as broker, Admin(broker.address) as admin:
+        fill(broker, range(100, 400), [0])
+        admin.delete_records("t", 0, 200)
+        before = contents(broker)
+        assert reset(site, broker)[0] == 0
+        alter(broker, {"remote.storage.enable": "true"})
+        offload(broker)
+        assert not any(b"staging" in one[4] for one in contents(broker)[0])
+        assert contents(broker) == before
+
+
+def test_a_topic_that_a_copy_has_deleted_keeps_its_history(site, records):
+    with staging(site) as copy, Admin(copy.address) as admin:
+        admin.delete_topic("t")
+        rounds_until(copy, lambda: any(site.store.glob("*/history/retired/*")))
+    with start(site, backup_retention_ms=1000) as broker:
+        assert reset(site, broker)[0] == 0
+        expire_all(site, broker)
+        assert not any(site.store.glob("*/history/retired/*"))
+        assert contents(broker) == records

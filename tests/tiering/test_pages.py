@@ -108,3 +108,20 @@ def test_a_quiet_partition_keeps_no_deleted_records_in_the_store(site):
             site.now(broker)
         rounds_until(broker, lambda: not packs(site, value_of(0, 200)))
         assert sum(one[0] for one in contents(broker)[0]) == 12
+
+
+def test_records_deleted_while_their_page_was_missing_leave_the_store(site):
+    with start(site) as broker:
+        create(broker, partitions=1)
+        fill(broker, range(1200), [0])
+        offload(broker)
+    aside = {path: path.read_bytes() for path in pages(site)}
+    for path in aside:
+        path.unlink()
+    with start(site, backup_retention_ms=1000) as broker, Admin(broker.address) as admin:
+        admin.delete_records("t", 0, 600)
+        expire_all(site, broker)
+        for path, data in aside.items():
+            path.write_bytes(data)
+        rounds_until(broker, lambda: not packs(site, value_of(0, 0)))
+        assert len(contents(broker)[0]) == 600
