@@ -3,10 +3,14 @@
 A history can take days to copy, so a restore has *stages*: first all other topics, and then each
 tiered topic with those that belong to it. A stage's topics get their records, then their groups'
 progress, and are then opened to producers.
+
+Clients and administrators use the cluster from the first stage on, so a run that continues must not
+repeat a stage. Before a stage opens, the unfinished tiered topics get a *stage mark*, which names
+the checkpoint. It is kept in `import.finished`, which means nothing else while a topic is closed.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
@@ -44,7 +48,7 @@ from ringlog.copying.formats import ORIGIN, Copy, Span, TopicBackup, time_of
 from ringlog.copying.missing import Coverage, Missing
 from ringlog.copying.packs import Pack
 from ringlog.copying.schemas import check_schemas
-from ringlog.copying.selection import Chosen, Selection, sources_in
+from ringlog.copying.selection import Chosen, Selection, is_unfinished, sources_in
 from ringlog.copying.target import TIMEOUT_MS, Batch, Chunk, ImportRefused, Key, Target, Topic
 from ringlog.copying.tiered_target import untiered_warning
 from ringlog.registry.access import Operation, Resource, Rule
@@ -64,6 +68,8 @@ from ringlog.storage.records.runs import Run, iter_runs
 from ringlog.storage.types import NO_PRODUCER_ID, Buffer, Offset
 
 _MIN_INSYNC = "min.insync.replicas"
+_WITH_USERS = " with users"
+"""Ends a stage mark once the users have been added."""
 _WITH_GAPS = " with gaps"
 """Ends the origin of a topic that has got a gap in place of damaged records.
 
@@ -127,14 +133,17 @@ class Restore:
         self._brokers = len(target.admin.describe_cluster().brokers)
         if not choice.suffix:
             selection.add_followers()
-        self._is_resumed = any(
-            target.unfinished_origin(name + choice.suffix).startswith(
-                ORIGIN + saved.topic_uuid.hex()
-            )
-            for name, (saved, *_) in selection.topics.items()
-            if is_tiered(saved.config)
-        )
-        """Whether an earlier run has left a tiered topic unfinished."""
+        self._stage_mark = f"stages of checkpoint {selection.checkpoint.number}"
+        self._marks = {
+            name: target.admin.describe_topic(name).config.get(IMPORT_FINISHED, "")
+            for saved, *_ in selection.topics.values()
+            if is_unfinished(saved, target, name := saved.name + choice.suffix)
+        }
+        """The stage mark of each unfinished tiered topic."""
+        self._has_users = self._stage_mark + _WITH_USERS in self._marks.values()
+        """Whether an earlier run has added the users and the groups' settings."""
+        self._is_resumed = self._has_users or self._stage_mark in self._marks.values()
+        """Whether an earlier run from the same checkpoint may have opened topics."""
         self._items = list(self._find_items())
         self._unrestored_schemas: list[TopicBackup] = []
         if choice.with_schemas and any(owner_of(i.saved).kind is not SCHEMAS for i in self._items):
@@ -187,11 +196,27 @@ class Restore:
                 "and may hold part of a transaction"
             )
         self._target.max_batch_bytes()  # refuses brokers that are too old
+        if self._has_users and not self._is_whole and selection.checkpoint.access.rules:
+            self._warn(
+                "the interrupted restore has held back the ACLs for its closed topics and their "
+                "groups; only a run without --topics adds them"
+            )
+        if any(COPIED_DEAD_LETTERS in one.topic.config for one in self._items):
+            self._warn_of_feature_level()
         left = [one for one in self._items if not self._is_finished(one)]
         self._check_target(left, self._rows_of(left))
         for registry in self._unrestored_schemas:
             topics = [one.saved for one in self._items]
             check_schemas(selection.archive, registry, topics, self._target)
+
+    def _warn_of_feature_level(self) -> None:
+        with suppress(NotAuthorized):
+            if self._target.admin.cluster_status().feature_level < DEAD_LETTER_COPIES.level:
+                self._warn(
+                    "a renamed copy of dead letters raises the target's feature level to "
+                    f"{DEAD_LETTER_COPIES.level}, which rules out a rollback to 0.6.0; to avoid "
+                    "that, leave the dead letters out with --topics"
+                )
 
     def find_absent_packs(self) -> None:
         """Add a problem for each pack that the store does not list, without reading any.
@@ -217,7 +242,9 @@ class Restore:
             else:
                 left.append(item)
         self._open(left)
-        if self._is_whole:
+        if self._is_whole and self._has_users:
+            self._rules_to_add = self._rules_held_earlier(left)
+        elif self._is_whole:
             self._add_denials()
         total_bytes = sum(span.size_bytes for _, span in self._spans_to_write(left))
         done_bytes = 0
@@ -227,17 +254,15 @@ class Restore:
             done_bytes += size_bytes
             on_progress(done_bytes, total_bytes)
 
-        is_first = len(left) == len(self._items)
-        settings = [row for row in self._rows if not row.topic_uuid and is_first]
+        settings = [row for row in self._rows if not row.topic_uuid and not self._has_users]
         stages = self._stages(left)
         for number, stage in enumerate(stages):
             later = [item for one in stages[number + 1 :] for item in one]
-            waiting = {row.group_id for row in self._rows_of(later)}
             self._write(stage, advance)
-            self._finish(stage, [*settings, *self._rows_of(stage)], waiting)
+            self._finish(stage, [*settings, *self._rows_of(stage)], later)
             settings = []
             if later:
-                on_stage(self._stage_notice(stage, later, waiting))
+                on_stage(self._stage_notice(stage, later))
 
     def _stages(self, items: Sequence[_Item]) -> list[list[_Item]]:
         """Return the topics in the order in which they open. Smaller histories come first."""
@@ -267,14 +292,14 @@ class Restore:
         rows = (row for row in self._rows if row.topic_uuid in by_uuid)
         return [_past_offset_gap(row, by_uuid[row.topic_uuid]) for row in rows]
 
-    def _finish(self, items: list[_Item], rows: list[GroupProgress], waiting: set[str]) -> None:
-        """Open written topics. The groups in `waiting` have progress in a later stage."""
+    def _finish(self, items: list[_Item], rows: list[GroupProgress], later: list[_Item]) -> None:
+        """Open written topics. Those in `later` stay closed."""
         self._warn_of_size_limits(items)
         for item in items:
             self._leave_offset_gap(item)
         refused = self._target.write_groups(rows)
         if self._is_whole:  # only now, or a waiting consumer would start without its progress
-            self._add_users(waiting)
+            self._add_users(later)
         if running := [name for name, why in refused.items() if isinstance(why, GroupNotEmpty)]:
             # Once a producer has written, no later run could give these groups their progress.
             raise _consumers_run(running, "the topics stay closed to producers")
@@ -283,13 +308,22 @@ class Restore:
         # A tiered topic comes last, because the next run knows by it that this one was interrupted.
         names = [one.topic.name for one in sorted(items, key=lambda i: is_tiered(i.saved.config))]
         self.problems += self._target.record_ancestors(self._warn, names)
+        self._mark_stage([*items, *later])
         self._target.finish(names)
 
-    def _stage_notice(self, opened: list[_Item], later: list[_Item], waiting: set[str]) -> str:
+    def _mark_stage(self, closed: Sequence[_Item]) -> None:
+        mark = self._stage_mark + (_WITH_USERS if self._is_whole or self._has_users else "")
+        for item in closed:
+            name = item.topic.name
+            if is_tiered(item.saved.config) and self._marks.get(name) != mark:
+                self._target.admin.alter_topic(name, {IMPORT_FINISHED: mark})
+                self._marks[name] = mark
+
+    def _stage_notice(self, opened: list[_Item], later: list[_Item]) -> str:
         selection = self._selection
         text = f"open to clients: {some_of([one.topic.name for one in opened])}; "
         text += f"still closed: {some_of([one.topic.name for one in later])}; "
-        if waiting:
+        if waiting := {row.group_id for row in self._rows_of(later)}:
             text += f"keep these groups stopped: {', '.join(sorted(waiting))}; "
         return (
             f"{text}if this is interrupted, run it again with --cluster "
@@ -631,33 +665,55 @@ class Restore:
             same = set(filter(self._add_user, present))
             self._add_rules([rule for rule in denials if rule.user in same])
 
-    def _add_users(self, waiting: set[str]) -> None:
-        """Add the users with their ACLs. One that differs on the target is left as it is.
-
-        A rule that allows only groups in `waiting` is left for a later call, so that their
-        consumers cannot start before they have their progress.
-        """
+    def _add_users(self, closed: Sequence[_Item]) -> None:
+        """Add the users with their ACLs, except for those that wait for these topics."""
         if self._rules_to_add is None:
-            access = self._selection.checkpoint.access
-            added = set(filter(self._add_user, access.users))
-            self.problems += [
-                f"user {name!r} differs on the target, and keeps its keys and ACLs there"
-                for name in access.users
-                if name not in added
-            ]
-            # The denials come first, so that no user ever has more rights than it had.
-            rules = sorted(access.rules, key=lambda rule: rule.effect == "allow")
-            self._rules_to_add = [rule for rule in rules if rule.user in added]
-        ready = {row.group_id for row in self._rows} - waiting
+            self._rules_to_add = self._rules_of_users(self._selection.checkpoint.access.users)
+        elif self._rules_to_add:  # a user may have been removed since the last stage
+            present = {one.name for one in self._target.admin.list_users()}
+            self._rules_to_add = [rule for rule in self._rules_to_add if rule.user in present]
+        held = self._held_back(self._rules_to_add, closed)
+        self._add_rules([rule for rule in self._rules_to_add if rule not in held])
+        self._rules_to_add = held
+
+    def _rules_of_users(self, names: Collection[str]) -> list[Rule]:
+        """Add users, and return their rules. One that differs on the target is left as it is."""
+        added = set(filter(self._add_user, names))
+        self.problems += [
+            f"user {name!r} differs on the target, and keeps its keys and ACLs there"
+            for name in names
+            if name not in added
+        ]
+        rules = (rule for rule in self._selection.checkpoint.access.rules if rule.user in added)
+        # The denials come first, so that no user ever has more rights than it had.
+        return sorted(rules, key=lambda rule: rule.effect == "allow")
+
+    def _rules_held_earlier(self, closed: Sequence[_Item]) -> list[Rule]:
+        """Return what the interrupted run has yet to add. Any other missing rule was revoked."""
+        users = self._selection.checkpoint.access.users.keys()
+        present = {one.name for one in self._target.admin.list_users()} if users else set()
+        for name in sorted(users - present):
+            self._warn(f"user {name!r} was removed after it was restored, and is not added again")
+        return self._held_back(self._rules_of_users(sorted(users & present)), closed)
+
+    def _held_back(self, rules: Sequence[Rule], closed: Sequence[_Item]) -> list[Rule]:
+        """Return the rules that allow reading only closed topics, or only their groups.
+
+        Without them, a waiting consumer cannot start before it has its records and its progress.
+        """
+        topics = {one.topic.name for one in closed}
+        groups = {row.group_id for row in self._rows_of(closed)}
+        waiting_and_ready = {
+            Resource.TOPIC: (topics, {one.topic.name for one in self._items} - topics),
+            Resource.GROUP: (groups, {row.group_id for row in self._rows} - groups),
+        }
 
         def must_wait(rule: Rule) -> bool:
-            allows = partial(rule.applies, Operation.READ, Resource.GROUP)
-            return (
-                rule.effect == "allow" and any(map(allows, waiting)) and not any(map(allows, ready))
-            )
+            waiting, ready = waiting_and_ready.get(rule.resource, ((), ()))
+            allows = partial(rule.applies, Operation.READ, rule.resource)
+            return any(map(allows, waiting)) and not any(map(allows, ready))
 
-        self._add_rules([rule for rule in self._rules_to_add if not must_wait(rule)])
-        self._rules_to_add = list(filter(must_wait, self._rules_to_add))
+        return [rule for rule in rules if rule.effect == "allow" and must_wait(rule)]
 
     def _add_user(self, name: str) -> bool:
         """Return False if the target has another user of this name."""

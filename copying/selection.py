@@ -11,9 +11,10 @@ from ringlog.client.protocol.ancestors import SAVED_OFFSETS
 from ringlog.client.protocol.owned_topics import DEAD_LETTERS, SCHEMAS, Ownership, owner_of
 from ringlog.copying.archive import Archive
 from ringlog.copying.backups import History
-from ringlog.copying.formats import Checkpoint, TopicBackup, time_of
+from ringlog.copying.formats import ORIGIN, Checkpoint, TopicBackup, time_of
 from ringlog.copying.stores import open_store
-from ringlog.copying.target import ImportRefused
+from ringlog.copying.target import ImportRefused, Target
+from ringlog.registry.history import is_tiered
 from ringlog.storage.errors import DamagedState
 from ringlog.storage.shell import shell_command
 
@@ -32,9 +33,10 @@ class Chosen(NamedTuple):
 
 
 def find_archive(
-    url: str, cluster_id: str | None, pattern: str | None = None, *, target_id: str = ""
+    url: str, cluster_id: str | None, pattern: str | None = None, *, target: Target | None = None
 ) -> Archive:
     """Return the backup of a cluster, or the only one that can be meant. Raises ImportRefused."""
+    target_id = target.admin.describe_cluster().cluster_id if target else ""
     store = open_store(url)
     if cluster_id and re.fullmatch(r"[\w-]+", cluster_id):
         named = Archive(store, cluster_id)  # the user may have no right to read the others
@@ -47,6 +49,11 @@ def find_archive(
         )
     # New brokers start their own backup at once. It cannot be meant until it has had a topic.
     meant = [one for one in found if one.cluster_id != target_id or _has_had(one, pattern)] or found
+    if target and len(meant) > 1:
+        # The target's own backup has the topics that an interrupted restore has opened.
+        others = [one for one in meant if one.cluster_id != target_id]
+        if len(others) == 1 and _is_being_restored(others[0], pattern, target):
+            meant = others
     if cluster_id is None and len(meant) == 1:
         return meant[0]
     names = ", ".join(_summary(one, target_id) for one in found[:MAX_NAMED])
@@ -54,6 +61,18 @@ def find_archive(
         f"{url} holds backups of the clusters {names}",
         hint="choose one with --cluster; ringlog backup list shows what each holds",
     )
+
+
+def is_unfinished(saved: TopicBackup, target: Target, name: str) -> bool:
+    """Return True for a tiered topic whose restore under this name has begun, and not ended."""
+    origin = ORIGIN + saved.topic_uuid.hex()
+    return is_tiered(saved.config) and target.unfinished_origin(name).startswith(origin)
+
+
+def _is_being_restored(archive: Archive, pattern: str | None, target: Target) -> bool:
+    newest = History(archive, lambda _text: None).newest_intact()
+    topics = _matching(newest, pattern) if newest else []
+    return any(is_unfinished(one, target, one.name) for one in topics)
 
 
 def _has_had(archive: Archive, pattern: str | None) -> bool:

@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from ringlog.broker.security.rights import AccessRules, Need, Rights
 from ringlog.broker.security.rule_set import RuleSet
 from ringlog.client import Credentials
+from ringlog.client.errors import NotAuthorized
 from ringlog.client.protocol import messages as m
 from ringlog.client.protocol import owned_topics, scheduled
 from ringlog.client.protocol.owned_topics import DEAD_LETTER_OF, DELETED_SOURCE
@@ -126,10 +127,16 @@ def test_a_new_name_is_announced_for_exactly_the_users_that_it_lets_in(source, t
     site.restore(target, "--suffix", ".old")
     gained = readers(target, source.users, NAMES, ".old") - readers(source, source.users, NAMES)
     assert gained
+    assert "rules out a rollback" in text
     assert not {name for _, name in gained} & set(DEAD_LETTERS)
     assert readers(target, source.users, DEAD_LETTERS, ".old")
     with target.admin(source.admin_key) as admin:
         assert not owned_topics.owner_of(admin.describe_topic("kept.g.dlq.old")).group_id
+        admin.allow("u0", "all", topic="kept.g.dlq.old")
+        admin.remove_acls([one for one in admin.list_acls("u0") if one.effect == "deny"])
+        admin.deny("u0", "read", group="g")
+    with target.admin(source.users["u0"]) as outsider, pytest.raises(NotAuthorized):
+        outsider.alter_topic("kept.g.dlq.old", {owned_topics.COPIED_DEAD_LETTERS: None})
     assert set(re.findall(r"user '(\w+)' will be able", text)) == {user for user, _ in gained}
 
 

@@ -115,8 +115,7 @@ def command(  # noqa: PLR0913  one for each option
             say(f"warning: {text}")
 
     with Target(client_config(target, "--target", credentials)) as written:
-        target_id = written.admin.describe_cluster().cluster_id
-        archive = find_archive(url, cluster, topics, target_id=target_id)
+        archive = find_archive(url, cluster, topics, target=written)
         selection = Selection(archive, at, topics, warn)
         restore = Restore(selection, written, choice, warn)
         _print_plan(selection, restore, as_json=as_json)
