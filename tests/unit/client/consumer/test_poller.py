@@ -4,6 +4,7 @@ import logging
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from unittest.mock import create_autospec
 
 import pytest
@@ -56,6 +57,8 @@ def test_group_learns_how_long_an_empty_poll_waited() -> None:
     world = PollerWorld()
     group = world.poller.group = create_autospec(GroupAgent, instance=True)
     group.has_events = group.is_idle = False
+    failures = SimpleNamespace(is_paused=False, limit_take=lambda most: most)
+    group.core = SimpleNamespace(failures=failures)
     assert world.poll()
     group.waited.assert_not_called()
     assert world.poll(wait_ms=200) == []

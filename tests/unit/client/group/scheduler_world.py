@@ -46,7 +46,7 @@ class PrefetchedRecords:
             ),
             is_in_sequence=False,
             has_events=False,
-            pause=SimpleNamespace(why=""),
+            failures=SimpleNamespace(is_paused=False),
             backlog=LeaseBacklog(),
             take_back=self.back.extend,
             may_begin=lambda _now_ms: self.is_open,
