@@ -1,13 +1,13 @@
 """A file as it was when a run listed it. Others may append to it or rotate it meanwhile."""
 
 import dataclasses
+import errno
 import io
 import os
 import struct
 from pathlib import Path
 from typing import BinaryIO
 
-from ringlog.client.errors import ClientError
 from ringlog.storage.fs import libc
 from ringlog.tools.cli.records.folders import InputFile
 
@@ -19,11 +19,11 @@ _MASK_AND_BIRTH = struct.Struct("=I76xqI")
 _COMPARED_BYTES = 256
 
 
-class FileChanged(ClientError):
+class FileChanged(OSError):
     """A file was replaced or truncated after it was listed."""
 
     def __init__(self, path: str) -> None:
-        super().__init__(f"{path} was replaced while it was read", hint="run this again")
+        super().__init__(errno.ESTALE, "it was replaced while it was read; run this again", path)
 
 
 @dataclasses.dataclass(frozen=True, eq=False, slots=True)
