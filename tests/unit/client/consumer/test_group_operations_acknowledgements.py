@@ -16,6 +16,7 @@ from ringlog.client.errors import DeserializationFailed, InvalidArgument
 from ringlog.client.network import shutdown
 from ringlog.client.protocol.groups import FAILING, LEAVING, Acquired, AcquireResponse, Gap
 from ringlog.client.record import Record
+from tests.fixtures.waiting import until
 from tests.looped import looped
 from tests.unit.client.group.consumer_world import FAR_S, World
 from tests.unit.client.group.scripted_coordinator import UUID
@@ -138,9 +139,13 @@ def test_thread_that_ends_without_closing_its_consumer_counts_as_failed(world: W
         reading = threading.Thread(target=read)
         reading.start()
         reading.join()
-        gc.collect()
+        until(is_collected)
 
-    with pytest.warns(ResourceWarning, match="was not closed"):
+    def is_collected() -> bool:
+        gc.collect()  # does nothing while another thread is collecting
+        return len(caught) > 0
+
+    with pytest.warns(ResourceWarning, match="was not closed") as caught:
         leave()
     deadline = time.monotonic() + FAR_S
     while world.coordinator.members:
