@@ -159,10 +159,10 @@ def test_a_power_cut_while_a_compacted_segment_is_installed_keeps_journaled_reco
     bench.produce(batch(b"old", b"new", keys=[b"k", b"k"]))
     acked, cuts, install = [], [], RewrittenSegment.install
 
-    def cut_and_install(segment):
+    def cut_and_install(*arguments):
         assert bench.partition().log.tail is not None
         cuts.append((bench.disk.image(random.Random(0), CrashMode.LOSE_ALL), set(acked)))
-        install(segment)
+        install(*arguments)
 
     monkeypatch.setattr(RewrittenSegment, "install", cut_and_install)
     bench.hold_calls = True  # a record is journaled between any two steps of the compaction
