@@ -2,6 +2,7 @@
 
 import select
 import socket
+import weakref
 from contextlib import suppress
 
 
@@ -18,6 +19,8 @@ class Waker:
             sockets = socket.socketpair()
             for one in sockets:
                 one.settimeout(0)
+                # In a collected cycle, a socket could be finalized, and warn, before a `__del__`.
+                weakref.finalize(self, one.close).atexit = False
             self._is_set = False
             self._sockets = sockets
         return self._sockets[0].fileno()
@@ -49,5 +52,3 @@ class Waker:
         self._sockets = None
         for one in sockets or ():
             one.close()
-
-    __del__ = close
