@@ -75,3 +75,10 @@ def test_a_loop_of_links_is_refused(target):
     append("in/a.log", "1\n")
     Path("in/again").symlink_to(".")
     assert "link to a folder above" in target.produce("in", code=2)
+
+
+def test_a_rotated_table_may_stand_among_logs(target):
+    append("in/app.log", "1\n")
+    append("in/events.json.1", "2\n")
+    target.produce("in")
+    assert target.values() == [1, 2]

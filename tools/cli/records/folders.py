@@ -125,7 +125,8 @@ def natural_order(name: str) -> tuple[list[str | int], str]:
 def _check_kinds(paths: list[Path]) -> None:
     """Refuse a README or a partial download among tables, whose lines would become records."""
     others = [path for path in paths if data_suffix(path.name) not in _TABLE_SUFFIXES]
-    if len(others) < len(paths):
+    # A rotated table may stand among tables, but also among logs.
+    if any(Path(uncompressed(path.name)).suffix.lower() in _TABLE_SUFFIXES for path in paths):
         for path in others:
             if path.stat().st_size:
                 raise InvalidArgument(
