@@ -1,6 +1,6 @@
 """The name, type, labels and description of every exported metric.
 
-Names follow Prometheus's conventions, and a test checks that docs/operations/operations.md lists
+Names follow Prometheus's conventions, and a test checks that docs/reference/metrics.md lists
 all of them. No label holds a partition, a client or a member, so the number of series depends only
 on the numbers of topics, groups and users.
 """

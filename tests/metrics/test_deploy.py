@@ -26,7 +26,8 @@ def test_alerts_and_dashboard_use_only_exported_metrics(exported):
 
 def test_manual_lists_exactly_the_exported_metrics_and_alerts(exported):
     manual = (ROOT / "docs/operations/operations.md").read_text()
-    documented = {name for name in METRIC.findall(manual) if name.startswith("ringlog_")}
+    reference = (ROOT / "docs/reference/metrics.md").read_text()
+    documented = {name for name in METRIC.findall(reference) if name.startswith("ringlog_")}
     assert documented == {name for name in exported if name.startswith("ringlog_")}
     alerts = re.findall(r"alert: (\w+)", (DEPLOY / "alerts.yml").read_text())
     assert set(re.findall(r"`(Ringlog[A-Z]\w+)`", manual)) == set(alerts)

@@ -12,6 +12,6 @@ def pages() -> dict[str, str]:
     return {
         **{f"docs/reference/{name}": text for name, text in client_pages().items()},
         "docs/reference/commands.md": commands_page(),
-        "docs/reference/protocol.md": protocol_page(),
+        "docs/internals/protocol.md": protocol_page(),
         "docs/reference/settings.md": f"{settings_page()}\n## Topic settings\n\n{settings_table()}",
     }

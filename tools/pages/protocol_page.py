@@ -1,4 +1,4 @@
-"""Generate docs/reference/protocol.md from the request, response and error classes."""
+"""Generate docs/internals/protocol.md from the request, response and error classes."""
 
 import ast
 import inspect

@@ -135,7 +135,7 @@ def test_malformed_body_error_names_the_field() -> None:
     code, cause, hint, _ = bench.refusal()
     assert code is ErrorCode.INVALID_REQUEST
     assert "Expected `str`, got `int`" in cause
-    assert "docs/reference/protocol.md" in hint
+    assert "docs/internals/protocol.md" in hint
 
 
 def test_fields_of_a_newer_client_are_ignored() -> None:
