@@ -164,7 +164,7 @@ class GroupInfo(msgspec.Struct, frozen=True):
     health: str
     """`ok`, `waiting` or `stuck`."""
     why: str
-    """The reason if `health` is not `ok`."""
+    """The reason if `health` is not `ok`. In that state, partitions that a busy key holds up."""
     hint: str
     """What to do about `why`."""
     share_auto_offset_reset: str = ""

@@ -23,7 +23,7 @@ class Health(NamedTuple):
     when progress stopped.
     """
     why: str
-    """The reason if `state` is not `ok`. In that state, the quota for which a consumer waits."""
+    """The reason if `state` is not `ok`. In that state, a quota or busy key that slows it down."""
     hint: str
     """What to do about `why`."""
     halted: tuple[TopicPartition, ...] = ()

@@ -43,6 +43,7 @@ from ringlog.client.protocol.group_admin import (
     ResetGroupRequest,
 )
 from ringlog.client.protocol.groups import (
+    CROWDED_HINT,
     NO_OFFSET,
     CommittedPartition,
     FetchCommittedRequest,
@@ -119,7 +120,12 @@ def describe(
     """Return a group's settings, members, partitions and health."""
     health = heartbeats.health()
     if health.state == "ok":
-        health = _member_health(group, heartbeats) or isolation_health(group) or health
+        health = (
+            _member_health(group, heartbeats)
+            or isolation_health(group)
+            or _crowded_health(group, heartbeats)
+            or health
+        )
     topics = context.topics()
     rows = [
         _partition(context, group_id, group, (topics[name].topic_uuid, number))
@@ -168,10 +174,20 @@ def _member_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
     )
     if not reports:
         return None
+    return _first_report("stuck" if len(hanging) == len(members) else "waiting", group, reports)
+
+
+def _crowded_health(group: Group, heartbeats: HeartbeatHandler) -> Health | None:
+    """Name the partitions that a busy key holds up. Their members work, so the state is `ok`."""
+    reports = sorted((one, why, CROWDED_HINT) for one, why in heartbeats.crowded.items())
+    return _first_report("ok", group, reports) if reports else None
+
+
+def _first_report(state: str, group: Group, reports: list[tuple[str, str, str]]) -> Health:
     member_id, why, hint = reports[0]
+    client_id = group.membership.members[member_id].client_id
     others = f" (and {len(reports) - 1} more)" if len(reports) > 1 else ""
-    why = f"member {members[member_id].client_id} {member_id}{others}: {why}"
-    return Health("stuck" if len(hanging) == len(members) else "waiting", why, hint)
+    return Health(state, f"member {client_id} {member_id}{others}: {why}", hint)
 
 
 def _member(

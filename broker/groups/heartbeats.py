@@ -227,6 +227,8 @@ class HeartbeatHandler:
         self.batch_sizer = IsolationBatchSizer()
         self.paused: dict[str, str] = {}
         """The members that have paused after failures, each with its explanation."""
+        self.crowded: dict[str, str] = {}
+        """The members in which a busy key holds up a partition, each with its explanation."""
         self.delivered_ends: dict[tuple[str, PartitionKey], int] = {}
         """Exclusive end of the delivered offsets that members report, by (member, partition)."""
         self._context = context
@@ -312,6 +314,9 @@ class HeartbeatHandler:
         self.paused.pop(member_id, None)
         if request.paused:
             self.paused[member_id] = request.paused
+        self.crowded.pop(member_id, None)
+        if request.crowded:
+            self.crowded[member_id] = request.crowded
         if self.reconciler.note_hanging(member_id, request.hanging):
             self._note_change(now_ms)
         owned = None if request.owned is None else reported(request.owned)
@@ -513,6 +518,7 @@ class HeartbeatHandler:
         self.reconciler.forget(member_id)
         self.batch_sizer.forget(member_id)
         self.paused.pop(member_id, None)
+        self.crowded.pop(member_id, None)
         self.delivered_ends = {
             key: end for key, end in self.delivered_ends.items() if key[0] != member_id
         }
@@ -590,6 +596,7 @@ class HeartbeatHandler:
             group.settings.wire(),
             assignment,
             *self.health(),
+            is_alone=len(group.membership) == 1,
         )
 
     def is_owner_notified(self, key: PartitionKey) -> bool:

@@ -51,7 +51,8 @@ class EndWatch:
         """Return True if the group has reached every end. Do nothing before `next_check_ms`."""
         if monotonic_ms() < self.next_check_ms:
             return False
-        unfinished = yield from self._find_unfinished()
+        # Positions are left for the final check, because they visit every prefetched record.
+        unfinished = yield from self._find_unfinished({})
         if not unfinished:
             # A seek may have moved an offset back without the coordinator knowing yet. Committing
             # no offsets waits until it does, and acks nothing.
@@ -60,7 +61,7 @@ class EndWatch:
             ends = {one: end for one, end in self._ends.items() if end and one.topic in topics}
             with suppress(UnknownTopic, UnknownPartition):  # the topic was deleted
                 self._ends |= yield from self._lookups.extend_ends(ends)
-            unfinished = yield from self._find_unfinished()
+            unfinished = yield from self._find_unfinished(self._positions.known())
         if unfinished != self._unfinished:
             self._unfinished, self._progress_ms = unfinished, monotonic_ms()
         elif unfinished and monotonic_ms() >= self._progress_ms + STALLED_AFTER_MS:
@@ -72,9 +73,9 @@ class EndWatch:
         self.next_check_ms = monotonic_ms() + CHECK_INTERVAL_MS
         return not unfinished
 
-    def _find_unfinished(self) -> Operation[Offsets]:
+    def _find_unfinished(self, positions: Offsets) -> Operation[Offsets]:
         """Return the offset reached in each subscribed partition that is not at its end."""
-        topics, positions = self._group.core.member.topics, self._positions.known()
+        topics = self._group.core.member.topics
         committed = yield from self._group.committed_in(topics)
         return {
             partition: offset

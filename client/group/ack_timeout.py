@@ -82,7 +82,13 @@ class AckTimeouts:
             longest_ms: The time allowed for the rest of a poll batch after one record times out.
             is_requested: Whether the application is waiting for more records.
         """
-        blocks = [(deliveries, block) for deliveries in busy for block in deliveries.blocks]
+        # No clock runs for the other blocks, of which thousands may wait behind a busy key.
+        blocks = [
+            (deliveries, block)
+            for deliveries in busy
+            for block in deliveries.blocks
+            if block.extended or block.seen or block.poll_batch is not None
+        ]
         is_starved = self.is_isolating and is_requested
         if is_starved and self.starved is None and not self.waits_for_commit:
             self._grace_until_ms = now_ms + timeout_ms

@@ -20,7 +20,7 @@ def set_gate(
     Args:
         assigned: The partition.
         isolating: The partition that has the active isolation batch, if any.
-        is_suspended: Whether the partition is paused or the whole consumer is suspended.
+        is_suspended: Whether the partition is paused or crowded, or the consumer is suspended.
 
     Returns:
         True if delivery was disabled and is now enabled.

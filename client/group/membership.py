@@ -139,6 +139,8 @@ class Member:
     _follows_pattern = False
     paused = ""
     """Why the consumer has paused after failures, or empty. Sent with each heartbeat."""
+    is_alone = False
+    """Whether the coordinator has said that the group has no other member."""
     handlers = 1
     """The number of records that the application processes concurrently."""
     unhealthy_since_ms = 0
@@ -387,6 +389,7 @@ class Member:
         self.epoch = answer.member_epoch
         self.confirmed_ms = max(sent_ms, self.confirmed_ms or 0)
         self.wait_ms = answer.heartbeat_interval_ms
+        self.is_alone = answer.is_alone
         self._take_settings(answer.settings)
         if self.health.state == "ok":
             self.unhealthy_since_ms = now_ms

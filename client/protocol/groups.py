@@ -203,6 +203,8 @@ class GroupHeartbeatRequest(Message):
     """Sent in every heartbeat while the member is hung."""
     paused: str = ""
     """Why the member has paused after failures. Sent in every heartbeat during the pause."""
+    crowded: str = ""
+    """Names the partitions in which other keys cannot pass a busy one, while there are any."""
 
 
 class GroupHeartbeatResponse(Message):
@@ -218,6 +220,14 @@ class GroupHeartbeatResponse(Message):
     """`ok`, `waiting` or `stuck`."""
     why: str = ""
     hint: str = ""
+    is_alone: bool = False
+    """The group has no other member, so this one may lease far past a busy key."""
+
+
+CROWDED_HINT = (
+    "other partitions continue, and this ends as the waiting records are processed; if it lasts, "
+    "speed up the handler, or spread the records over more keys and partitions"
+)
 
 
 # -- Delivery ------------------------------------------------------------------------------

@@ -18,7 +18,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from ringlog.client.consumer.scheduler import HandlerScheduler
-from ringlog.client.fetch.prefetch import MAX_DEFERRED, RunningRecord
+from ringlog.client.fetch.deferred import RECORD_BYTES
+from ringlog.client.fetch.prefetch import RunningRecord
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
 from tests.unit.client.group.group_world import joined
@@ -66,6 +67,7 @@ class World:
             max_processing_ms=MAX_PROCESSING_MS,
         )
         self.group.leader.keys = keys
+        self.client.prefetched.max_deferred_bytes = rng.choice((4, 30, 10_000)) * RECORD_BYTES
         self.scheduler = HandlerScheduler(
             self.client.core, self.client.prefetched, NoOpSync(), NoOpSync(), handlers
         )
@@ -101,7 +103,9 @@ class World:
         self.client.handle_events()
         if not self.client.prefetched:
             self.client.fill()
-        assert self.client.prefetched._deferred_count <= MAX_DEFERRED
+        deferred = self.client.prefetched.deferred
+        counted = {partition: len(load.entries) for partition, load in deferred.loads.items()}
+        assert counted == Counter((one.topic, one.partition) for one in deferred)
 
     def pause(self) -> None:
         core = self.client.core

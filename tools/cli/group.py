@@ -351,7 +351,7 @@ def _problems(found: GroupInfo) -> list[str]:
         for row in found.partitions
         if row.trouble
     ]
-    return rows or ([f"{found.why} ({found.hint})"] if found.health != "ok" else [])
+    return rows or ([f"{found.why} ({found.hint})"] if found.why else [])
 
 
 def _time(text: str) -> int | datetime:

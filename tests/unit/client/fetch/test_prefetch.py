@@ -2,7 +2,6 @@
 
 import pytest
 
-from ringlog.client.fetch import prefetch as ahead_module
 from ringlog.client.fetch.prefetch import PrefetchQueue, RunningRecord
 from ringlog.client.record import Record
 from ringlog.storage.types import TopicPartition
@@ -151,25 +150,25 @@ def test_deferred_records_of_several_keys_are_returned_in_order() -> None:
     assert [one.offset for one in prefetch.take(10)] == [2, 3, 4]
 
 
-def test_number_of_deferred_records_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ahead_module, "MAX_DEFERRED", 3)
-    prefetch = keyed(*[b"a"] * 4, b"b")
+def test_full_queue_starts_only_deferred_records() -> None:
+    prefetch = keyed(*[b"a"] * 3)
     first = begin(prefetch)
     assert begin(prefetch) is None
-    assert prefetch, "the last record is still queued"
-    assert place(begin(prefetch, first)) == (0, 1)
-    assert place(begin(prefetch)) == (0, 4)
+    prefetch.is_full = True
+    prefetch.extend([record(0, 3, b"b")])
+    second = begin(prefetch, first)
+    assert (place(second), begin(prefetch)) == ((0, 1), None)
+    assert place(begin(prefetch, second)) == (0, 2)
+    assert place(begin(prefetch)) == (0, 3)
 
 
-@pytest.mark.parametrize("is_looked_at", [False, True])
-def test_requeued_records_no_longer_count_as_deferred(is_looked_at: bool) -> None:
-    prefetch = keyed(*[b"a"] * (ahead_module.MAX_DEFERRED + 1))
-    first = begin(prefetch)
-    assert first is not None
-    assert begin(prefetch) is None
-    if is_looked_at:
-        assert prefetch.first_offset(ZERO) == 1
+def test_requeued_records_no_longer_count_as_deferred() -> None:
+    prefetch = keyed(b"a", b"a", b"a", b"b", b"a")
+    first, _, _ = (begin(prefetch) for _ in range(3))
+    assert prefetch.first_offset(ZERO) == 1
+    assert prefetch.deferred.loads[ZERO].ranges == 2
     prefetch.done(first)
+    assert not prefetch.deferred.loads
     assert place(begin(prefetch)) == (0, 1)
 
 
