@@ -7,7 +7,8 @@ import pytest
 
 from ringlog.tools.bench import plot
 from ringlog.tools.bench.comparison import Comparison
-from ringlog.tools.bench.jobs import handlers
+from ringlog.tools.bench.jobs import handlers, waiting
+from ringlog.tools.bench.peers import brokers, entrant, records, steady
 from ringlog.tools.bench.scenarios import (
     consume,
     ingest,
@@ -73,6 +74,22 @@ def test_handlers_benchmark_has_every_way_of_processing(tmp_path):
     found = handlers.measure(tmp_path, records=500, logs=None, runs=1)
     names = [side.name for side in found["handlers"].sides]
     assert names == ["run", "run, 8 threads", "run_batches", "poll and ack"]
+
+
+def test_waiting_benchmark_measures_each_case_in_each_way(tmp_path):
+    rows = waiting.measure(tmp_path, logs=None, handlers=4, seconds=0.1, runs=1).rows
+    assert [list(row) for row in rows.values()] == [["threads", "asyncio", "shared"]] * 4
+    assert 0 < max(share for row in rows.values() for share in row.values()) <= 1.2
+
+
+def test_steady_benchmark_measures_three_rates(tmp_path):
+    ours = [brokers.BROKERS["ringlog"]]
+    with entrant.entered(tmp_path, ours, records.real(50, None), runs=1, warm_up=0) as (_, started):
+        rows = steady.measure(started, rate=500, seconds=1, runs=1).rows
+    assert list(rows) == ["5/s: ringlog", "50/s: ringlog", "500/s: ringlog"]
+    for row in rows.values():
+        assert 0 < row["p50_ms"] <= row["p99_ms"]
+        assert row["member_cpu_us"] > 0
 
 
 def test_sends_benchmark_has_every_way_of_sending(tmp_path: Path) -> None:

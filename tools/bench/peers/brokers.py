@@ -311,6 +311,8 @@ TRANSACTIONAL = [BROKERS[name] for name in ("kafka-listener", "kafka-flush", "ri
 """The brokers whose transactions are compared."""
 SHARING = [BROKERS["kafka-listener"], BROKERS["kafka-flush"]]
 """The brokers whose share groups are compared."""
+STREAMING = [BROKERS["ringlog"], BROKERS["kafka-flush"]]
+"""The brokers that are compared on a steady stream."""
 RETENTION_CHECK_MS = 250
 _RINGLOG_DELETING = {"RINGLOG_RETENTION_CHECK_INTERVAL_MS": str(RETENTION_CHECK_MS)}
 _KAFKA_DELETING = {

@@ -6,8 +6,8 @@ Source: librdkafka's configuration properties.
 import asyncio
 import threading
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, closing, contextmanager
 from typing import Any
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
@@ -157,10 +157,29 @@ class KafkaDriver:
 
     def listen(self, topic: str, arrived: Callable[[], None]) -> None:
         """Report each record. The client commits offsets in the background."""
+        self.process(topic, lambda _: arrived())
+
+    @contextmanager
+    def streaming(self) -> Iterator[Callable[[str, Row], object]]:
+        """Yield a function that sends a record without waiting, with the default `linger.ms`."""
+        producer: Any = Producer({**self._immediate_settings, "linger.ms": 5})
+
+        def send(topic: str, row: Row) -> None:
+            value, key, headers = row
+            while len(producer) > QUEUE_RECORDS:
+                producer.poll(0.001)
+            producer.produce(topic, value, key, headers=headers)
+            producer.poll(0)
+
+        yield send
+        producer.flush(TIMEOUT_S)
+
+    def process(self, topic: str, handle: Callable[[bytes], None]) -> None:
+        """Pass each value to `handle`, in a new group and forever. This works after `close`."""
         consumer = self._consumer(topic)
         while True:
             if (message := consumer.poll(TIMEOUT_S)) is not None and message.error() is None:
-                arrived()
+                handle(message.value() or b"")
 
     def close(self) -> None:
         """Drop the clients, which closes their connections."""

@@ -1,7 +1,7 @@
 """Drive ringlog with `BatchProducer` and `Consumer`, both with their default settings."""
 
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 
 from ringlog.client import Admin, AsyncBatchProducer, BatchProducer, Consumer
 from ringlog.tools.bench.peers.driver import PARTITIONS, TIMEOUT_S, AsyncSend, Meter, invalid
@@ -79,6 +79,17 @@ class RinglogDriver:
             for record in consumer:
                 arrived()
                 consumer.ack(record)
+
+    @contextmanager
+    def streaming(self) -> Iterator[Callable[[str, Row], object]]:
+        """Yield a function that sends a record without waiting."""
+        yield lambda topic, row: self.producer.send(topic, *row)
+        self.producer.flush(TIMEOUT_S)
+
+    def process(self, topic: str, handle: Callable[[bytes], None]) -> None:
+        """Pass each value to `handle`, in a new group and forever. This works after `close`."""
+        with self._consumer(topic) as consumer:
+            consumer.run(lambda record: handle(record.value or b""))
 
     def close(self) -> None:
         """Close the producer."""

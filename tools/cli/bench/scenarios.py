@@ -11,11 +11,11 @@ from click.core import ParameterSource
 from ringlog import speedups
 from ringlog._extras import install_packages_command
 from ringlog.client.runtime.units import SIZE
-from ringlog.tools.bench.jobs import backlogs, handlers, history_age, listing, tiering
+from ringlog.tools.bench.jobs import backlogs, handlers, history_age, listing, tiering, waiting
 from ringlog.tools.bench.machine import with_load_average
 from ringlog.tools.bench.outcome import Outcome, Table, of_comparisons, of_grids, spreads
 from ringlog.tools.bench.peers import brokers as peer_brokers
-from ringlog.tools.bench.peers import contest, entrant, retention
+from ringlog.tools.bench.peers import contest, entrant, retention, steady
 from ringlog.tools.bench.peers import pubsub as pubsub_bench
 from ringlog.tools.bench.peers import records as samples
 from ringlog.tools.bench.report import page
@@ -291,6 +291,44 @@ def _kinds(data_dir: Path | None, **sizes: int) -> Outcome:
 def _handlers(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
     """Compare run_batches and run with a loop of poll and ack."""
     return of_comparisons(handlers.measure(data_dir, logs=logs, **sizes))
+
+
+@scenario(
+    "waiting",
+    shared.count("--handlers", 1000, "The largest number of handlers.", 1000),
+    shared.seconds(2, "Duration of each measurement, and of the run-up before it."),
+    shared.logs,
+    shared.count("--runs", 1, "Runs to take the median of."),
+)
+def _waiting(data_dir: Path | None, logs: Path | None, **sizes: int) -> Outcome:
+    """Measure run with handlers that wait, for skewed keys and many handlers.
+
+    Each call sleeps for 5 to 20 ms. At the ideal rate, no handler is ever without a record.
+    """
+    return of_grids({"waiting": waiting.measure(data_dir, logs=logs, **sizes)})
+
+
+@scenario(
+    "steady",
+    shared.option("--rate", 20_000, click.IntRange(min=100), "The highest rate, in records/s."),
+    shared.seconds(3, "Duration of each run."),
+    shared.logs,
+    shared.warm_up,
+    shared.runs,
+)
+def _steady(data_dir: Path | None, logs: Path | None, warm_up: int, **sizes: int) -> Outcome:
+    """Measure a steady stream's latency and CPU time, beside a Kafka that flushes.
+
+    A group of one member receives a hundredth of --rate, a tenth, and all of it. Kafka is skipped
+    unless `bench peers --install` has downloaded it.
+    """
+    brokers, _ = _present(peer_brokers.STREAMING)
+    rows = samples.real(steady.SAMPLE_ROWS, logs)
+    repeats = sizes["runs"] * sizes["seconds"] * sizes["rate"] // len(rows)
+    with entrant.entered(data_dir, brokers, rows, runs=repeats, warm_up=warm_up) as (_, entrants):
+        grid = steady.measure(entrants, **sizes)
+    warm_ups = [found for one in entrants for found in one.warm_ups]
+    return Outcome({"steady": grid, "warm_ups": warm_ups}, [grid.table()], list(map(str, warm_ups)))
 
 
 @scenario("sends", shared.records(300_000), shared.logs, shared.runs)
