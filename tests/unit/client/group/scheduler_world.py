@@ -47,6 +47,7 @@ class PrefetchedRecords:
             is_in_sequence=False,
             has_events=False,
             failures=SimpleNamespace(is_paused=False),
+            crowding=SimpleNamespace(review=lambda: None),
             backlog=LeaseBacklog(),
             take_back=self.back.extend,
             may_begin=lambda _now_ms: self.is_open,
