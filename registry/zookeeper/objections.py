@@ -18,6 +18,7 @@ from typing import Final
 
 import msgspec
 
+from ringlog.registry.model import BrokerInfo
 from ringlog.registry.zookeeper import resync, znodes
 from ringlog.registry.zookeeper.bootstrap import read_identity
 from ringlog.registry.zookeeper.connection import LinkLost, Rejected, ZooKeeperLink
@@ -68,7 +69,7 @@ class Objection(msgspec.Struct, frozen=True):
             why=f"the registry was {loss}: {who} has a newer copy, at version {self.version}",
             hint=f"run ringlog cluster republish --broker {self.broker_id} "
             f"-b {quote(self.endpoint)}",
-            objector_id=self.broker_id,
+            objector=BrokerInfo(self.broker_id, self.endpoint),
         )
 
 

@@ -30,8 +30,7 @@ from collections.abc import Collection, Mapping
 import msgspec
 
 from ringlog.registry.access import AccessState
-from ringlog.registry.interface import NO_BROKER
-from ringlog.registry.model import DeletedTopic, RegistryState, TopicInfo, TopicState
+from ringlog.registry.model import BrokerInfo, DeletedTopic, RegistryState, TopicInfo, TopicState
 from ringlog.registry.zookeeper.znodes import ACCESS, ACCESS_ITEM, Item, Journal, state_items
 
 
@@ -70,7 +69,7 @@ class Comparison(msgspec.Struct, frozen=True):
     why: str = ""
     hint: str = ""
     """The next step, if it is more specific than the usual one for the verdict."""
-    objector_id: int = NO_BROKER
+    objector: BrokerInfo | None = None
     """For DISPUTED, the broker with the newer copy, if it belongs to this cluster."""
     has_diverged: bool = False
     """For ROLLED_BACK, whether another history has since grown past the cached version."""

@@ -535,6 +535,10 @@ class RegistryThread:
         if lost is not None:
             # Brokers deregister from a lost registry, so use their cached addresses.
             brokers = {**{one.broker_id: one for one in self.watcher.cached.brokers}, **brokers}
+        objector = None if lost is None else lost.objector
+        if objector is not None:
+            # Requests are passed on to it, and it may have joined while this broker was down.
+            brokers = {objector.broker_id: objector, **brokers}
         now = Membership(
             tuple(brokers.values()),
             self.member.controller_id,
@@ -546,7 +550,7 @@ class RegistryThread:
             since_ms=self.membership.since_ms,
             feature_level=max(self.watcher.cached.feature_level, self.membership.feature_level),
             second_cluster=self._notice.problem(),
-            objector_id=NO_BROKER if lost is None else lost.objector_id,
+            objector_id=NO_BROKER if objector is None else objector.broker_id,
             has_diverged=lost is not None and lost.has_diverged,
         )
         before = self.membership

@@ -127,6 +127,27 @@ def test_broker_that_missed_a_topic_leads_clients_to_it(tmp_path, own_zookeeper,
         assert {row.leader_id for row in response.topics[0].partitions} == {1, 2}
 
 
+def test_broker_leads_clients_to_a_broker_that_joined_while_it_was_down(tmp_path, own_zookeeper):
+    cluster = LocalCluster(tmp_path, own_zookeeper.address, brokers=2, settings=SHORT_SESSION)
+    try:
+        cluster.start_broker(2)
+        cluster.stop_broker(2)
+        own_zookeeper.stop()
+        own_zookeeper.backup()
+        own_zookeeper.start()
+        cluster.start_broker(1)
+        create_topic(cluster, "orders", PARTITIONS, 1, broker_ids=[1])
+        own_zookeeper.kill()
+        own_zookeeper.restore()
+        own_zookeeper.start()
+        until(partial(_reports_registry_error, cluster.addresses[0], "rolled back"))
+        cluster.start_broker(2)
+        send(cluster.addresses[1:], b"paid")
+        assert read(cluster.addresses[1:]) == [[b"paid"]] * PARTITIONS
+    finally:
+        cluster.stop()
+
+
 def test_a_passed_on_request_creates_no_topic(tmp_path, own_zookeeper):
     """A broker without `auto_create_topics` has not checked the user's right to create."""
     with CuttingProxy(own_zookeeper.address) as proxy:
