@@ -37,6 +37,11 @@ class AsyncMonitor(Monitor):
         super().__init__()
         self.waiting_tasks = WaiterSet()
 
+    @property
+    def waiter_count(self) -> int:
+        """The number of tasks that are waiting for a change."""
+        return len(self.waiting_tasks)
+
     def notify_all(self) -> None:
         """Wake all tasks that are waiting for a change."""
         self.waiting_tasks.wake()

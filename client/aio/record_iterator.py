@@ -6,15 +6,17 @@ It keeps its state outside the coroutine, so a cancelled `anext` loses nothing (
 # ruff: noqa: SLF001 (an iteration uses the consumer's internal operations)
 
 import asyncio
+from collections.abc import Iterator
+from itertools import repeat, starmap
 from typing import TYPE_CHECKING
 
 from ringlog.client.aio.iterators import GeneratorMethods
 from ringlog.client.aio.waiting import YIELD_INTERVAL_S, clock_s
 from ringlog.client.consumer.group_operations import Group
 from ringlog.client.consumer.iterations import Iteration
+from ringlog.client.consumer.time_slices import time_slice
 from ringlog.client.record import Record
 from ringlog.client.runtime import forks
-from ringlog.client.runtime.forks import FORK_MARK
 
 if TYPE_CHECKING:
     from ringlog.client.aio.consumer import AsyncConsumer
@@ -28,55 +30,59 @@ class RecordIterator(GeneratorMethods[Record]):
     def __init__(self, consumer: "AsyncConsumer") -> None:
         self._consumer = consumer
         self._group = consumer._group
-        self._pop = consumer._prefetched.pop
+        self._ready: Iterator[Record] = iter(())
+        """The records that can be delivered without waiting or yielding to the event loop."""
         self._loop: _TaskLoop | None = None
+        self._acks_after = False
         self._is_over = False
         self._next_yield_s = clock_s() + YIELD_INTERVAL_S
 
-    async def __anext__(self) -> Record:  # noqa: C901, PLR0912 a call would slow every record
-        if self._is_over:
-            raise StopAsyncIteration
+    async def __anext__(self) -> Record:
         consumer = self._consumer
-        group = self._group
-        loop = self._loop
-        if group is not None:
-            if loop is None:
-                loop = self._begin(group)
-            elif group.acks_after and loop.last_record is not None:
-                consumer.ack(loop.last_record)
-                loop.last_record = None
-                if group.last_batch:
-                    consumer._ack_last_batch(group)
+        if self._acks_after and (loop := self._loop) and loop.last_record is not None:
+            consumer.ack(loop.last_record)
+            loop.last_record = None
+            if self._group and self._group.last_batch:
+                consumer._ack_last_batch(self._group)
         while not consumer._closed:
-            if clock_s() >= self._next_yield_s:
-                self._next_yield_s = await consumer._client.yield_to_loop()
-                continue
-            if group is not None and group.core.has_events:
-                await consumer._run(consumer._poller.report())
-            if not FORK_MARK[0]:
-                forks.notice()
-            try:
-                record = self._pop()
-            except IndexError:
-                pass  # wait outside this block, so errors are not chained to IndexError
-            else:
-                if loop is not None:
-                    consumer._in_flight.current = loop.last_record = record
+            for record in self._ready:
+                if self._loop is not None:
+                    consumer._in_flight.current = self._loop.last_record = record
                 return record
-            self._next_yield_s = await consumer._client.yield_to_loop()
-            if not await consumer._run(consumer._do_fill()):
+            if self._is_over or not await self._prepare():
                 break
         raise StopAsyncIteration
 
-    def _begin(self, group: Group) -> _TaskLoop:
+    async def _prepare(self) -> bool:
+        """Deal with what has ended `_ready`, and renew it. Return False once closed."""
+        consumer, group = self._consumer, self._group
+        if group is not None and self._loop is None:
+            self._begin(group)
+        forks.notice()
+        if clock_s() >= self._next_yield_s:
+            self._next_yield_s = await consumer._client.yield_to_loop()
+        elif group is not None and group.core.has_events:
+            await consumer._run(consumer._poller.report())
+        elif not consumer._prefetched:
+            self._next_yield_s = await consumer._client.yield_to_loop()
+            if not await consumer._run(consumer._do_fill()):
+                return False
+        if not self._is_over:  # another task may have called `aclose`
+            queued = starmap(consumer._prefetched.pop, repeat(()))
+            left_ns = int((self._next_yield_s - clock_s()) * 1e9)
+            self._ready = time_slice(queued, None if group is None else group.core, left_ns)
+        return True
+
+    def _begin(self, group: Group) -> None:
         loop = current_task_loop()
         self._consumer._begin_loop(group, loop)
-        self._loop = loop
-        return loop
+        self._loop, self._acks_after = loop, group.acks_after
 
     async def aclose(self) -> None:
         """End the iteration."""
         self._is_over = True
+        self._acks_after = False
+        self._ready = iter(())
 
 
 def current_task_loop() -> _TaskLoop:

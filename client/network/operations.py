@@ -60,6 +60,10 @@ class StateCondition(Protocol):
     def is_owned(self) -> bool:
         """True if this thread holds the lock, as when a signal handler interrupts a call."""
 
+    @property
+    def waiter_count(self) -> int:
+        """The number of threads or tasks that are waiting for a notification."""
+
     def __enter__(self) -> bool:
         """Acquire the lock."""
 

@@ -179,6 +179,11 @@ class Monitor(RLock):
         """True if the calling thread holds the lock."""
         return self._is_owned()
 
+    @property
+    def waiter_count(self) -> int:
+        """The number of threads that are waiting for a notification."""
+        return len(self._waiters)
+
     def wait(self, timeout: float | None = None) -> bool:
         """Release the lock until notified or timed out. The lock must be held exactly once."""
         waiter = threading.Lock()

@@ -1,0 +1,97 @@
+"""Let the workers of `run` take their own records while the polling thread sleeps.
+
+That saves two thread switches for each take. Either thread runs the same `Poller` code, and the
+polling thread keeps everything else: events, errors, time limits and deserializers with
+application code.
+
+- Workers take only while the polling thread is in `wait`, and it does not leave `wait` during a
+  worker's take. So nothing is taken during `on_assign`, or between an error and the end of `run`.
+- A worker's take raises no deserialization error. It stops before the bad record, and the polling
+  thread then does the taking until it has raised that error.
+- A worker that cannot fill the queue wakes the polling thread, unless there is nothing to take or
+  report. Then the next fetch response wakes a worker directly.
+- Ctrl-C or a cancellation ends `wait` at once. A take that is under way leaves its records in the
+  queue for the next call, like all unstarted ones, and `run` waits for that worker.
+"""
+
+from ringlog.client.consumer.poller import Poller
+from ringlog.client.consumer.scheduler import HandlerScheduler
+from ringlog.client.fetch.io_driver import FetchAgent
+from ringlog.client.group.io_driver import GroupAgent
+from ringlog.client.network.engine import monotonic_ms
+from ringlog.client.network.operations import Operation, WaitUntil
+
+TAKE_WAIT_MS = 1_000
+
+
+class WorkerTakes:
+    """Decides who fills the queue of one `run`. All methods but `refill` need the lock."""
+
+    def __init__(
+        self, poller: Poller, agent: FetchAgent, group: GroupAgent, scheduler: HandlerScheduler
+    ) -> None:
+        self._poller = poller
+        self._agent = agent
+        self._group = group
+        self._scheduler = scheduler
+        self._is_waiting = False
+        self._is_worker_taking = False
+
+    def wait(self, until_ms: int) -> Operation[None]:
+        """Wait for a change on the polling thread, and let the workers take in the meantime."""
+        try:
+            self._is_waiting = True
+            self._agent.wake_worker = self._on_fetched
+            yield WaitUntil(until_ms)
+        finally:
+            self._is_waiting = False
+            self._agent.wake_worker = None
+        while self._is_worker_taking:
+            yield WaitUntil(monotonic_ms() + TAKE_WAIT_MS)
+
+    def refill(self) -> None:
+        """Fill the empty queue on a worker, if there are records and workers may take them."""
+        poller, changed = self._poller, self._agent.changed
+        if self._is_worker_taking or not poller.has_buffered_bytes:
+            return  # if either changes now, `on_empty_queue` finds out under the lock
+        with changed:
+            if self._is_worker_taking or not poller.has_records or not self._workers_may_take:
+                return
+            self._is_worker_taking = True
+        try:
+            poller.fill_without_waiting()
+        finally:
+            with changed:
+                self._is_worker_taking = False
+                if not self._workers_may_take:
+                    changed.notify_all()
+
+    def on_empty_queue(self, *, has_job: bool) -> bool:
+        """Arrange for the next records. Return False if the polling thread must be woken."""
+        if not self._workers_may_take:
+            return False
+        self._group.note_request()
+        if self._is_worker_taking or not self._scheduler.has_idle_worker:
+            return True  # a worker comes back here after its take or its job
+        if not self._poller.has_records:
+            self._agent.on_nothing_to_deliver()
+            return True
+        if has_job:
+            self._scheduler.wake_one()
+        return has_job
+
+    def _on_fetched(self) -> bool:
+        if not (self._scheduler.has_idle_worker and self._workers_may_take):
+            return False
+        self._scheduler.wake_one()
+        return True
+
+    @property
+    def _workers_may_take(self) -> bool:
+        return (
+            self._is_waiting
+            and self._agent.changed.waiter_count <= 1  # any other waiter needs its notifications
+            and not self._group.core.failures.is_paused
+            and not self._scheduler.needs_attention()
+            and not self._poller.has_news
+        )
