@@ -64,6 +64,14 @@ class StateCondition(Protocol):
     def waiter_count(self) -> int:
         """The number of threads or tasks that are waiting for a notification."""
 
+    @property
+    def acquire(self) -> Callable[..., bool]:
+        """The lock's `acquire`. Use `with` instead wherever a signal handler may run."""
+
+    @property
+    def release(self) -> Callable[[], None]:
+        """The lock's `release`."""
+
     def __enter__(self) -> bool:
         """Acquire the lock."""
 
