@@ -100,6 +100,9 @@ def test_sdist_installs_every_file_and_the_extension(source, tmp_path):
     run(sys.executable, "-m", "build", "--sdist", "--no-isolation", cwd=source)
     installed = install(*source.glob("dist/*"), tmp_path / "site", compiler="gcc")
     assert installed == expected_files() | {EXTENSION}
+    (description,) = tmp_path.glob("site/ringlog-*.dist-info/WHEEL")
+    tag = "cp312-abi3" if sys.version_info >= (3, 12) else "cp311-cp311"
+    assert f"Tag: {tag}-" in description.read_text()
 
 
 def test_git_url_with_symlinks_installs_every_file(source, tmp_path):
