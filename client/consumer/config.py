@@ -87,12 +87,12 @@ class ConsumerConfig:
     free space.
     """
     key_deserializer: Deserializer | None = None
-    """Converts a key (bytes or None) to an object, on the polling thread.
+    """Converts a key (bytes or None) to an object. Your function runs on the polling thread.
 
     "json" parses JSON and passes None through. By default keys stay bytes.
     """
     value_deserializer: Deserializer | None = None
-    """Converts a value (bytes or None) to an object, on the polling thread.
+    """Converts a value (bytes or None) to an object. Your function runs on the polling thread.
 
     "json" parses JSON and passes a tombstone through as None. By default values stay bytes.
     """

@@ -51,20 +51,25 @@ class WorkerTakes:
 
     def refill(self) -> None:
         """Fill the empty queue on a worker, if there are records and workers may take them."""
-        poller, changed = self._poller, self._agent.changed
-        if self._is_worker_taking or not poller.has_buffered_bytes:
-            return  # if either changes now, `on_empty_queue` finds out under the lock
-        with changed:
-            if self._is_worker_taking or not poller.has_records or not self._workers_may_take:
-                return
+        # If records arrive just after this check, `on_empty_queue` finds them under the lock.
+        if not self._is_worker_taking and self._poller.has_buffered_bytes and self._begin_take():
+            try:
+                self._poller.fill_without_waiting()
+            finally:
+                self._end_take()
+
+    def _begin_take(self) -> bool:
+        with self._agent.changed:
+            if self._is_worker_taking or not (self._poller.has_records and self._workers_may_take):
+                return False
             self._is_worker_taking = True
-        try:
-            poller.fill_without_waiting()
-        finally:
-            with changed:
-                self._is_worker_taking = False
-                if not self._workers_may_take:
-                    changed.notify_all()
+            return True
+
+    def _end_take(self) -> None:
+        with self._agent.changed:
+            self._is_worker_taking = False
+            if not self._workers_may_take:  # the polling thread waits for this take, or has work
+                self._agent.changed.notify_all()
 
     def on_empty_queue(self, *, has_job: bool) -> bool:
         """Arrange for the next records. Return False if the polling thread must be woken."""

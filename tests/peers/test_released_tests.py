@@ -35,9 +35,10 @@ MOVED = {
     "ringlog.tools.console": "ringlog.services.console",
     "ringlog.tools.mirror": "ringlog.services.mirror",
     "ringlog.tools.schema_registry": "ringlog.services.schema_registry",
+    "delta.columns import Growth, sift": "delta.columns import Growth",
     'for module in ("producer", "consumer")': 'for module in ("producer", "record_iterator")',
 }
-"""Private modules that the fixtures of a release import under an earlier name."""
+"""Private modules and names that the tests of a release import, and that have moved or gone."""
 MAY_FAIL = tomllib.loads(Path(__file__).with_name("released_tests.toml").read_text())
 RELEASE = os.environ.get("TEST_RELEASE", list(COMMITS)[-1])
 

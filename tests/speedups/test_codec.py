@@ -115,8 +115,9 @@ def test_extension_passes_fuzzing_under_address_sanitizer(tmp_path, fuzzer, roun
 
 @pytest.mark.long
 @pytest.mark.timeout(600)
-def test_producer_passes_its_tests_under_address_sanitizer(tmp_path):
-    tests = [ROOT / "tests/speedups" / name for name in ("test_append.py", "test_rows.py")]
+def test_clients_pass_their_tests_under_address_sanitizer(tmp_path):
+    names = ("test_append.py", "test_rows.py", "test_deliver.py")
+    tests = [ROOT / "tests/speedups" / name for name in names]
     run_under_sanitizer(tmp_path, "-c", PYTEST_WITH_THIS_BUILD, "-s", "--assert=plain", *tests)
 
 

@@ -17,6 +17,7 @@ from tests.speedups.json_values import ATTRIBUTES_OF, fuzz_is_plain
 from tests.speedups.test_ack import consumer_with_block, fast_ack
 from tests.speedups.test_append import NOW_MS, make_send_path, send
 from tests.speedups.test_columns import columns_of
+from tests.speedups.test_deliver import Core
 from tests.speedups.test_method import Producer, accept
 from tests.speedups.test_small_batches import changed, join, single
 
@@ -35,6 +36,18 @@ def decode(rng):
         columns_of(data, header)
         speedups.locate(data, header, 0, 1000)
         speedups.survey(data, header, 0, 1000, bool(len(data) % 2))
+
+
+def deliver(_rng):
+    record = ClientRecord(NAME, key=VALUE, value=VALUE)
+    for _ in range(ROUNDS):
+        speedups.with_values(ClientRecord, [record, record], list)
+        speedups.with_values(ClientRecord, [record, NAME], list)
+        with pytest.raises(TypeError):
+            speedups.with_values(ClientRecord, [record, ClientRecord()], list)
+        list(speedups.time_slice(iter([VALUE, NAME].pop, None), Core(), 10**12))
+        with pytest.raises(AttributeError):
+            next(speedups.time_slice(iter([VALUE]), NAME, 10**12))
 
 
 def encode(_rng):
@@ -108,6 +121,7 @@ def call_method(_rng):
     "work",
     [
         decode,
+        deliver,
         encode,
         append,
         append_rows,
