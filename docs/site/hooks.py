@@ -17,6 +17,9 @@ API = ("pubsub", "queue", "schemas", "envelope", "idempotency", "testing")
 API += ("testing.plugin",)
 CODE_OR_LINK = re.compile(r"^ *```.*?^ *```|(?<=\]\()([^)#:\s]+)(?=[)#])", re.MULTILINE | re.DOTALL)
 API_POINTER = re.compile(r"(`ringlog\.[\w.]+`) on \[the site\]\(.*?\)")
+RESULT_ROW = re.compile(r"^\| `([\w.]+)` \| (`.*`) \|$", re.MULTILINE)
+RESULTS_HEADING = "\n## Result types\n"
+MOVED = {"ringlog.client.fetcher": "ringlog.client.fetch.fetcher"}  # public path -> source
 TABLE_CELL = re.compile(r"<td\b.*?</td>")
 SEARCH_BOOSTS = {"guides": 2, "operations": 2, "api": 0.2, "internals": 0.3, "repository": 0.1}
 
@@ -66,7 +69,10 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     page.meta["search"] = {"boost": SEARCH_BOOSTS.get(page.file.src_uri.partition("/")[0], 1)}
     if page.file.name == "protocol":
         page.meta["search"] = {"exclude": True}
-    return API_POINTER.sub(r"[\1][]", markdown)
+    text, heading, table = markdown.partition(RESULTS_HEADING)
+    for module, name in _result_types(markdown):
+        table = table.replace(f"`{name}`", f"[`{name}`][{MOVED.get(module, module)}.{name}]")
+    return API_POINTER.sub(r"[\1][]", text) + heading + table
 
 
 def on_page_content(html: str, **_: object) -> str:
@@ -88,7 +94,25 @@ def _api_pages() -> dict[str, str]:
         options = f"{{show_root_heading: true, inherited_members: {title != 'Errors'}}}"
         entries = (f"::: ringlog.client.{name}\n    options: {options}\n" for name in names)
         pages[title.lower()] = "\n".join([f"# {title}\n", *entries])
+    pages["results"] = _results_page()
     return pages | {name: f"# ringlog.{name}\n\n::: ringlog.{name}\n" for name in API}
+
+
+def _result_types(markdown: str) -> list[tuple[str, str]]:
+    """Return the public module and the name of each type in a client page's table of results."""
+    rows = RESULT_ROW.findall(markdown.partition(RESULTS_HEADING)[2])
+    return [(module, name) for module, names in rows for name in re.findall(r"\w+", names)]
+
+
+def _results_page() -> str:
+    """Return the page of the result types that `ringlog.client` does not export."""
+    entries = ["# Other result types\n"]
+    for page in sorted(DOCS.glob("reference/*.md")):
+        for module, name in _result_types(page.read_text()):
+            if module != "ringlog.client":
+                options = f"{{show_root_heading: true, heading: {module}.{name}}}"
+                entries.append(f"::: {MOVED.get(module, module)}.{name}\n    options: {options}\n")
+    return "\n".join(entries)
 
 
 def _uri(path: Path) -> str:

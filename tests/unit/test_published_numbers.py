@@ -10,7 +10,6 @@ from ringlog.client.errors import ErrorInfo, InvalidGroup, error_from
 from ringlog.client.protocol.messages import APIS, ApiKey
 
 DOCS = Path(__file__).parents[2] / "docs/reference"
-PROTOCOL = "../internals/protocol.md"
 
 
 def rows(page: str, pattern: str) -> list[tuple[str, ...]]:
@@ -38,14 +37,14 @@ def test_broker_settings_match_documented_defaults_and_limits() -> None:
 
 
 def test_error_codes_match_the_documented_errors() -> None:
-    for number, name, again in rows(PROTOCOL, r"^\| ([1-9]\d*) \| ([A-Z_]+) \| (yes|no|) ?\|"):
+    for name, number, again in rows("client.md", r"\| `([A-Z_]+)` \((\d+)\) \| (yes|no) \|"):
         error = error_from(ErrorInfo(int(number), "cause"))
         assert (error.code, error.retriable) == (name, again == "yes")
 
 
 def test_api_keys_match_the_documented_messages() -> None:
-    pattern = r"^\| (\d+) \| [A-Z_]+ \| \d+ to \d+ \| \[(\w+)\]\S+ \| \[(\w+)\]"
-    for number, request, response in rows(PROTOCOL, pattern):
+    pattern = r"^\| (\d+) \| [A-Z_]+[^|]*\| \[(\w+)\]\S+ \| \[(\w+)\]"
+    for number, request, response in rows("../internals/protocol.md", pattern):
         api = APIS[ApiKey(int(number))]
         assert (api.request.__name__, api.response.__name__) == (request, response)
 

@@ -1,7 +1,8 @@
 """Generate the client reference: an overview, and one page for each client.
 
 The introduction and the list of public names are written here. The tables come from docstrings.
-Methods are left to the site's API generator, and docs/site/hooks.py links these pages to it.
+Methods and fields are left to the site's API generator. docs/site/hooks.py reads the tables of
+result types, gives each type an entry there, and links these pages to it.
 """
 
 import ast
@@ -111,7 +112,7 @@ are internal** and may change or move in any release.
    `ringlog.client.tracing` are public too, and
    [Operations](../operations/operations.md#tracing) describes them.
 2. The other types that these pages or the public signatures name, imported from the module given in
-   their section. These have no section: `ringlog.client.messages.DescribeBrokerResponse`,
+   their table. These are in no table: `ringlog.client.messages.DescribeBrokerResponse`,
    `DigestReplicaResponse` and `ForceReplicaResponse` from `ringlog.client.replica_messages`,
    `ringlog.client.cluster_info.BalancerStatus`, and the `Acl`, `UserInfo` and `ScramVerifier` of
    `Admin`'s methods.
@@ -142,32 +143,27 @@ _SHARED = """[The Python client](client.md) has the basics, the asyncio version 
 _PRODUCER_EXAMPLE = """## Example
 
 ```python
-from ringlog.client import BatchProducer
+from ringlog.client import Admin, BatchProducer
 
-with BatchProducer("127.0.0.1:5555", raise_on_failure=True) as producer:
+with Admin() as admin:
+    admin.create_topic("orders", exist_ok=True)
+
+with BatchProducer(raise_on_failure=True) as producer:
     producer.send("orders", b"1 book", key=b"anna")
 ```
 """
 
-_CONSUMER_EXAMPLES = """## Examples
+_CONSUMER_EXAMPLE = """## Example
 
-This group consumer resumes where the last run stopped, shares the records with other members, and
-retries the records for which `work` raises an exception:
-
-```python
-def work(record):
-    print(record.value, record.attempt)
-
-with Consumer("orders", group_id="billing", pause_on_outage=True) as consumer:
-    consumer.run(work, concurrency=4)
-```
-
+[Consumer groups](../guides/groups.md) has examples with a group.
 A consumer without a group has to store its own offsets. This one saves them after processing, so a
 crash can repeat records but cannot skip any:
 
 ```python
 import json
 from pathlib import Path
+
+from ringlog.client import Consumer
 
 offsets_file = Path("orders.offsets")
 offsets = json.loads(offsets_file.read_text()) if offsets_file.exists() else {}
@@ -176,10 +172,15 @@ with Consumer("orders", auto_offset_reset="earliest") as consumer:
         consumer.seek("orders", int(partition), offset)
     while True:
         for record in consumer.poll(timeout=1.0):
-            work(record)
+            print(record.offset)
         offsets = {p: consumer.position("orders", p) for _, p in consumer.assignment}
         offsets_file.write_text(json.dumps(offsets))
 ```
+"""
+
+_RESULTS_HEAD = """## Result types
+
+Their fields and methods are described on [the site](../README.md), and in their source.
 """
 
 _RESULTS: dict[str, tuple[type, ...]] = {
@@ -297,7 +298,7 @@ def client_pages() -> dict[str, str]:
         ),
         "consumer.md": _client_page(
             consumer.Consumer,
-            _CONSUMER_EXAMPLES,
+            _CONSUMER_EXAMPLE,
             "## Settings of Consumer",
             "",
             *_settings(consumer_config.ConsumerConfig, consumer.Consumer),
@@ -314,9 +315,11 @@ def _page(title: str, *lines: str) -> str:
 def _client_page(cls: type, *introduction: str) -> str:
     """Render a client's page: the introduction and its result types."""
     lines = [_summary(cls), "", _api_pointer(cls), "", _SHARED, *introduction]
-    lines += ["## Result types", ""]
+    lines += [_RESULTS_HEAD, "| import from | types |", "|---|---|"]
+    by_module: dict[str, list[str]] = {}
     for result in _RESULTS[cls.__name__]:
-        lines += [f"### {result.__name__}", "", *_origin(result), *_result(result)]
+        by_module.setdefault(_public_module(result), []).append(result.__name__)
+    lines += [f"| `{module}` | {_choice(names)} |" for module, names in by_module.items()]
     return _page(cls.__name__, *lines)
 
 
@@ -328,36 +331,16 @@ def _summary(cls: type) -> str:
 
 
 def _api_pointer(cls: type) -> str:
-    if cls.__name__ not in client.__all__:
-        raise ValueError(f"{cls.__name__} is not exported, so the site does not show its methods")
     return (
         f"For its methods and arguments, see `ringlog.client.{cls.__name__}` on "
         f"[the site](../README.md), or call `help({cls.__name__})`."
     )
 
 
-def _origin(cls: type) -> list[str]:
-    """Render the import path of a class that `ringlog.client` does not export."""
+def _public_module(cls: type) -> str:
     if cls.__name__ in client.__all__:
-        return []
-    return [f"Import from `{_PUBLIC_MODULES.get(cls, cls.__module__)}`.", ""]
-
-
-def _result(cls: type) -> list[str]:
-    """Render a result type's docstring, and a table of its fields and properties."""
-    node = _node(cls)
-    rows = [(ast.unparse(one.target), one.annotation, meaning) for one, meaning in _fields(node)]
-    if not rows or cls is delivery.Delivery:  # its fields are internal
-        return [_summary(cls), "", _api_pointer(cls), ""]
-    rows += _properties(node)
-    lines = [" ".join((ast.get_docstring(node) or "").split()), ""]
-    lines += ["| field | type | meaning |", "|---|---|---|"]
-    for name, annotation, meaning in rows:
-        if not meaning:
-            raise ValueError(f"{cls.__name__}.{name} has no docstring")
-        kind = ast.unparse(annotation).replace("Int64", "int").replace("|", r"\|")
-        lines.append(f"| `{name}` | `{kind}` | {meaning} |")
-    return [*lines, ""]
+        return "ringlog.client"
+    return _PUBLIC_MODULES.get(cls, cls.__module__)
 
 
 def _asyncio() -> list[str]:
@@ -460,7 +443,7 @@ def _errors() -> list[str]:
         "",
         "Every error has the attributes `code`, `retriable`, `cause` and `hint`. `retriable` means",
         "that the same call may succeed later. In the table, each dot marks one level of",
-        "inheritance.",
+        "inheritance. A number is the code in the [wire protocol](../internals/protocol.md).",
         "",
         "| error | code | retriable | meaning |",
         "|---|---|---|---|",
@@ -472,7 +455,10 @@ def _errors() -> list[str]:
             meaning += f" Also a `{also[0]}`."
         retriable = "yes" if cls.retriable else "no"
         name = f"{'· ' * depth}`{cls.__name__}`"
-        lines.append(f"| {name} | `{cls.code}` | {retriable} | {meaning} |")
+        code = f"`{cls.code}`"
+        if issubclass(cls, errors.BrokerError) and cls is not errors.BrokerError:
+            code += f" ({int(cls.error_code)})"
+        lines.append(f"| {name} | {code} | {retriable} | {meaning} |")
     return lines
 
 
@@ -504,12 +490,3 @@ def _fields(node: ast.ClassDef) -> Iterator[tuple[ast.AnnAssign, str]]:
             if isinstance(follows, ast.Expr) and isinstance(follows.value, ast.Constant):
                 meaning = " ".join(str(follows.value.value).split()).replace("|", r"\|")
             yield field, meaning
-
-
-def _properties(node: ast.ClassDef) -> Iterator[tuple[str, ast.expr, str]]:
-    """Yield the name, type and docstring of each public property of a class."""
-    for one in node.body:
-        if not isinstance(one, ast.FunctionDef) or one.name.startswith("_"):
-            continue
-        if one.returns and "property" in map(ast.unparse, one.decorator_list):
-            yield one.name, one.returns, " ".join((ast.get_docstring(one) or "").split())

@@ -1,10 +1,12 @@
 """Generate docs/reference/commands.md from the help texts of the `ringlog` commands."""
 
+import dataclasses
 import inspect
 from collections.abc import Iterator
 
 import click
 
+from ringlog.broker.config.broker import BrokerConfig
 from ringlog.tools.cli import cli
 
 _HEAD = """# Commands
@@ -30,6 +32,8 @@ These options mean the same in every command that lists them:
 """
 _SHARED = ("--bootstrap-servers", "--credentials", "--json")
 _LEFT_TO_HELP = ("ringlog bench", "ringlog simulate", "ringlog soak")
+_MIN_REPEATED = 3
+"""Fewer options than this are described again, to save the reader a look at another command."""
 _TABLE = ("| option | meaning |", "|---|---|")
 
 
@@ -37,13 +41,17 @@ def commands_page() -> str:
     """Return the page as Markdown."""
     commands = dict(each_command(cli, "ringlog"))
     usual = _options(commands["ringlog topic list"])
-    shared = {_row(one): one.opts[0] for one in usual if one.opts[-1] in _SHARED}
+    shared = [_row(one) for one in usual if one.opts[-1] in _SHARED]
     lines = [_HEAD, *_TABLE, *shared]
+    tables: dict[str, list[str]] = {}
     for words, command in commands.items():
         if words in _LEFT_TO_HELP:
             lines += [*_description(words, command), "", f"See `{words} --help`."]
         elif not words.startswith(_LEFT_TO_HELP):
-            lines += [*_description(words, command), *_option_lines(command, shared)]
+            elsewhere = _described_elsewhere(words, command, tables)
+            elsewhere.update(dict.fromkeys(shared, "Shared options"))
+            tables[words] = [row for row in map(_row, _options(command)) if row not in elsewhere]
+            lines += [*_description(words, command), *_option_lines(command, elsewhere)]
     return "\n".join(lines) + "\n"
 
 
@@ -73,13 +81,34 @@ def _options(command: click.Command) -> list[click.Option]:
     return [one for one in command.params if isinstance(one, click.Option) and not one.hidden]
 
 
-def _option_lines(command: click.Command, shared: dict[str, str]) -> list[str]:
-    rows = list(map(_row, _options(command)))
-    lines = []
-    if own := [row for row in rows if row not in shared]:
-        lines += ["", *_TABLE, *own]
-    if names := [f"`{shared[row]}`" for row in rows if row in shared]:
-        lines += ["", f"Shared options: {', '.join(names)}."]
+def _described_elsewhere(
+    words: str, command: click.Command, earlier_tables: dict[str, list[str]]
+) -> dict[str, str]:
+    """Map the row of each option that is already described to the words that say where."""
+    options = _options(command)
+    if words == "ringlog broker":
+        flags = {f"--{one.name.replace('_', '-')}" for one in dataclasses.fields(BrokerConfig)}
+        where = "Flags for the [settings](settings.md) of the same names"
+        return {_row(one): where for one in options if one.opts[0] in flags}
+    for other, table in earlier_tables.items():
+        repeated = [row for row in map(_row, options) if row in table]
+        if other.split()[:2] == words.split()[:2] and len(repeated) >= _MIN_REPEATED:
+            return dict.fromkeys(repeated, f"As in `{other}`")
+    return {}
+
+
+def _option_lines(command: click.Command, elsewhere: dict[str, str]) -> list[str]:
+    own = []
+    flags: dict[str, list[str]] = {}
+    for option in _options(command):
+        if where := elsewhere.get(_row(option)):
+            names = [option.opts[0], *option.secondary_opts]
+            flags.setdefault(where, []).extend(f"`{name}`" for name in names)
+        else:
+            own.append(_row(option))
+    lines = ["", *_TABLE, *own] if own else []
+    for where, names in flags.items():
+        lines += ["", f"{where}: {', '.join(names)}."]
     return lines
 
 

@@ -1,9 +1,8 @@
-"""Generate docs/internals/protocol.md from the request, response and error classes."""
+"""Generate docs/internals/protocol.md from the request and response classes."""
 
 import ast
 import inspect
 
-from ringlog.client import errors
 from ringlog.client.protocol import (
     cluster,
     framing,
@@ -36,6 +35,7 @@ A message consists of a header frame and any payload frames:
 A body is a msgpack array of the fields listed under [Bodies](#bodies), in that order. Newer API
 versions only append fields with defaults, and readers ignore extra fields. Integers are signed and
 64 bits wide. Payload frames carry unmodified record batches in Kafka's v2 format.
+The client's reference lists the [error codes](../reference/client.md#errors), and 0 means no error.
 
 | limit | value |
 |---|---|
@@ -58,17 +58,17 @@ reconnects and resends all outstanding requests. It does the same when a respons
 def protocol_page() -> str:
     """Return the page as Markdown."""
     classes = _classes()
-    lines = [_HEAD, "## APIs", "", "| key | api | versions | request | response |"]
-    lines.append("|---|---|---|---|---|")
+    lines = [_HEAD, "## APIs", "", "An API has only version 0, unless the table gives a range.", ""]
+    lines += ["| key | api | request | response |", "|---|---|---|---|"]
     for key, api in messages.APIS.items():
-        versions = f"{api.min_version} to {api.max_version}"
+        versions = f" ({api.min_version} to {api.max_version})" if api.max_version else ""
         names = f"[{api.request.__name__}](#bodies) | [{api.response.__name__}](#bodies)"
-        lines.append(f"| {int(key)} | {key.name} | {versions} | {names} |")
+        lines.append(f"| {int(key)} | {key.name}{versions} | {names} |")
     lines += ["", "## Bodies"]
     for name, node in classes.items():
         if name not in {"Message", "Api"}:
             lines += ["", *_body(node)]
-    return "\n".join([*lines, "", *_error_table()]) + "\n"
+    return "\n".join(lines) + "\n"
 
 
 def _classes() -> dict[str, ast.ClassDef]:
@@ -113,16 +113,3 @@ def _text(node: ast.stmt | None) -> str:
     if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
         return " ".join(str(node.value.value).split()).replace("|", r"\|")
     return ""
-
-
-def _error_table() -> list[str]:
-    rows = {cls.error_code: cls for cls in errors.BrokerError.__subclasses__()}
-    lines = ["## Errors", "", "| code | name | retriable | meaning |", "|---|---|---|---|"]
-    lines.append("| 0 | OK | | |")
-    for code in sorted(rows):
-        cls = rows[code]
-        meaning = " ".join((inspect.getdoc(cls) or "").split()).replace("|", r"\|")
-        lines.append(
-            f"| {int(code)} | {code.name} | {'yes' if cls.retriable else 'no'} | {meaning} |"
-        )
-    return lines

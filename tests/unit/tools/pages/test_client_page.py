@@ -1,8 +1,10 @@
 """Tests that the client reference covers the whole public API and that its example works."""
 
+import ast
 import dataclasses
 import importlib
 import inspect
+import itertools
 import json
 import os
 import re
@@ -23,14 +25,24 @@ from tests.unit.client.scripted_broker import ScriptedBroker
 
 PAGES = client_page.client_pages()
 PAGE = "\n".join(PAGES.values())
+CLIENTS = ["Admin", "BatchProducer", "Consumer"]
+RESULT_MODULES = {
+    name: module
+    for page in PAGES.values()
+    for row in page.partition("## Result types")[2].split("\n| ")[2:]
+    for module, *names in [re.findall(r"`([\w.]+)`", row)]
+    for name in names
+}
 
 
-@pytest.mark.parametrize("name", ["Admin", "BatchProducer", "Consumer", "Delivery"])
+@pytest.mark.parametrize("name", CLIENTS)
 def test_page_points_to_the_methods_on_the_site(name: str) -> None:
     assert f"`ringlog.client.{name}` on [the site]" in PAGE
 
 
-@pytest.mark.parametrize("name", re.findall(r"`ringlog\.client\.(\w+)` on \[the site", PAGE))
+@pytest.mark.parametrize(
+    "name", [*CLIENTS, "Delivery", "BulkDelivery", "Transaction", "ImportJob", "JsonSerializer"]
+)
 def test_every_public_method_has_a_docstring(name):
     for method, value in inspect.getmembers(getattr(client, name)):
         is_public = not method.startswith("_") or method in {"__init__", "__iter__"}
@@ -38,8 +50,13 @@ def test_every_public_method_has_a_docstring(name):
             assert value.__doc__, method
 
 
-def test_properties_are_listed_with_the_fields():
-    assert "| `is_healthy` | `bool` | True if nothing is stuck or at risk. |" in PAGE
+@pytest.mark.parametrize("name", sorted(RESULT_MODULES.keys() - {"Delivery"}))
+def test_every_field_of_a_result_has_a_docstring_for_the_site(name):
+    cls = getattr(importlib.import_module(RESULT_MODULES[name]), name)
+    body = ast.parse(inspect.getsource(cls)).body[0].body
+    for field, following in itertools.pairwise([*body, None]):
+        if isinstance(field, ast.AnnAssign):
+            assert isinstance(following, ast.Expr), field.target.id
 
 
 @pytest.mark.parametrize("settings", [ProducerConfig, ConsumerConfig, ClientConfig])
@@ -70,7 +87,7 @@ def test_every_exported_error_has_a_row() -> None:
     for name in client.__all__:
         value = getattr(client, name)
         if issubclass(value, client.RinglogError):
-            assert re.search(rf"^\| (· )*`{name}` \| `{value.code}` \|", PAGE, re.MULTILINE)
+            assert re.search(rf"^\| (· )*`{name}` \| `{value.code}` ", PAGE, re.MULTILINE)
 
 
 @pytest.mark.parametrize(
@@ -113,9 +130,8 @@ def test_public_api_section_lists_the_modules_of_the_release_snapshot():
 
 def test_result_types_are_shown_with_a_public_import_path():
     snapshot = json.loads((ROOT / "tests/compat/api_0_1_0.json").read_text())
-    paths = dict(re.findall(r"^### (\w+)\n\nImport from `([\w.]+)`", PAGE, re.MULTILINE))
-    assert paths["Lost"] == "ringlog.client.fetcher"
-    for name, path in paths.items():
+    assert RESULT_MODULES["Lost"] == "ringlog.client.fetcher"
+    for name, path in RESULT_MODULES.items():
         assert path in snapshot
         assert hasattr(importlib.import_module(path), name)
 
@@ -130,11 +146,11 @@ def test_pages_name_the_types_that_admin_returns():
 
 
 BEFORE = """
-from ringlog.client import Consumer
+import builtins
 
-def work(record):
-    print(record.offset)
-    if record.offset == 599:
+def print(offset):  # what the example does with a record
+    builtins.print(offset)
+    if offset == 599:
         raise SystemExit
 """
 
