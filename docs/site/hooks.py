@@ -70,6 +70,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
     if page.file.name == "protocol":
         page.meta["search"] = {"exclude": True}
     text, heading, table = markdown.partition(RESULTS_HEADING)
+    table = table[table.find("\n|") :]  # the links replace the sentence that points to the site
     for module, name in _result_types(markdown):
         table = table.replace(f"`{name}`", f"[`{name}`][{MOVED.get(module, module)}.{name}]")
     return API_POINTER.sub(r"[\1][]", text) + heading + table
@@ -110,8 +111,9 @@ def _results_page() -> str:
     for page in sorted(DOCS.glob("reference/*.md")):
         for module, name in _result_types(page.read_text()):
             if module != "ringlog.client":
-                options = f"{{show_root_heading: true, heading: {module}.{name}}}"
+                options = f"{{show_root_heading: true, heading: {name}}}"
                 entries.append(f"::: {MOVED.get(module, module)}.{name}\n    options: {options}\n")
+                entries.append(f"Import `{name}` from `{module}`.\n")
     return "\n".join(entries)
 
 

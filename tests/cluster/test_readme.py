@@ -122,18 +122,21 @@ def test_readme_and_then_the_tutorial(tmp_path):
     follow_tutorial(tmp_path)
 
 
+def set_up_the_guide(address):
+    (script,) = [block for block in blocks("sh") if "parcels" in block]
+    subprocess.run(["bash", "-eo", "pipefail", "-c", script], env=environment(address), check=True)
+
+
 def test_python_examples(tmp_path: Path) -> None:
     address = free_address()
     # tests/peers/test_worker_postgres.py runs the example that needs PostgreSQL.
     code = "\n".join(one for one in blocks("python") if not is_worker(one) and "psycopg" not in one)
-    assert code.count("127.0.0.1:5555") == 2
     with broker_from("ringlog broker", tmp_path, environment(address)):
-        with Admin(address) as admin, BatchProducer(address) as producer:
-            admin.create_topic("payments")
-            producer.send("payments", b"12.50")
+        set_up_the_guide(address)
         done = subprocess.run(
-            [sys.executable, "-W", "error", "-c", code.replace("127.0.0.1:5555", address)],
+            [sys.executable, "-W", "error", "-c", code],
             cwd=tmp_path,
+            env=environment(address),
             capture_output=True,
             text=True,
             check=False,
@@ -141,7 +144,7 @@ def test_python_examples(tmp_path: Path) -> None:
         with Admin(address) as admin:
             group = admin.describe_group("billing")
     assert done.returncode == 0, done.stderr
-    assert done.stdout.splitlines() == ["b'12.50' 1"] * 2
+    assert done.stdout == """b'{"item": "book"}' 1\n"""
     assert (group.state, group.lag) == ("empty", 0)
 
 
@@ -150,12 +153,9 @@ def test_worker_examples_dead_letter_invalid_json_and_leave_on_sigterm(
     tmp_path: Path, number: int, group_id: str
 ) -> None:
     address = free_address()
-    code = list(filter(is_worker, blocks("python")))[number].replace("127.0.0.1:5555", address)
+    code = list(filter(is_worker, blocks("python")))[number]
     with broker_from("ringlog broker", tmp_path, environment(address)), Admin(address) as admin:
-        (args,) = [block for block in blocks("sh") if "parcels" in block]
-        subprocess.run(
-            ["bash", "-eo", "pipefail", "-c", args], env=environment(address), check=True
-        )
+        set_up_the_guide(address)
         words = [sys.executable, "-W", "error", "-c", code]
         shell = environment(address)
         with subprocess.Popen(words, stdout=subprocess.PIPE, text=True, env=shell) as worker:
@@ -188,14 +188,14 @@ def print(value):  # what the example does with a record
 def test_manual_loop_example_acks_processed_records_on_sigterm(tmp_path: Path) -> None:
     address = free_address()
     code = list(filter(is_worker, blocks("python")))[2]
-    code = SIGTERM_DURING_RECORD + code.replace("127.0.0.1:5555", address)
+    code = SIGTERM_DURING_RECORD + code
     with broker_from("ringlog broker", tmp_path, environment(address)), Admin(address) as admin:
         admin.create_topic("parcels")
         with BatchProducer(address) as producer:
             for value in (b"book", b"pen", b"ink"):
                 producer.send("parcels", value)
         words = [sys.executable, "-W", "error", "-c", code]
-        handled = subprocess.check_output(words, timeout=60).split()
+        handled = subprocess.check_output(words, env=environment(address), timeout=60).split()
         group = admin.describe_group("packers")
     (row,) = group.partitions
     assert handled

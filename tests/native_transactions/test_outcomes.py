@@ -334,18 +334,19 @@ def test_unanswered_commit_is_repeated_and_processes_each_record_once(
     pipeline.wait_for_output(range(6), sorted)
 
 
-def test_example_of_the_guide(broker):
+def test_example_of_the_guide(broker, monkeypatch):
+    monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", broker.address)
     page = (ROOT / "docs/guides/transactions.md").read_text()
     code = re.search(r"```python\n(.*?)```", page, re.DOTALL)[1]
     with Pipeline(broker.address, "billing") as pipeline:
-        for topic in ("orders", "invoices"):
+        for topic in re.findall(r"ringlog topic create (\w+)", page):
             pipeline.admin.create_topic(topic)
         orders = [{"id": 1, "count": 2, "price": 3}, {"id": 2}, {"id": 3, "count": 1, "price": 5}]
         with BatchProducer(broker.address, value_serializer="json") as producer:
             for order in orders:
-                producer.send("orders", order)
-        exec(code.replace("127.0.0.1:5555", broker.address), {})
-        (letter,) = pipeline.admin.list_dead_letters("orders", "billing")
+                producer.send("purchases", order)
+        exec(code, {})
+        (letter,) = pipeline.admin.list_dead_letters("purchases", "billing")
     assert (letter.offset, letter.attempts, letter.reason) == (1, 4, "KeyError: 'count'")
     with Consumer(bootstrap_servers=broker.address, value_deserializer="json") as reader:
         invoices = [record.value for record in reader.replay("invoices")]

@@ -53,8 +53,9 @@ def logged(caplog, pattern):
     return re.search(pattern, caplog.text)
 
 
-def test_programs_in_the_manual_run(server, capsys):
-    page = (ROOT / "docs/guides/pubsub.md").read_text().replace("127.0.0.1:5555", server.address)
+def test_programs_in_the_manual_run(server, capsys, monkeypatch):
+    monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", server.address)
+    page = (ROOT / "docs/guides/pubsub.md").read_text()
     for program in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
         if "trustgraph" not in program:
             exec(program, {"__name__": __name__})

@@ -287,11 +287,12 @@ def test_the_console_shows_schemas_and_searches_decoded_records(broker, url):
         assert (html.count("<details"), last["done"], last["cursor"]) == (50, 1, "")
 
 
-def test_the_guide_runs(broker, url, capsys):
+def test_the_guide_runs(broker, url, capsys, monkeypatch):
+    monkeypatch.setenv("RINGLOG_BOOTSTRAP_SERVERS", broker.address)
     guide = (Path(__file__).parents[2] / "docs/guides/schemas.md").read_text()
     (code,) = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)
     make_topic(broker.address, "orders")
-    code = code.replace("127.0.0.1:5555", broker.address).replace("http://127.0.0.1:8081", url)
+    code = code.replace("http://127.0.0.1:8081", url)
     exec(code, {"__name__": __name__})
     assert capsys.readouterr().out == "Order(item='tea', count=2)\n"
     with Rest(url) as rest:

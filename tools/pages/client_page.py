@@ -61,16 +61,11 @@ The default is the environment variable `RINGLOG_BOOTSTRAP_SERVERS` if it is set
 ## Basics
 
 - **`send` returns before the record is stored.** `Delivery.result` waits for the acknowledgement
-  and raises an error if the delivery failed. Waiting for each result before the next `send`
-  prevents batching, and keeping all results takes memory, so send, and then call `flush`.
-  With `raise_on_failure=True`, `flush`, `close` and `with` raise if any delivery failed.
+  and raises an error if the delivery failed. [Ingest](../guides/ingest.md) shows how to send many.
 - **A consumer without a group starts at the end of the log**, because its `auto_offset_reset`
   defaults to `"latest"`. Pass `"earliest"` to start at the oldest record. It reads all partitions
   of its topics and commits no offsets.
-- **A consumer with a `group_id` shares the records** with the other members of its group. It
-  resumes from the group's committed offsets, and a new group starts at the oldest record. Every
-  record must be acknowledged with `ack`, `nack` or `reject`. See [Consumer
-  groups](../guides/groups.md).
+- **A consumer with a `group_id`** is a member of a [consumer group](../guides/groups.md).
 - **Headers** are sent as a mapping or as (name, value) pairs, with `str`, `bytes` or `None` values.
   They are received as a tuple of (`str`, `bytes` or `None`) pairs in their original order. Use
   `dict(record.headers)` if no name repeats.
@@ -93,8 +88,8 @@ children and at the end of `asyncio.run`. It has these limits:
 
 - Producers are closed in no particular order. If the callbacks of one producer send through
   another, close the first one yourself, or those sends may raise `ClientClosed`.
-- An `atexit` function must close any client that it creates. In a `__del__` method that runs at
-  interpreter shutdown, only `close` still works.
+- An `atexit` function must close any client that it uses, because ringlog's own exit hook may
+  already have run. In a `__del__` method at interpreter shutdown, only `close` still works.
 - If you close an event loop yourself, or never close it, its producers lose their outstanding
   records and log how many. Its group members stop as if they had crashed.
 - Nothing is closed when a process ends through `os._exit` or is killed by a signal. This affects
@@ -106,10 +101,7 @@ children and at the end of `asyncio.run`. It has these limits:
 The following names are public, and later releases keep them working. **All other modules and names
 are internal** and may change or move in any release.
 
-1. Every name in `ringlog.client.__all__`: the blocking and asyncio clients, `Delivery`,
-   `AsyncDelivery`, `RecordMetadata`, `Record`, `TopicPartition`, `Health`, `ProducerMetrics`,
-   `ConsumerMetrics`, `Credentials`, `Quota`, `JsonSerializer` and the error classes. The names in
-   `ringlog.client.tracing` are public too, and
+1. Every name in `ringlog.client.__all__`. The names in `ringlog.client.tracing` are public too, and
    [Operations](../operations/operations.md#tracing) describes them.
 2. The other types that these pages or the public signatures name, imported from the module given in
    their table. These are in no table: `ringlog.client.messages.DescribeBrokerResponse`,
@@ -250,11 +242,11 @@ handler that raises an exception can make asyncio lose a task and hang. If the e
 a producer, the producer reconnects and continues. Any other client fails with `ClientClosed`, and
 a group member stops as if it had crashed.
 
-Methods that may wait are coroutines. The others are plain methods, so `await consumer.ack(record)`
-raises `TypeError`.
+The methods in this table never wait, and are plain calls, so `await consumer.ack(record)` raises
+`TypeError`. All others are coroutines.
 
-| class | awaited | plain calls |
-|---|---|---|"""
+| class | plain calls |
+|---|---|"""
 
 _UNITS = {
     "batch_size": "records",
@@ -344,7 +336,7 @@ def _public_module(cls: type) -> str:
 
 
 def _asyncio() -> list[str]:
-    """Render the asyncio section, with a table of which methods are coroutines."""
+    """Render the asyncio section, with a table of the methods that are not coroutines."""
     lines = [_ASYNCIO]
     for cls in (
         client.AsyncAdmin,
@@ -354,12 +346,12 @@ def _asyncio() -> list[str]:
         client.AsyncDelivery,
         client.AsyncTransaction,
     ):
-        awaited: list[str] = []
-        plain: list[str] = []
-        for name, call in inspect.getmembers(cls, inspect.isfunction):
-            if not name.startswith("_") and name not in _INTERNAL:
-                (awaited if inspect.iscoroutinefunction(call) else plain).append(name)
-        lines.append(f"| `{cls.__name__}` | {_choice(awaited)} | {_choice(plain)} |")
+        plain = [
+            name
+            for name, call in inspect.getmembers(cls, inspect.isfunction)
+            if not (name.startswith("_") or name in _INTERNAL or inspect.iscoroutinefunction(call))
+        ]
+        lines.append(f"| `{cls.__name__}` | {_choice(plain) or 'none'} |")
     return [*lines, ""]
 
 

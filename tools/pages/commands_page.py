@@ -28,9 +28,9 @@ stopped when it exits.
 | 6 | Damaged data was found. |
 | 129, 130, 143 | Interrupted by SIGHUP (a closed terminal), Ctrl-C or SIGTERM. |
 
-These options mean the same in every command that lists them:
+Commands that connect to a cluster take `-b` and `--credentials`, unless they have `--target`.
 """
-_SHARED = ("--bootstrap-servers", "--credentials", "--json")
+_CONNECTION = ("--bootstrap-servers", "--credentials")
 _LEFT_TO_HELP = ("ringlog bench", "ringlog simulate", "ringlog soak")
 _MIN_REPEATED = 3
 """Fewer options than this are described again, to save the reader a look at another command."""
@@ -41,17 +41,19 @@ def commands_page() -> str:
     """Return the page as Markdown."""
     commands = dict(each_command(cli, "ringlog"))
     usual = _options(commands["ringlog topic list"])
-    shared = [_row(one) for one in usual if one.opts[-1] in _SHARED]
-    lines = [_HEAD, *_TABLE, *shared]
+    connection = [_row(one) for one in usual if one.opts[-1] in _CONNECTION]
+    (json_row,) = (_row(one) for one in usual if one.opts == ["--json"])
+    lines = [_HEAD, *_TABLE, *connection]
     tables: dict[str, list[str]] = {}
     for words, command in commands.items():
         if words in _LEFT_TO_HELP:
-            lines += [*_description(words, command), "", f"See `{words} --help`."]
+            summary = command.get_short_help_str(limit=100)
+            lines += ["", f"## {words}", "", f"{summary} See `{words} --help`."]
         elif not words.startswith(_LEFT_TO_HELP):
-            elsewhere = _described_elsewhere(words, command, tables)
-            elsewhere.update(dict.fromkeys(shared, "Shared options"))
-            tables[words] = [row for row in map(_row, _options(command)) if row not in elsewhere]
-            lines += [*_description(words, command), *_option_lines(command, elsewhere)]
+            options = [one for one in _options(command) if _row(one) not in connection]
+            elsewhere = _described_elsewhere(words, options, tables) | {json_row: "For JSON"}
+            tables[words] = [row for row in map(_row, options) if row not in elsewhere]
+            lines += [*_description(words, command), *_option_lines(options, elsewhere)]
     return "\n".join(lines) + "\n"
 
 
@@ -82,25 +84,24 @@ def _options(command: click.Command) -> list[click.Option]:
 
 
 def _described_elsewhere(
-    words: str, command: click.Command, earlier_tables: dict[str, list[str]]
+    words: str, options: list[click.Option], earlier_tables: dict[str, list[str]]
 ) -> dict[str, str]:
     """Map the row of each option that is already described to the words that say where."""
-    options = _options(command)
     if words == "ringlog broker":
         flags = {f"--{one.name.replace('_', '-')}" for one in dataclasses.fields(BrokerConfig)}
         where = "Flags for the [settings](settings.md) of the same names"
         return {_row(one): where for one in options if one.opts[0] in flags}
     for other, table in earlier_tables.items():
         repeated = [row for row in map(_row, options) if row in table]
-        if other.split()[:2] == words.split()[:2] and len(repeated) >= _MIN_REPEATED:
+        if len(repeated) >= _MIN_REPEATED:
             return dict.fromkeys(repeated, f"As in `{other}`")
     return {}
 
 
-def _option_lines(command: click.Command, elsewhere: dict[str, str]) -> list[str]:
+def _option_lines(options: list[click.Option], elsewhere: dict[str, str]) -> list[str]:
     own = []
     flags: dict[str, list[str]] = {}
-    for option in _options(command):
+    for option in options:
         if where := elsewhere.get(_row(option)):
             names = [option.opts[0], *option.secondary_opts]
             flags.setdefault(where, []).extend(f"`{name}`" for name in names)

@@ -100,12 +100,11 @@ def test_every_exported_error_has_a_row() -> None:
     ],
 )
 def test_page_lists_which_calls_are_awaited(name: str, awaited: set[str], plain: set[str]) -> None:
-    row = re.search(rf"^\| `{name}` \| (.*) \| (.*) \|$", PAGE, re.MULTILINE)
+    row = re.search(rf"^\| `{name}` \| (.*) \|$", PAGE, re.MULTILINE)
     assert row is not None
-    columns = [set(re.findall(r"`(\w+)`", column)) for column in row.groups()]
-    assert awaited <= columns[0]
-    assert plain <= columns[1]
-    assert not columns[0] & columns[1]
+    listed = set(re.findall(r"`(\w+)`", row[1]))
+    assert plain <= listed
+    assert not awaited & listed
 
 
 def test_unit_comes_from_the_name_suffix_or_the_table() -> None:
@@ -132,7 +131,7 @@ def test_result_types_are_shown_with_a_public_import_path():
     snapshot = json.loads((ROOT / "tests/compat/api_0_1_0.json").read_text())
     assert RESULT_MODULES["Lost"] == "ringlog.client.fetcher"
     for name, path in RESULT_MODULES.items():
-        assert path in snapshot
+        assert path == "ringlog.client" or path in snapshot
         assert hasattr(importlib.import_module(path), name)
 
 
