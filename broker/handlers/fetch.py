@@ -20,6 +20,14 @@
 - A fetch in a session reads only the marked partitions (see `fetch_sessions`).
 - Fetches that wake together get a limited share of each event-loop iteration.
 
+A *standing fetch* is a session's fetch that allows interim responses. When a few new records wake
+it, it sends them and goes on waiting, which saves the client a request for each record.
+
+- The records are read and checked like any others. Anything unusual gives the final response.
+- Each size limit applies to all responses of the request together.
+- The final response names the partitions of the interim ones at their new offsets. So the client
+  notices a lost message, and a partition that it no longer wants leaves the session.
+
 Based on Kafka's delayed fetch, KIP-74 (a size limit across partitions) and KIP-320 (detecting
 truncation).
 """
@@ -28,6 +36,8 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from ringlog.broker.handlers.fetch_sessions import FetchSession, FetchSessions
 from ringlog.broker.replicas.manager import PartitionManager, WaitingFetch
@@ -64,6 +74,8 @@ MAX_PARTITIONS = 4_096
 WOKEN_MS_PER_ITERATION = 100
 MAX_REPLANS = 3
 """Retries of a read that raced with a log change. After that, the fetch returns what it has."""
+MAX_INTERIM_BYTES = 16 << 10
+"""For more bytes, a request costs little in comparison, and lets the client set the pace."""
 
 
 class _Read:
@@ -204,8 +216,10 @@ class _Fetch:
         "_entry",
         "_handler",
         "_has_waited_for_store",
+        "_interim_left",
         "_max_bytes",
         "_min_bytes",
+        "_pushed",
         "_reads",
         "_replans",
         "_reply",
@@ -237,6 +251,9 @@ class _Fetch:
         """The partitions that the response has results for."""
         self._min_bytes = min(request.min_bytes, max_bytes, max_bytes if session is None else 1)
         self._deadline_ms = deadline_ms
+        self._interim_left = 0 if session is None else request.max_interim
+        self._pushed: dict[Partition, FetchPartition] = {}
+        """The new position of each partition that an interim response has named."""
         self._woken = False
         self._has_waited_for_store = False
         self._was_cold = False
@@ -275,7 +292,7 @@ class _Fetch:
         """Start a new attempt. Return the reads left for a worker and the remaining byte budget."""
         session, wanted = self._session, [(target, False) for target in self._targets]
         if session is not None and session.epoch == self._request.session_epoch:
-            wanted += session.take(MAX_PARTITIONS - len(wanted))
+            wanted += session.take(max(0, MAX_PARTITIONS - len(wanted) - len(self._pushed)))
         self._targets, self._reads, self._unconfirmed = [], [], []
         cold: list[_Read] = []
         left = min(self._max_bytes, self._reply.available_bytes)
@@ -426,10 +443,67 @@ class _Fetch:
             self._fail(
                 Busy("too many response bytes are waiting for clients to read them", hint=hint)
             )
+        elif self._may_push(total) and self._push():
+            self._wait(1)
         elif is_final:
             self._respond()
         else:
             self._wait(self._min_bytes - total)
+
+    def _may_push(self, total_bytes: int) -> bool:
+        """Return True if the reads found only a few new records, which leave room for more."""
+        session = self._session
+        if session is None or self._interim_left <= 0 or not self._woken or self._was_cold:
+            return False
+        if session.epoch != self._request.session_epoch or session.marked:
+            return False
+        for target, read in zip(self._targets, self._reads, strict=True):
+            is_unusual = read.error is not None or read.is_limited or read.is_remote
+            if is_unusual or not 0 < len(read.data) < target.max_bytes:
+                return False
+        return (
+            0 < total_bytes < min(MAX_INTERIM_BYTES, self._max_bytes, self._reply.available_bytes)
+            and self._handler.runtime.monotonic_ms() < self._deadline_ms
+        )
+
+    def _push(self) -> bool:
+        """Send the reads as an interim response and park their partitions, or return False."""
+        session, partitions = self._session, self._handler.partitions
+        assert session is not None
+        results = [_result(read, frame, partitions) for frame, read in enumerate(self._reads)]
+        body = FetchResponse(results, session.id, tuple(self._targets), is_interim=True)
+        if not self._reply.send_interim(body, [read.data for read in self._reads]):
+            return False
+        for target, read in zip(self._targets, self._reads, strict=True):
+            partition, size_bytes = read.partition, len(read.data)
+            assert partition is not None
+            end = read.end(partition)  # the read reached it, in this same callback
+            self._pushed[partition] = moved = replace(
+                target,
+                offset=end,
+                max_bytes=target.max_bytes - size_bytes,
+                leader_epoch=partition.log.raft_log.epoch_at(Offset(end - 1)),
+            )
+            session.park(moved, partition)
+            self._max_bytes -= size_bytes
+            if topic := partitions.topics.get(target.topic):
+                topic.bytes_out += size_bytes
+        partitions.metrics.interim_responses += 1
+        self._interim_left -= 1
+        self._targets, self._reads = [], []
+        return True
+
+    def _name_pushed(self) -> None:
+        """Add a result without records for each pushed partition that has been idle since.
+
+        Any other one was marked or added again, so this response or a later one names it anyway.
+        """
+        for target in self._pushed.values():
+            if self._session is not None and self._session.withdraw(target):
+                read = _Read(uncommitted=self._request.uncommitted)
+                self._read_one(target, read, 0, reads_memory=False)
+                self._targets.append(target)
+                self._reads.append(read)
 
     def _awaits_store(self) -> bool:
         """Wait for the reads of a history and return True, or fail them if the time is up."""
@@ -459,6 +533,7 @@ class _Fetch:
         self._reply.fail(error)
 
     def _respond(self) -> None:
+        self._name_pushed()
         frames: list[bytes] = []
         results = []
         topics = self._handler.partitions.topics
@@ -496,7 +571,13 @@ class _Fetch:
         """Resume the fetch, because enough bytes have arrived or a partition is unavailable."""
         self._entry = None
         self._woken = True
-        self._handler.resume(self.attempt)
+        handler, session = self._handler, self._session
+        if self._interim_left > 0 and session is not None and session.marked and len(session) > 1:
+            # One flush commits records of many partitions. Let them share a response.
+            now_ms = handler.runtime.monotonic_ms()
+            handler.runtime.call_at(now_ms, partial(handler.resume, self.attempt))
+        else:
+            handler.resume(self.attempt)
 
     def _expired(self) -> None:
         if self._entry is not None:

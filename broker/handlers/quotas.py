@@ -1,7 +1,8 @@
 """Apply users' byte rates to Fetch. Only Produce, in `produce_admission`, is also throttled.
 
 A fetch waits until the user is within their rate, but only for as long as it would wait for
-records. Then it is answered without records. It is charged for the bytes that it returns.
+records. Then it is answered without records. It is charged for the bytes that it returns. It gets
+interim responses only while the user is within their rate.
 """
 
 import logging
@@ -39,6 +40,12 @@ class _ChargedFetch(ObservedReply):
         if self._is_held and isinstance(body, FetchResponse):
             body.held_by_quota = self._throttle.rate()
         super().send(body, frames)
+
+    def send_interim(self, body: Message, frames: Sequence[Buffer]) -> bool:
+        if self._throttle.delay_ms() or not self._reply.send_interim(body, frames):
+            return False
+        self._throttle.charge(sum(map(len, frames)))
+        return True
 
 
 class ThrottledFetch:

@@ -142,6 +142,11 @@ class NativeReply(Pending[M]):
             self._metrics.add(self._api_key, None, body, self._began_s)
         self.complete(cast("M", body))
 
+    def send_interim(self, body: Message, frames: Sequence[Buffer]) -> bool:
+        """Refuse, because a Kafka request has exactly one response."""
+        del body, frames
+        return False
+
     def fail(self, error: BrokerError) -> None:
         """Fail the request."""
         if self._metrics:

@@ -60,6 +60,7 @@ METRICS = {
     "rejected_batches_total": Definition("Batches that were rejected without being appended."),
     "produce_timeouts_total": Definition("Produce requests that timed out before their commit."),
     "cold_reads_total": Definition("Fetches that had to read from disk."),
+    "interim_responses_total": Definition("Responses that sent records without ending the fetch."),
     "waiting_fetches": Definition("Fetches that are waiting for records."),
     # Users
     "failed_logins_total": Definition("Logins that were refused.", ("listener",)),

@@ -112,6 +112,7 @@ def _broker(context: Context, core: BrokerCore) -> Iterator[Sample | None]:
         "rejected_batches_total": counts.refused_batches,
         "produce_timeouts_total": counts.produce_timeouts,
         "cold_reads_total": counts.cold_reads,
+        "interim_responses_total": counts.interim_responses,
         "waiting_fetches": len(core.partitions.readers),
         "disk_free_bytes": space.free_bytes,
         "disk_reserve_bytes": space.reserve_bytes,

@@ -56,6 +56,9 @@ class Reply(Protocol):
     def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:
         """Send a response with payload frames. It is dropped if the client has disconnected."""
 
+    def send_interim(self, body: Message, frames: Sequence[Buffer]) -> bool:
+        """Send a response that does not end the request, or return False if none is allowed."""
+
     def fail(self, error: BrokerError) -> None:
         """Fail the whole request with `error`."""
 

@@ -85,6 +85,8 @@ class CoreMetrics(msgspec.Struct):
     produce_timeouts: int = 0
     cold_reads: int = 0
     """Fetches that had to read from disk because the data was not in the page cache."""
+    interim_responses: int = 0
+    """Responses that carried new records to a fetch without ending it."""
     unstored_bytes_now: int = 0
     """Bytes of batches that are appended in memory but not yet stored."""
     damaged_partitions: int = 0

@@ -35,6 +35,11 @@ class ObservedReply:
         """Send a response with payload frames."""
         self._reply.send(body, frames)
 
+    def send_interim(self, body: Message, frames: Sequence[Buffer]) -> bool:
+        """Refuse, so that no response bypasses a subclass that extends only `send`."""
+        del body, frames
+        return False
+
     def fail(self, error: BrokerError) -> None:
         """Fail the whole request with `error`."""
         self._reply.fail(error)

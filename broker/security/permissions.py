@@ -482,6 +482,18 @@ class _Guard:
             body = permission.visible(body, self._sees, self.user)
         self._reply.send(body, frames)
 
+    def send_interim(self, body: m.Message, frames: Sequence[Buffer]) -> bool:
+        """Pass on records that the user may read now. Refusals are left to the final response."""
+        authorizer, user = self._authorizer, self.user
+        return (
+            isinstance(body, m.FetchResponse)
+            # A change may have given the user a quota, which only a new request would find.
+            and authorizer.state().access is self._state.access
+            and authorizer.name_of_sender(self.sender) == user
+            and all(authorizer.allows(user, READ, TOPIC, row.topic) for row in body.partitions)
+            and self._reply.send_interim(body, frames)
+        )
+
     def fail(self, error: BrokerError) -> None:
         self._reply.fail(error)
 

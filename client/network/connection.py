@@ -31,6 +31,7 @@ from ringlog.client.protocol.framing import (
     MAX_PAYLOAD_FRAMES,
     UNKNOWN_CORRELATION,
     CorruptMessage,
+    MalformedFrame,
     add_checksum,
     decode_body,
     decode_response,
@@ -40,6 +41,7 @@ from ringlog.client.protocol.framing import (
 from ringlog.client.protocol.messages import (
     APIS,
     ApiKey,
+    FetchResponse,
     Message,
     VersionsRequest,
     VersionsResponse,
@@ -242,10 +244,31 @@ class DecodedResponse(msgspec.Struct, frozen=True):
     error: BrokerError | None
 
 
+class Received(enum.Enum):
+    """What a message means for the event loop."""
+
+    FINAL = enum.auto()
+    """It ends a request, or was of no use."""
+    INTERIM = enum.auto()
+    """Another response to the same request will follow."""
+    QUIET = enum.auto()
+    """An interim response that leaves nothing for the agents to do."""
+
+
+def _late_interim(correlation_id: int, raw: msgspec.Raw) -> DecodedResponse | None:
+    """Recognize an interim response to a request that has timed out."""
+    try:
+        body = decode_body(raw, _decoders[ApiKey.FETCH])
+    except MalformedFrame:
+        return None
+    is_interim = isinstance(body, FetchResponse) and body.is_interim
+    return DecodedResponse(correlation_id, body, None) if is_interim else None
+
+
 def read_response(
     frames: Sequence[Buffer], in_flight: Mapping[int, Request]
 ) -> DecodedResponse | None:
-    """Decode a response. Return None if its request is no longer in flight.
+    """Decode a response. Return None for the final one of a request that is no longer in flight.
 
     Raises:
         CorruptMessage: The response is corrupt, or reports that a request was corrupt.
@@ -261,7 +284,7 @@ def read_response(
     elif response.correlation_id in in_flight:
         api = in_flight[response.correlation_id].api
     else:
-        return None
+        return _late_interim(response.correlation_id, response.body)
     if response.error is not None:
         return DecodedResponse(response.correlation_id, None, error_from(response.error))
     return DecodedResponse(

@@ -138,9 +138,9 @@ class Transport:
         self.dealer = dealer
         self.monitor = monitor
         self.outstanding = 0
-        """The number of messages sent without a response yet.
+        """The number of messages sent without a final response yet.
 
-        A broker responds to each at most once.
+        `receive` takes each message for one. Its caller corrects that for an interim response.
         """
         self._descriptor = -1
         self._traffic = Traffic(extra_bytes)

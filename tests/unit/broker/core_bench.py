@@ -49,6 +49,7 @@ class FakeReply:
         self.body: m.Message | None = None
         self.frames: list[bytes] = []
         self.error: BrokerError | None = None
+        self.interim: list[FakeReply] = []
         self.available_bytes = 1 << 30
         self.sender = sender
         self.user = ""
@@ -63,6 +64,12 @@ class FakeReply:
         # Encode and decode the body to catch responses that cannot be serialized.
         self.body = msgspec.msgpack.decode(msgspec.msgpack.encode(body), type=type(body))
         self.frames = [bytes(frame) for frame in frames]
+
+    def send_interim(self, body: m.Message, frames: Sequence[Buffer]) -> bool:
+        assert not self.done, "the request already has its final response"
+        self.interim.append(FakeReply())
+        self.interim[-1].send(body, frames)
+        return True
 
     def fail(self, error: BrokerError) -> None:
         assert not self.done, "the request already has a response"

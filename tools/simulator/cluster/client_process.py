@@ -154,7 +154,7 @@ class ClientProcess(Process, Engine):
 
         def read(frames: Frames) -> None:
             if is_current():
-                self.network.on_message(address, frames, self.clock.monotonic_ms())
+                self._on_message(address, frames, self.clock.monotonic_ms())
 
         self._net.connect(self, address, read, on_open, on_close)
 
