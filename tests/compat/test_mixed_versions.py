@@ -93,6 +93,29 @@ def test_client_and_broker_of_different_versions(old_side, release, tmp_path):
         broker.stop()
 
 
+FOLLOW = """from ringlog.client import Admin, BatchProducer, Consumer
+address = sys.argv[1]
+with Admin(address) as admin:
+    admin.create_topic("t", partitions=2)
+with BatchProducer(address) as out, Consumer("t", bootstrap_servers=address) as consumer:
+    for number in range(20):
+        assert not consumer.poll(0.02)
+        out.send("t", b"%d" % number, partition=number % 2).result()
+        assert [one.value for one in consumer.poll(30)] == [b"%d" % number]
+"""
+
+
+@pytest.mark.parametrize("old_side", ["client", "broker"])
+def test_following_the_log_when_one_side_has_no_standing_fetch(old_side, release, tmp_path):
+    client_root, broker_root = (release, ROOT) if old_side == "client" else (ROOT, release)
+    broker = BrokerProcess(tmp_path, program=python(broker_root, RUN_CLI))
+    broker.start()
+    try:
+        subprocess.run([*python(client_root, FOLLOW), broker.address], check=True)
+    finally:
+        broker.stop()
+
+
 def wait_until(condition, what):
     deadline = time.monotonic() + 90
     while not condition():

@@ -38,6 +38,7 @@ def test_invariants_hold_under_every_kind_of_fault() -> None:
     """Runs seeds until every kind of fault and outcome has occurred."""
     wanted = {*FAULT_KINDS, "segment rewrite", "tombstone purge", "sleep", "wake"}
     wanted |= {"election", "entry", "write stored", "reads", "admin answered", "fatal"}
+    wanted |= {"interim response", "quiet response"}
     counts: Counter[str] = Counter()
     for seed in range(200, 260):
         result = run_or_fail(seed, 2_500)

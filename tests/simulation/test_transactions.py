@@ -66,6 +66,7 @@ def run_or_fail(seed, steps=STEPS):
 def test_invariants_hold():
     counts = sum((Counter(run_or_fail(seed).counts) for seed in (1, 2, 6)), Counter())
     assert min(counts[f"inputs {outcome}"] for outcome in ("committed", "aborted")) > 10
+    assert counts["interim response"] + counts["quiet response"] > 10
 
 
 @seeds()

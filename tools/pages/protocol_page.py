@@ -52,6 +52,24 @@ client may omit the checksum, and then receives responses without one.
 The broker does not execute a request whose checksum is wrong. Since the correlation id may be
 corrupt too, it sends an error with correlation id {framing.UNKNOWN_CORRELATION}. The client then
 reconnects and resends all outstanding requests. It does the same when a response is corrupt.
+
+## Standing fetches
+
+A request gets one response, except for a fetch in a session that sets `max_interim`. While that
+fetch waits, the broker may send new records in responses with `is_interim` and the request's
+correlation id. The final response still comes within `max_wait_ms`. Brokers before 0.7.0 ignore
+`max_interim`.
+
+- An interim response has less than 16 KiB of records, and reaches each partition's high watermark.
+  The broker checks it against the current ACLs, quota and leadership. An error, a larger read or a
+  limit that is reached gives the final response instead.
+- The `max_bytes` of the request and of each partition limit all responses together. As in any
+  fetch, the first batch of the final response may exceed them.
+- Each entry of `partitions` has the offset at which its result starts. The final response names
+  the partitions of the interim ones again, unless a later request has taken them over.
+- If that offset is not where the client's records end, a response was lost. The client must drop
+  the result and add the partition again.
+- A client that adds a partition again must ignore its results in responses to earlier requests.
 """
 
 

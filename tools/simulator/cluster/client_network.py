@@ -5,6 +5,7 @@ client is notified once when a connection ends.
 """
 
 import random
+from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
@@ -86,6 +87,8 @@ class ClientNetwork:
         self.rng = rng
         self.brokers: dict[str, ClientListener] = {}
         """The brokers by listen address."""
+        self.responses: Counter[str] = Counter()
+        """The responses that clients have read, by kind."""
         self._connections: dict[bytes, tuple[Connection, Callable[[str], None]]] = {}
         self._count = 0
 

@@ -154,7 +154,8 @@ class ClientProcess(Process, Engine):
 
         def read(frames: Frames) -> None:
             if is_current():
-                self._on_message(address, frames, self.clock.monotonic_ms())
+                received = self._on_message(address, frames, self.clock.monotonic_ms())
+                self._net.responses[f"{received.name.lower()} response"] += 1
 
         self._net.connect(self, address, read, on_open, on_close)
 

@@ -543,6 +543,7 @@ class ClusterWorld:
         """Return counters that show what the run exercised: events, faults, writes and reads."""
         counts = {kind.name.lower(): count for kind, count in sorted(self.events.kinds.items())}
         counts |= dict(sorted(self.checker.counts.items()))
+        counts |= dict(sorted(self.clients.responses.items()))
         states: dict[str, int] = {}
         for write in self.history.writes.values():
             states[f"write {write.state}"] = states.get(f"write {write.state}", 0) + 1

@@ -13,8 +13,9 @@ def row(partition, offset=0, topic="t"):
     return m.FetchPartition(topic, b"", partition, offset, 1 << 20)
 
 
-def send(bench, epoch, *rows, wait_ms=500, sender=b"one", max_bytes=1 << 20):
+def send(bench, epoch, *rows, wait_ms=500, sender=b"one", max_bytes=1 << 20, max_interim=0):
     body = m.FetchRequest(wait_ms, 1, max_bytes, list(rows), session_id=7, session_epoch=epoch)
+    body.max_interim = max_interim
     reply = bench.send(m.ApiKey.FETCH, body, reply=FakeReply(sender))
     bench.settle()
     return reply
@@ -98,3 +99,52 @@ def test_sessions_share_a_limit_and_release_their_part(bench, monkeypatch, ends_
 
 def test_an_impossible_name_is_not_stored(bench):
     assert send(bench, 0, row(0, topic="x" * 10_000)).body == ENDED
+
+
+def positions(reply):
+    return [(target.partition, target.offset) for target in reply.body.partitions]
+
+
+def test_a_standing_fetch_ends_on_time_and_names_the_pushed_partitions(bench):
+    reply = send(bench, 0, row(0), row(1), row(2), max_interim=9)
+    for number in (0, 1, 0):
+        bench.produce(batch(b"a"), partition=number)
+    assert list(map(positions, reply.interim)) == [[(0, 0)], [(1, 0)], [(0, 1)]]
+    assert bench.core.partitions.topics["t"].bytes_out == 3 * len(batch(b"a"))
+    assert not reply.done
+    bench.advance(500)
+    assert (positions(reply), reply.frames) == ([(0, 2), (1, 1)], [])
+    reply = send(bench, 1, max_interim=9)
+    bench.produce(batch(b"no longer in the session"))
+    assert not reply.interim
+
+
+@pytest.mark.parametrize("limit", ["count", "request", "partition", "outbound", "large"])
+def test_each_limit_ends_a_standing_fetch(bench, limit):
+    small, target = batch(b"a"), row(0)
+    if limit == "partition":
+        target.max_bytes = 3 * len(small)
+    max_bytes = 3 * len(small) if limit == "request" else 1 << 20
+    reply = send(bench, 0, target, max_bytes=max_bytes, max_interim=2 if limit == "count" else 9)
+    bench.produce(small)
+    bench.produce(small)
+    if limit == "outbound":
+        reply.available_bytes = 1
+    bench.produce(batch(bytes(20_000)) if limit == "large" else small)
+    assert (len(reply.interim), positions(reply), named(reply)) == (2, [(0, 2)], [(0, True)])
+
+
+def test_a_standing_fetch_reports_a_deleted_topic_at_once(bench):
+    reply = send(bench, 0, row(0), row(1), max_interim=9)
+    bench.produce(batch(b"a"))
+    bench.delete()
+    assert (0, 1) in positions(reply)
+    assert all(one.error for one in reply.body.results)
+
+
+def test_a_partition_that_is_added_again_starts_at_the_requested_offset(bench):
+    first = send(bench, 0, row(0), max_interim=9)
+    bench.produce(batch(b"a"))
+    second = send(bench, 1, row(0), max_interim=9)
+    assert (positions(first), positions(second)) == ([(0, 1)], [(0, 0)])
+    assert second.frames == first.interim[0].frames

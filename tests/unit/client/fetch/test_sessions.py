@@ -119,3 +119,32 @@ def test_a_partition_leaves_a_silent_leader(parked):
     world.metadata.apply(m.MetadataResponse("c", 0, [], [m.TopicMetadata("t", UUID, rows)]))
     (request,) = step(world)
     assert (request.broker_id, listed(request)) == (1, [2])
+
+
+def push(world, request, row):
+    frames = []
+    result = world.leader.fetch(row, frames, request.max_bytes)
+    body = m.FetchResponse([result], request.body.session_id, (row,), is_interim=True)
+    return world.fetcher.on_interim(request, Response(body, frames))
+
+
+def test_pushed_bytes_move_from_the_reserved_space_to_the_buffer(parked):
+    world, opening = parked
+    fetcher, state = world.fetcher, world.partition_state(0)
+    before = fetcher.requested_bytes, state.reserved_bytes
+    world.leader.append(0, 1)
+    assert push(world, opening, opening.body.partitions[0])
+    assert (fetcher.requested_bytes + fetcher.buffered_bytes, state.reserved_bytes) == before
+    assert step(world) == []
+    assert world.offsets() == [0]
+
+
+def test_a_push_from_before_a_partition_was_added_again_is_ignored(parked):
+    world, opening = parked
+    world.fetcher.seek(world.partition_state(0), 0)
+    (again,) = step(world)
+    world.leader.append(0, 1)
+    push(world, opening, opening.body.partitions[0])
+    assert world.offsets() == []
+    answer(world, again, *again.body.partitions)
+    assert world.offsets() == [0]
