@@ -84,7 +84,7 @@ class ConsumerConfig:
 
     Compressed batches count at their stored size, so the few that are being decoded use additional
     memory. After a partition has been rewound, up to 16 MiB of its consumed data is cached in the
-    free space.
+    free space. In `run`, the records that wait for a busy key can use about as much again.
     """
     key_deserializer: Deserializer | None = None
     """Converts a key (bytes or None) to an object. Your function runs on the polling thread.

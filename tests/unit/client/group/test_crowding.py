@@ -1,0 +1,54 @@
+"""The limits on records that wait for a busy key. Here all records have the same key."""
+
+from ringlog.client.fetch.deferred import RECORD_BYTES
+from ringlog.client.group import crowding
+from tests.unit.client.group.group_world import joined
+
+
+def busy_member(partitions, room=10_000):
+    world, client = joined(0, partitions)
+    world.leader.keys = 1
+    client.prefetched.review = client.core.crowding.review
+    client.prefetched.max_deferred_bytes = room * RECORD_BYTES
+    return world, client
+
+
+def next_job(client, before=None):
+    return client.prefetched.next(before, lambda _: True, 0, in_sequence=False)
+
+
+def arrive(world, client, count, partition=0):
+    """Append records, and offer them to a free handler."""
+    world.append(count, partition)
+    world.run(50)
+    client.fill()
+    return next_job(client)
+
+
+def test_partition_stops_at_half_of_the_memory_and_continues_when_a_tenth_is_free():
+    world, client = busy_member(2, room=200)
+    job = arrive(world, client, 1)
+    for _ in range(11):
+        arrive(world, client, 10)
+    assert len(client.prefetched.waiting) == 100
+    for _ in range(11):
+        assert client.core.crowding.why.startswith("t-0: ")
+        job = next_job(client, job)
+        world.run(50)
+    assert client.offsets() == list(range(101, 111))
+
+
+def test_records_that_arrive_alone_are_limited(monkeypatch):
+    monkeypatch.setattr(crowding, "MAX_BLOCKS", 150)
+    world, client = busy_member(1)
+    for _ in range(160):
+        arrive(world, client, 1)
+    assert len(client.prefetched.waiting) == 149
+
+
+def test_many_partitions_that_exceed_their_shares_are_limited_together():
+    world, client = busy_member(8, room=100)
+    arrive(world, client, 1)
+    for partition in range(8):
+        arrive(world, client, 50, partition)
+    assert len(list(client.prefetched.deferred)) == 150
