@@ -191,6 +191,7 @@ IO_MODULES: dict[str, tuple[str, str]] = {
     ),
     "client/consumer/worker_threads.py": ("queue threading time", "the threads of `Consumer.run`"),
     "client/consumer/bursts.py": ("time", "times the handlers of `run`"),
+    "client/consumer/time_slices.py": ("time", "ends a series of records after a time"),
     "client/runtime/future.py": ("threading", "callers block until a result is set"),
     "client/network/io_thread.py": ("*", "the thread that polls the sockets"),
     "client/network/poller.py": ("select", "waits for sockets under gevent"),
