@@ -106,23 +106,21 @@ class MemoryConnection:
         self._up: deque[Sequence[Buffer]] = deque()
         self._down: deque[list[Buffer]] = deque()
         self._sender = b"%d" % next(_connection_ids)
-        self._arrived = 0
+        self._arrived = self.outstanding = 0
         self._is_cut = False
         loop.connections.append(self)
 
     def send(self, frames: Sequence[Buffer]) -> None:
+        self.outstanding += 1
         self._up.append(frames)
         self._later(self._reach_broker)
-
-    @property
-    def outstanding(self) -> int:
-        return len(self._up) + len(self._down)
 
     def has_message(self) -> bool:
         return self._arrived > 0
 
     def receive(self) -> list[Buffer]:
         self._arrived -= 1
+        self.outstanding -= 1
         return self._down.popleft()
 
     def disconnect_reasons(self) -> Iterator[str]:
@@ -148,7 +146,7 @@ class MemoryConnection:
         header = wire.decode_request(bytes(first))
         key = m.ApiKey(header.api_key)
         body = msgspec.msgpack.decode(header.body, type=m.APIS[key].request)
-        reply = CallbackReply(partial(self._answer, header.correlation_id))
+        reply = CallbackReply(partial(self._answer, header.correlation_id), takes_interim=True)
         reply.sender = self._sender
         if key is m.ApiKey.VERSIONS:
             apis = [

@@ -23,13 +23,20 @@ TOPIC = "orders"
 class CallbackReply(FakeReply):
     """A fake reply that calls a callback when it is sent or fails."""
 
-    def __init__(self, then: Callable[["CallbackReply"], None]) -> None:
+    def __init__(self, then: Callable[[FakeReply], None], *, takes_interim: bool = False) -> None:
         super().__init__()
+        self._takes_interim = takes_interim
         self._then = then
 
     def send(self, body: m.Message, frames: Sequence[Buffer] = ()) -> None:
         super().send(body, frames)
         self._then(self)
+
+    def send_interim(self, body: m.Message, frames: Sequence[Buffer]) -> bool:
+        if self._takes_interim:
+            super().send_interim(body, frames)
+            self._then(self.interim.pop())
+        return self._takes_interim
 
     def fail(self, error: BrokerError) -> None:
         super().fail(error)
