@@ -62,7 +62,8 @@ class _Semaphore(asyncio.Semaphore):
 
 
 def install(patch):
-    threads = SimpleNamespace(Thread=LockstepThread, Semaphore=_Semaphore)
+    threads = SimpleNamespace(Lock=threading.Lock, Thread=LockstepThread)
+    patch.setattr("ringlog.client.consumer.worker_threads.WakeUps", lambda: _Semaphore(0))
     patch.setattr("ringlog.client.consumer.worker_threads.threading", threads)
     patch.setattr("ringlog.client.consumer.worker_threads.time", SimpleNamespace(sleep=sleep))
 
