@@ -185,7 +185,7 @@ def test_documents_mentioned_in_sources_exist() -> None:
     found = [
         line
         for name in files()
-        if name.endswith(".py") and not name.startswith(own)
+        if (name.endswith(".py") or name.startswith("deploy/")) and not name.startswith(own)
         for line in missing_documents(name, (ROOT / name).read_text(encoding="utf-8"))
     ]
     assert_none(found)

@@ -2,7 +2,9 @@
 
 import configparser
 import re
+import shlex
 import tomllib
+from collections.abc import Sequence
 from dataclasses import fields
 
 import click
@@ -14,7 +16,7 @@ from tests.repo.test_commands import ALL
 
 PAGES = [name for name in files() if name.endswith(".md") and name != "CHANGELOG.md"]
 CODE = re.compile(r"^ *```(?:sh|console)\n(.*?)^ *```|^ *```.*?^ *```|`([^`]+)`", re.M | re.S)
-COMMAND = re.compile(r"(?:^|\$ |\| |&& |/bin/)ringlog ((?:[^|&;#\n])*)", re.M)
+COMMAND = re.compile(r"(?:^|\$ |\| |&& |/bin/)ringlog ((?:'[^'\n]*'|[^|&;#\n])*)", re.M)
 WORD = re.compile(r"[a-z][a-z-]*")
 
 
@@ -35,7 +37,7 @@ def unknown_parts(arguments: str) -> list[str]:
         path = (*path, words.pop(0))
         if path not in ALL:
             return [path[-1]]
-    known = {"--help"}
+    known = {"--help", "--"}
     for option in ALL[path].params:
         known.update(option.opts, option.secondary_opts)
     options = [word.partition("=")[0] for word in words if word.startswith("--")]
@@ -64,8 +66,11 @@ def test_unknown_command_or_option_is_detected(page: str, unknown: str) -> None:
 
 def test_commands_in_hints_and_messages_exist() -> None:
     first = "|".join(path[0] for path in ALL if len(path) == 1)
-    hint = re.compile(rf"(?:`|run:? |Example: |command\(f?\")ringlog ((?:{first})\b[^`\"|;,:)\n]*)")
+    hint = re.compile(
+        rf"(?:`|[Rr]un:? |Example: |command\(f?\")ringlog ((?:{first})\b[^`\"|;,:)\n]*)"
+    )
     sources = [name for name in python_files() if not name.startswith("tests/")]
+    sources.append("deploy/alerts.yml")
     printed = [(name, one) for name in sources for one in hint.findall((ROOT / name).read_text())]
     assert len(printed) > 100
     assert_none(
@@ -73,26 +78,47 @@ def test_commands_in_hints_and_messages_exist() -> None:
     )
 
 
-def missing_options(arguments: str) -> list[str]:
-    """Find the required options that a command lacks, unless it only names an option or two."""
-    words = arguments.replace("=", " ").split()
+def usage_errors(arguments: str) -> list[str]:
+    """Parse a command, unless it only names an option or two. Values may be placeholders."""
+    words = shlex.split(re.split(r" \d?[<>]", arguments)[0])
     path = max((one for one in ALL if list(one) == words[: len(one)]), key=len)
-    if "..." in words or all(word.startswith("-") for word in words[len(path) :]):
+    command, rest = ALL[path], words[len(path) :]
+    if not path or "..." in rest or all(word.startswith("-") for word in rest):
         return []
-    required = [one for one in ALL[path].params if isinstance(one, click.Option) and one.required]
-    return [one.opts[0] for one in required if not one.envvar and set(one.opts).isdisjoint(words)]
+    try:
+        values, extra, _ = command.make_parser(click.Context(command)).parse_args(rest)
+    except click.UsageError as error:
+        return [str(error)]
+    errors = [f"unexpected {word}" for word in extra]
+    for parameter in command.params:
+        value = values.get(parameter.name)
+        choices = getattr(parameter.type, "choices", None)
+        if choices and isinstance(value, str) and value not in choices:
+            errors.append(f"invalid {value}")
+        if parameter.required and not parameter.envvar and not isinstance(value, Sequence):
+            errors.append(f"missing {parameter.opts[0]}")
+    return errors
 
 
-def test_printed_commands_have_their_required_options() -> None:
-    assert "--from" in missing_options("restore --topics events")
+def test_printed_commands_parse() -> None:
     printed = [(name, one) for name in PAGES for one in printed_commands((ROOT / name).read_text())]
     assert_none(
-        [
-            f"{name}: ringlog {one} lacks {lack}"
-            for name, one in printed
-            for lack in missing_options(one)
-        ]
+        [f"{name}: ringlog {one}: {error}" for name, one in printed for error in usage_errors(one)]
     )
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        "restore --topics events",
+        "produce orders --format xml",
+        "topic create orders 6",
+        "topic create orders --partitions",
+        "topic add-partitions orders",
+    ],
+)
+def test_wrong_usage_is_detected(arguments: str) -> None:
+    assert usage_errors(arguments) != []
 
 
 def test_settings_of_the_production_checklist_exist() -> None:
