@@ -41,6 +41,7 @@ def stand(broker, reader):
 def response_to(value, broker, reader):
     with producer_of(broker.address, credentials=broker.admin_key) as producer:
         producer.send("t", value).result()
+    assert not reader.is_silent(20_000), "the record did not wake the fetch"
     header, frames = reader.receive()
     return msgspec.msgpack.decode(header.body, type=m.FetchResponse), frames
 
