@@ -2,6 +2,7 @@
 
 from ringlog.client.fetch.deferred import RECORD_BYTES
 from ringlog.client.group import crowding
+from ringlog.client.protocol.groups import NACK
 from tests.unit.client.group.group_world import joined
 
 
@@ -52,3 +53,18 @@ def test_many_partitions_that_exceed_their_shares_are_limited_together():
     for partition in range(8):
         arrive(world, client, 50, partition)
     assert len(list(client.prefetched.deferred)) == 150
+
+
+def test_a_retry_waits_while_its_partition_uses_all_of_the_memory():
+    world, client = busy_member(1, room=100)
+    failed = arrive(world, client, 1)
+    arrive(world, client, 105)
+    assert client.core.in_flight.fail(failed.record, NACK, 0, "try again")
+    job = next_job(client, failed)
+    world.run(500)
+    client.fill()
+    assert not client.prefetched
+    for _ in range(10):
+        job = next_job(client, job)
+    world.run(500)
+    assert client.offsets() == [0]
