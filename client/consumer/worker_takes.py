@@ -62,13 +62,14 @@ class WorkerTakes:
         with self._agent.changed:
             if self._is_worker_taking or not (self._poller.has_records and self._workers_may_take):
                 return False
+            self._poller.prefetched.end_burst()  # free its records, so their memory is used again
             self._is_worker_taking = True
             return True
 
     def _end_take(self) -> None:
         with self._agent.changed:
             self._is_worker_taking = False
-            if not self._workers_may_take:  # the polling thread waits for this take, or has work
+            if not self._is_waiting:  # the polling thread has woken, and waits for this take
                 self._agent.changed.notify_all()
 
     def on_empty_queue(self, *, has_job: bool) -> bool:
