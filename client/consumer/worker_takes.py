@@ -1,11 +1,12 @@
-"""Let the workers of `run` take their own records while the polling thread sleeps.
+"""Let the only worker of `run` take its own records while the polling thread sleeps.
 
 That saves two thread switches for each take. Either thread runs the same `Poller` code, and the
 polling thread keeps everything else: events, errors, time limits and deserializers with
-application code.
+application code. It also takes for several workers. They would start records during each other's
+takes, and so lose their bursts, which are ten times faster.
 
-- Workers take only while the polling thread is in `wait`, and it does not leave `wait` during a
-  worker's take. So nothing is taken during `on_assign`, or between an error and the end of `run`.
+- A worker takes only while the polling thread is in `wait`, and it does not leave `wait` during
+  that take. So nothing is taken during `on_assign`, or between an error and the end of `run`.
 - A worker's take raises no deserialization error. It stops before the bad record, and the polling
   thread then does the taking until it has raised that error.
 - A worker that cannot fill the queue wakes the polling thread, unless there is nothing to take or
@@ -62,7 +63,7 @@ class WorkerTakes:
         with self._agent.changed:
             if self._is_worker_taking or not (self._poller.has_records and self._workers_may_take):
                 return False
-            self._poller.prefetched.end_burst()  # free its records, so their memory is used again
+            self._poller.prefetched.forget_finished()
             self._is_worker_taking = True
             return True
 
@@ -72,19 +73,17 @@ class WorkerTakes:
             if not self._is_waiting:  # the polling thread has woken, and waits for this take
                 self._agent.changed.notify_all()
 
-    def on_empty_queue(self, *, has_job: bool) -> bool:
+    def on_empty_queue(self) -> bool:
         """Arrange for the next records. Return False if the polling thread must be woken."""
         if not self._workers_may_take:
             return False
         self._group.note_request()
         if self._is_worker_taking or not self._scheduler.has_idle_worker:
-            return True  # a worker comes back here after its take or its job
-        if not self._poller.has_records:
-            self._agent.on_nothing_to_deliver()
-            return True
-        if has_job:
-            self._scheduler.wake_one()
-        return has_job
+            return True  # the worker comes back here after its take or its job
+        if self._poller.has_records:
+            return False
+        self._agent.on_nothing_to_deliver()
+        return True
 
     def _on_fetched(self) -> bool:
         if not (self._scheduler.has_idle_worker and self._workers_may_take):

@@ -1,4 +1,4 @@
-"""The workers of `run` take their own records, with the guarantees of the polling thread."""
+"""The only worker of `run` takes its own records, with the guarantees of the polling thread."""
 
 import asyncio
 import signal
@@ -64,14 +64,23 @@ def run_ended(monkeypatch):
     return ended
 
 
-@pytest.mark.parametrize("concurrency", [1, 4])
-def test_workers_parse_json(broker, in_a_take, concurrency):
+def test_a_worker_parses_json(broker, in_a_take):
     fill(broker)
     done = []
     in_a_take.append(int)
     with consumer_of(broker.address, "t", **GROUP) as consumer:
-        consumer.run(lambda one: done.append(one.value), concurrency, until_end=True)
+        consumer.run(lambda one: done.append(one.value), until_end=True)
     assert not in_a_take
+    assert_each_once_in_key_order(done)
+
+
+def test_several_workers_leave_the_taking_to_the_polling_thread(broker, in_a_take):
+    fill(broker)
+    done = []
+    in_a_take.append(int)
+    with consumer_of(broker.address, "t", **GROUP) as consumer:
+        consumer.run(lambda one: done.append(one.value), 4, until_end=True)
+    assert in_a_take
     assert_each_once_in_key_order(done)
 
 
@@ -80,12 +89,12 @@ def test_application_code_deserializes_on_the_polling_thread(broker):
     threads = set()
     settings = {"key_deserializer": lambda _: threads.add(threading.current_thread())}
     with consumer_of(broker.address, "t", **GROUP, **settings) as consumer:
-        consumer.run(lambda _: None, 2, until_end=True)
+        consumer.run(lambda _: None, until_end=True)
     assert threads == {threading.current_thread()}
 
 
-@pytest.mark.parametrize("bad", [3_000, 3_217])
-def test_no_record_starts_after_a_bad_value(broker, monkeypatch, bad):
+@pytest.mark.parametrize(("bad", "concurrency"), [(3_000, 1), (3_217, 1), (3_217, 4)])
+def test_no_record_starts_after_a_bad_value(broker, monkeypatch, bad, concurrency):
     fill(broker, bad)
     done, leave = [], Workers.__exit__
 
@@ -101,10 +110,10 @@ def test_no_record_starts_after_a_bad_value(broker, monkeypatch, bad):
     monkeypatch.setattr(Workers, "__exit__", leave_late)
     with consumer_of(broker.address, "t", **GROUP) as consumer:
         with pytest.raises(DeserializationFailed) as raised:
-            consumer.run(handler, 4, until_end=True)
+            consumer.run(handler, concurrency, until_end=True)
         assert raised.value.record.offset == bad > max(done)
         consumer.ack(raised.value.record)
-        consumer.run(handler, 4, until_end=True)
+        consumer.run(handler, concurrency, until_end=True)
     assert sorted([*done, bad]) == list(range(RECORDS))
 
 
@@ -145,7 +154,7 @@ def test_nothing_is_taken_before_on_assign_has_returned(broker):
         consumer.subscribe(["t"], on_assign=on_assign)
         with ThreadPoolExecutor() as pool:
             pool.submit(lambda: (until(lambda: 99 in done), consumer.close()))
-            consumer.run(lambda one: done.append(one.value), 2)
+            consumer.run(lambda one: done.append(one.value))
     assert done[0] >= 90
     assert sorted(done) == list(range(90, 100))
 
