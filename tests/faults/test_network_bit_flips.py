@@ -7,7 +7,7 @@ import pytest
 from tests.fixtures.clients import Clients, make_topic, read
 from tests.fixtures.cutting_proxy import TO_CLIENT, TO_SERVER, CuttingProxy
 from tests.fixtures.processes import CliBroker
-from tests.fixtures.waiting import WAIT_TIMEOUT_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 pytestmark = pytest.mark.cluster
 
@@ -42,9 +42,10 @@ def test_consumer_receives_every_record_once(
         for value in (b"two", b"three"):
             producer.send(topic, value).result(WAIT_TIMEOUT_S)
             values += [record.value for record in read(consumer, 1)]
-        assert flipped.wait(WAIT_TIMEOUT_S)
+            # A standing fetch needs no request for a record, so the flip can follow the delivery.
+            assert flipped.wait(WAIT_TIMEOUT_S)
         assert values == [b"one", b"two", b"three"]
-        assert consumer.health().state == "ok"
+        until(lambda: consumer.health().state == "ok")
 
 
 @pytest.mark.parametrize("damaged", ["record", "topic"])
