@@ -2,11 +2,11 @@
 
 That saves two thread switches for each take. Either thread runs the same `Poller` code, and the
 polling thread keeps everything else: events, errors, time limits and deserializers with
-application code. It also takes for several workers. They would start records during each other's
-takes, and so lose their bursts, which are ten times faster.
+application code. With several workers, only the polling thread takes. Otherwise one worker would
+start a handler during another's take, and the much faster bursts need a handler that runs alone.
 
-- A worker takes only while the polling thread is in `wait`, and it does not leave `wait` during
-  that take. So nothing is taken during `on_assign`, or between an error and the end of `run`.
+- A worker takes only while the polling thread is in `wait`, and that thread stays there during
+  the take. So nothing is taken during `on_assign`, or between an error and the end of `run`.
 - A worker's take raises no deserialization error. It stops before the bad record, and the polling
   thread then does the taking until it has raised that error.
 - A worker that cannot fill the queue wakes the polling thread, unless there is nothing to take or
@@ -39,7 +39,7 @@ class WorkerTakes:
         self._is_worker_taking = False
 
     def wait(self, until_ms: int) -> Operation[None]:
-        """Wait for a change on the polling thread, and let the workers take in the meantime."""
+        """Wait for a change on the polling thread, and let the worker take in the meantime."""
         try:
             self._is_waiting = True
             self._agent.wake_worker = self._on_fetched
