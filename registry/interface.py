@@ -55,7 +55,7 @@ class Membership(msgspec.Struct, frozen=True):
     second_cluster: str = ""
     """The problem to report if a broker of another cluster was refused here, or empty."""
     objector_id: int = NO_BROKER
-    """The broker of this cluster whose objection says that it has newer metadata, if any."""
+    """Another broker of this cluster whose objection says that it has newer metadata, if any."""
     has_diverged: bool = False
     """Whether other brokers have continued a restored registry past this broker's version."""
 

@@ -265,8 +265,7 @@ class Routing:
         if newest is not None and version_of(newest) > self._registry.view().version:
             return newest
         # The others accept no gossip from a broker that is unregistered and holds no replicas.
-        is_other = members.objector_id not in {NO_BROKER, self._broker_id}
-        return members.objector_id if is_other else None
+        return None if members.objector_id == NO_BROKER else members.objector_id
 
     def controller_error(self) -> BrokerError | None:
         """Return the reason why this broker cannot act as controller, or None if it can."""

@@ -11,8 +11,11 @@ a registry while an objection to it stands.
   brokers that follow the registry, and fails the compare-and-set of any change in progress.
 - In an empty ZooKeeper, an objection leaves a root without a cluster id. No release founds a
   cluster there, even after the objecting brokers have stopped.
+- No broker registers in a lost registry, so an objection carries its broker's registration. From
+  it, a broker that was down learns the addresses of those that have joined or moved meanwhile.
 """
 
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -43,6 +46,15 @@ class Objection(msgspec.Struct, frozen=True):
     cluster_id: znodes.ShortText
     version: znodes.Count
     stamp: znodes.Stamp
+    registration: str = ""
+    """The data of the broker's `brokers/ids` znode. Releases up to 0.6.0 omit and ignore it."""
+
+    def broker(self, cached: Sequence[BrokerInfo]) -> BrokerInfo:
+        """Return the broker's registration. Without a readable one, prefer its cached one."""
+        with suppress(BadZnode):
+            return znodes.decode_broker(self.broker_id, self.registration.encode())
+        known = {one.broker_id: one for one in cached}
+        return known.get(self.broker_id, BrokerInfo(self.broker_id, self.endpoint))
 
     def stands(self, cluster_id: str | None, journal: Journal | None) -> bool:
         """Return True if a registry with this id and journal must not be used."""
@@ -69,7 +81,6 @@ class Objection(msgspec.Struct, frozen=True):
             why=f"the registry was {loss}: {who} has a newer copy, at version {self.version}",
             hint=f"run ringlog cluster republish --broker {self.broker_id} "
             f"-b {quote(self.endpoint)}",
-            objector=BrokerInfo(self.broker_id, self.endpoint),
         )
 
 
@@ -90,6 +101,13 @@ def newest_objection(
     link: ZooKeeperLink, cluster_id: str | None, journal: Journal | None
 ) -> Objection | None:
     """Return the standing objection with the highest version, or None. May raise LinkLost."""
+    return next(iter(standing_objections(link, cluster_id, journal)), None)
+
+
+def standing_objections(
+    link: ZooKeeperLink, cluster_id: str | None, journal: Journal | None
+) -> list[Objection]:
+    """Return the standing objections, with the highest version first. May raise LinkLost."""
     listed = link.children(znodes.OBJECTIONS)
     paths = [f"{znodes.OBJECTIONS}/{name}" for name in sorted(listed[0])] if listed else []
     found = []
@@ -98,7 +116,7 @@ def newest_objection(
             if node is not None:
                 found.append(znodes.decode(path, node.data, Objection, FORMAT))
     standing = [one for one in found if one.stands(cluster_id, journal)]
-    return max(standing, key=lambda one: one.version, default=None)
+    return sorted(standing, key=lambda one: -one.version)
 
 
 class Objector:

@@ -69,8 +69,8 @@ class Comparison(msgspec.Struct, frozen=True):
     why: str = ""
     hint: str = ""
     """The next step, if it is more specific than the usual one for the verdict."""
-    objector: BrokerInfo | None = None
-    """For DISPUTED, the broker with the newer copy, if it belongs to this cluster."""
+    objectors: tuple[BrokerInfo, ...] = ()
+    """The objecting brokers of this cluster that have a newer copy, with the newest first."""
     has_diverged: bool = False
     """For ROLLED_BACK, whether another history has since grown past the cached version."""
 

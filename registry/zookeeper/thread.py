@@ -30,7 +30,7 @@ from ringlog.registry.errors import (
 from ringlog.registry.features import Feature
 from ringlog.registry.interface import NO_BROKER, Membership
 from ringlog.registry.model import BrokerInfo
-from ringlog.registry.zookeeper import objections
+from ringlog.registry.zookeeper import objections, znodes
 from ringlog.registry.zookeeper.bootstrap import check_acls, raise_feature_level
 from ringlog.registry.zookeeper.cache_writer import CacheWriter
 from ringlog.registry.zookeeper.connection import (
@@ -397,6 +397,7 @@ class RegistryThread:
             cluster_id=known.cluster_id,
             version=known.version,
             stamp=known.stamp,
+            registration=znodes.encode_broker(self._me).decode(),
         )
         try:
             if verdict is SyncStatus.FOREIGN and not self._has_registered:
@@ -535,10 +536,11 @@ class RegistryThread:
         if lost is not None:
             # Brokers deregister from a lost registry, so use their cached addresses.
             brokers = {**{one.broker_id: one for one in self.watcher.cached.brokers}, **brokers}
-        objector = None if lost is None else lost.objector
-        if objector is not None:
-            # Requests are passed on to it, and it may have joined while this broker was down.
-            brokers = {objector.broker_id: objector, **brokers}
+        objectors = () if lost is None else lost.objectors
+        # They may have joined or moved while this broker was down. An objection under this
+        # broker's own id is from an earlier run.
+        others = [one for one in objectors if one.broker_id != self._me.broker_id]
+        brokers = {**brokers, **{one.broker_id: one for one in reversed(others)}}
         now = Membership(
             tuple(brokers.values()),
             self.member.controller_id,
@@ -550,7 +552,7 @@ class RegistryThread:
             since_ms=self.membership.since_ms,
             feature_level=max(self.watcher.cached.feature_level, self.membership.feature_level),
             second_cluster=self._notice.problem(),
-            objector_id=NO_BROKER if objector is None else objector.broker_id,
+            objector_id=others[0].broker_id if others else NO_BROKER,
             has_diverged=lost is not None and lost.has_diverged,
         )
         before = self.membership

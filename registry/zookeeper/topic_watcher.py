@@ -25,7 +25,11 @@ from ringlog.registry.zookeeper.bootstrap import read_identity
 from ringlog.registry.zookeeper.cache_writer import CacheWriter
 from ringlog.registry.zookeeper.connection import LinkLost, Node, Signal, ZooKeeperLink
 from ringlog.registry.zookeeper.local_cache import CachedRegistry
-from ringlog.registry.zookeeper.objections import SECOND_CLUSTER_HINT, newest_objection
+from ringlog.registry.zookeeper.objections import (
+    SECOND_CLUSTER_HINT,
+    Objection,
+    standing_objections,
+)
 from ringlog.registry.zookeeper.resync import Comparison, Known, SyncStatus
 from ringlog.registry.zookeeper.znodes import BadZnode, Check, Journal, Op, SetData
 from ringlog.storage.fs.interface import Directory
@@ -167,13 +171,27 @@ class TopicWatcher:
         node, journal = (None, None) if cluster_id is None else self._read_journal()
         comparison = resync.compare(self.known, cluster_id, journal)
         if node is None or journal is None or comparison.verdict.is_lost:
-            return comparison
+            return self._with_objectors(comparison, self._newer_objections(cluster_id, journal))
         # An objection writes the journal's znode without adding a change to the journal.
         writes = node.version - self._znode_version
         may_be_disputed = thorough or writes != journal.version - self.state.version
-        if may_be_disputed and (found := newest_objection(self._link, cluster_id, journal)):
-            return found.as_comparison(cluster_id)
+        if may_be_disputed and (found := standing_objections(self._link, cluster_id, journal)):
+            return self._with_objectors(found[0].as_comparison(cluster_id), found)
         return self._catch_up(comparison, journal, node)
+
+    def _newer_objections(self, cluster_id: str | None, journal: Journal | None) -> list[Objection]:
+        """Return the objections of brokers that know more than this one, which objects too."""
+        try:
+            found = standing_objections(self._link, cluster_id, journal)
+        except RegistryRefused:
+            return []  # the loss must be reported even if ZooKeeper's ACLs hide the objections
+        # Requests are passed on to these brokers, and would circle between equal versions.
+        return [one for one in found if one.version > self.state.version]
+
+    def _with_objectors(self, loss: Comparison, objections: list[Objection]) -> Comparison:
+        ours = [one for one in objections if one.cluster_id == self.cached.cluster_id]
+        brokers = tuple(one.broker(self.cached.brokers) for one in ours)
+        return msgspec.structs.replace(loss, objectors=brokers)
 
     def _catch_up(self, comparison: Comparison, journal: Journal, node: Node) -> Comparison | None:
         """Read and adopt what has changed. The result is that of `_pull_once`."""

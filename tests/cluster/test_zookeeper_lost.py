@@ -120,30 +120,45 @@ def test_broker_that_missed_a_topic_leads_clients_to_it(tmp_path, own_zookeeper,
             assert "orders" in admin.list_topics()
         with Admin(returned) as admin:
             assert len(admin.describe_topic("orders").partitions) == PARTITIONS
-        log = (tmp_path / "broker-3.log").read_text()
-        with closing(Wire(re.findall(r"Kafka clients can connect to (\S+)", log)[-1])) as wire:
-            request = kafka.MetadataRequest([kafka.MetadataRequestTopic(name="orders")])
-            response = wire.ask(request, kafka.MetadataResponse)
-        assert {row.leader_id for row in response.topics[0].partitions} == {1, 2}
+        until(lambda: kafka_leaders(tmp_path / "broker-3.log") == {1, 2})
 
 
-def test_broker_leads_clients_to_a_broker_that_joined_while_it_was_down(tmp_path, own_zookeeper):
-    cluster = LocalCluster(tmp_path, own_zookeeper.address, brokers=2, settings=SHORT_SESSION)
+def kafka_leaders(log):
+    """Return the leaders of `orders` that the broker with this log names to Kafka clients."""
+    address = re.findall(r"Kafka clients can connect to (\S+)", log.read_text())[-1]
+    with closing(Wire(address)) as wire:
+        request = kafka.MetadataRequest([kafka.MetadataRequestTopic(name="orders")])
+        response = wire.ask(request, kafka.MetadataResponse)
+    return {row.leader_id for row in response.topics[0].partitions}
+
+
+@pytest.mark.parametrize("loss", ["rolled back", "wiped"])
+def test_broker_leads_clients_to_brokers_that_joined_while_it_was_down(
+    tmp_path, own_zookeeper, loss
+):
+    options = ("--kafka-listen", "127.0.0.1:0")
+    cluster = LocalCluster(tmp_path, own_zookeeper.address, settings=SHORT_SESSION, options=options)
     try:
-        cluster.start_broker(2)
-        cluster.stop_broker(2)
+        cluster.start_broker(3)
+        cluster.stop_broker(3)
         own_zookeeper.stop()
         own_zookeeper.backup()
         own_zookeeper.start()
         cluster.start_broker(1)
-        create_topic(cluster, "orders", PARTITIONS, 1, broker_ids=[1])
-        own_zookeeper.kill()
-        own_zookeeper.restore()
-        own_zookeeper.start()
-        until(partial(_reports_registry_error, cluster.addresses[0], "rolled back"))
         cluster.start_broker(2)
-        send(cluster.addresses[1:], b"paid")
-        assert read(cluster.addresses[1:]) == [[b"paid"]] * PARTITIONS
+        create_topic(cluster, "orders", PARTITIONS, 1, broker_ids=[1, 2])
+        own_zookeeper.kill()
+        if loss == "wiped":
+            own_zookeeper.wipe()
+        else:
+            own_zookeeper.restore()
+        own_zookeeper.start()
+        for address in cluster.addresses[:2]:
+            until(partial(_reports_registry_error, address, loss))
+        cluster.start_broker(3)
+        send(cluster.addresses[2:], b"paid")
+        assert read(cluster.addresses[2:]) == [[b"paid"]] * PARTITIONS
+        until(lambda: kafka_leaders(tmp_path / "broker-3.log") == {1, 2})
     finally:
         cluster.stop()
 

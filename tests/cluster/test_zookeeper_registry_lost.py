@@ -1,5 +1,6 @@
 """The registry ignores a wiped or restored ZooKeeper until `republish` rewrites it."""
 
+import json
 import socket
 import time
 from collections.abc import Iterator
@@ -80,6 +81,19 @@ def test_wiped_registry_is_ignored_until_republished(
     create(topic("new", 50), one, two)
     with pytest.raises(RegistryRefused, match="has not lost any data"):
         one.republish()
+
+
+@pytest.mark.parametrize("extra", [{}, {"registration": "?"}], ids=["0.6.0", "unreadable"])
+def test_objection_without_a_registration_still_gives_an_address(world: Registries, extra) -> None:
+    world.open(1).close()
+    objection = {"format": 1, "broker_id": 2, "endpoint": "127.0.0.1:1", "cluster_id": CLUSTER}
+    objection |= {"version": 9, "stamp": "0" * 16, **extra}
+    with world.client() as client:
+        client.create("/ringlog/objections/2-1", json.dumps(objection).encode(), makepath=True)
+    one = world.open(1)
+    await_lost(one)
+    assert one.membership().objector_id == 2
+    assert (2, "127.0.0.1:1") in {(row.broker_id, row.endpoint) for row in one.membership().brokers}
 
 
 def test_restored_registry_is_ignored_until_republished(
