@@ -7,12 +7,12 @@ depends on what the member had in flight, across all of its partitions:
   crash dead-letter a record.
 - An isolation batch. Each of its unfinished records is charged an attempt and is then redelivered
   alone, so that the next crash identifies the cause.
-- Anything else. The first record of each partition (of each lease in shared mode) is charged an
-  attempt. Most crashes have nothing to do with a record, so the records are redelivered at full
-  speed, and the ledger only remembers them (`crashed`). If a member crashes again before the group
-  has got past them, all that it had in flight in that partition become suspects (`careful_until`),
-  and are delivered in isolation batches. So they do if the charged record has only its last
-  attempt left.
+- Anything else. The first record of each partition (of its oldest leases in shared mode) is
+  charged an attempt. Most crashes have nothing to do with a record, so the records are redelivered
+  at full speed, and the ledger only remembers them (`crashed`). If a member crashes again before
+  the group has got past them, all that it had in flight in that partition become suspects
+  (`careful_until`), and are delivered in isolation batches. So they do if the charged record has
+  only its last attempt left.
 
 In shared mode, a member may hold overdue leases beside these (see `isolation_limit`). An overdue
 batch is charged only if the member had no newer batch. A record that was not all that its member
@@ -45,6 +45,11 @@ MAX_BATCH_RECORDS = 500
 
 Finishing fewer does not, or a consumer that acks a little before it meets the poison record would
 crash once for each record on the way.
+"""
+
+MAX_CHARGED_LEASES = 4
+"""For each partition. Behind a busy key, the acks of other keys cut a lease into thousands, and no
+handler has seen their records.
 """
 
 FAST_BATCH_MS = 2_000
@@ -101,7 +106,8 @@ def handle_crash(
             reason = FINAL_CHECK_REASON if is_final and had_company else CRASH_REASON
             may_dead_letter = is_identified and not ledger.holds
             commands.append(charge(start, end, reason, may_dead_letter=may_dead_letter))
-        firsts = [at for at, _ in ranges if _may_charge(ledger, at, is_only_record=is_only_record)]
+        oldest = ranges[:MAX_CHARGED_LEASES]
+        firsts = [at for at, _ in oldest if _may_charge(ledger, at, is_only_record=is_only_record)]
         commands += (charge(at, at + 1, CRASH_REASON, may_dead_letter=False) for at in firsts)
         if batch:
             commands.append(LetGo(ledger.topic_uuid, ledger.partition, member_id, batch[-1][1]))

@@ -54,6 +54,17 @@ def test_members_that_crash_together_on_different_leases_start_no_isolation() ->
     assert steps.ledger.careful_until == 9
 
 
+def test_records_that_waited_behind_a_busy_key_keep_their_attempts() -> None:
+    steps = LedgerDriver()
+    steps.acquire(900)
+    steps.settle([at for other_key in range(9, 900, 10) for at in (other_key, other_key + 1)])
+    steps.crash(None)
+    assert [start for start, _, attempt, _ in steps.retries if attempt > 1] == [0, 10, 20, 30]
+    steps.acquire(810)
+    steps.crash(None)
+    assert steps.ledger.careful_until == 899  # any of them can still be found as a poison record
+
+
 def test_retry_in_backoff_is_not_charged() -> None:
     steps = LedgerDriver()
     steps.settle([], nack(0, 2))
