@@ -160,7 +160,7 @@ class LedgerModel:
         is_only = len(hands) == 1 and hands[0] + 1 == end
         firsts = [
             at
-            for at in firsts
+            for at in firsts[:4]
             if at >= self.careful_until
             and (is_only or at not in self.crashed or self.attempt(at) == 1)
         ]
@@ -246,7 +246,7 @@ class LedgerModel:
         chosen = fresh[: min(self.owed, most)] if is_owed else careful or usual[:most]
         is_alone = bool(chosen) and chosen[0] in careful
         if is_alone:
-            chosen = self.isolation_batch(chosen[0], most_alone, high_watermark)
+            chosen = self.shared_isolation_batch(chosen[0], most_alone, high_watermark)
         stubborn = [at for at in chosen if self.attempt(at) > 4]
         paid = sum(at not in self.retries for at in chosen)
         for_lot = most if is_alone and self.attempt(chosen[0]) > 4 else 0
@@ -276,6 +276,15 @@ class LedgerModel:
         ):
             found.append(following)
         return found
+
+    def shared_isolation_batch(self, start: int, most: int, high_watermark: int) -> list[int]:
+        """Return one retry, or undelivered suspects with only finished records between them."""
+        if start in self.retries:
+            return [start]
+        suspects = range(start, min(self.careful_until, high_watermark))
+        unfinished = (at for at in suspects if at not in self.settled)
+        taken = {*self.retries, *self.leases, *self.dead_letters}
+        return list(takewhile(lambda at: at not in taken, unfinished))[:most]
 
     def requested_isolation_batch(self, start: int, most: int, high_watermark: int) -> list[int]:
         """Return the isolation batch that a partition's owner requests at `start`.

@@ -20,6 +20,8 @@ Beyond `DEFAULT_MAX_ATTEMPTS`, retries are leased in sweeps over the due offsets
 a fresh record a turn, so that records that keep failing cannot starve the rest.
 """
 
+from collections.abc import Iterator
+
 from ringlog.broker.groups.state.commands import AnyLedgerCommand, CareEnded, Leased, LetGo
 from ringlog.broker.groups.state.ledger import MAX_UNSETTLED, Ledger
 from ringlog.broker.groups.state.settings import Settings
@@ -57,8 +59,8 @@ def acquire(  # noqa: PLR0913 most are keywords
         return []
 
     def isolation_batch(start: int) -> list[Leased]:
-        end = _batch_end(ledger, start, high_watermark, most_alone)
-        return [_lease(ledger, start, end, member_id, is_alone=True)]
+        ranges = _shared_batch(ledger, start, high_watermark, most_alone)
+        return [_lease(ledger, *one, member_id, is_alone=True) for one in ranges]
 
     def fresh(most: int, leases: int) -> list[Leased]:
         has_failed = (waiting.attempt > 1 for _, _, waiting in ledger.retries)
@@ -250,6 +252,25 @@ def first_suspect(
     due = next((at for at in starts if not (has_overdue and needs_final_check(ledger, at))), until)
     first = min(until if due in ledger.harmless else due, _first_fresh(ledger))
     return first if first < until else None
+
+
+def _shared_batch(
+    ledger: Ledger, start: int, high_watermark: int, most: int
+) -> Iterator[tuple[int, int]]:
+    """Yield the ranges of an isolation batch in shared mode.
+
+    It continues past finished records, because those that waited for a busy key are scattered. It
+    ends at a retry or another member's lease, so that suspects go out in the order of offsets.
+    """
+    until = min(ledger.careful_until, high_watermark)
+    is_retry = start in ledger.retries
+    while True:
+        end = _batch_end(ledger, start, high_watermark, most)
+        yield start, end
+        most -= end - start
+        start = ledger.settled.first_gap(end)
+        if is_retry or not most or start >= until or _first_fresh(ledger, start) != start:
+            return
 
 
 def _batch_end(ledger: Ledger, start: int, high_watermark: int, most: int) -> int:

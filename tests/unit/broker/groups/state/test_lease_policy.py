@@ -163,6 +163,19 @@ def test_isolation_batch_has_consecutive_fresh_records_or_one_retry(*, is_shared
         steps.run(steps.ledger.release_leases("m"))
 
 
+@pytest.mark.usefixtures("crashed_before")
+def test_shared_isolation_batch_continues_past_finished_records() -> None:
+    steps = LedgerDriver()
+    steps.max_isolated = 3
+    steps.acquire(18, "lost")
+    steps.settle([at for odd in range(1, 18, 2) for at in (odd, odd + 1)])
+    steps.crash(None, "lost")
+    for batch in ([0], [2], [4], [6], [8, 10, 12], [14, 16]):
+        leased = [(start, end, is_alone) for start, end, _, is_alone in steps.acquire(9)]
+        assert leased == [(at, at + 1, True) for at in batch]
+        steps.settle([batch[0], batch[-1] + 1])
+
+
 def test_undeliverable_record_cannot_be_isolated() -> None:
     steps = LedgerDriver()
     steps.settle([0, 2, 4, 5], failure(7, None, REJECT))
