@@ -18,6 +18,8 @@ def backup_handler(context: Context, routing: Routing) -> Handler:
     def handle(request: BackupRequest, _frames: object, reply: Reply, _now_ms: int) -> None:
         if (error := routing.controller_error()) is not None:
             raise error
+        if request.wanted_ms < 0:
+            raise InvalidRequest(f"wanted_ms is {request.wanted_ms}; send a Unix time, or 0")
         state, config, now_ms = context.backup, context.config, context.runtime.now_ms()
         if request.turns_off:
             _turn_off(context)

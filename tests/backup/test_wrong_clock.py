@@ -6,6 +6,7 @@ import pytest
 
 from ringlog.broker.backup import agent
 from ringlog.broker.backup.rounds import Round
+from ringlog.client.errors import InvalidRequest
 from tests.backup.conftest import contents
 from tests.backup.test_checking import problems, refuse
 from tests.backup.workloads import ask
@@ -58,3 +59,8 @@ def test_backup_now_waits_after_the_clock_has_gone_back(site, set_clock, monkeyp
         set_clock(0)
         site.restore(target)
         assert contents(target) == contents(source)
+
+
+def test_a_negative_time_is_refused(site):
+    with site.source() as source, pytest.raises(InvalidRequest, match="wanted_ms"):
+        ask(source.address, -(2**63))
