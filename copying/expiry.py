@@ -59,6 +59,10 @@ def expire(
         expired = [first, *takewhile(lambda number: number < oldest.number, numbers)]
         keys = (key(one) for one in expired for key in (archive.spare_key, archive.checkpoint_key))
         archive.delete(keys, check)
+    # A listing or a deletion also succeeds on the bare mount point, and `check` cannot see that
+    # once the store is back.
+    if oldest.number and next(archive.ascending(), 0) != oldest.number:
+        raise StoreFailed("the store has changed or was unmounted while checkpoints were deleted")
     lacking = _expire_packs(archive, oldest, newest, check)
     return lacking | expire_histories(archive, oldest, newest, in_use or {}, check)
 

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from ringlog.copying.archive import Archive
+from ringlog.copying.archive import Archive, StoreFailed
 from ringlog.copying.expiry import expire
 from ringlog.copying.formats import Checkpoint, Copy, Page, Span, TopicBackup
 from ringlog.copying.lineage import checksum_of
@@ -54,3 +54,21 @@ def test_the_registry_names_another_catalogue(is_kept):
 def test_its_span_may_still_grow(is_kept):
     copy = replace(HISTORY, spans=(GROWING,))
     assert is_kept(copy, copy)
+
+
+def test_the_store_is_unmounted_while_a_checkpoint_is_deleted(tmp_path, monkeypatch):
+    store = open_store(tmp_path.as_uri())
+    archive = Archive(store, "cluster")
+    span = replace(GROWING, history=0)
+    archive.create(key := archive.pack_key(b"t", span, 0), b"records")
+    for number, copy in enumerate((replace(ORDINARY, spans=(span,)), ORDINARY), 1):
+        topics = (TopicBackup("t", b"t", 0, {}, copy),)
+        archive.add_checkpoint(Checkpoint(number, time_ms=number, topics=topics))
+    monkeypatch.setattr(store, "delete", lambda keys: monkeypatch.undo())  # once, without effect
+    with pytest.raises(StoreFailed, match="unmounted"):
+        expire(archive, archive.checkpoint(2), 2, lambda: None)
+    assert archive.has_checkpoint(1)
+    assert archive.has(key)
+    expire(archive, archive.checkpoint(2), 2, lambda: None)
+    assert not archive.has_checkpoint(1)
+    assert not archive.has(key)
