@@ -339,4 +339,4 @@ class HistoryUpload(Upload):
 
 
 def _contents(copy: Copy) -> object:
-    return copy.generation, copy.partitions, copy.spans, copy.is_only_copy
+    return copy.generation, copy.partitions, copy.spans, copy.is_only_copy, copy.placeholders

@@ -7,9 +7,11 @@
 | The registry's catalogue is gone          | An older store, or a copy | Our spans of the nearest |
 
 In the last case, each range that those spans lack gets a *placeholder*: a span whose only pack does
-not exist. Readers, restores and repairs treat it as any other damage.
+not exist. Readers, restores and repairs treat it as any other damage. A span that lacks a pack
+becomes a placeholder too, because the lost catalogue may have a repaired copy of it.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
 from msgspec.structs import replace
@@ -119,12 +121,16 @@ class Recovery:
         local_starts = {n: min(end, self._bounds[n].local_start) for n, end in ends.items()}
         starts = {n: min(record.row(n).first, local_starts[n]) for n in ends}
         covered = dict(starts)
+        present = self._present_packs()
 
         def change(span: Span) -> Iterator[Span]:
             is_own = int(span.name.partition("-")[0]) <= own
             begins = {n: one.begin for n, one in span.shares.items() if one.begin < ends.get(n, 0)}
             if is_own and begins:
                 yield from self._fill(covered, begins)
+                is_whole = all(present[span.name] & (1 << at) for at in range(span.packs))
+                if span.page is None and not is_whole:
+                    self._placeholders.append(span)
                 yield span
                 covered.update({n: max(covered[n], span.ends[n]) for n in begins})
 
@@ -138,9 +144,18 @@ class Recovery:
             partitions=tuple(PartitionCopy(start=starts[n], end=end) for n, end in ends.items()),
             spans=spans,
             is_only_copy=found.is_only_copy or record.stage == "active" or starts != local_starts,
-            placeholders=found.placeholders | {one.name: source for one in self._placeholders},
+            placeholders={one.name: source for one in self._placeholders} | found.placeholders,
         )
         return self._repair.cut_off(lineage.forked(copy, record, highest))
+
+    def _present_packs(self) -> defaultdict[str, int]:
+        """Return a bit mask of each span's packs in the store. Sets would be too large."""
+        masks = defaultdict[str, int](int)
+        topic_uuid = self._editor.tree.topic_uuid
+        for pack in self._writer.archive.history_packs(topic_uuid, self._record.id):
+            if pack.is_finished:
+                masks[pack.span] |= 1 << pack.position
+        return masks
 
     def _fill(self, covered: dict[int, int], ends: Mapping[int, int]) -> Iterator[Span]:
         """Yield a placeholder if offsets are missing below these ends, and advance `covered`."""

@@ -19,7 +19,7 @@ from ringlog.client.protocol.backup import HistoryLoss
 from ringlog.client.protocol.leader_epochs import GAP_EPOCH
 from ringlog.copying.catalogues import Catalogues
 from ringlog.copying.expiry import expiry_interval_ms
-from ringlog.copying.formats import Copy, PartitionCopy, Span, missing
+from ringlog.copying.formats import Copy, PartitionCopy, Span
 from ringlog.copying.history_comparison import first_difference
 from ringlog.copying.history_reader import HistoryDamaged, HistoryReader, PartitionHistory
 from ringlog.copying.history_retention import deleted_bytes
@@ -98,6 +98,10 @@ class Repair:
             if lost is not None and (must_erase or self._damage):
                 copy = self._rewritten(copy, span, lost)
                 yield copy
+            elif lost is not None and span.name in copy.placeholders:  # its own packs are back
+                others = {name: one for name, one in copy.placeholders.items() if name != span.name}
+                copy = replace(copy, placeholders=others)
+                yield copy
             if not self._may_go_on(0):
                 return
 
@@ -156,7 +160,9 @@ class Repair:
             state.add_damage(key, str(error).removeprefix(f"{key}: "), self._now_ms)
         objects = tuple(self._damage)
         if span.name in copy.placeholders:
-            objects = (self._catalogues(copy).key(copy.placeholders[span.name][0]),)
+            catalogue = self._catalogues(copy).key(copy.placeholders[span.name][0])
+            # The pack of a span without bytes has never existed, so nobody can put it back.
+            objects = (catalogue, *objects) if span.size_bytes else (catalogue,)
         loss = HistoryLoss(span.name, self._topic.name, tuple(lost), objects)
         return lost if self._is_accepted(loss) else None
 
@@ -287,15 +293,18 @@ class Repair:
 
     def _pieces(self, copy: Copy, span: Span) -> Iterator[tuple[int, bytes | range]]:
         """Yield what the copy needs of a span, by partition: intact batches, and holes."""
+        source = copy.placeholders.get(span.name)
+        found = None if source is None else self._catalogues(copy).find(*source)
+        for number, piece in self._own_pieces(copy, span):
+            if found is not None and isinstance(piece, range):
+                yield from self._pieces_in(found, number, piece)
+            else:
+                yield number, piece
+
+    def _own_pieces(self, copy: Copy, span: Span) -> Iterator[tuple[int, bytes | range]]:
         wanted = _wanted(copy, span)
         covered = {number: offsets.start for number, offsets in wanted.items()}
         self._damage = {}
-        if span.name in copy.placeholders:
-            key = self._writer.archive.pack_key(self._topic.topic_uuid, span, 0)
-            self._damage[key] = missing(key)
-            if found := self._catalogues(copy).find(*copy.placeholders[span.name]):
-                yield from self._pieces_in(found, wanted)
-                return
         for position in range(span.packs):
             pack = self._writer.archive.pack(self._topic.topic_uuid, span, position)
             self._may_go_on(span.size_bytes // span.packs)  # half a span is of no use
@@ -317,21 +326,20 @@ class Repair:
                 yield number, range(covered[number], offsets.stop)
 
     def _pieces_in(
-        self, found: Copy, wanted: Mapping[int, range]
+        self, found: Copy, number: int, hole: range
     ) -> Iterator[tuple[int, bytes | range]]:
-        """Do as `_pieces`, from a lost catalogue that has been put back."""
-        for number, offsets in wanted.items():
-            history = PartitionHistory(self._reader, self._topic.topic_uuid, found, number)
-            offset = offsets.start
-            while offset < offsets.stop:
-                try:
-                    data, offset = history.read(offset, offsets.stop)
-                except HistoryDamaged as error:
-                    yield number, range(offset, min(error.offsets.stop, offsets.stop))
-                    offset = error.offsets.stop
-                else:
-                    self._may_go_on(len(data))
-                    yield number, data
+        """Do as `_pieces` for a hole, from a lost catalogue that has been put back."""
+        history = PartitionHistory(self._reader, self._topic.topic_uuid, found, number)
+        offset = hole.start
+        while offset < hole.stop:
+            try:
+                data, offset = history.read(offset, hole.stop)
+            except HistoryDamaged as error:
+                yield number, range(offset, min(error.offsets.stop, hole.stop))
+                offset = error.offsets.stop
+            else:
+                self._may_go_on(len(data))
+                yield number, data
 
     def _fill(self, number: int, hole: range, lost: list[_Hole]) -> Iterator[Buffer]:
         """Yield batches for a hole. New damage makes the leader's read fail, and leaves no gap."""

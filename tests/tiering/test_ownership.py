@@ -2,6 +2,7 @@
 
 import shutil
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -161,6 +162,33 @@ def test_what_only_a_newer_store_had_is_ordinary_damage(site, records, is_put_ba
         expire_all(site, broker)
         assert not site.now(broker)["problems"]
         assert contents(broker)[0] == before
+
+
+@pytest.mark.parametrize("returns", ["its repair", "the pack"])
+def test_an_older_store_lacks_a_pack_that_the_newer_one_had_repaired(site, returns):
+    with start(site) as broker:
+        create(broker, local_retention_bytes=-2)
+        fill(broker, range(300))
+        site.now(broker)
+    (pack,) = packs(site, value_of(0, 101))
+    aside = pack.rename(site.folder / "aside")
+    before = go_back(site, {"local.retention.bytes": "20000"})
+    with start(site, backup_retention_ms=1000) as broker:
+        assert reset(site, broker)[0] == 3
+        if returns == "the pack":
+            aside.rename(pack)
+            rounds_until(broker, lambda: len(ask(broker.address).losses) == 1)
+        (newer,) = site.folder.glob("newer/*/history/*")
+        for part in ("packs", "catalogues"):
+            for path in (newer / part).iterdir():
+                with suppress(FileExistsError):
+                    (pack.parent.parent / part / path.name).hardlink_to(path)
+        rounds_until(broker, lambda: not ask(broker.address).losses)
+        expire_all(site, broker)
+        assert not site.now(broker)["problems"]
+        assert contents(broker) == before
+        oldest = pack.parent.parent / "catalogues" / f"{1:012}"
+        rounds_until(broker, lambda: not oldest.exists())  # no placeholder holds up the expiry
 
 
 def test_a_history_goes_on_in_an_empty_store_once_its_loss_is_accepted(site, records):
