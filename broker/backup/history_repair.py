@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from ringlog.broker.backup.source import Bounds
 from ringlog.broker.backup.uploader import FETCH_BYTES, SpanWriter, Writer, batches_below
 from ringlog.broker.cluster.context import Context
+from ringlog.broker.runtime.backup_state import unit_of
 from ringlog.client.errors import RinglogError
 from ringlog.client.protocol.backup import HistoryLoss
 from ringlog.client.protocol.leader_epochs import GAP_EPOCH
@@ -68,6 +69,8 @@ class Repair:
         self._may_go_on = may_go_on
         self._damage: dict[str, DamagedState] = {}
         """The damaged packs of the span that was read last."""
+        self._awaited: dict[tuple[int, str], Copy | None] = {}
+        """The lost catalogues that its holes have led to, with None for those that are not back."""
 
     def rewrite_spans(self, copy: Copy, damaged: Collection[str]) -> Iterator[Copy]:
         """Yield the copy after each span that is replaced, for as long as there is time."""
@@ -160,7 +163,8 @@ class Repair:
             state.add_damage(key, str(error).removeprefix(f"{key}: "), self._now_ms)
         objects = tuple(self._damage)
         if span.name in copy.placeholders:
-            catalogue = self._catalogues(copy).key(copy.placeholders[span.name][0])
+            absent = (source for source, found in self._awaited.items() if found is None)
+            catalogue = self._catalogues(copy).key(next(absent, copy.placeholders[span.name])[0])
             # The pack of a span without bytes has never existed, so nobody can put it back.
             objects = (catalogue, *objects) if span.size_bytes else (catalogue,)
         loss = HistoryLoss(span.name, self._topic.name, tuple(lost), objects)
@@ -293,11 +297,10 @@ class Repair:
 
     def _pieces(self, copy: Copy, span: Span) -> Iterator[tuple[int, bytes | range]]:
         """Yield what the copy needs of a span, by partition: intact batches, and holes."""
-        source = copy.placeholders.get(span.name)
-        found = None if source is None else self._catalogues(copy).find(*source)
+        self._awaited = {}
         for number, piece in self._own_pieces(copy, span):
-            if found is not None and isinstance(piece, range):
-                yield from self._pieces_in(found, number, piece)
+            if isinstance(piece, range):
+                yield from self._returned_pieces(copy, span.name, number, piece)
             else:
                 yield number, piece
 
@@ -325,17 +328,25 @@ class Repair:
             if covered[number] < offsets.stop:
                 yield number, range(covered[number], offsets.stop)
 
-    def _pieces_in(
-        self, found: Copy, number: int, hole: range
+    def _returned_pieces(
+        self, copy: Copy, span_name: str, number: int, hole: range
     ) -> Iterator[tuple[int, bytes | range]]:
-        """Do as `_pieces` for a hole, from a lost catalogue that has been put back."""
+        """Do as `_pieces` for a hole in a span, if it waits for a catalogue that is back."""
+        source = copy.placeholders.get(span_name)
+        if source is not None and source not in self._awaited:
+            self._awaited[source] = self._catalogues(copy).find(*source)
+        if source is None or (found := self._awaited[source]) is None:
+            yield number, hole
+            return
         history = PartitionHistory(self._reader, self._topic.topic_uuid, found, number)
         offset = hole.start
         while offset < hole.stop:
             try:
                 data, offset = history.read(offset, hole.stop)
             except HistoryDamaged as error:
-                yield number, range(offset, min(error.offsets.stop, hole.stop))
+                # If the store has gone back twice, this catalogue has placeholders too.
+                part = range(offset, min(error.offsets.stop, hole.stop))
+                yield from self._returned_pieces(found, unit_of(error.key), number, part)
                 offset = error.offsets.stop
             else:
                 self._may_go_on(len(data))

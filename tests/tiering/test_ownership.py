@@ -131,6 +131,14 @@ def go_back(site, config):
     return before
 
 
+def put_back(site, name):
+    """Give the store the objects of the history that only the store in this folder has."""
+    for part in ("packs", "catalogues"):
+        for path in (site.folder / name).glob(f"*/history/*/{part}/*"):
+            with suppress(FileExistsError):
+                (site.store / path.relative_to(site.folder / name)).hardlink_to(path)
+
+
 def test_an_older_store_gets_the_difference_from_the_disks(site, records):
     before = go_back(site, {"local.retention.bytes": "-2"})
     with start(site) as broker, site.target() as target:
@@ -178,17 +186,31 @@ def test_an_older_store_lacks_a_pack_that_the_newer_one_had_repaired(site, retur
         if returns == "the pack":
             aside.rename(pack)
             rounds_until(broker, lambda: len(ask(broker.address).losses) == 1)
-        (newer,) = site.folder.glob("newer/*/history/*")
-        for part in ("packs", "catalogues"):
-            for path in (newer / part).iterdir():
-                with suppress(FileExistsError):
-                    (pack.parent.parent / part / path.name).hardlink_to(path)
+        put_back(site, "newer")
         rounds_until(broker, lambda: not ask(broker.address).losses)
         expire_all(site, broker)
         assert not site.now(broker)["problems"]
         assert contents(broker) == before
         oldest = pack.parent.parent / "catalogues" / f"{1:012}"
         rounds_until(broker, lambda: not oldest.exists())  # no placeholder holds up the expiry
+
+
+def test_a_store_that_went_back_twice_is_healed_by_both_lost_catalogues(site, records):
+    before = go_back(site, {"local.retention.bytes": "20000"})
+    older = shutil.copytree(site.store, site.folder / "older")
+    with start(site) as broker:
+        assert reset(site, broker)[0] == 3
+        (first,) = ask(broker.address).losses
+    site.store.rename(site.folder / "between")
+    older.rename(site.store)
+    with start(site) as broker:
+        assert reset(site, broker)[0] == 3
+        put_back(site, "between")
+        rounds_until(broker, lambda: ask(broker.address).losses[0].objects == first.objects)
+        put_back(site, "newer")
+        rounds_until(broker, lambda: not ask(broker.address).losses)
+        assert not site.now(broker)["problems"]
+        assert contents(broker) == before
 
 
 def test_a_history_goes_on_in_an_empty_store_once_its_loss_is_accepted(site, records):
