@@ -91,6 +91,10 @@ def test_invariants_hold():
     pytest.fail(f"no seed had {wanted}")
 
 
+def test_a_member_may_abandon_isolation():
+    run_or_fail(184, 12_000)
+
+
 @seeds()
 def test_invariants_hold_in_longer_runs(seed):
     run_or_fail(seed, 30_000)

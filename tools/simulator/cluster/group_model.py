@@ -14,7 +14,8 @@ obey these rules:
   number.
 - GR4: A record is dead-lettered only after a reject or after its last attempt. The copy gets its
   producer sequence number before it is stored.
-- GR5: Only unfinished records that no member holds are leased.
+- GR5: Only unfinished records that no member holds are leased. If isolation is abandoned, a member
+  gets its batch again as an ordinary lease.
 - GR6: A group starts at the log start offset, and skips only records that retention has removed.
   Simulated logs never lose committed records, so a leader change never rewinds a group.
 """
@@ -26,6 +27,7 @@ from typing import NamedTuple, Protocol
 from ringlog.broker.groups.state.commands import (
     LEFT,
     Begun,
+    CareEnded,
     Command,
     CopyNumbered,
     Gone,
@@ -96,6 +98,8 @@ class PartitionModel:
         self.sequences: dict[int, tuple[int, int]] = {}
         """The (producer id, epoch) of each pending dead letter, by offset."""
         self.leases: dict[int, str] = {}
+        self.is_isolated: dict[int, bool] = {}
+        """Whether each record's last lease was in an isolation batch."""
         self.dead_lettered: Counter[int] = Counter()
         """The number of times that each record was dead-lettered, by offset."""
         self.lost: set[int] = set()
@@ -165,6 +169,7 @@ class GroupModel:
             Gone: self._removed_by_retention,
             Leased: self._leased,
             LetGo: self._leases_released,
+            CareEnded: lambda _command: None,
             GroupAltered: self._altered,
             GroupEmptied: lambda _command: None,
             TopicMet: lambda _command: None,
@@ -389,11 +394,14 @@ class GroupModel:
             free = self.is_shared and offset not in state.leases
             if not self.is_shared:
                 free = self.owners.get(_key(command)) == command.member_id
+            elif state.leases.get(offset) == command.member_id:
+                free = state.is_isolated[offset] and not command.is_alone
             if not free or state.is_finished(offset) or offset in state.dead_lettering:
                 raise self.violation("GR5", f"{command}: offset {offset} cannot be leased")
             if command.attempt != state.attempts.get(offset, 1):
                 raise self.violation("GR5", f"{command}: wrong attempt number for offset {offset}")
             state.leases[offset] = command.member_id
+            state.is_isolated[offset] = command.is_alone
 
     def _leases_released(self, command: LetGo) -> None:
         state = self.partition(_key(command))
