@@ -16,7 +16,8 @@ first matching row decides:
 A reachable voter is removed only after all wanted replicas are voters, so the number of complete
 copies never drops. An unreachable voter is removed before a learner is promoted, as in etcd. The
 other order would temporarily need three live voters out of four instead of two out of three.
-A reachable voter stays while the others need it for a reachable majority.
+A reachable voter stays until a majority of the others is in sync, or commits would stop. The
+controller checks this before a move too, but from reports that are some seconds old.
 Without failures, each step brings the membership closer to the target, so the process ends.
 
 See the Raft thesis, sections 4.1 (single-server changes) and 4.2 (learners).
@@ -70,6 +71,9 @@ class LeaderView(Protocol):
     def is_up(self, member: str) -> bool:
         """Return True if the member's broker is reachable."""
 
+    def is_in_sync(self, member: str) -> bool:
+        """Return True if another voter is reachable and is known to keep up with the commits."""
+
     def may_promote(self, learner: str) -> bool:
         """Return True if the learner has caught up."""
 
@@ -98,9 +102,11 @@ def next_step(now: Configuration, wanted: Collection[str], leader: LeaderView) -
 
 def _removal(now: Configuration, leaving: list[str], leader: LeaderView) -> Step | None:
     """Return the removal of a voter, unless that would stop the partition."""
-    down = [voter for voter in now.voters if voter != leader.me and not leader.is_up(voter)]
     for voter in leaving:
-        if voter in down:
+        if not leader.is_up(voter):
             return Step(StepAction.REMOVE, voter)
-    keeps_majority = 2 * len(down) < len(now.voters) - 1
-    return Step(StepAction.REMOVE, leaving[0]) if keeps_majority else None
+    in_sync = {voter for voter in now.voters if voter == leader.me or leader.is_in_sync(voter)}
+    for voter in leaving:
+        if 2 * len(in_sync - {voter}) > len(now.voters) - 1:
+            return Step(StepAction.REMOVE, voter)
+    return None

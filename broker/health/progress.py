@@ -7,11 +7,9 @@ it takes to get there. Under load a follower is always some records behind, whic
 from typing import NamedTuple
 
 from ringlog.broker.replicas.partition import Partition
+from ringlog.broker.replicas.raft_group import LAG_MS
 from ringlog.broker.replicas.slots import ReplicaSlot
 from ringlog.storage.types import Position
-
-LAG_MS = 3_000
-"""A follower lags if it needs longer than this to store what is committed."""
 
 
 class _Target(NamedTuple):
@@ -27,7 +25,7 @@ class LeaderProgress:
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
-        self._followers: dict[str, _Target] = {}
+        self._followers: dict[str, _Target | None] = {}
         self._commit: _Target | None = None
 
     @property
@@ -44,9 +42,14 @@ class LeaderProgress:
         for broker_id, directory in zip(slot.replicas, slot.directories, strict=False):
             if directory == group.me or group.has_caught_up(directory):
                 continue
+            if not group.is_up(directory):
+                # Its target is set when it returns, to include all that it has missed.
+                self._followers[directory] = None
+                brokers.append(broker_id)
+                continue
             was_late = broker_id in slot.lagging
             target = before.get(directory) or _Target(group.committed, now_ms, was_late)
-            is_late = now_ms - target.since_ms > LAG_MS or not group.is_up(directory)
+            is_late = now_ms - target.since_ms > LAG_MS
             # A follower that was late or away stays so until it reaches a target in time.
             if group.has_stored(directory, target.position):
                 target = _Target(group.committed, now_ms, is_late)

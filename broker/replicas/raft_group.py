@@ -33,6 +33,9 @@ HANDOVER_WAIT_MS = 300
 A waiting response may also acknowledge other partitions, so this is far below an election timeout.
 """
 
+LAG_MS = 3_000
+"""A follower lags if it needs longer than this to store what is committed."""
+
 
 class Links(Protocol):
     """The transport for Raft messages (`broker.peers.raft_transport`)."""
@@ -88,6 +91,7 @@ class RaftGroup:
         "_links",
         "_listener",
         "_raft",
+        "_recent_commit",
         "_runtime",
         "_timer",
         "_timer_ms",
@@ -122,6 +126,7 @@ class RaftGroup:
         self._timer_ms = 0
         self._joined = self._left = False
         self._leader: str | None = None
+        self._recent_commit: tuple[Position, int] | None = None
         self._handover: tuple[Timer, list[Callable[[], None]]] | None = None
         self.on_activity: Callable[[], None] = lambda: None
         """Called at each Raft timer and after a leader's appends, so never while it sleeps."""
@@ -259,6 +264,17 @@ class RaftGroup:
     def has_caught_up(self, member: str) -> bool:
         """Return True if another voter is reachable, may lead and has all committed entries."""
         return self.has_stored(member, self._raft.committed)
+
+    def is_in_sync(self, member: str) -> bool:
+        """Return True if another voter has all that was committed at most `LAG_MS` ago.
+
+        Under load, the slowest voter may never have the latest commit. So a call notes the commit
+        position, and later calls compare with it. Ask again after False.
+        """
+        now_ms = self._runtime.monotonic_ms()
+        if self._recent_commit is None or now_ms - self._recent_commit[1] > LAG_MS:
+            self._recent_commit = self._raft.committed, now_ms
+        return self.has_stored(member, self._recent_commit[0])
 
     def has_stored(self, member: str, position: Position) -> bool:
         """Return True if another voter is reachable, may lead and has flushed up to `position`."""

@@ -41,6 +41,37 @@ def test_a_follower_lags_only_after_seconds_and_until_it_has_caught_up():
     assert problems(cluster) == set()
 
 
+def test_a_follower_that_was_briefly_away_lags_until_it_has_what_it_missed():
+    cluster = Replicated()
+    cluster.produce(b"before")
+    cluster.cut_link(1, 3)
+    cluster.until(lambda: cluster.replica_state(2, 1).lagging)
+    cluster.produce(b"missed")
+    cluster.bench(3).hold_flushes = True
+    cluster.restore_link(1, 3)
+    for _ in range(10):
+        cluster.advance(500)
+        assert cluster.replica_state(2, 1).lagging == (3,)
+    cluster.bench(3).hold_flushes = False
+    cluster.advance(2_000)
+    assert problems(cluster) == set()
+
+
+def test_a_follower_that_is_one_commit_behind_is_in_sync_until_it_stalls():
+    cluster = Replicated()
+    group, follower = cluster.partition_on(1).group, cluster.directory_id(3)
+    cluster.bench(3).hold_flushes = True
+    cluster.produce(b"one")
+    assert not group.is_in_sync(follower)
+    cluster.bench(3).hold_flushes = False
+    cluster.advance(100)
+    cluster.bench(3).hold_flushes = True
+    cluster.produce(b"two")
+    assert group.is_in_sync(follower)
+    cluster.advance(4_000)
+    assert not group.is_in_sync(follower)
+
+
 def test_a_third_broker_reports_a_broken_link():
     cluster = Replicated()
     cluster.cut_link(2, 3)

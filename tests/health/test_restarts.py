@@ -113,6 +113,25 @@ def test_a_lowered_factor_waits_for_a_kept_replica_that_lags(cluster):
         assert {len(one.replicas) for one in admin.describe_topic("orders").partitions} == {2}
 
 
+def test_a_lowered_factor_waits_for_a_replica_whose_lag_is_not_reported_yet(cluster):
+    options = {"batch_bytes": 50_000, "delivery_timeout_ms": 10_000}
+    with cluster.admin() as admin, BatchProducer(cluster.addresses[:2], **options) as producer:
+        plan = admin.make_replication_plan("orders", 2, allow_fewer=True)
+        partition = next(
+            move.partition for move in plan.moves if move.after[1] == 3 and move.before[0] != 3
+        )
+        cluster.link.bytes_per_s = 200_000
+        for _ in range(1_000):
+            producer.send("orders", os.urandom(10_000), partition=partition)
+        producer.flush()
+        admin.apply_plan(plan.plan_id)
+        time.sleep(2)  # long enough for a leader to remove a voter
+        producer.send("orders", b"meanwhile", partition=partition).result()
+        cluster.link.bytes_per_s = None
+        until(lambda: not admin.list_plans()[0].is_under_way)
+        assert {len(one.replicas) for one in admin.describe_topic("orders").partitions} == {2}
+
+
 def test_a_cold_start_may_wait_for_each_broker_to_be_ready(cluster):
     for broker in cluster.brokers:
         broker.stop()

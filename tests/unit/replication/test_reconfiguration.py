@@ -1,7 +1,6 @@
 """Tests for choosing the next membership change."""
 
 import itertools
-from collections.abc import Collection
 
 import pytest
 
@@ -12,12 +11,14 @@ from ringlog.replication.reconfiguration import Step, StepAction, next_step
 class Leader:
     """A fake leader `me`. Members in `down` are unreachable, and those in `full` are caught up."""
 
-    def __init__(
-        self, me: str = "a", down: Collection[str] = (), full: Collection[str] = ()
-    ) -> None:
+    def __init__(self, me="a", down=(), full=(), behind=()):
         self.me = me
         self.is_isolated = False
         self._down, self._full = down, full
+        self._behind = behind
+
+    def is_in_sync(self, member):
+        return self.is_up(member) and member not in self._behind
 
     def is_up(self, member: str) -> bool:
         return member not in self._down
@@ -43,6 +44,12 @@ def of(voters: str, learners: str = "") -> Configuration:
         (of("abc", "d"), "abd", Leader(down="c", full="d"), (StepAction.REMOVE, "c")),
         (of("abc"), "a", Leader(down="c"), (StepAction.REMOVE, "c")),
         (of("abc"), "ab", Leader(down="b"), None),
+        (of("abc"), "ab", Leader(behind="b"), None),
+        (of("abc"), "ab", Leader(down="b", behind="c"), None),
+        (of("abc"), "ab", Leader(behind="c"), (StepAction.REMOVE, "c")),
+        (of("abc"), "a", Leader(behind="c"), (StepAction.REMOVE, "c")),
+        (of("abcd"), "abd", Leader(behind="b"), (StepAction.REMOVE, "c")),
+        (of("abcd"), "abd", Leader(behind="bd"), None),
         (of("abcd"), "abd", Leader(), (StepAction.REMOVE, "c")),
         (of("abcd"), "bcd", Leader(), (StepAction.TRANSFER_LEADERSHIP, "a")),
         (of("abcd"), "bcd", Leader("b"), (StepAction.REMOVE, "a")),
