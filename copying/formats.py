@@ -98,6 +98,11 @@ class Span(msgspec.Struct, frozen=True, array_like=True):
     page: Page | None = None
     """Set if this is the entry of a page, which has shares also outside a history."""
 
+    @property
+    def number(self) -> int:
+        """The first checkpoint or catalogue that could list it."""
+        return int(self.name.partition("-")[0])
+
 
 class Branch(msgspec.Struct, frozen=True, array_like=True):
     """Catalogues with consecutive numbers from one writer, each made from the one before it."""

@@ -124,7 +124,7 @@ class Recovery:
         present = self._present_packs()
 
         def change(span: Span) -> Iterator[Span]:
-            is_own = int(span.name.partition("-")[0]) <= own
+            is_own = span.number <= own
             begins = {n: one.begin for n, one in span.shares.items() if one.begin < ends.get(n, 0)}
             if is_own and begins:
                 yield from self._fill(covered, begins)

@@ -293,7 +293,25 @@ class Repair:
             for number, share in new.shares.items()
         }
         spans = self._editor.replaced(copy.spans, old, replace(new, shares=shares))
-        return replace(copy, spans=spans)
+        return self._with_suspects(replace(copy, spans=spans))
+
+    def _with_suspects(self, copy: Copy) -> Copy:
+        """Make a placeholder of each span that a catalogue which is back had replaced.
+
+        It may have done so because a pack is corrupt, which a recovery cannot see from a listing.
+        Such a span must be read before expiry deletes its repaired copy.
+        """
+        suspects: dict[str, tuple[int, str]] = {}
+        for source, found in self._awaited.items():
+            if found is None:
+                continue
+            kept = {span.name for span in self._tree.walk(found.spans)} - found.placeholders.keys()
+            for span in self._tree.walk(copy.spans):
+                is_older = span.page is None and span.number <= found.catalogue
+                if is_older and span.name not in kept and span.name not in copy.placeholders:
+                    suspects.setdefault(span.name, source)
+                    self._state.histories.losses.pop(span.name, None)  # it is decided again
+        return replace(copy, placeholders=copy.placeholders | suspects)
 
     def _pieces(self, copy: Copy, span: Span) -> Iterator[tuple[int, bytes | range]]:
         """Yield what the copy needs of a span, by partition: intact batches, and holes."""

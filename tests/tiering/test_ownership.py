@@ -10,7 +10,7 @@ from ringlog.broker.tiering.reads import FAILURE_MS
 from ringlog.client import Admin
 from ringlog.client.errors import PartitionDamaged
 from ringlog.copying.archive import Archive, StoreFailed
-from tests.backup.conftest import contents
+from tests.backup.conftest import contents, flip
 from tests.backup.workloads import ask, next_checkpoint
 from tests.fixtures.broker import InProcessBroker
 from tests.tiering.conftest import (
@@ -209,6 +209,28 @@ def test_a_store_that_went_back_twice_is_healed_by_both_lost_catalogues(site, re
         rounds_until(broker, lambda: ask(broker.address).losses[0].objects == first.objects)
         put_back(site, "newer")
         rounds_until(broker, lambda: not ask(broker.address).losses)
+        assert not site.now(broker)["problems"]
+        assert contents(broker) == before
+
+
+@pytest.mark.parametrize("is_noticed", [False, True])
+def test_an_older_store_has_a_corrupt_pack_that_the_newer_one_had_repaired(site, is_noticed):
+    with start(site) as broker:
+        create(broker, local_retention_bytes=-2)
+        fill(broker, range(300))
+        site.now(broker)
+    (pack,) = packs(site, value_of(0, 101))
+    flip(pack, value_of(0, 101))
+    before = go_back(site, {"local.retention.bytes": "20000"})
+    with start(site, backup_retention_ms=1000) as broker:
+        assert reset(site, broker)[0] == 3
+        if is_noticed:
+            with pytest.raises(PartitionDamaged):
+                fetch(broker, 101)
+            rounds_until(broker, lambda: len(ask(broker.address).losses) == 2)
+        put_back(site, "newer")
+        rounds_until(broker, lambda: not pack.exists())
+        expire_all(site, broker)
         assert not site.now(broker)["problems"]
         assert contents(broker) == before
 
