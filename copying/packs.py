@@ -25,7 +25,7 @@ from msgspec.structs import astuple, replace
 
 from ringlog.copying import formats
 from ringlog.storage.errors import CorruptBatch, DamagedState, TooLarge
-from ringlog.storage.records.batch import KEEP_GIL, MAGIC, BatchHeader, check_batch
+from ringlog.storage.records.batch import KEEP_GIL, MAGIC, BatchHeader, check_batch, iter_batches
 from ringlog.storage.records.runs import iter_runs
 from ringlog.storage.types import NO_TIMESTAMP, Buffer
 
@@ -33,6 +33,7 @@ INDEX_VERSION = 2
 _USUAL_INDEX_BYTES = 16 << 10
 _SIZE = struct.Struct(">I")
 _TRAILER = struct.Struct(">IH")
+_EPOCH_POSITION = 12
 _MAGIC_POSITION = 16
 """The position of the magic byte in a batch."""
 _MAGIC_BYTE = re.compile(bytes([MAGIC]))
@@ -201,6 +202,8 @@ def _intact_ends(extent: Extent, data: memoryview) -> Iterator[Part]:
     a batch counts only if an unbroken run of offsets and bytes ties it to an end of the extent.
     """
     size_bytes, offset = _run(data, 0, extent.begin)
+    if size_bytes == extent.size_bytes:
+        data = _with_original_epochs(data, extent.checksum)
     if size_bytes:
         yield replace(extent, end=offset, size_bytes=size_bytes), data[:size_bytes]
     searched = size_bytes
@@ -214,6 +217,30 @@ def _intact_ends(extent: Extent, data: memoryview) -> Iterator[Part]:
                 yield replace(extent, begin=begin, size_bytes=stop - position), data[position:]
                 return
             searched = max(searched, stop)
+
+
+def _with_original_epochs(data: memoryview, checksum: int) -> memoryview:
+    """Correct an extent that fails its checksum although each of its batches is valid.
+
+    Only a leader epoch can be damaged then. It would look like a replaced log to consumers and to
+    the comparison with the log. The checksum confirms a guess: a neighbour's epoch, or one flipped
+    bit. If none fits, the data is returned unchanged, because the records themselves are intact.
+    """
+    batches = list(iter_batches(data))
+    guessed = bytearray(data)
+    for number, (position, header) in enumerate(batches):
+        around = [one.leader_epoch for _, one in batches[max(0, number - 1) : number + 2]]
+        if around.count(header.leader_epoch) == 3:
+            continue
+        field = slice(position + _EPOCH_POSITION, position + _MAGIC_POSITION)
+        guesses = [epoch.to_bytes(4, signed=True) for epoch in around]
+        guesses += [(int.from_bytes(data[field]) ^ (1 << bit)).to_bytes(4) for bit in range(32)]
+        for guess in guesses:
+            guessed[field] = guess
+            if crc32c(guessed) == checksum:
+                return memoryview(bytes(guessed))
+        guessed[field] = data[field]
+    return data
 
 
 def _run(data: memoryview, position: int, offset: int) -> tuple[int, int]:

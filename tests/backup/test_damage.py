@@ -153,20 +153,20 @@ def test_each_flip_and_each_truncation_of_a_pack_costs_only_the_batches_that_it_
         pack = decode_pack("key", bytes(damaged))
         assert pack.damage is not None
         return [
-            (extent.partition, run[at : at + 12], run[at + 16 : at + header.size_bytes])
+            (extent.partition, run[at : at + header.size_bytes])
             for extent, run in pack.parts
             for at, header in iter_batches(run)
         ]
 
-    # The target replaces the leader epoch, which no check of a single batch covers.
-    whole = [(partition, one[:12], one[16:]) for partition, one in batches]
     for position in range(len(data)):
         hit, within = divmod(position - first, size)
         flipped = bytearray(data)
         flipped[position] ^= 1 << position % 8
-        expected = [one for n, one in enumerate(whole) if n != hit or 12 <= within < 16]
+        # The leader epoch, in bytes 12 to 15, is corrected.
+        expected = [one for n, one in enumerate(batches) if n != hit or 12 <= within < 16]
         assert left_of(flipped) == expected, position
-        assert left_of(data[:position]) == whole[: max(0, hit)], position
+        assert left_of(data[:position]) == batches[: max(0, hit)], position
+    assert left_of(data[: first + 12] + b"junk" + data[first + 16 :]) == batches
     assert decode_pack("another key", data).parts == []
 
 
