@@ -91,13 +91,20 @@ class SpanTree:
                 yield span
 
     def listed(self, spans: Iterable[Span], names: Collection[str]) -> set[str]:
-        """Return those of some spans' and pages' names that are in a list."""
+        """Return those of some spans' and pages' names that are in a list.
+
+        A damaged page counts as having all names that it may have, because it can be put back.
+        """
         found = set()
         for span in spans:
             if span.name in names:
                 found.add(span.name)
-            if may_list(span, names):
-                found |= self.listed(self.children(span), names)
+            if not may_list(span, names):
+                continue
+            if children := self.children(span):
+                found |= self.listed(children, names)
+            else:
+                found.update(name for name in names if may_list(span, [name]))
         return found
 
 

@@ -56,6 +56,19 @@ def test_a_tree_behaves_as_the_plain_list(seed):
         assert expired_ends(tree, paged, limits) == expired_ends(tree, whole, limits)
 
 
+def test_a_span_stays_listed_while_its_page_is_missing():
+    """Otherwise its placeholder would be dropped, and with it the protection from expiry."""
+    bucket, names = Bucket(), (f"{number:012}-a" for number in count(1))
+    tree = SpanTree(Archive(bucket, "cluster"), b"t")
+    spans = tuple(
+        Span(next(names), 0, 1, 10, {0: n + 1}, 1, 0, {0: Share(n, 10, 0, 0)}) for n in range(5)
+    )
+    head = SpanEditor(tree, lambda: next(names)).folded(spans)
+    bucket.damage.update(dict.fromkeys(bucket.objects))
+    assert spans[1] not in tree.walk(head)
+    assert tree.listed(head, [spans[1].name, next(names)]) == {spans[1].name}
+
+
 @pytest.mark.parametrize("is_tiered", ["true", "false"])
 def test_pages_and_their_packs_are_healed_restored_and_expired(site, is_tiered):
     with start(site, backup_retention_ms=1000) as broker, Admin(broker.address) as admin:
