@@ -111,15 +111,18 @@ class ClientProcess(Process, Engine):
         if action == self._wake and argument != self._wake_us:
             return
         self.events.record_event(kind, self.name)
+        generation = self.generation
         try:
             action(argument)
+            if self.generation != generation:
+                return  # the client has exited, and must neither reconnect nor set a timer
             due_ms = self._run_due(self.clock.monotonic_ms())
             while self._inbox or self.on_idle():
                 due_ms = self._run_due(self.clock.monotonic_ms())
         except Exception as error:  # noqa: BLE001  any exception is a bug in the client
             self._observer.on_client_bug(self, error)
             return
-        if due_ms is not None:
+        if due_ms is not None and self.generation == generation:
             due_us = self.clock.due_us(due_ms)
             if self._wake_us < 0 or due_us < self._wake_us:
                 self._wake_us = due_us

@@ -155,6 +155,7 @@ class GroupMember:
         self._flushing: dict[TopicPartition, int] = {}
         self._delivered_ms: dict[tuple[str, int, int], int] = {}
         """The time of each record's last delivery, by (topic, partition, offset)."""
+        self._checked_timeouts: list[object] = []
         assert config.group is not None, "the consumer must have a group"
         self._group_id = config.group.group_id
         self.core.join(sorted(topics), dict(topics.values()))
@@ -300,10 +301,15 @@ class GroupMember:
 
     def _report_to_checker(self) -> None:
         """Report committed offsets, ack timeouts and returned records to the checker."""
+        # A record can be delivered again before the response that confirms its timeout arrives.
+        checked, self._checked_timeouts = self._checked_timeouts, []
         for holding in self.core.partitions.values():
             self._checker.check_committed_offset(self._group_id, holding.key, holding.committed)
             for failure in holding.outbox.unstored_failures:
                 if failure.kind == ACK_TIMEOUT:
+                    self._checked_timeouts.append(failure)
+                    if any(failure is one for one in checked):
+                        continue
                     self._check_ack_timeout(
                         holding.partition, holding.key, failure.start, failure.end
                     )
