@@ -55,6 +55,9 @@ class BadDisk:
             return
         world.checker.counts[f"outage {kind}"] += 1
         world.events.record_output(kind.encode(), f"outage: {kind} on {self._victim.name}")
+        # A broker whose clock is still over an hour behind would refuse the records' timestamps.
+        for broker in world.brokers.values():
+            broker.clock.wall_skew_ms = max(0, broker.clock.wall_skew_ms)
         # A broker reports a full disk for a while after the earlier faults have ended.
         self._wait_for(self._disks_in_trouble)
         self._client.call(Task(self._create(OLD_TOPIC)).resume)
