@@ -352,13 +352,19 @@ def test_malformed_messages_from_a_broker_are_ignored_without_disconnect() -> No
         def has_ignored(count: int) -> bool:
             return one.node.replica_links.dropped[DropReason.BAD] == count
 
+        def try_send(frames):
+            # ZeroMQ reports free space in the short send queue late, so retry as a broker does.
+            assert other.reaches(1)
+            return other.node.call(partial(other.node.peers.send_bulk, 1, frames))
+
         words: list[list[Buffer]] = [[b"\x92\x01\xc1"], [b"\x92"], [*encode([]), b"x"]]
         for count, frames in enumerate(words, 1):
-            assert other.node.call(partial(other.node.peers.send_bulk, 1, frames))
-            until(partial(has_ignored, count))  # the send queue is short, so send one at a time
+            until(partial(try_send, frames))
+            until(partial(has_ignored, count))
         other.send(1, append(5), (b"x",))
         until(lambda: one.has_received(append(5)))
         assert one.node.replica_links.dropped == {DropReason.BAD: 3}
+        assert not other.saw_disconnect(1)
 
 
 def test_connection_reset_after_burst_and_ping_does_not_crash_process(tmp_path: Path) -> None:
