@@ -93,7 +93,7 @@ class SpanTree:
     def listed(self, spans: Iterable[Span], names: Collection[str]) -> set[str]:
         """Return those of some spans' and pages' names that are in a list.
 
-        A damaged page counts as having all names that it may have, because it can be put back.
+        A damaged page can be put back, so every name in its range counts as listed.
         """
         found = set()
         for span in spans:

@@ -296,9 +296,9 @@ class Repair:
         return self._with_suspects(replace(copy, spans=spans))
 
     def _with_suspects(self, copy: Copy) -> Copy:
-        """Make a placeholder of each span that a catalogue which is back had replaced.
+        """Mark as placeholders the spans that a returned catalogue no longer lists.
 
-        It may have done so because a pack is corrupt, which a recovery cannot see from a listing.
+        It may have replaced them because of a corrupt pack, which a listing does not show.
         Such a span must be read before expiry deletes its repaired copy.
         """
         suspects: dict[str, tuple[int, str]] = {}

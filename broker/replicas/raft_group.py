@@ -266,7 +266,7 @@ class RaftGroup:
         return self.has_stored(member, self._raft.committed)
 
     def is_in_sync(self, member: str) -> bool:
-        """Return True if another voter has all that was committed at most `LAG_MS` ago.
+        """Return True if another voter is known to be at most `LAG_MS` behind the commits.
 
         Under load, the slowest voter may never have the latest commit. So a call notes the commit
         position, and later calls compare with it. Ask again after False.
