@@ -25,11 +25,22 @@ PUBLIC_TESTS = (
     "tests/pubsub/test_schemas.py",
     "tests/cluster/test_cli_*.py",
 )
-PUBLIC_SINCE_0_5_0 = (
-    "tests/replay/test_*.py",
-    "tests/unit/tools/cli/test_repeated.py",
-    "tests/unit/tools/cli/records/test_files.py",
-)
+PUBLIC_SINCE = {
+    "0.5.0": (
+        "tests/replay/test_*.py",  # includes the Delta export
+        "tests/unit/tools/cli/test_repeated.py",
+        "tests/unit/tools/cli/records/test_files.py",
+    ),
+    "0.7.0": (
+        "tests/jobs/test_*.py",
+        "tests/failures/test_*.py",
+        "tests/backup/test_restore.py",
+        "tests/backup/test_live_target.py",
+        "tests/backup/test_offset_gap.py",
+        "tests/backup/test_selection.py",
+        "tests/tiering/test_restore_stages.py",
+    ),
+}
 MOVED = {
     "ringlog.client.group.failure_causes": "ringlog.client.group.failures.causes",
     "ringlog.tools.console": "ringlog.services.console",
@@ -75,8 +86,10 @@ def test_only_the_listed_tests_of_the_release_fail(tmp_path):
     command += ["--continue-on-collection-errors", "--tb=short"]
     command += ["--junitxml=report.xml", "-o", "junit_family=xunit1"]
     releases = list(COMMITS)
-    newer = PUBLIC_SINCE_0_5_0 if releases.index(RELEASE) >= releases.index("0.5.0") else ()
-    for pattern in (*PUBLIC_TESTS, *newer):
+    patterns = list(PUBLIC_TESTS)
+    for release in releases[: releases.index(RELEASE) + 1]:
+        patterns += PUBLIC_SINCE.get(release, ())
+    for pattern in patterns:
         files = sorted(tmp_path.glob(pattern))
         assert files, f"release {RELEASE} has no {pattern}"
         command += files
