@@ -16,6 +16,7 @@ from kombu.utils.json import dumps, loads
 
 from ringlog.celery.payload import decode, encode
 from tests.celery_transport.celery_shop import Shop
+from tests.fixtures.archives import unpack
 from tests.fixtures.paths import ROOT
 from tests.fixtures.secured import SecuredBroker
 from tests.fixtures.waiting import until
@@ -43,8 +44,7 @@ def write(folder):
 
 
 def test_the_topics_are_read(tmp_path):
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(ARCHIVE, tmp_path)
     with SecuredBroker(tmp_path) as broker:
         key = str(broker.add_user("shop", topic="celery*", group="celery*"))
         with Shop(broker, tmp_path, credentials=key) as shop:

@@ -12,6 +12,7 @@ from ringlog.tools.cli import main
 from tests.backup.conftest import contents
 from tests.backup.test_restore import work
 from tests.fixtures import gaps
+from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
 
@@ -40,8 +41,7 @@ def write(folder):
 
 
 def test_format_1_is_restored(tmp_path, broker):
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(ARCHIVE, tmp_path)
     url = (tmp_path / "store").as_uri()
     assert main(["restore", "--from", url, "--target", broker.address]) == 0
     assert [record[1] for record in contents(broker)[0]] == gaps.KEPT

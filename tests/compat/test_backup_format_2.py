@@ -14,6 +14,7 @@ from ringlog.registry.zookeeper import znodes
 from ringlog.tools.cli import main
 from tests.backup.conftest import Site
 from tests.backup.workloads import values
+from tests.fixtures.archives import unpack
 from tests.fixtures.clients import make_topic
 from tests.transactions.raw import RawProducer
 
@@ -37,8 +38,7 @@ def write(folder):
 
 
 def test_format_2_is_restored_and_continued(tmp_path, broker, capfd):
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(ARCHIVE, tmp_path)
     site = Site(tmp_path, capfd)
     site.restore(broker)
     assert values(broker.address, "t") == [b"0", b"committed"]

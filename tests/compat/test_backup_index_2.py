@@ -11,7 +11,7 @@ from ringlog.registry.backup_record import BackupRecord, Damage
 from ringlog.registry.zookeeper import znodes
 from ringlog.tools.cli import main
 from tests.backup.conftest import Site, contents, flip
-from tests.fixtures import gaps
+from tests.fixtures import archives, gaps
 
 ARCHIVE = Path(__file__).with_name("data_backup_index_2.tar.xz")
 
@@ -30,8 +30,7 @@ def write(folder):
 
 
 def unpacked(archive, tmp_path, capfd):
-    with tarfile.open(archive) as file:
-        file.extractall(tmp_path, filter="data")
+    archives.unpack(archive, tmp_path)
     return Site(tmp_path, capfd)
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.integrity.verify import verify_data_directory
+from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker
 
 ARCHIVE = Path(__file__).with_name("data_compacted.tar.xz")
@@ -40,8 +41,7 @@ def write(folder):
 
 
 def extract(folder):
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(folder, filter="data")
+    unpack(ARCHIVE, folder)
 
 
 def test_broker_opens_a_compacted_partition(tmp_path):

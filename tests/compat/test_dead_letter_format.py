@@ -5,7 +5,6 @@ written by running this file with a folder as its argument. Never replace them.
 """
 
 import sys
-import tarfile
 from pathlib import Path
 
 import pytest
@@ -13,6 +12,7 @@ import pytest
 from ringlog.broker.groups.state.ledger import Ledger
 from ringlog.client import Admin, BatchProducer, Consumer
 from ringlog.client.errors import Busy
+from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
 
@@ -45,8 +45,7 @@ def write(folder):
 
 @pytest.mark.parametrize("version", [2, 3])
 def test_half_finished_dead_letters_are_stored_once(version, tmp_path):
-    with tarfile.open(Path(__file__).with_name(f"data_dead_letters_{version}.tar.xz")) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(Path(__file__).with_name(f"data_dead_letters_{version}.tar.xz"), tmp_path)
     with (
         InProcessBroker(tmp_path / "data") as broker,
         Admin(broker.address) as admin,

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from ringlog.broker.config.broker import ConfigError
+from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.certificates import kafka_tls
 from tests.kafka.secured import SecuredKafkaBroker, log_in
@@ -30,8 +31,7 @@ def write(folder):
 
 
 def test_broker_requires_keys_and_accepts_both_passwords(tmp_path):
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(ARCHIVE, tmp_path)
     with pytest.raises(ConfigError, match="keys required"), InProcessBroker(tmp_path):
         pass
     with SecuredKafkaBroker(tmp_path, **kafka_tls(tmp_path)) as broker:

@@ -10,6 +10,7 @@ from pathlib import Path
 from ringlog.client import Admin, Consumer
 from ringlog.storage.records.batch import iter_batches
 from tests.fixtures import gaps
+from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
 
@@ -38,8 +39,7 @@ def test_copies_without_originals_become_ordinary_records(tmp_path):
         data = (tmp_path / f"data/t-0/{0:020}.log").read_bytes()
         return [header.producer_epoch for _, header in iter_batches(data)]
 
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(ARCHIVE, tmp_path)
     assert epochs() == [-1, 2**15 - 1]
     seen = []
     with InProcessBroker(tmp_path) as broker:

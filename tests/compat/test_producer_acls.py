@@ -7,6 +7,7 @@ import sys
 import tarfile
 from pathlib import Path
 
+from tests.fixtures.archives import unpack
 from tests.fixtures.secured import SecuredBroker
 
 ARCHIVE = Path(__file__).with_name("data_producer_acls.tar.xz")
@@ -25,8 +26,7 @@ def write(folder):
 
 
 def test_the_rules_are_read(tmp_path):
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(ARCHIVE, tmp_path)
     with SecuredBroker(tmp_path) as broker, broker.admin() as admin:
         assert admin.cluster_status().feature_level == 4
         assert {(one.resource, one.pattern, one.operation) for one in admin.list_acls()} == {

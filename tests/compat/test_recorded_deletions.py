@@ -8,6 +8,7 @@ import tarfile
 from pathlib import Path
 
 from tests.fixtures import gaps
+from tests.fixtures.archives import unpack
 from tests.fixtures.clients import make_topic
 from tests.fixtures.mirror import Pair
 from tests.mirror.test_reconciling import catch_up, consume
@@ -35,8 +36,7 @@ def write(folder):
 
 
 def test_the_recorded_deletions_reach_the_standby(tmp_path):
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(ARCHIVE, tmp_path)
     with Pair(tmp_path) as pair:
         admin = pair.second.admin
 

@@ -11,6 +11,7 @@ from unittest.mock import patch
 from ringlog.broker.scheduled.index import Index
 from ringlog.broker.scheduled.outbox import Outbox
 from ringlog.client import Admin, BatchProducer, Consumer
+from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
 
@@ -67,8 +68,7 @@ def write(folder):
 
 
 def test_each_stored_record_is_delivered_once_or_stays_pending(tmp_path):
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(ARCHIVE, tmp_path)
     with InProcessBroker(tmp_path) as broker, Admin(broker.address) as admin:
         until(lambda: len(replay(broker, "mail")) >= 4 and not outbox(broker))
         records, (pending,) = replay(broker, "mail"), admin.list_scheduled("mail")

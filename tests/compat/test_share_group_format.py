@@ -11,6 +11,7 @@ import pytest
 
 from ringlog.client import Admin
 from ringlog.tools.cli import main
+from tests.fixtures.archives import unpack
 from tests.kafka import share
 from tests.kafka.wire import KafkaBroker
 
@@ -32,8 +33,7 @@ def write(folder):
 
 
 def extract(folder):
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(folder, filter="data")
+    unpack(ARCHIVE, folder)
 
 
 def test_the_member_keeps_its_lock_and_delivery_count(tmp_path):

@@ -15,6 +15,7 @@ from ringlog.client.protocol.groups import coordinator_partition
 from ringlog.storage.fs.local import RealDirectory
 from ringlog.storage.integrity.verify import verify_data_directory
 from ringlog.storage.records.codec import encode_batch
+from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.waiting import until
 from tests.transactions.raw import RawMember, RawProducer, call, committed, values
@@ -43,8 +44,7 @@ def write(folder):
 @pytest.mark.parametrize("keeps_snapshot", [True, False])
 def test_the_open_transaction_can_be_committed(tmp_path, monkeypatch, keeps_snapshot):
     monkeypatch.setattr(coordinator, "CHECK_MS", 3_600_000)  # its timeout has long passed
-    with tarfile.open(ARCHIVE) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(ARCHIVE, tmp_path)
     assert not any(one.findings for one in verify_data_directory(RealDirectory(tmp_path / "data")))
     snapshot = tmp_path / "data/t-0/producer-snapshot"
     assert snapshot.read_bytes()[0] == 2

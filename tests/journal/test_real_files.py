@@ -23,6 +23,7 @@ from ringlog.storage.state.durable_marks import DurableMarks
 from ringlog.storage.state.last_run import begin_run
 from ringlog.storage.state.partition_identity import load_partition_identity
 from ringlog.tools.cli import main
+from tests.fixtures.archives import unpack
 from tests.fixtures.broker import InProcessBroker
 
 ARCHIVE_0_4_0 = Path(__file__).parents[1] / "compat" / "data_journal.tar.xz"
@@ -58,8 +59,7 @@ def served(folder):
 
 @pytest.fixture(params=[ARCHIVE_0_4_0, ARCHIVE], ids=["0.4.0", "with end"])
 def data(request, tmp_path):
-    with tarfile.open(request.param) as archive:
-        archive.extractall(tmp_path, filter="data")
+    unpack(request.param, tmp_path)
     return tmp_path / "data"
 
 
