@@ -30,6 +30,27 @@ jobs:
           python-version: ${{ matrix.python }}
       # As root, tools/test skips nothing.
       - run: sudo RINGLOG_PYTHON="$(command -v python)" tools/test --keep-going ${{ matrix.stages }}
+      - if: failure()
+        uses: ./.github/actions/upload-failed-tests
+
+  contributor: # without root, on Debian's own Python, and in a shell that names another cluster
+    runs-on: ubuntu-24.04
+    container:
+      image: debian:12
+      options: --init
+    timeout-minutes: 90
+    env:
+      RINGLOG_BOOTSTRAP_SERVERS: 127.0.0.1:1
+      RINGLOG_CREDENTIALS: /nonexistent.key
+    steps:
+      - run: apt-get update && apt-get install -y git gcc openssl procps python3-dev python3-venv xz-utils
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+      - run: useradd --create-home contributor && chown -R contributor .
+      - run: runuser -u contributor -- tools/test --keep-going first full
+      - if: failure()
+        uses: ./.github/actions/upload-failed-tests
 
   wheels:
     runs-on: ${{ matrix.runner }}

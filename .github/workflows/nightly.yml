@@ -13,8 +13,11 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # Simulators, chaos runs and fuzzers, and then all other long tests.
-        selection: ["--minutes 90", "-k 'not fresh_seeds'"]
+        selection:
+          - --long --minutes 90 # simulators, chaos runs and fuzzers
+          - --long -k 'not fresh_seeds'
+          # Most races have been in these.
+          - full --repeat 10 -k 'shutdown or interrupt or moves or replication_factor or zookeeper'
     steps:
       - uses: actions/checkout@v5
         with:
@@ -23,4 +26,6 @@ jobs:
         with:
           python-version: "3.11"
       # Network faults and power cuts need root.
-      - run: sudo RINGLOG_PYTHON="$(command -v python)" tools/test --long ${{ matrix.selection }}
+      - run: sudo RINGLOG_PYTHON="$(command -v python)" tools/test ${{ matrix.selection }}
+      - if: failure()
+        uses: ./.github/actions/upload-failed-tests

@@ -6,6 +6,7 @@ import pytest
 
 from tests.fixtures.software import needs
 from tests.repo.source_tree import ROOT
+from tests.runner import edited
 from tests.runner.changed import CONVENTIONS, FEATURES, git, main
 
 pytestmark = needs("git")
@@ -86,3 +87,17 @@ def test_an_unknown_revision_is_an_error(selected):
 
 def test_the_listed_tests_exist():
     assert [name for name in (*CONVENTIONS, *FEATURES) if not (ROOT / name).exists()] == []
+
+
+@pytest.mark.usefixtures("selected")
+def test_new_and_edited_tests_are_found(capsys):
+    file = Path("tests/test_outer.py")
+    file.write_text("def test_same(): 1\nclass TestA:\n def test_edited(self): 1\n")
+    commit()
+    file.write_text("def test_same(): 1  # why\nclass TestA:\n def test_edited(self): 2\n")
+    Path("tests/test_new.py").write_text("def test_new(): 1\ndef fill(): 1\n")
+    edited.main("HEAD")
+    assert capsys.readouterr().out.split() == [
+        "tests/test_new.py::test_new",
+        "tests/test_outer.py::TestA::test_edited",
+    ]

@@ -1,5 +1,6 @@
 """Each test of the gate is in exactly one of the two tiers."""
 
+import re
 import subprocess
 import sys
 
@@ -32,3 +33,12 @@ def test_a_longer_name_is_another_test():
     assert is_listed("tests/test_a.py::test_ack[asyncio]", entries)
     assert not is_listed("tests/test_a.py::test_ack_twice", entries)
     assert not is_listed("tests/queues/test_b.py::test_get", entries)
+
+
+def test_each_guarantee_has_tests_in_the_first_tier():
+    page = (ROOT / "docs/reference/guarantees.md").read_text()
+    numbered = re.findall(r"^\d+\. \*\*(.*?)[.,]?\*\*", page, re.MULTILINE)
+    _, *sections = re.findall(r"^## (.*)", page, re.MULTILINE)
+    listed = (ROOT / "tests/first.txt").read_text()
+    assert numbered
+    assert [name for name in numbered + sections if f"# {name}\ntests/" not in listed] == []

@@ -118,11 +118,16 @@ def is_named_after(test, source):
     return is_feature or str(test).startswith(f"tests/unit/{source.parent}/test_{source.stem}")
 
 
-def main(revision=""):
+def changes_since(revision):
+    """Return the commit to compare with, and the files that differ from it."""
     base = git("merge-base", "HEAD", revision or default_revision()).strip()
     untracked = files_of("ls-files", "--others", "--exclude-standard")
-    changed = files_of("diff", "--name-only", "--no-renames", base) | untracked
-    sources = Sources(files_of("ls-files") | untracked)
+    return base, files_of("diff", "--name-only", "--no-renames", base) | untracked
+
+
+def main(revision=""):
+    base, changed = changes_since(revision)
+    sources = Sources(files_of("ls-files") | changed)
     selected = set(CONVENTIONS)
     for path in sorted(changed):
         tests = sources.tests_of(path)

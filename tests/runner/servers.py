@@ -21,6 +21,7 @@ PROGRAMS = {
     "mosquitto": ("usr/sbin/mosquitto", "usr/bin/mosquitto_passwd"),
     "mosquitto-clients": ("usr/bin/mosquitto_pub", "usr/bin/mosquitto_sub"),
     "redis-server": ("usr/bin/redis-server",),
+    "strace": ("usr/bin/strace",),
 }
 
 
