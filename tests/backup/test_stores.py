@@ -63,7 +63,7 @@ def test_the_backup_stops_without_its_store_until_that_returns_or_is_given_up(si
         code, text = site.run("backup", "now", "-b", source.address)
         assert (code, "the store is empty" in text, site.store.exists()) == (3, True, False)
         assert site.run("backup", "status", "-b", source.address)[0] == 1
-        assert any("ringlog backup reset" in one for one in admin.cluster_status().warnings)
+        until(lambda: any("ringlog backup reset" in one for one in admin.cluster_status().warnings))
         share.rename(site.store)
         site.now(source)
 
@@ -121,7 +121,7 @@ def test_a_refused_deletion_is_reported_until_it_succeeds(site):
             assert "AccessDenied" in site.now(source)["problems"][0]
         with site.source(backup_retention_ms=1_000) as source, Admin(source.address) as admin:
             assert "AccessDenied" in site.now(source)["problems"][0]
-            assert any("cannot delete" in one for one in admin.cluster_status().warnings)
+            until(lambda: any("cannot delete" in one for one in admin.cluster_status().warnings))
             bucket.may_delete = True
             until(lambda: not site.now(source)["problems"])
 

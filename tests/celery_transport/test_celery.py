@@ -1,6 +1,5 @@
 """Real prefork Celery workers on a broker that requires keys."""
 
-import gc
 import os
 import signal
 import subprocess
@@ -20,7 +19,7 @@ from ringlog.testing import LocalBroker
 from tests.celery_transport.celery_shop import Shop
 from tests.compat.test_mixed_versions import python, release  # noqa: F401 a fixture
 from tests.fixtures.secured import SecuredBroker
-from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, collect_garbage, until
 
 pytestmark = pytest.mark.cluster
 
@@ -230,7 +229,7 @@ def test_the_connection_of_a_thread_that_has_ended_is_freed(shop):
             thread = threading.Thread(target=request)
             thread.start()
             thread.join()
-    gc.collect()
+    collect_garbage()
     assert [one() for one in transports] == [None] * 5
 
 

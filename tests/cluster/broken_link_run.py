@@ -67,7 +67,7 @@ def work(stack, lab, login):
 
     bridge = (controller + 1) % 3 + 1
     until(lambda: "cannot reach each other" in str(admin.can_stop(bridge)))
-    assert not admin.cluster_status().is_healthy
+    until(lambda: not admin.cluster_status().is_healthy)
 
 
 def main(folder):

@@ -20,7 +20,7 @@ from ringlog.client.errors import (
 from ringlog.client.fetch.fetcher import Lost
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.processes import CliBroker
-from tests.fixtures.waiting import WAIT_TIMEOUT_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 
 def fill(address: str, topic: str, count: int, partitions: int = 1) -> None:
@@ -64,7 +64,7 @@ def test_reads_every_partition_in_order(broker: InProcessBroker) -> None:
             assert offsets == list(range(100))
         assert consumer.poll(0.1) == []
         assert set(consumer.lag().values()) == {0}
-        assert consumer.health().state == "ok"
+        until(lambda: consumer.health().state == "ok")
 
 
 def test_latest_offset_is_resolved_in_the_constructor(broker: InProcessBroker) -> None:

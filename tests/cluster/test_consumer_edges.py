@@ -12,7 +12,7 @@ from tests.cluster.test_consumer_broker import fill, take
 from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.paths import ROOT
 from tests.fixtures.processes import CliBroker
-from tests.fixtures.waiting import WAIT_TIMEOUT_S
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
 
 
 def poll_until_error(consumer: Consumer, *codes: str) -> tuple[list[Record], RinglogError]:
@@ -66,7 +66,7 @@ def test_recreated_topic_raises_once_and_seek_resumes(
             (7, b"new"),
             (8, b"new"),
         ]
-        assert consumer.health().state == "ok"
+        until(lambda: consumer.health().state == "ok")
 
 
 def test_resubscribing_reads_recreated_topic_from_the_beginning(

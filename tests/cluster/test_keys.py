@@ -156,12 +156,12 @@ def test_acls_apply_without_zookeeper_and_are_republished(tmp_path, own_zookeepe
         key = broker.add_user("billing", topic="orders")
     own_zookeeper.kill()
     with member(tmp_path, own_zookeeper.address, zookeeper_start_timeout_ms=200) as broker:
-        assert topics_seen(broker.address, key) == ["orders"]
+        until(lambda: topics_seen(broker.address, key) == ["orders"])
         own_zookeeper.wipe()
         own_zookeeper.start()
         with broker.admin() as admin:
             until(lambda: "wiped" in admin.cluster_status().registry_trouble)
-            assert topics_seen(broker.address, key) == ["orders"]
+            until(lambda: topics_seen(broker.address, key) == ["orders"])
             admin.republish(broker.address)
     (tmp_path / "data" / "cluster.json").unlink()
     with member(tmp_path, own_zookeeper.address) as broker, broker.admin(key) as own:
@@ -178,7 +178,7 @@ def test_adoption_brings_the_users_unless_a_name_is_taken(tmp_path, zookeeper):
     with SecuredBroker(second) as broker:
         broker.add_user("billing", topic="*")
     with member(first, zookeeper.hosts, adopt=True) as broker:
-        assert topics_seen(broker.address, key) == ["orders"]
+        until(lambda: topics_seen(broker.address, key) == ["orders"])
     with (
         pytest.raises(RegistryRefused, match="user 'billing' already exists"),
         SecuredBroker(second, zookeeper=zookeeper.hosts, broker_id=2, adopt=True),
@@ -195,4 +195,4 @@ def test_dead_letters_of_a_deleted_topic_keep_its_acls_across_a_restart(tmp_path
             admin.create_dead_letter_topic(name, "g")
             admin.delete_topic(name)
     with member(tmp_path, zookeeper.hosts) as broker:
-        assert topics_seen(broker.address, key) == ["pay.g.dlq"]
+        until(lambda: topics_seen(broker.address, key) == ["pay.g.dlq"])

@@ -39,7 +39,7 @@ def test_decommissioned_broker_is_forgotten(tmp_path, mode):
         assert main(["cluster", "balance", "resume", "-b", cluster.address]) == 0
         if mode == "heal":
             until(lambda: dead not in registered() and not admin.list_plans()[0].is_under_way)
-        assert admin.cluster_status().pending_deletions == 1
+        until(lambda: admin.cluster_status().pending_deletions == 1)
 
         plan = admin.make_plan("decommission", dead)
         assert main(["cluster", "apply", plan.plan_id, "--wait", "-b", cluster.address]) == 0

@@ -1,6 +1,5 @@
 """The ZooKeeper registry over mutual TLS."""
 
-import gc
 import socket
 import subprocess
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +15,7 @@ from ringlog.tools.launch.zookeeper_server import Tls
 from tests.cluster.test_zookeeper_process import make_pair
 from tests.fixtures.registries import Registries, controller_of, topic
 from tests.fixtures.software import ZOOKEEPER, needs
+from tests.fixtures.waiting import collect_garbage
 from tests.fixtures.zookeeper import ZooKeeperProcess
 
 pytestmark = needs(*ZOOKEEPER, "openssl")
@@ -106,7 +106,7 @@ def test_missing_certificate_file_is_reported(certificates: Certificates) -> Non
         )
         with pytest.raises(RegistryUnreachable, match="No such file"):
             world.fetch(settings)
-        gc.collect()  # a leaked socket would raise ResourceWarning here
+        collect_garbage()  # a leaked socket would raise ResourceWarning here
 
 
 def _make_for(folder: Path, name: str, host: str) -> None:

@@ -1,6 +1,5 @@
 """Ctrl-C interrupts every blocking call promptly, and sent records are delivered at exit."""
 
-import gc
 import json
 import signal
 import subprocess
@@ -13,7 +12,7 @@ from ringlog.client import BatchProducer, Consumer
 from tests.fixtures.clients import consumer_of, make_topic, read
 from tests.fixtures.cutting_proxy import CuttingProxy
 from tests.fixtures.paths import ROOT
-from tests.fixtures.waiting import WAIT_TIMEOUT_S, until
+from tests.fixtures.waiting import WAIT_TIMEOUT_S, collect_garbage, until
 
 PROGRAM = """
 import json, os, signal, sys, threading, time
@@ -101,5 +100,5 @@ def test_io_thread_ends_when_a_client_is_collected_after_an_interrupted_close(
     with patch.object(io, "close", side_effect=KeyboardInterrupt), pytest.raises(KeyboardInterrupt):
         client.close()
     del client
-    gc.collect()
+    collect_garbage()
     until(lambda: not io.has_thread, "the I/O thread has ended")

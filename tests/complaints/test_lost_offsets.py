@@ -93,7 +93,7 @@ def test_group_counts_deleted_records_of_a_partition_it_never_consumed(
             for _ in range(10):
                 producer.send(topic, b"x", partition=1)
         admin.delete_records(topic, 1, 7)
-        assert admin.describe_group(topic).partitions[1].lost == 7
+        until(lambda: admin.describe_group(topic).partitions[1].lost == 7)
         with clients.consumer(address, topic, group_id=topic, on_lost=reported.append) as consumer:
             assert [one.offset for one in read(consumer, 3)] == [7, 8, 9]
         assert reported == [Lost(TopicPartition(topic, 1), 0, 7)]

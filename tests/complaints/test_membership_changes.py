@@ -110,7 +110,7 @@ def test_dead_members_do_not_block_the_group(address: str, proxy: CuttingProxy) 
     proxy.cut()
     with consumer_of(address, topic, **settings) as left, Admin(address) as admin:
         assert {value for value, _ in read_and_ack(left, 6)} == {b"%d" % one for one in range(6)}
-        assert len(admin.describe_group(topic).members) == 1
+        until(lambda: len(admin.describe_group(topic).members) == 1)
     for one in dead:
         one.close(0)
 

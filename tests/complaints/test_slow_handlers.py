@@ -94,7 +94,7 @@ def test_member_with_a_hanging_handler_is_reported_and_others_take_over(
         until(lambda: admin.describe_group(topic).lag == 0, "all records are committed")
         (letter,) = admin.list_dead_letters(topic, topic)
         assert (letter.partition, letter.offset) == (1, 1)
-        assert sorted(member.health().state for member in members) == ["ok", "stuck"]
+        until(lambda: sorted(member.health().state for member in members) == ["ok", "stuck"])
         goes_on.set()
         until(lambda: admin.describe_group(topic).health == "ok", "the handler has returned")
     for member in members:

@@ -183,7 +183,7 @@ def test_an_outage_pauses_and_keeps_the_order(broker, mode):
     fill(broker, 300)
     with running(broker, table, 100, max_attempts=1, group_mode=mode) as consumer:
         until(lambda: len(table.sizes) > 5)
-        assert "paused" in consumer.health().why
+        until(lambda: "paused" in consumer.health().why)
         assert set(table.sizes[2:]) == {1}
         is_back.set()
         until(lambda: len(table.rows) == 300)

@@ -1,7 +1,6 @@
 """A client that exits the program, or delays its exit, does not harm the other clients."""
 
 import asyncio
-import gc
 import subprocess
 import sys
 import threading
@@ -13,6 +12,7 @@ import pytest
 from ringlog.client import AsyncBatchProducer, AsyncDelivery
 from ringlog.client.protocol.framing import RequestHeader
 from ringlog.client.protocol.messages import ApiKey
+from tests.fixtures.waiting import collect_garbage
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 HANGING_DNS = """
@@ -126,7 +126,7 @@ def test_exit_in_callbacks_ends_the_program_once_after_all_deliveries(
     assert [len(broker.values("t", number)) for number in range(4)] == [2, 1, 1, 1]
     assert not any(one._accumulator.live for one in kept)
     del exited
-    gc.collect()
+    collect_garbage()
     assert caplog.text == ""
 
 

@@ -8,6 +8,7 @@ from ringlog.client import TopicPartition
 from ringlog.client.errors import DeserializationFailed
 from tests.features.consumer_group import GROUP, TOPIC, member, wait_for_group
 from tests.fixtures.clients import make_topic, read
+from tests.fixtures.waiting import until
 
 SETTINGS = {"ack_policy": "commit", "max_processing_ms": 300}
 
@@ -40,7 +41,7 @@ def test_consumer_that_stops_polling_leaves_and_rejoins(broker, clients, count):
     with clients.consumer(broker.address, TOPIC, group_id=GROUP, **SETTINGS) as consumer:
         read(consumer, count)
         wait_for_group(broker.address, lambda group: not group.members)
-        assert "max_processing_ms" in consumer.health().why
+        until(lambda: "max_processing_ms" in consumer.health().why)
         assert consumer.commit() == [TopicPartition(TOPIC, 0)]
         assert [record.offset for record in read(consumer, count)] == list(range(count))
 

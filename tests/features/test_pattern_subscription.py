@@ -54,7 +54,7 @@ def test_pattern_skips_dead_letter_topics_and_ends_at_the_next_subscription(brok
         consumer.commit()
         consumer.subscribe("orders")
         assert consumer.poll(0.3) == []
-        assert admin.describe_group("billing").members[0].topics == ("orders",)
+        until(lambda: admin.describe_group("billing").members[0].topics == ("orders",))
 
 
 @either

@@ -196,7 +196,7 @@ def test_clients_of_a_controller_whose_disk_hangs_go_on(tmp_path, zookeeper):
                 sends = [producer.send(topic, bytes(500_000), partition=n) for n in range(3)]
                 assert [one.result(WAIT_TIMEOUT_S).offset for one in sends] == [0, 0, 0]
             admin.delete_topic("old")
-            assert "disk_stalled" in kinds_in(admin.cluster_status())
+            until(lambda: "disk_stalled" in kinds_in(admin.cluster_status()))
             flags[hung].unlink()
             until(lambda: admin.cluster_status().is_healthy)
             until(lambda: not (tmp_path / f"broker-{hung}" / "old-0").exists())

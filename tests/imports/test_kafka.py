@@ -1,6 +1,5 @@
 """`ringlog import kafka`, with ringlog's own Kafka listener as the source."""
 
-import gc
 import json
 import signal
 import subprocess
@@ -18,7 +17,7 @@ from tests.fixtures.broker import InProcessBroker
 from tests.fixtures.certificates import kafka_tls
 from tests.fixtures.mirror import Pair
 from tests.fixtures.secured import SecuredBroker
-from tests.fixtures.waiting import until
+from tests.fixtures.waiting import collect_garbage, until
 from tests.kafka.secured import SecuredKafkaBroker
 from tests.kafka.wire import KafkaBroker
 
@@ -182,7 +181,7 @@ def dropped_sockets():
     yield
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", ResourceWarning)
-        gc.collect()
+        collect_garbage()
 
 
 def test_a_source_with_tls_and_a_login_and_a_target_with_keys(tmp_path, run_import, monkeypatch):

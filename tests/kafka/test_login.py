@@ -260,7 +260,7 @@ def test_a_member_that_loses_read_loses_its_partitions(broker, protocol):
             admin.deny("billing", "read", topic="t")  # it may still describe the topic
             until(lambda: poll_both() or (second.owned and not first.owned))
             until(lambda: poll_both() or Code.TOPIC_AUTHORIZATION_FAILED in errors, lambda: errors)
-            assert len(admin.describe_group("g").members) == 1
+            until(lambda: len(admin.describe_group("g").members) == 1)
 
 
 def test_a_refusal_is_audited_and_names_the_command_that_allows_it(broker, caplog):

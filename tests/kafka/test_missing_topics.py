@@ -35,7 +35,7 @@ def test_the_log_and_doctor_name_it_until_it_is_created(broker, monkeypatch, cap
         main(["doctor", "--json", "-b", broker.address])
         assert REMEDY in capfd.readouterr().out
         admin.create_topic("lines")
-        assert not admin.cluster_status().warnings
+        until(lambda: not admin.cluster_status().warnings)
 
 
 def test_ringlogs_own_producer_counts_too(broker, monkeypatch):

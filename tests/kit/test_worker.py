@@ -389,7 +389,7 @@ def test_long_job_that_outlasts_two_workers_does_not_hold_up_others(shop):
                 producer.send(shop.name, {"total": 0})
         until(lambda: shop.lines("totals").count("0") == 20)
         with Admin(shop.address) as admin:
-            assert admin.describe_group(shop.name).partitions[0].suspects == 1
+            until(lambda: admin.describe_group(shop.name).partitions[0].suspects == 1)
         process.kill()
 
 

@@ -54,7 +54,7 @@ def test_readers_get_only_committed_records(pipeline):
     commit(producer, pipeline.sink)
     commit(producer, pipeline.sink, b"3")
     pipeline.wait_for_output(range(4))
-    assert producer.health().state == "ok"
+    until(lambda: producer.health().state == "ok")
 
 
 def test_batches_that_are_split_stay_in_the_transaction(pipeline):

@@ -1,7 +1,6 @@
 """Reading a queue: choosing buckets, waiting, streaming, offsets and the blocking API."""
 
 import asyncio
-import gc
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from ringlog.client import (
     InvalidArgument,
     RinglogError,
 )
+from tests.fixtures.waiting import collect_garbage
 from tests.queue.queues import ids, restart_session, rows, with_session
 
 
@@ -246,7 +246,7 @@ async def test_dropped_readers_release_their_connections(broker):
     before = descriptors()
     for _ in range(20):
         assert await (await queue.read("q")).get() == rows(1)
-    gc.collect()
+    collect_garbage()
     while descriptors() > before + 10:
         await asyncio.sleep(0.01)
 

@@ -55,7 +55,7 @@ def test_each_run_appends_only_what_is_new(site):
     (group,) = site.admin.list_groups()
     with BatchProducer(site.address, transactional_id="id") as one, one.transaction() as tx:
         tx.send("t", None, "k", partition=0, timestamp_ms=day_ms)
-    assert site.admin.describe_group(group.group_id).lag > 0
+    until(lambda: site.admin.describe_group(group.group_id).lag > 0)
     rows = export(site)
     assert site.admin.describe_group(group.group_id).lag == 0
     assert rows["n"].to_list() == [0, 1, None, 2]

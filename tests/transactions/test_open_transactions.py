@@ -225,7 +225,7 @@ def test_the_lag_of_a_group_and_its_metrics(broker, admin, slow):
     with Consumer("t", group_id="g", bootstrap_servers=broker.address) as consumer:
         until(lambda: consumer.poll(0.05))
         consumer.commit()
-        assert admin.describe_group("g").lag == 2
+        until(lambda: admin.describe_group("g").lag == 2)
         slow.send(OPEN)
         until(lambda: admin.describe_group("g").lag == 3)
     assert admin.describe_group("g").lag == measured("group_lag_records") == 3

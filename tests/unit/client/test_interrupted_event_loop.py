@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import gc
 import itertools
 import os
 from collections.abc import Coroutine, Iterator
@@ -22,6 +21,7 @@ from ringlog.client.protocol.messages import (
 )
 from ringlog.client.runtime.config import ClientConfig
 from ringlog.storage.records.batch import check_batch
+from tests.fixtures.waiting import collect_garbage
 from tests.unit.client.scripted_broker import ScriptedBroker
 from tests.unit.client.test_ctrl_c_anywhere import interrupt_at
 
@@ -62,7 +62,7 @@ class SequenceBroker(ScriptedBroker):
 def loop() -> Iterator[asyncio.AbstractEventLoop]:
     with asyncio.Runner() as runner:
         yield runner.get_loop()
-    gc.collect()  # run finalizers now instead of in another test
+    collect_garbage()  # run finalizers now instead of in another test
 
 
 def finish(loop: asyncio.AbstractEventLoop, call: Coroutine[object, None, object]) -> None:

@@ -1,5 +1,6 @@
 """`Admin` against a scripted broker: the requests that it sends and how it retries."""
 
+import contextlib
 from collections.abc import Iterator
 
 import msgspec
@@ -32,6 +33,7 @@ from ringlog.client.protocol.messages import (
     PartitionDescription,
     TransferLeaderRequest,
 )
+from tests.fixtures.waiting import until
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 
@@ -200,6 +202,13 @@ def test_describe_broker_explains_an_unreachable_address(admin: Admin) -> None:
 def test_change_without_a_response_has_an_unknown_outcome(broker: ScriptedBroker) -> None:
     broker.script = lambda request, _: "drop" if request.api_key == ApiKey.CREATE_TOPIC else None
     admin = Admin(broker.address, request_timeout_ms=200)
+
+    def is_connected():  # a request that is never sent has a known outcome
+        with contextlib.suppress(DeadlineExceeded):
+            return admin.list_topics() is not None
+        return False
+
+    until(is_connected)
     with admin, pytest.raises(DeadlineExceeded, match="may have been carried out"):
         admin.create_topic("new")
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import gc
 import os
 import sys
 import weakref
@@ -16,6 +15,7 @@ from ringlog.client.aio import waiting
 from ringlog.client.aio.delivery import AsyncDelivery
 from ringlog.client.errors import ClientClosed, InvalidArgument
 from ringlog.client.network import shutdown, zmq_transport
+from tests.fixtures.waiting import collect_garbage
 from tests.unit.client.scripted_broker import ScriptedBroker
 
 Client = AsyncAdmin | AsyncBatchProducer | AsyncConsumer
@@ -92,7 +92,7 @@ def test_job_that_never_closes_its_producer_leaks_nothing(
     if is_closed:
         loop.close()
     del loop
-    gc.collect()
+    collect_garbage()
     assert caplog.text.count("its event loop ended with 1 undelivered records") == 1
     assert "destroyed" not in caplog.text or not is_closed
     assert work() is None

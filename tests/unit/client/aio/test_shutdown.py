@@ -1,7 +1,6 @@
 """Clients left open when their loop ends are closed in order, or their losses are logged."""
 
 import asyncio
-import gc
 import subprocess
 import sys
 import threading
@@ -12,6 +11,7 @@ import pytest
 from ringlog.client import AsyncBatchProducer, AsyncConsumer
 from ringlog.client.aio import shutdown as at_loop_end
 from ringlog.client.network import shutdown
+from tests.fixtures.waiting import collect_garbage
 from tests.looped import looped
 
 TIMEOUT_S = 30
@@ -167,7 +167,7 @@ def test_shutdown_hook_does_not_keep_the_loop_alive() -> None:
         return weakref.ref(loop)
 
     ended = asyncio.run(main())
-    gc.collect()
+    collect_garbage()
     assert ended() is None
 
 
@@ -184,7 +184,7 @@ def test_client_is_collected_even_if_its_network_client_refers_to_it(
         return weakref.ref(client)
 
     ended = asyncio.run(main())
-    gc.collect()
+    collect_garbage()
     assert ended() is None
 
 

@@ -1,7 +1,6 @@
 """Closing one consumer from several threads, tasks, handlers and callbacks."""
 
 import asyncio
-import gc
 import threading
 import weakref
 from collections.abc import Callable
@@ -15,6 +14,7 @@ from ringlog.client.errors import DeadlineExceeded
 from ringlog.client.group.io_driver import GroupAgent
 from ringlog.client.network.operations import Operation
 from ringlog.client.record import Record
+from tests.fixtures.waiting import collect_garbage
 from tests.looped import looped
 from tests.unit.client.group.consumer_world import FAR_S, World
 from tests.unit.client.interruptions import interrupt_everywhere
@@ -144,7 +144,7 @@ def test_close_releases_the_exception_captured_at_creation(world: World) -> None
         earlier, consumer = weakref.ref(error), world.consumer()
     assert earlier() is not None
     consumer.close(FAR_S)
-    gc.collect()
+    collect_garbage()
     assert earlier() is None
 
 

@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import gc
 import sys
 
 import pytest
@@ -12,6 +11,7 @@ from ringlog.client.consumer import group_operations
 from ringlog.client.errors import InvalidArgument
 from ringlog.client.protocol.groups import LEAVING
 from ringlog.client.record import Record
+from tests.fixtures.waiting import collect_garbage
 from tests.unit.client.group.consumer_world import FAR_S, World
 
 
@@ -40,7 +40,7 @@ def test_member_with_a_closed_loop_delivers_and_acknowledges_nothing(
 def test_run_abandoned_by_its_loop_ends_quietly(
     world: World, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    gc.collect()  # clear garbage left by other tests
+    collect_garbage()  # clear garbage left by other tests
     caplog.clear()
     ignored: list[object] = []
     monkeypatch.setattr(sys, "unraisablehook", ignored.append)
@@ -58,7 +58,7 @@ def test_run_abandoned_by_its_loop_ends_quietly(
 
     with contextlib.closing(asyncio.new_event_loop()) as loop:
         loop.run_until_complete(begin())
-    gc.collect()
+    collect_garbage()
     assert not ignored
     assert caplog.text.count("Task was destroyed") == 1, "the application's own"
 
