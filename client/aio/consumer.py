@@ -57,8 +57,7 @@ from ringlog.client.errors import RinglogError, own_copy
 from ringlog.client.fetch.fetcher import Lost
 from ringlog.client.fetch.io_driver import Callback
 from ringlog.client.fetch.requests import COMMITTED_END
-from ringlog.client.group.config import AckPolicy
-from ringlog.client.group.failures.policy import MAX_PAUSE_MS
+from ringlog.client.group.config import MAX_PAUSE_MS, AckPolicy
 from ringlog.client.health import Health
 from ringlog.client.network import shutdown as at_exit
 from ringlog.client.network.engine import monotonic_ms, wall_ms

@@ -85,14 +85,7 @@ class ConsumerParts:
             reset_ms=LATEST if RESETS[self.config.auto_offset_reset] == LATEST else EARLIEST,
             request_timeout_ms=io_config.request_timeout_ms,
         )
-        policy = FailurePolicy(
-            config.pause_after_failures,
-            config.max_pause_ms,
-            counts_retries=config.pause_counts_retries,
-            pause_on=config.outage_classes,
-            pause_on_outage=config.pause_on_outage,
-        )
-        core.failures = FailureActions(core, policy)
+        core.failures = FailureActions(core, FailurePolicy(config.pause_config()))
         core.leases.linger_ms = config.lease_linger_ms
         core.in_flight.configure(
             ack_policy=config.ack_policy,

@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 
 from ringlog.client.errors import InvalidArgument
-from ringlog.client.group.failures.policy import MAX_PAUSE_MS
+from ringlog.client.group.failures.causes import ErrorClasses
 from ringlog.client.protocol.groups import GroupSettings, check_limits
 from ringlog.client.runtime.config import check_integer, check_number, check_text
 
@@ -22,6 +22,31 @@ WORDS_FOR_OFF = ("none", "null", "off", "false")
 """
 _SETTINGS = GroupSettings.__struct_fields__
 _STRING_SETTINGS = ("group_mode", "assignor", "retry_order", "dead_letter_topic")
+
+
+class _NotGiven(int):
+    """Marks a default, because the released signatures have a number where None would belong."""
+
+
+MAX_PAUSE_MS: int = _NotGiven(300_000)
+PAUSE_AFTER_FAILURES = 3
+
+
+@dataclass(frozen=True, slots=True)
+class PauseConfig:
+    """What a consumer's five pause arguments mean together. The defaults apply if it has none."""
+
+    is_enabled: bool = False
+    """Whether `run` and `nack` can start a pause. `run_batches` always can."""
+    outage_classes: ErrorClasses | None = None
+    """The classes in `pause_on`, or None if `run` and `nack` treat all errors alike."""
+    after_failures: int = PAUSE_AFTER_FAILURES
+    counts_retries: bool = True
+    max_ms: int = MAX_PAUSE_MS
+    is_renewable: bool = False
+    """Whether a pause starts again after `max_ms`, if the failures continue."""
+    has_short_backoff_rule: bool = True
+    """Whether a short backoff keeps a few HTTP errors from starting a pause."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,14 +90,16 @@ class GroupConfig:
     point to bad data.
     """
     pause_on: Sequence[type[BaseException]] | None = None
-    """The exception classes that always mean an outage. With any list, exceptions are judged.
+    """The exception classes that always mean an outage.
 
+    Setting it, even to `[]`, makes `run` tell outages from bad records.
     `ConnectionError` and `TimeoutError` also stand for the errors of the usual libraries.
     """
     max_pause_ms: int = MAX_PAUSE_MS
     """The longest pause, and the longest time for which a record waits for its dependency.
 
-    With `pause_on_outage=True`, it ends a pause for good only if you pass it explicitly.
+    If you leave it out, both are five minutes, but `pause_on_outage=True` renews the pause for as
+    long as the outage lasts. Any value that you pass, even 300000, turns that renewal off.
     """
     lease_linger_ms: int = 0
     """In `shared` mode, the wait after a lease of several records that has emptied the topic.
@@ -118,12 +145,19 @@ class GroupConfig:
                 f"invalid pause_on {classes!r}", hint="pass a list of exception classes"
             )
 
-    @property
-    def outage_classes(self) -> tuple[type[BaseException], ...] | None:
-        """The classes in `pause_on`, or None if the failures of single records are not judged."""
-        if self.pause_on is None:
-            return () if self.pause_on_outage else None
-        return tuple(self.pause_on)
+    def pause_config(self) -> PauseConfig:
+        """Resolve the pause arguments for the failure policy."""
+        judges_errors = self.pause_on_outage or self.pause_on is not None
+        has_limit = not isinstance(self.max_pause_ms, _NotGiven)
+        return PauseConfig(
+            is_enabled=judges_errors or self.pause_after_failures is not None,
+            outage_classes=tuple(self.pause_on or ()) if judges_errors else None,
+            after_failures=self.pause_after_failures or PAUSE_AFTER_FAILURES,
+            counts_retries=self.pause_counts_retries,
+            max_ms=self.max_pause_ms,
+            is_renewable=self.pause_on_outage and not has_limit,
+            has_short_backoff_rule=not (self.pause_on_outage or has_limit),
+        )
 
 
 def group_settings(named: Mapping[str, object]) -> GroupSettings:

@@ -11,8 +11,8 @@ import pytest
 import redis
 
 from ringlog.client import InvalidArgument
+from ringlog.client.group.config import MAX_PAUSE_MS
 from ringlog.client.group.failures.causes import Cause, cause_of, diagnose
-from ringlog.client.group.failures.policy import MAX_PAUSE_MS
 from tests.failures.test_scenarios import Declined, always, down, http, refused
 from tests.failures.world import Scenario, World, virtual_loop, worker_settings
 
@@ -114,9 +114,26 @@ def test_an_unbroken_run_of_http_errors_pauses(form, status, count):
 @BOTH_FORMS
 @pytest.mark.parametrize(("status", "count"), [(503, 1), (429, 2), (422, 5)])
 def test_a_test_with_a_tiny_backoff_ends_in_moments(form, status, count):
-    settings = {"retry_backoff_ms": 1}
+    settings = {"retry_backoff_ms": 1, "pause_on": [], "pause_on_outage": False}
     scenario = Scenario(count, down(60, http(status)), settings=settings, patience_s=2)
     assert len(outcome(scenario, form).dead) == count
+
+
+@BOTH_FORMS
+@pytest.mark.parametrize(("status", "count"), [(503, 1), (429, 2), (404, 3), (422, 11)])
+def test_pause_on_outage_outranks_a_short_backoff(form, status, count, caplog):
+    scenario = Scenario(count, down(20, http(status)), settings=WAITS | {"retry_backoff_ms": 20})
+    assert outcome(scenario, form).dead == []
+    pauses = [one for one in caplog.messages if "has paused" in one]
+    assert pauses
+    assert all("max_pause_ms in a test" in one for one in pauses)
+
+
+@BOTH_FORMS
+def test_a_deploy_at_the_last_three_records_costs_none(form):
+    deploy = down(120, http(404), since_s=1)
+    scenario = Scenario(20, deploy, sent_at_s=lambda at: 0 if at < 17 else 2, settings=WAITS)
+    assert outcome(scenario, form).dead == []
 
 
 def rate_limited(period_s, status=429, headers=None):
