@@ -59,6 +59,10 @@ class PoisonIsolation:
         """Whether an isolation batch is active."""
         return self.active is not None
 
+    def is_held_up(self, now_ms: int) -> bool:
+        """Return True if the next batch has waited a whole slice for other records to finish."""
+        return self.is_active and not self._is_announced and now_ms >= self._chosen_ms + SLICE_MS
+
     def step(
         self,
         partitions: Mapping[TopicPartition, AssignedPartition],
