@@ -29,6 +29,8 @@ class Scenario:
     """Given a record's number and the seconds since the start, returns an exception or None."""
     keys: int = 0
     """Records take turns among this many keys. With 0 they have none."""
+    first_key_count: int = 0
+    """So many records at the start have one key of their own instead."""
     sent_at_s: Callable = lambda _: 0
     settings: dict = field(default_factory=dict)
     names_records: bool = False
@@ -40,6 +42,11 @@ class Scenario:
     max_wait_ms: int = 100
     partitions: int = 1
     patience_s: float = 350
+
+    def key_of(self, number):
+        if not self.keys:
+            return None
+        return b"first" if number < self.first_key_count else b"%d" % (number % self.keys)
 
 
 @contextlib.contextmanager
@@ -105,7 +112,7 @@ class World:
         """The records that were first stored after a later one of their key."""
         latest, late = {}, []
         for number in dict.fromkeys(self.stored) if self.scenario.keys else ():
-            key = number % self.scenario.keys
+            key = self.scenario.key_of(number)
             if number < latest.get(key, 0):
                 late.append(number)
             latest[key] = max(number, latest.get(key, 0))
@@ -174,12 +181,12 @@ class World:
         self.ended_s = self.now_s
 
     def _send(self, numbers):
-        keys, partitions = self.scenario.keys, self.scenario.partitions
+        partitions = self.scenario.partitions
         for partition in range(partitions):
             if own := [one for one in numbers if one % partitions == partition]:
                 batch = encode_batch(
                     [b'{"number": %d}' % one + self.padding for one in own],
-                    keys=[b"%d" % (one % keys) if keys else None for one in own],
+                    keys=list(map(self.scenario.key_of, own)),
                     timestamps=self.loop.bench.wall_ms,
                 )
                 self.loop.bench.produce(batch, topic=TOPIC, partition=partition)
