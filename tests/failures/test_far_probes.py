@@ -135,7 +135,7 @@ def test_a_broken_member_gives_its_far_leases_to_one_that_joins():
     [
         ({}, {"max_pause_ms": 1_000}, ConnectionError),
         ({"group_mode": "shared"}, {"max_pause_ms": 1_000}, ConnectionError),
-        ({"retry_order": "block"}, {}, RejectRecord),
+        ({}, {}, RejectRecord),
     ],
     ids=["limit", "shared", "reject"],
 )
@@ -170,3 +170,15 @@ def test_the_remedy_for_a_run_out_of_reach(broker, caplog, settings, remedy, err
             consumer.run(handler(error), until_end=True)
         assert sorted(delivered) == sorted(hosts)
         until(lambda: admin.count_dead_letters("t", GROUP) == length)
+
+
+@pytest.mark.parametrize("form", ["worker", "worker batches"])
+@pytest.mark.parametrize(
+    ("remedy", "error"),
+    [({"max_pause_ms": 1_000}, http(503)), ({"retry_order": "key"}, RejectRecord)],
+    ids=["limit", "reject"],
+)
+def test_the_workers_remedy_for_a_run_that_shares_its_key_with_good_records(form, remedy, error):
+    scenario = Scenario(105, always(range(100), error), 1, settings=WAITS | remedy, patience_s=20)
+    world = outcome(scenario, form)
+    assert (world.dead, world.stored) == (list(range(100)), list(range(100, 105)))

@@ -1,0 +1,84 @@
+"""The three recipes of the guide do what it says, at the price that it names."""
+
+import ast
+import re
+from functools import partial
+
+import pytest
+
+from ringlog.client import Admin, Consumer
+from tests.failures.test_far_probes import GOOD, UntilGoodPass, behind_a_run
+from tests.failures.test_long_outages import BOTH_FORMS, outcome
+from tests.failures.test_scenarios import Declined, always, down, either, http, refused
+from tests.failures.world import Scenario
+from tests.fixtures.clients import make_topic
+from tests.repo.source_tree import ROOT
+
+GUIDE = (ROOT / "docs/guides/failures.md").read_text()
+RECIPES = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)
+
+
+def settings_of(recipe):
+    call = ast.parse(recipe).body[0].items[0].context_expr
+    return {one.arg: eval(ast.unparse(one.value)) for one in call.keywords}
+
+
+DATABASE, HOSTS, MUST_END = map(settings_of, RECIPES)
+
+
+@BOTH_FORMS
+@pytest.mark.parametrize("only", [None, range(0, 60, 5)], ids=["all", "a fifth"])
+def test_a_database_outage_costs_no_record_and_no_order(form, only):
+    scenario = Scenario(60, down(360, refused, only=only), 7, settings=DATABASE, patience_s=420)
+    world = outcome(scenario, form)
+    assert (world.dead, world.out_of_order) == ([], [])
+
+
+@BOTH_FORMS
+def test_a_bug_does_not_pause_the_database_recipe(form):
+    scenario = Scenario(10, always(range(5, 10), Declined), 7, settings=DATABASE, patience_s=10)
+    assert outcome(scenario, form).dead == list(range(5, 10))
+
+
+@BOTH_FORMS
+def test_a_record_that_keeps_timing_out_holds_up_its_key(form):
+    error = down(400, TimeoutError, only=[0])
+    world = outcome(Scenario(6, error, 2, settings=DATABASE, patience_s=450), form)
+    assert world.stored == [1, 3, 5, 0, 2, 4]
+
+
+@BOTH_FORMS
+def test_hosts_get_five_minutes(form):
+    error = either(down(400, refused, only=[5, 25]), down(240, refused, only=[15]))
+    world = outcome(Scenario(30, error, 30, settings=HOSTS, concurrency=8, patience_s=700), form)
+    assert (world.dead, world.stored[-1]) == ([5, 25], 15)
+
+
+@BOTH_FORMS
+@pytest.mark.parametrize(
+    ("length", "seconds"), [(3_000, 25), pytest.param(12_000, 610, marks=pytest.mark.long)]
+)
+def test_healthy_hosts_get_past_a_run(form, length, seconds):
+    error = always(range(length), refused)
+    scenario = behind_a_run(error, length, settings=HOSTS, concurrency=8, patience_s=seconds)
+    assert len(outcome(scenario, form, kind=UntilGoodPass).stored) == GOOD
+
+
+@BOTH_FORMS
+@pytest.mark.parametrize("error", [refused, Declined, http(404), http(429), http(503)])
+def test_a_test_ends_whatever_the_error(form, error):
+    scenario = Scenario(60, down(60, error), settings=MUST_END, patience_s=4)
+    assert len(outcome(scenario, form).dead) == 60
+
+
+def test_the_last_recipe_returns_as_printed(broker):
+    not_found = http(404)()
+
+    def handle(_record):
+        raise not_found
+
+    make_topic(broker.address, "orders", 3)
+    consumer = partial(Consumer, bootstrap_servers=broker.address)
+    exec(RECIPES[-1], {"Consumer": consumer, "handle": handle})
+    with Admin(broker.address) as admin:
+        assert admin.count_dead_letters("orders", "job") == 3
