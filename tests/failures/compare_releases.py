@@ -1,14 +1,16 @@
 """Compare the failure policies of releases, in generated scenarios on virtual time.
 
-    python -m tests.failures.compare_releases run OUTCOMES.jsonl [PATTERN]
-    python -m tests.failures.compare_releases compare NEW.jsonl OLD.jsonl...
+    python -m tests.failures.compare_releases run OUTCOMES.csv [PATTERN]
+    python -m tests.failures.compare_releases compare NEW.csv OLD.csv...
 
 For an earlier release, copy `tests/failures` into its checkout, and use `run` there. `compare`
 prints each scenario in which the first file is clearly worse than one of the others.
+`outcomes.csv` is the output of `run` for this release, and `test_frozen.py` checks it.
 """
 
 import asyncio
 import contextlib
+import csv
 import inspect
 import itertools
 import json
@@ -48,6 +50,14 @@ BAD_RECORDS = {
     "40 bad in a row": range(30, 70),
     "last 10 bad": range(COUNT - 10, COUNT),
 }
+LONG_RUNS = {  # how many records fail, and for how many seconds; `COUNT` good ones follow
+    "3000 bad in a row": (3_000, math.inf),
+    "12000 bad in a row": (12_000, math.inf),
+    "3000 in a row down 30 s": (3_000, 30),
+    "12000 in a row down 30 s": (12_000, 30),
+}
+LONG_RUN_GIVE_UP_S = 60
+"""A long run takes days to drain, so these scenarios show only what passes it."""
 FAULTS = (*OUTAGES, *BAD_RECORDS, "every fifth down 20 s", "rate limit", "size limit", "flapping")
 SETTINGS = {
     "default": {},
@@ -68,6 +78,17 @@ def scenarios():
     for fault, error, form in itertools.product(FAULTS, (*ERRORS, *STATUSES), forms):
         if fault != "size limit" or form == "batches":
             yield fault, error, form, rng.choice(list(SETTINGS)), rng.choice((0, 10))
+    for fault, form in itertools.product(LONG_RUNS, ("run", "batches")):
+        yield fault, "refused", form, "pause_on_outage", 10
+        yield fault, "404", form, "default", 10
+        yield fault, "unknown", form, "pause_on_outage", 0
+        yield fault, "503", form, "default", 10
+        yield fault, "refused", form, "key order", 10
+        yield fault, "refused", form, "shared", 10
+
+
+def name_of(scenario):
+    return " | ".join(map(str, scenario))
 
 
 class Trial(World):
@@ -75,8 +96,17 @@ class Trial(World):
 
     def __init__(self, loop, fault, error, form, keys):
         count, gap_s, self._down_s = OUTAGES.get(fault, (COUNT, 0, 0))
+        self._run_length, self._run_down_s = LONG_RUNS.get(fault, (0, 0))
+        is_run_bad = self._run_down_s == math.inf
+        self._bad = range(self._run_length) if is_run_bad else BAD_RECORDS.get(fault, ())
         scenario = Scenario(
-            count, self._error_of, keys, lambda at: at * gap_s, names_records="named" in form
+            self._run_length + count,
+            self._error_of,
+            keys,
+            first_key_count=self._run_length,
+            sent_at_s=lambda at: at * gap_s,
+            names_records="named" in form,
+            patience_s=LONG_RUN_GIVE_UP_S if self._run_length else GIVE_UP_S,
         )
         super().__init__(loop, scenario)
         self._fault = fault
@@ -85,12 +115,13 @@ class Trial(World):
         self._size = 0
 
     def _error_of(self, number, now_s):
+        down_s = self._run_down_s if number < self._run_length else self._down_s
         fails = {
             "every fifth down 20 s": number % 5 == 0 and now_s < 20,
             "rate limit": self.stored and now_s < self.stored_s + 1,
             "size limit": self._size > 12,
             "flapping": now_s < 20 or (self.stored and now_s < 50),
-        }.get(self._fault, now_s < self._down_s or number in BAD_RECORDS.get(self._fault, ()))
+        }.get(self._fault, now_s < down_s or number in self._bad)
         if not fails:
             return None
         if self._error in ERRORS:
@@ -100,7 +131,8 @@ class Trial(World):
     async def _handle(self, given):
         records = given if self._is_batch else [given]
         self._size = len(records)
-        await asyncio.sleep(0.005)
+        if not (self._run_length and self.now_s > self._run_down_s):  # or draining is slow
+            await asyncio.sleep(0.005)
         self._store(records, self._is_batch)
 
     async def outcome(self, settings):
@@ -115,7 +147,8 @@ class Trial(World):
             await self._feed()
         await running
         return {
-            "healthy dead letters": len(set(self.dead) - set(BAD_RECORDS.get(self._fault, ()))),
+            "healthy dead letters": len(set(self.dead) - set(self._bad)),
+            "healthy unfinished": self.scenario.count - len({*self.stored, *self.dead, *self._bad}),
             "calls": self.calls,
             "out of order": 0 if "group_mode" in settings else len(self.out_of_order),
             "seconds to store": math.ceil(self.stored_s),
@@ -123,8 +156,9 @@ class Trial(World):
         }
 
     async def _feed(self):
-        unsent = list(range(self.scenario.count))
-        while len({*self.stored, *self.dead}) < self.scenario.count and self.now_s < GIVE_UP_S:
+        count = self.scenario.count
+        unsent = list(range(count))
+        while len({*self.stored, *self.dead}) < count and self.now_s < self.scenario.patience_s:
             due = [one for one in unsent if self.scenario.sent_at_s(one) <= self.now_s]
             del unsent[: len(due)]
             self._send(due)
@@ -146,17 +180,27 @@ def outcome_of(fault, error, form, settings, keys):
 
 def run(path, pattern=""):
     logging.disable()
-    with Path(path).open("a") as file:
-        for scenario in scenarios():
-            name = " | ".join(map(str, scenario))
-            if re.search(pattern, name):
-                print(json.dumps([name, outcome_of(*scenario)]), file=file, flush=True)
+    with Path(path).open("w", buffering=1) as file:
+        writer = csv.writer(file, lineterminator="\n")
+        chosen = (one for one in scenarios() if re.search(pattern, name_of(one)))
+        for index, scenario in enumerate(chosen):
+            outcome = outcome_of(*scenario)
+            if not index:
+                writer.writerow(["scenario", *outcome])
+            writer.writerow([name_of(scenario), *outcome.values()])
+
+
+def read(path):
+    """Return the outcomes that `run` has written, by scenario."""
+    rows = csv.DictReader(Path(path).read_text().splitlines())
+    return {row.pop("scenario"): {name: int(row[name]) for name in row} for row in rows}
 
 
 def regressions(new, old):
-    """Return the measures in which `new` is worse. Fewer dead letters outweigh all others."""
-    if saved := old["healthy dead letters"] - new["healthy dead letters"]:
-        return [] if saved > 0 else ["healthy dead letters"]
+    """Return the measures in which `new` is worse. Those of healthy records outweigh the others."""
+    for name in ("healthy dead letters", "healthy unfinished"):
+        if new[name] != old[name]:
+            return [name] if new[name] > old[name] else []
     # Jitter and the phase of the probes change calls and times a little.
     limits = {name: 1.1 * value + 5 for name, value in old.items()}
     limits["out of order"] = old["out of order"]
@@ -164,7 +208,7 @@ def regressions(new, old):
 
 
 def compare(*paths):
-    new, *olds = (dict(map(json.loads, Path(one).read_text().splitlines())) for one in paths)
+    new, *olds = map(read, paths)
     for name, outcome in new.items():
         others = [old[name] for old in olds]
         worse = sorted({measure for old in others for measure in regressions(outcome, old)})
