@@ -64,6 +64,12 @@ def test_their_success_costs_a_tenant_that_is_down_nothing(form, mode):
     assert mode == "shared" or world.out_of_order == []
 
 
+@BOTH_FORMS
+def test_a_backlog_keeps_its_order_through_renewed_pauses(form):
+    world = outcome(Scenario(RUN, down(45), keys=10, settings=SCALED), form)
+    assert (world.dead, world.out_of_order, len(world.stored)) == ([], [], RUN)
+
+
 def test_a_far_probe_that_outlasts_the_pause_blames_no_record():
     settings = WAITS | {"max_pause_ms": type(SCALED["max_pause_ms"])(14_000)}
     scenario = behind_a_run(good=2, success_s=3, settings=settings, patience_s=50)

@@ -58,7 +58,10 @@ def test_hosts_get_five_minutes(form):
 @pytest.mark.parametrize(
     ("length", "seconds"), [(3_000, 25), pytest.param(12_000, 610, marks=pytest.mark.long)]
 )
-def test_healthy_hosts_get_past_a_run(form, length, seconds):
+@pytest.mark.timeout(600)
+def test_healthy_hosts_get_past_a_run(form, length, seconds, monkeypatch):
+    # Splitting takes two calls for each record, in which no virtual time passes.
+    monkeypatch.setattr("tests.property.virtual_loop.MAX_BUSY_ITERATIONS", 10 * length)
     error = always(range(length), refused)
     scenario = behind_a_run(error, length, settings=HOSTS, concurrency=8, patience_s=seconds)
     assert len(outcome(scenario, form, kind=UntilGoodPass).stored) == GOOD
