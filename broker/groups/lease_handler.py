@@ -5,6 +5,8 @@
 
 - A waiting request is answered when records become available, at its deadline, or when its member
   is removed. Each member has at most one waiting request, and a share consumer one per broker.
+- A closed connection gets no lease. A lease whose response cannot be sent ends at once, and uses
+  no attempt. Leases that were sent stay, so that a record that kills its member is charged.
 - No member fetches its way into a gap left by retention, so each gap is reported explicitly, at
   most once, to the next member that asks for records of that topic.
 - When one waiting request finds no records, the search is skipped for equivalent requests. Most
@@ -17,6 +19,7 @@ flight, so that a crash can be blamed on it (see "Poison records" in docs/guides
 
 from collections import defaultdict
 from collections.abc import Callable, Collection, Container, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import cache, partial
 from itertools import pairwise
@@ -37,6 +40,7 @@ from ringlog.broker.groups.state.lease_policy import (
     first_suspect,
     isolation_batch,
     needs_final_check,
+    return_unsent,
     unreported_leases,
 )
 from ringlog.broker.groups.state.ledger import Ledger
@@ -78,8 +82,8 @@ class _MemberState:
 class LeaseScheduler:
     """Chooses the partitions for each member's next lease. Times are monotonic milliseconds.
 
-    A member fetches whole batches and can buffer those of only a few partitions. It therefore stays
-    on a few partitions and continues where its last lease ended. The state is not persisted.
+    A member reads ahead only while its leases continue each other, and one before 0.8.0 fetches
+    whole batches. It therefore stays on a few partitions. The state is not persisted.
 
     - A member stays on one partition per handler, up to `MAX_WIDTH`, for `TIME_SLICE_MS` times that
       number. Handlers need several partitions because records with the same key run one at a time.
@@ -256,6 +260,8 @@ class LeaseHandler:
         self._batch_sizer, self._scheduler = heartbeats.batch_sizer, LeaseScheduler()
         self._limit = IsolationLimit()
         self._waiting: dict[tuple[str, int], _WaitingAcquire] = {}
+        self._unsent: dict[Reply, str] = {}
+        """The replies that wait for new leases to commit, each with its member."""
         self._gaps: dict[tuple[str, int], RangeSet] = {}
         """Retention gaps that have not been reported yet, by topic and partition."""
         self._timer: Timer | None = None
@@ -264,17 +270,21 @@ class LeaseHandler:
 
     def acquire(self, request: AcquireRequest, reply: Reply) -> None:
         """Lease records to a member, waiting if none are available."""
+        if not reply.is_connected:
+            reply.send(AcquireResponse([]))  # the member may be waiting on a newer connection
+            return
         self._stop_waiting(request)
         self._deactivate_idle()
         member_id, runtime = request.member_id, self._context.runtime
         now_ms = runtime.monotonic_ms()
         holds = self._holders().get(member_id, _NOTHING)
-        if not (ranges := self._unreported_leases(request)):
-            limit_ms = self._track_hold_up(request, holds)
-            if limit_ms is not None and now_ms >= limit_ms:
-                holds = self._mark_overdue(member_id)
-            ranges = self._lease(request, holds)
-        body = self._response(member_id, ranges)
+        if repeated := self._unreported_leases(request):
+            self._reply(member_id, reply, self._response(member_id, repeated), is_repeat=True)
+            return
+        limit_ms = self._track_hold_up(request, holds)
+        if limit_ms is not None and now_ms >= limit_ms:
+            holds = self._mark_overdue(member_id)
+        body = self._response(member_id, self._lease(request, holds))
         wait_ms = min(max(request.wait_ms, 0), MAX_ACQUIRE_MS)
         if body.ranges or body.gaps or wait_ms == 0:
             self._reply(member_id, reply, body)
@@ -303,7 +313,7 @@ class LeaseHandler:
             waiters.sort(key=lambda one: self._excludes_suspects(one[1].request))
         for asker, waiter in waiters:
             member_id = waiter.request.member_id
-            if member_id not in members:
+            if member_id not in members or not waiter.reply.is_connected:
                 self._stop_waiting(waiter.request)
                 continue
             holds = holders.get(member_id, _NOTHING)
@@ -336,6 +346,7 @@ class LeaseHandler:
         """Fail all waiting requests with `error` and cancel all timers."""
         if self._timer is not None:
             self._timer.cancel()
+        self._unsent.clear()
         waiting, self._waiting = self._waiting, {}
         for each in waiting.values():
             each.timer.cancel()
@@ -363,11 +374,40 @@ class LeaseHandler:
         gaps = tuple(Gap(*place, *gap) for place in places for gap in self._gaps.pop(place))
         return AcquireResponse(ranges, gaps)
 
-    def _reply(self, member_id: str, reply: Reply, body: AcquireResponse) -> None:
+    def _reply(
+        self, member_id: str, reply: Reply, body: AcquireResponse, *, is_repeat: bool = False
+    ) -> None:
         if self._group.membership.is_share_consumer(member_id):
             body.lock_ms = self._group.settings.ack_timeout_ms
         body.is_isolating = bool(isolating_ledgers(self._group, member_id))
-        self._context.reply_after_commit(reply, body)
+        if is_repeat:
+            # Once two responses name a lease, the failure of one does not prove it unknown:
+            # 1. A lease waits for its commit, and the member's connection closes.
+            # 2. The member asks again on a new connection, and this response repeats the lease.
+            # 3. Returning the lease for the first response would give its records to two members.
+            self._unsent = {one: to for one, to in self._unsent.items() if to != member_id}
+        elif body.ranges:
+            self._unsent[reply] = member_id
+        log = self._context.log
+        log.before_reply(log.end, partial(self._send, reply, body))
+
+    def _send(self, reply: Reply, body: AcquireResponse, error: BrokerError | None) -> None:
+        """Send a response after its commit, and return its leases if that fails."""
+        member_id = self._unsent.pop(reply, None)
+        if error is not None:
+            reply.fail(error)
+            return
+        # The Kafka listener gets the response even so, and must not return the leases once more.
+        reply.send(body if reply.is_connected else AcquireResponse([]))
+        if member_id is None or reply.is_connected:
+            return
+        with suppress(BrokerError):  # if the append fails, the leases end with the session
+            self._context.check_writable(self._group_id, self._group)
+            for one in body.ranges:
+                ledger = self._group.ledger((one.topic_uuid, one.partition))
+                commands = return_unsent(ledger, member_id, one.start, one.end)
+                self._context.change(self._group_id, commands)
+        self.serve_waiting_soon()
 
     def _deactivate_idle(self) -> None:
         active = self._group.active

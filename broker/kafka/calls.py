@@ -90,6 +90,9 @@ class Client(Protocol):
     def available_bytes(self) -> int:
         """The number of record bytes that a response may have now."""
 
+    def has_hung_up(self) -> bool:
+        """Return True if the connection is closed, even if `is_open` does not show it yet."""
+
     def finish(self, task: Task, response: list[Buffer]) -> None:
         """End a task with its encoded response. This never raises or begins another request."""
 

@@ -14,6 +14,7 @@
 """
 
 import itertools
+import select
 import selectors
 import socket
 import ssl
@@ -51,6 +52,7 @@ _PREFIX = struct.Struct(">i")
 _HEADER = struct.Struct(">hhi")
 """The API key, the version and the correlation id."""
 _PRODUCE = ProduceRequest.api
+_HUNG_UP = getattr(select, "POLLRDHUP", select.POLLHUP)  # only Linux has the first
 
 
 class Budget:
@@ -173,6 +175,17 @@ class Connection:
     def is_working(self) -> bool:
         """True if a handler is running."""
         return bool(self._tasks)
+
+    def has_hung_up(self) -> bool:
+        """Return True if the connection is closed, even if `is_open` does not show it yet.
+
+        The socket is not read while a request waits behind another, so its end can go unnoticed.
+        """
+        if not self.is_open:
+            return True
+        poller = select.poll()
+        poller.register(self.link, _HUNG_UP)
+        return bool(poller.poll(0))
 
     def advance(self, now_ms: int, *, readable: bool) -> None:
         """Resume handlers, write responses and begin requests, as far as possible.

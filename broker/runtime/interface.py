@@ -43,7 +43,7 @@ class Reply(Protocol):
 
     @property
     def is_connected(self) -> bool:
-        """False once the request's connection is known to be closed."""
+        """False once the request's connection is known to be closed, or `send` has failed."""
 
     @property
     def available_bytes(self) -> int:

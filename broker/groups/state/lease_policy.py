@@ -22,7 +22,8 @@ a fresh record a turn, so that records that keep failing cannot starve the rest.
 
 from collections.abc import Iterator
 
-from ringlog.broker.groups.state.commands import AnyLedgerCommand, CareEnded, Leased, LetGo
+from ringlog.broker.groups.state.acks import IMMEDIATELY_MS
+from ringlog.broker.groups.state.commands import AnyLedgerCommand, CareEnded, Leased, LetGo, Retried
 from ringlog.broker.groups.state.ledger import MAX_UNSETTLED, Ledger
 from ringlog.broker.groups.state.settings import Settings
 from ringlog.client.group.offset_ranges import RangeSet
@@ -221,6 +222,21 @@ def unreported_leases(ledger: Ledger, member_id: str, held: RangeSet) -> list[Le
                 for first, last in held.gaps(start, end)
             ]
     return found
+
+
+def return_unsent(ledger: Ledger, member_id: str, start: int, end: int) -> list[Retried]:
+    """Return the commands that undo leases of which the member was never told.
+
+    The records keep their attempt and their last failure's reason, which can mark a final check.
+    """
+    key = (ledger.topic_uuid, ledger.partition)
+    commands = []
+    for first, last, lease in ledger.leases.within(start, end):
+        if lease.member_id == member_id:
+            retry = ledger.retries.get(first)
+            reason = "" if retry is None else retry.reason
+            commands.append(Retried(*key, [first, last], lease.attempt, IMMEDIATELY_MS, reason))
+    return commands
 
 
 def isolation_batch(ledger: Ledger, member_id: str) -> list[tuple[int, int]]:

@@ -16,10 +16,12 @@ from ringlog.broker.handlers.broker import versions_handler
 from ringlog.broker.network.dispatch import Dispatcher
 from ringlog.broker.network.flow_control import Sessions
 from ringlog.broker.runtime.error_codes import is_known
-from ringlog.broker.runtime.interface import StoreAccess
+from ringlog.broker.runtime.interface import Reply, StoreAccess
 from ringlog.broker.runtime.links import PeerEvents
+from ringlog.broker.runtime.observed_reply import ObservedReply
 from ringlog.client.errors import StorageFailed
-from ringlog.client.protocol.messages import ApiKey
+from ringlog.client.protocol.groups import Acquired, AcquireResponse
+from ringlog.client.protocol.messages import ApiKey, Message
 from ringlog.registry.features import REGISTERED_VERSION
 from ringlog.registry.model import BrokerInfo
 from ringlog.storage.state.durable_marks import DurableMarks
@@ -65,6 +67,23 @@ class BrokerObserver(Protocol):
 
     def on_client_bug(self, client: ClientProcess, error: Exception) -> None:
         """Report an unexpected exception in the broker's internal client."""
+
+    def on_unsent_leases(self, member_id: str, leases: list[Acquired]) -> None:
+        """Note leases whose response could not be sent."""
+
+
+class _AcquireReply(ObservedReply):
+    """Reports the leases that the coordinator may take back without a word from their member."""
+
+    def __init__(self, reply: Reply, member_id: str, observer: BrokerObserver) -> None:
+        super().__init__(reply)
+        self._member_id = member_id
+        self._observer = observer
+
+    def send(self, body: Message, frames: Sequence[Buffer] = ()) -> None:
+        super().send(body, frames)
+        if isinstance(body, AcquireResponse) and not self.is_connected:
+            self._observer.on_unsent_leases(self._member_id, body.ranges)
 
 
 class BrokerProcess(Process):
@@ -259,6 +278,10 @@ class BrokerProcess(Process):
         self.peer_events = links.events
         handlers = dict(core.handlers())
         handlers[ApiKey.VERSIONS] = versions_handler(context, {*handlers, ApiKey.VERSIONS})
+        acquire = handlers[ApiKey.ACQUIRE]
+        handlers[ApiKey.ACQUIRE] = lambda request, frames, reply, now_ms: acquire(
+            request, frames, _AcquireReply(reply, request.member_id, self._observer), now_ms
+        )
         sessions = self._sessions = Sessions(context.config, self._transmit)
         self._dispatcher = Dispatcher(
             handlers, sessions, now_ms=runtime.now_ms, monotonic_ms=runtime.monotonic_ms

@@ -19,7 +19,7 @@ from ringlog.broker.groups.dead_letter_batch import PREFIX
 from ringlog.broker.groups.loader import BEGIN, END, PART, Entry, read_entries
 from ringlog.broker.groups.state.commands import Command
 from ringlog.broker.groups.state.group import Group, Groups
-from ringlog.client.protocol.groups import GROUPS_TOPIC
+from ringlog.client.protocol.groups import GROUPS_TOPIC, Acquired
 from ringlog.registry.model import TopicInfo
 from ringlog.storage.records.batch import iter_batches
 from ringlog.storage.records.codec import Record, decode_records
@@ -67,6 +67,14 @@ class GroupChecker:
         self._rejected: dict[tuple[Key, int], set[str]] = defaultdict(set)
         self._failed: dict[tuple[Key, int], set[str]] = defaultdict(set)
         self._returned: dict[tuple[Key, int], set[str]] = defaultdict(set)
+        self._unsent: dict[tuple[Key, int], set[str]] = defaultdict(set)
+
+    def note_unsent(self, member_id: str, leases: Iterable[Acquired]) -> None:
+        """Record that the response with these leases could not be sent."""
+        for one in leases:
+            self.counts["unsent leases"] += 1
+            for offset in range(one.start, one.end):
+                self._unsent[(one.topic_uuid, one.partition), offset].add(member_id)
 
     # -- reports from members ----------------------------------------------------------------
 
@@ -113,8 +121,8 @@ class GroupChecker:
         return self._failed.get((key, offset), set())
 
     def returned(self, key: Key, offset: int) -> set[str]:
-        """Return the ids of the members that returned the record unprocessed."""
-        return self._returned.get((key, offset), set())
+        """Return the ids of the members that returned the record unprocessed, or never got it."""
+        return self._returned.get((key, offset), set()) | self._unsent.get((key, offset), set())
 
     def on_reset(self, key: Key, offset: int) -> None:
         """Forget all acknowledgements from `offset` on, after an offset reset."""

@@ -28,6 +28,7 @@ from typing import TYPE_CHECKING
 from ringlog.broker.config.topic import SETTINGS
 from ringlog.broker.groups.log import Limits
 from ringlog.broker.groups.shards import CoordinatorShards
+from ringlog.client.protocol.groups import Acquired
 from ringlog.registry.features import FEATURE_LEVEL
 from ringlog.registry.model import TopicInfo, TopicState
 from ringlog.replication.entries import decode_log_start
@@ -268,6 +269,10 @@ class ClusterWorld:
         if isinstance(error, Violation):
             raise error
         raise Violation("BP3", f"{broker.name}: {error!r}") from error
+
+    def on_unsent_leases(self, member_id: str, leases: list[Acquired]) -> None:
+        """Let the coordinator return these leases without counting an attempt."""
+        self.group_checker.note_unsent(member_id, leases)
 
     def on_client_bug(self, client: ClientProcess, error: Exception) -> None:
         """Fail the run because of an unexpected exception in a client."""

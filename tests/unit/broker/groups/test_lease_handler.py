@@ -228,3 +228,37 @@ def test_records_of_a_departed_member_go_to_a_waiting_member_immediately() -> No
     waiting = staying.acquire(1, 9_000)
     leaving.heartbeat(epoch=-1)
     assert leased(waiting) == [(TOPIC, 0)]
+
+
+def leases_in(bench, reply):
+    bench.settle()
+    bench.advance(60)
+    return [(one.start, one.end, one.attempt) for one in reply.result(g.AcquireResponse).ranges]
+
+
+def test_waiting_request_of_a_closed_connection_gets_no_lease():
+    bench, _, _ = group_broker(1)
+    gone, alive = (one.acquire(wait_ms=10_000) for one in shared_pair(bench))
+    gone.is_connected = False
+    fill(bench, 1)
+    assert leases_in(bench, alive) == [(0, 1, 1)]
+    assert leases_in(bench, gone) == []
+
+
+def test_lease_whose_response_cannot_be_sent_keeps_its_attempt():
+    bench, _, topic_uuid = group_broker(1)
+    fill(bench, 3)
+    first, second = shared_pair(bench)
+    assert leases_in(bench, first.acquire(2)) == [(0, 2, 1)]
+    first.settle(topic_uuid, [], [nack(1, 1, delay_ms=0)])
+    first.acquire().is_connected = False
+    assert sorted(leases_in(bench, second.acquire(wait_ms=10_000))) == [(1, 2, 2), (2, 3, 1)]
+
+
+def test_unsent_lease_stays_with_a_member_that_has_asked_again():
+    bench, _, _ = group_broker(1)
+    fill(bench, 3)
+    first, second = shared_pair(bench)
+    first.acquire(held=[]).is_connected = False
+    assert leases_in(bench, first.acquire(held=[])) == [(0, 3, 1)]
+    assert leases_in(bench, second.acquire()) == []
